@@ -7,12 +7,12 @@
 //!   fsynced before they are acknowledged. openraft can read entries before the fsync. The
 //!   directory entry of a new chunk is fsynced before the chunk is written.
 //! - **The committed index** is written with the next entry or by [`LogStore::write_committed`],
-//!   and synced with the next entry. After its loss, a restarted node lacks the newest changes
-//!   until the leader sends the index again.
+//!   and synced with the next entry. If it is lost, a restarted node lags behind until the leader
+//!   sends the index again.
 //! - **Snapshots** ([`SnapshotFile`]) are written under a `.tmp` name, fsynced and renamed, then
-//!   the directory is fsynced. Only then is the older snapshot retired, and only later does openraft
-//!   purge the log up to the new one. The retired file is renamed and kept as the *spare*, whose
-//!   disk space the next snapshot reuses.
+//!   the directory is fsynced. The older snapshot is retired after that, and openraft purges the
+//!   log up to the new snapshot later still. The retired file is renamed and becomes the *spare*,
+//!   whose disk space the next snapshot reuses.
 //! - **The state** is in memory. It is rebuilt from a snapshot and the entries after it. A snapshot
 //!   from the leader is acknowledged once its file is durable, and is loaded afterwards.
 //!
@@ -24,19 +24,19 @@
 //! | after a sync, before the response | the entry exists; the client does not know, and retries |
 //! | between creating a chunk and its first record | an empty last chunk: set aside |
 //! | while a snapshot is written | a `.tmp` file, which is removed; the old snapshot is intact |
-//! | between renaming the new and the older snapshot | two snapshots; the newer one counts |
+//! | between renaming the new and the older snapshot | two snapshots; the newer one is used |
 //! | before the log was purged up to the snapshot | more log than needed |
 //! | between the purge and the unlinking of its chunks | chunks that the next sync unlinks |
 //!
 //! # Damage
 //!
-//! Damage that is not in the table above keeps the disk from being opened: a flipped byte, a
+//! Any damage that is not in the table above prevents the disk from being opened: a flipped byte, a
 //! missing chunk or snapshot, a log that begins after its snapshot or ends before what was synced.
 //! Opening it anyway could lose acknowledged writes or votes, or serve an empty registry (invariant
-//! S8 in ARCHITECTURE.md). Rejecting is safe, since the other nodes still have the data.
+//! S8 in ARCHITECTURE.md). Refusing to start is safe, since the other nodes still have the data.
 //!
-//! What matches its checksums is never damage. If it cannot be read, another version has written it,
-//! and the node stops with [`DiskError::OtherVersion`] (invariant S24).
+//! Data that matches its checksums is never treated as damaged. If it cannot be read, another
+//! version of Roster wrote it, and the node stops with [`DiskError::OtherVersion`] (invariant S24).
 //!
 //! A failed write or fsync stops the node and is never retried, since the content of the disk is
 //! then unknown.
@@ -79,14 +79,14 @@ pub use state_machine::{SnapshotBuilder, SnapshotStore, StateMachine};
 use crate::version::{AppliedState, Observer};
 use crate::volume::Volume;
 
-/// The subfolder of the Raft log and the vote.
+/// The subdirectory that holds the Raft log and the vote.
 pub const LOG_DIR: &str = "log";
 
-/// The subfolder of the snapshots.
+/// The subdirectory that holds the snapshots.
 pub const SNAPSHOTS_DIR: &str = "snapshots";
 
-/// A storage error. An error while a snapshot is sent or received only fails that transfer; any
-/// other stops the node.
+/// A storage error. If it occurs while a snapshot is being sent or received, only that transfer
+/// fails. Any other storage error stops the node.
 #[derive(Debug, thiserror::Error)]
 pub enum DiskError {
     #[error("cannot {doing} {}: {source}", path.display())]
@@ -97,7 +97,7 @@ pub enum DiskError {
     Missing { path: PathBuf, what: String },
     #[error(transparent)]
     OtherVersion(#[from] OtherVersion),
-    #[error("{} was damaged in transfer: {what}; it is deleted", path.display())]
+    #[error("{} was damaged in transfer: {what}; it was deleted", path.display())]
     Transfer { path: PathBuf, what: String },
 }
 
@@ -137,10 +137,12 @@ pub struct Disk {
 pub struct FirstState(SnapshotFile, AppliedState);
 
 impl Disk {
-    /// Writes the initial state of a new cluster as a snapshot, and returns the state and the
-    /// snapshot for [`Disk::open`]. openraft begins the log after this snapshot. Replaces any
-    /// snapshot left by an earlier attempt that crashed. `source` is set if the state is the result
-    /// of [`Backup::restore`].
+    /// Writes the initial state of a new cluster as a snapshot. Returns the state and the snapshot,
+    /// which the caller passes to [`Disk::open`].
+    ///
+    /// The Raft log starts after this snapshot. If an earlier attempt crashed and left a snapshot
+    /// behind, that snapshot is replaced. Set `source` if the state was produced by
+    /// [`Backup::restore`].
     pub fn create(
         dir: &Path,
         state: AppliedState,
@@ -161,9 +163,10 @@ impl Disk {
         Ok(FirstState(snapshot, state))
     }
 
-    /// Opens the log and the snapshots, creating their directories if necessary. For a new cluster,
-    /// pass the result of [`Disk::create`] as `first`, so that the snapshot need not be loaded
-    /// again.
+    /// Opens the log and the snapshots, creating their directories if necessary.
+    ///
+    /// For a new cluster, set `first` to the initial state that [`Disk::create`] returned. This
+    /// avoids reading that state back from its snapshot file.
     pub fn open(
         volume: &dyn Volume,
         dir: &Path,
@@ -198,7 +201,8 @@ fn ensure_no_gap(
             let path = snapshots.join(snapshot::file_name(purged.index));
             Err(DiskError::missing(
                 &path,
-                "the log begins after this snapshot, so it or a newer one must have existed",
+                "this snapshot or a newer one is required, because the log entries that it covers \
+                 have been purged",
             ))
         }
         Some(_) | None => Ok(()),

@@ -1,4 +1,5 @@
-//! The event history: the changes that clients can watch, kept on disk for longer than in memory.
+//! The event history: the changes that clients can watch, retained on disk for longer than in
+//! memory.
 //!
 //! It is derived from this node's Raft log and stored in blocks of consecutive changes
 //! (`block.rs`), in sled. Each block has a *row*, an index record (`keys.rs`). The covered revisions
@@ -27,13 +28,14 @@
 //!
 //! If the directory cannot be opened, sled panicked in it, or [`OPENINGS_MAX`] attempts in a row to
 //! open it did not finish, it is renamed to `<directory>.damaged-<n>` and a new history begins. The
-//! newest [`SET_ASIDE_MAX`] damaged directories are kept. An error at run time disables the history
-//! until the next restart. It never stops the node, whose state does not depend on the history.
+//! newest [`SET_ASIDE_MAX`] damaged directories are retained. An error at run time disables the
+//! history until the next restart. It never stops the node, whose state does not depend on the
+//! history.
 //!
 //! # Limitations
 //!
 //! A damaged block is not fetched from another node. If the changes of one log entry take more than
-//! 64 MiB, they are left out, with a gap.
+//! 64 MiB, they are omitted, which leaves a gap.
 
 mod block;
 mod dir;
@@ -65,31 +67,33 @@ pub use dir::{OPENINGS_MAX, SET_ASIDE_MAX};
 pub(crate) use sled_store::Sled;
 pub use store::{Batch, Pairs, Store, StoreError};
 
-/// A change that is stamped this far ahead of the node's own clock got its time from a wrong clock.
-/// Its time counts neither in searches nor for its age, or a single change from next year would
-/// disturb both for a year.
+/// Maximum plausible clock skew in milliseconds. If a change's timestamp is further than this ahead
+/// of the node's clock, the timestamp is assumed to be wrong. Searches by time and the retention
+/// limits ignore such timestamps. Otherwise a single change dated next year would disrupt both for
+/// a year.
 const AHEAD_MS_MAX: u64 = 3_600_000;
 
-/// A search for the revision that precedes all changes made after a given wall time.
-/// [`Self::observe`] must be called with all changes, oldest first.
+/// A search that converts a wall-clock time to a revision. Every change made after that time has a
+/// higher revision than the result. Call [`Self::observe`] for every change, oldest first.
 ///
-/// Each change is stamped by the leader that proposed it, and the clocks of two leaders may differ
-/// by minutes. If a change is stamped earlier than a preceding one, its real time is unknown, so
-/// the search never picks its revision as the result.
+/// A change gets its timestamp from the leader that proposed it, and the clocks of two leaders may
+/// differ by minutes. If the timestamps go backwards at some change, the real time of that change
+/// is unknown. The search never returns the revision of such a change.
 #[derive(Clone, Copy, Debug)]
 pub struct Since {
     wall_ms: u64,
-    /// Later timestamps are wrong, see [`AHEAD_MS_MAX`].
+    /// The latest plausible timestamp. Later timestamps are ignored, see [`AHEAD_MS_MAX`].
     plausible_ms: u64,
-    /// The timestamp of revision `after`: the latest one so far that is not later than `wall_ms`.
+    /// The highest timestamp seen so far that is at or before `wall_ms`, the time being searched
+    /// for.
     latest_ms: u64,
     after: Revision,
     found: bool,
 }
 
 impl Since {
-    /// Starts a search for the changes after `wall_ms`. `now_ms` is the time by this node's clock.
-    /// Both are in milliseconds since 1970.
+    /// Starts a search for the changes made after the time `wall_ms`. `now_ms` is the current time
+    /// on this node. Both are in milliseconds since 1970.
     pub fn new(wall_ms: u64, now_ms: u64) -> Self {
         let plausible_ms = now_ms.max(wall_ms).saturating_add(AHEAD_MS_MAX);
         Self { wall_ms, plausible_ms, latest_ms: 0, after: Revision(0), found: false }
@@ -106,12 +110,14 @@ impl Since {
         }
     }
 
-    /// Returns whether the search has ended, so that it needs no further changes.
+    /// Returns whether the search is complete, so that the caller can stop calling
+    /// [`Self::observe`].
     pub fn is_done(&self) -> bool {
         self.found
     }
 
-    /// The result: all changes since the wall time come after this revision.
+    /// Returns the revision that was found for the requested time. Every change made after that
+    /// time has a higher revision.
     pub fn after(&self) -> Revision {
         self.after
     }
@@ -121,27 +127,30 @@ impl Since {
 /// always stays.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HistoryLimits {
-    /// The maximum total size of the stored blocks of changes, after compression. The directory takes
-    /// about twice as much: sled rewrites values, and reuses a segment of its file only when half of
-    /// it is outdated. Its file does not shrink when blocks are removed.
+    /// The maximum total size of the stored blocks of changes, after compression. The directory
+    /// uses about twice this much disk space, because sled reuses a segment of its file only once
+    /// half of the segment is outdated. sled's file does not shrink when blocks are removed.
     pub bytes_max: u64,
-    /// The maximum age of changes by their wall time, in milliseconds.
+    /// The maximum age of a stored change, in milliseconds. The age is based on the change's
+    /// wall-clock timestamp.
     pub age_max_ms: u64,
 }
 
-/// The sizes that determine how changes are packed. Only tests change the defaults.
+/// Size limits for the blocks in which the history stores changes on disk. Only tests change the
+/// defaults.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Sizes {
     /// The maximum size of a block, uncompressed.
     pub block_bytes: usize,
-    /// The uncompressed size below which a block keeps accepting changes after it was synced. The
-    /// next sync rewrites it with the added changes, so that a slow trickle of changes does not
-    /// create one block per change.
+    /// A block that is smaller than this (uncompressed) keeps accepting changes after it has been
+    /// synced. The next sync rewrites the block with the added changes. This prevents a slow
+    /// trickle of changes from creating one block per change.
     pub growing_bytes: usize,
     /// The maximum size of a value in sled. A larger block is split into several values.
     pub value_bytes: usize,
-    /// The segment size of sled. Must exceed four times the largest sled page (17 values of
-    /// `value_bytes`), or sled writes such pages to files that are never synced.
+    /// sled's segment size. It must be more than four times the maximum size of a sled page. A page
+    /// holds up to 17 values of `value_bytes` each. If the segments were smaller, sled would write
+    /// large pages to separate files, which it never syncs.
     pub segment_bytes: usize,
 }
 
@@ -166,9 +175,10 @@ const BLOCKS_PER_READ_MAX: usize = 32;
 /// sync removes the rest.
 const TRIM_BLOCKS_MAX: usize = 256;
 
-/// The size of old blocks that one sync removes beyond the size of the blocks that it adds. sled
-/// rewrites the pages that a batch deletes from, and frees nothing before the batch ends. Measured:
-/// removing 56 MiB in one batch took 160 MiB of memory and lengthened its file by 79 MiB.
+/// Maximum number of bytes by which one sync may shrink the history (bytes removed minus bytes
+/// added). Large deletions are expensive, because sled rewrites every affected page and frees
+/// nothing until the batch ends. In one test, removing 56 MiB in a single batch used 160 MiB of
+/// memory and grew sled's file by 79 MiB.
 const TRIM_BYTES_MAX: u64 = 1024 * 1024;
 
 /// The number of newest blocks that are checked for damage when the history is opened.
@@ -191,7 +201,7 @@ pub enum GapReason {
     SnapshotInstalled = 2,
     /// The changes were written, but cannot be read any more.
     Damaged = 3,
-    /// An error disabled the history, or it was not running.
+    /// The event history was not running, or had been disabled by an error.
     Failed = 4,
     /// The changes of one log entry were too large to store.
     TooLarge = 5,
@@ -199,7 +209,8 @@ pub enum GapReason {
     BeyondRetention = 6,
     /// The revisions are newer than the last written one.
     NotYet = 7,
-    /// The changes are intact, but this version cannot read them. Never stored.
+    /// The changes are intact, but this version of Roster cannot read them. This reason is never
+    /// written to disk.
     OtherVersion = 8,
 }
 
@@ -215,13 +226,13 @@ impl GapReason {
         Self::OtherVersion,
     ];
 
-    /// A description for messages.
+    /// Returns a human-readable description, for error and log messages.
     pub fn description(self) -> &'static str {
         match self {
             Self::Overflow => "the history writer fell behind",
             Self::SnapshotInstalled => "a snapshot was installed",
             Self::Damaged => "damaged on disk",
-            Self::Failed => "the history was not running",
+            Self::Failed => "history recording had failed or was not running",
             Self::TooLarge => "too large to store",
             Self::BeyondRetention => "older than the retention limits",
             Self::NotYet => "not written yet",
@@ -259,8 +270,9 @@ impl HistoryError {
     fn of(dir: &Path, error: StoreError) -> Self {
         match error {
             StoreError::OtherVersion(why) => {
-                let why =
-                    format!("{why}. To do without this node's past events, delete the directory");
+                let why = format!(
+                    "{why}. Alternatively, delete the directory to discard this node's past events"
+                );
                 Self::OtherVersion(OtherVersion::new(dir.display(), why))
             }
             other => Self::Failed { dir: dir.to_owned(), why: other.to_string() },
@@ -268,11 +280,12 @@ impl HistoryError {
     }
 }
 
-/// The result of a read: the matching changes, and the revision that the read has reached. No
-/// matching change between the start of the read and that revision is left out.
+/// The result of a read: the matching changes, and the revision that the read has reached. The list
+/// contains every matching change from the start of the read up to that revision.
 pub type ChangesRead = Result<(Vec<Arc<Change>>, Revision), Gap>;
 
-/// An event history of one node. One thread appends and syncs; any number of threads read.
+/// A node's event history. One thread appends and syncs changes, and any number of threads can read
+/// them.
 pub struct History {
     dir: PathBuf,
     limits: HistoryLimits,
@@ -290,16 +303,17 @@ pub struct History {
 #[derive(Debug, Default)]
 struct Pending {
     closed: Vec<Block>,
-    /// The block that takes the next change. `None` before the first change.
+    /// The block that the next change will be added to. `None` before the first change.
     filling: Option<Builder>,
-    /// True if `filling` grew since the last sync, so that the next sync must write it.
+    /// True if the `filling` block has grown since the last sync, so the next sync must write it.
     filling_grew: bool,
-    /// New gaps with a known reason, by their first revision.
+    /// Newly found gaps (ranges of revisions missing from the history) whose cause is known. Each
+    /// gap is paired with its first missing revision.
     gap_records: Vec<(Revision, GapRecord)>,
     /// The blocks that became unreadable, each identified by its first revision. The next sync
     /// deletes them.
     lost: Vec<Revision>,
-    /// A buffer to encode one change.
+    /// A scratch buffer for encoding one change at a time.
     scratch: Vec<u8>,
 }
 
@@ -311,11 +325,15 @@ struct Decoded {
 }
 
 impl History {
-    /// Opens the histories in this directory, one for each of `limits`, or creates them. The position in
-    /// `limits` identifies a history on disk. May take long. If the directory is damaged, renames it and
-    /// starts empty histories; [`Self::take_log_messages`] of the first one reports that.
+    /// Opens or creates the event histories in `dir`. This can take a long time.
     ///
-    /// An existing directory must be opened with the sizes that it was created with.
+    /// One directory can hold several histories, and each element of `limits` configures one of
+    /// them. The element's index identifies the history on disk.
+    ///
+    /// If the directory is damaged, it is renamed and the histories start empty. Call
+    /// [`Self::take_log_messages`] on the first history to get a message about the damage.
+    ///
+    /// For an existing directory, `sizes` must be the same as when the directory was created.
     pub fn open(
         volume: &dyn Volume,
         dir: &Path,
@@ -353,7 +371,7 @@ impl History {
                 let dir = dir.display();
                 notes.push(format!(
                     "the history in {dir} has two blocks with changes after revision {from}: \
-                     one is left out"
+                     one is ignored"
                 ));
                 pending.lost.push(row.first());
             }
@@ -378,15 +396,15 @@ impl History {
         Ok(history)
     }
 
-    /// Reads the newest blocks to detect damage, so that a damaged block does not count as stored.
-    /// The writer then resumes after the last intact block, and so writes the lost changes again if
-    /// the node still has them in memory.
+    /// Checks the newest blocks for damage, and marks damaged ones as missing. The history writer
+    /// then resumes after the last intact block. If the node still has the lost changes in memory,
+    /// the writer stores them again.
     fn check_newest(&self) {
         let rows: Vec<_> =
             self.coverage.read().rows().rev().take(CHECKED_AT_OPEN).cloned().collect();
         for row in rows {
-            // A failed read marks the block as a gap, which readers then see. But the writer must not
-            // replace the work of another version.
+            // A failed read marks the block as a gap, which readers then see. But the writer must
+            // not overwrite blocks that another version wrote.
             if let Err(gap @ Gap { reason: GapReason::OtherVersion, .. }) = self.changes(&row) {
                 self.fail(StoreError::OtherVersion(gap.to_string()));
             }
@@ -395,20 +413,21 @@ impl History {
 
     // Methods that write.
 
-    /// The newest revision that was appended, synced or not. `None` before the first.
+    /// Returns the newest appended revision, whether or not it has been synced. Returns `None` if
+    /// nothing has been appended yet.
     pub fn appended(&self) -> Option<Revision> {
         self.pending.lock().filling.as_ref().map(Builder::upto)
     }
 
-    /// Returns the highest wall time in the newest block, in milliseconds since 1970, or 0 if that
-    /// block has no changes.
+    /// Returns the latest wall-clock timestamp in the newest block, in milliseconds since 1970, or
+    /// 0 if that block has no changes.
     pub fn newest_ms(&self) -> Option<u64> {
         self.coverage.read().rows().next_back().map(|row| row.newest_ms)
     }
 
-    /// Buffers changes in memory until the next sync. The caller must pass all changes after `from`
-    /// up to `upto`. Skips those that the history already has. If the history ends before `from`,
-    /// the revisions in between become a gap.
+    /// Buffers changes in memory until the next sync. The caller must pass all changes in the
+    /// revision range `(from, upto]`. Changes that the history already has are skipped. If the
+    /// history ends before the start of this range, the revisions in between are recorded as a gap.
     pub fn append(&self, from: Revision, upto: Revision, changes: &[Arc<Change>]) {
         self.note_gap(from, GapReason::Overflow);
         let mut pending = self.pending.lock();
@@ -506,13 +525,15 @@ impl History {
         Ok(())
     }
 
-    /// Returns whether a sync would remove blocks even if nothing was appended.
+    /// Returns whether any stored blocks exceed the retention limits. If so, [`Self::sync`] would
+    /// remove them even if nothing new has been appended.
     pub fn has_expired_blocks(&self, now_ms: u64) -> bool {
         !self.beyond_limits(&[], now_ms).is_empty()
     }
 
-    /// Returns the index rows of the oldest blocks that exceed the retention limits once the
-    /// `coming` blocks are added.
+    /// Returns the index rows of the oldest blocks, which must be removed to stay within the
+    /// retention limits. `coming` lists the new blocks that are about to be written, which also
+    /// count towards those limits.
     fn beyond_limits(&self, coming: &[Block], now_ms: u64) -> Vec<Arc<Row>> {
         let coverage = self.coverage.read();
         let cutoff_ms = now_ms.saturating_sub(self.limits.age_max_ms);
@@ -524,8 +545,8 @@ impl History {
         let mut bytes = coverage.bytes() + coming_bytes;
         let least_bytes = coverage.bytes().saturating_sub(limit!(TRIM_BYTES_MAX));
         let oldest = || coverage.rows().take_while(|row| Some(row.from) != stays);
-        // A block with a wrong time, or without changes, expires together with the next block that
-        // has a right one.
+        // A block with an implausible timestamp, or without changes, expires together with the next
+        // block that has a plausible timestamp.
         let times = 1..=now_ms.saturating_add(AHEAD_MS_MAX);
         let plausible = oldest().filter(|row| times.contains(&row.newest_ms));
         let expired =
@@ -540,9 +561,9 @@ impl History {
         removable.take(limit!(TRIM_BLOCKS_MAX)).cloned().collect()
     }
 
-    /// Writes the blocks, their rows and all deletions in a single sled batch (`sled_store.rs` explains
-    /// why). Also deletes the records of gaps that are older than all remaining blocks. Returns the
-    /// first revision of each of these gaps.
+    /// Writes the blocks, their index rows and all deletions in a single sled batch
+    /// (`sled_store.rs` explains why). Also deletes the gap records that are older than all
+    /// remaining blocks, and returns the first revision of each deleted gap.
     fn write(
         &self,
         pending: &Pending,
@@ -590,8 +611,8 @@ impl History {
         batch.insert(row.key(), row.value());
     }
 
-    /// Extends `batch` to delete the data that sled stores for each block whose first revision is
-    /// in the given range. The blocks' index rows stay.
+    /// Adds deletions to `batch` for the data of every block whose first revision is in the given
+    /// range. Does not delete the blocks' index rows.
     fn remove(
         &self,
         batch: &mut Batch,
@@ -626,7 +647,7 @@ impl History {
         }
     }
 
-    // Methods that only read.
+    // Read-only methods.
 
     /// Returns the newest revision that has been synced to disk.
     pub fn newest(&self) -> Option<Revision> {
@@ -639,8 +660,8 @@ impl History {
         if self.has_failed() { Vec::new() } else { self.coverage.read().ranges() }
     }
 
-    /// Returns whether the history has all revisions from `after` (exclusive) to `upto`, or will
-    /// have them once the newest changes are written. May block while a sync writes to disk.
+    /// Returns whether the history has all revisions in the range `(after, upto]`, or will have
+    /// them once the newest changes are written. May block while a sync writes to disk.
     pub fn covers_or_will(&self, after: Revision, upto: Revision) -> bool {
         let covered = self.covered_ranges();
         let end = covered.last().map(|range| range.1);
@@ -655,8 +676,8 @@ impl History {
         range.1 >= upto || (end == Some(range.1) && self.may_continue(range.1))
     }
 
-    /// Returns whether no block and no gap follows this revision, so that the next revisions may
-    /// still be written.
+    /// Returns whether new changes can be appended directly after `revision`. This is true if the
+    /// history has no entry for any later revision, neither a block of changes nor a recorded gap.
     fn may_continue(&self, revision: Revision) -> bool {
         matches!(self.following(revision), Lookup::End)
     }
@@ -667,10 +688,15 @@ impl History {
         self.coverage.read().gaps()
     }
 
-    /// Returns the changes after `revision` that match `interest`, oldest first, and the revision
-    /// up to which they are complete. Returns at most `count` changes, and stops after the block in
-    /// which the result reaches `count` events. More changes may follow even if the result is
-    /// empty. Fails if the revisions directly after `revision` are missing.
+    /// Returns the changes after `revision` that match the `interest` filter, oldest first. Also
+    /// returns the revision that the read has reached.
+    ///
+    /// Returns at most `count` changes, and may return fewer. Changes are read one block at a time,
+    /// and one change can contain many events. To limit the size of the result, reading also stops
+    /// after the block that brings the total number of events to `count` or more.
+    ///
+    /// An empty result does not mean that there are no more changes. Fails if the revisions
+    /// directly after `revision` are missing.
     pub fn after(&self, revision: Revision, interest: &EventFilter, count: usize) -> ChangesRead {
         let marks = marks(interest);
         let mut visible = Vec::new();
@@ -681,7 +707,7 @@ impl History {
                 Lookup::Covered(row) => row,
                 Lookup::End => break,
                 Lookup::Missing(_) if upto > revision => {
-                    sometimes!("a read of the history stopped in front of a gap");
+                    sometimes!("a read of the history stopped before a gap");
                     break;
                 }
                 Lookup::Missing(gap) => return Err(gap),
@@ -695,8 +721,8 @@ impl History {
                 };
                 let newer = changes.iter().filter(|change| change.at.revision > upto);
                 let mut wanted = newer.filter(|change| interest.matches_change(change));
-                let room = count.max(1) - visible.len();
-                visible.extend(wanted.by_ref().take(room).cloned());
+                let remaining = count.max(1) - visible.len();
+                visible.extend(wanted.by_ref().take(remaining).cloned());
                 if wanted.next().is_some() {
                     sometimes!("a read of the history ended within a block");
                     upto = visible.last().map_or(upto, |last| last.at.revision);
@@ -709,10 +735,12 @@ impl History {
         Ok((visible, upto))
     }
 
-    /// Returns the changes before `revision` that match `interest`, newest first. `count` limits
-    /// the read as in [`Self::after`]. Also returns the newest revision that the read has not
-    /// reached, or 0 if nothing older exists. More changes may follow even if none is returned.
-    /// Fails if the revisions directly before `revision` are missing.
+    /// Returns the changes before `revision` that match the `interest` filter, newest first. Also
+    /// returns the revision at which the next read should continue, or 0 if there is nothing older
+    /// to read.
+    ///
+    /// Returns at most `count` changes. It may return fewer, or none, even if more changes exist
+    /// (see [`Self::after`]). Fails if the revisions directly before `revision` are missing.
     pub fn before(&self, revision: Revision, interest: &EventFilter, count: usize) -> ChangesRead {
         let marks = marks(interest);
         let start = before(revision).unwrap_or_default();
@@ -738,8 +766,8 @@ impl History {
                 };
                 let older = changes.iter().rev().filter(|change| change.at.revision <= downto);
                 let mut wanted = older.filter(|change| interest.matches_change(change));
-                let room = count.max(1) - visible.len();
-                visible.extend(wanted.by_ref().take(room).cloned());
+                let remaining = count.max(1) - visible.len();
+                visible.extend(wanted.by_ref().take(remaining).cloned());
                 if wanted.next().is_some() {
                     let last = visible.last().and_then(|last| before(last.at.revision));
                     return Ok((visible, last.unwrap_or(downto)));
@@ -750,8 +778,9 @@ impl History {
         Ok((visible, downto))
     }
 
-    /// Searches the disk for the revision that precedes all changes after `wall_ms` (Unix time). To
-    /// finish the search, pass the changes that are not on disk yet to [`Since::observe`].
+    /// Starts searching for the revision that corresponds to `wall_ms`, a Unix time in
+    /// milliseconds. This method only searches the changes on disk. To finish the search, pass each
+    /// newer change to [`Since::observe`].
     pub fn since(&self, wall_ms: u64, now_ms: u64) -> Since {
         let mut since = Since::new(wall_ms, now_ms);
         let plausible_ms = since.plausible_ms;
@@ -780,9 +809,9 @@ impl History {
         since
     }
 
-    /// Returns the highest revision whose change is stamped earlier than `wall_ms` (Unix time), or
-    /// `None` if no stored change is that old. Timestamps need not rise with revisions, because
-    /// wall clocks may go back.
+    /// Returns the highest revision whose timestamp is earlier than `wall_ms` (Unix time), or
+    /// `None` if no stored change is that old. A higher revision can have an earlier timestamp,
+    /// because wall clocks can jump backwards.
     pub fn last_revision_before(&self, wall_ms: u64) -> Option<Revision> {
         let rows: Vec<_> = {
             let coverage = self.coverage.read();
@@ -796,8 +825,8 @@ impl History {
         })
     }
 
-    /// Verifies up to `count` blocks after a revision. Returns the revision to continue from,
-    /// `None` after the last block.
+    /// Verifies up to `count` blocks, starting with the first block after `revision`. Returns the
+    /// revision to pass to the next call, or `None` if there are no more blocks.
     pub fn check(&self, revision: Revision, count: usize) -> Option<Revision> {
         let rows: Vec<_> = {
             let coverage = self.coverage.read();
@@ -813,14 +842,15 @@ impl History {
         rows.last().map(|row| row.upto)
     }
 
-    /// The size of all files in bytes, which the histories share.
+    /// Returns the total size of the database files in bytes. A node stores several event histories
+    /// in one database, and this size covers all of them.
     pub fn bytes_on_disk(&self) -> Result<u64, HistoryError> {
         self.check_enabled()?;
         self.store.bytes_on_disk().map_err(|e| self.fail(e))
     }
 
-    /// The size of all blocks in bytes, compressed.
-    pub fn bytes_kept(&self) -> u64 {
+    /// Returns the total compressed size of this history's blocks in bytes.
+    pub fn retained_bytes(&self) -> u64 {
         self.coverage.read().bytes()
     }
 
@@ -829,7 +859,8 @@ impl History {
         std::mem::take(&mut self.notes.lock())
     }
 
-    /// The changes of a block, oldest first. If the block is unreadable, it becomes a gap.
+    /// Returns the changes stored in a block, oldest first. If the block cannot be read, marks its
+    /// revisions as missing from the history and returns them as a [`Gap`].
     fn changes(&self, row: &Arc<Row>) -> Result<Arc<[Arc<Change>]>, Gap> {
         if let Some(changes) = self.decoded(row) {
             return Ok(changes);
@@ -853,9 +884,9 @@ impl History {
         found.map(|decoded| decoded.changes.clone())
     }
 
-    /// Reads a block again after a failed read, this time with the writer locked out: the read may
-    /// only have failed because a concurrent sync removed or rewrote the block. If the block is
-    /// still unreadable, it becomes a gap.
+    /// Retries a failed read of a block while holding the writer's lock. The first read may have
+    /// failed because a concurrent sync removed or rewrote the block. If the block is still
+    /// unreadable, its revisions are recorded as missing.
     fn read_again(&self, row: &Row) -> Result<Vec<Arc<Change>>, Gap> {
         let mut pending = self.pending.lock();
         let current = self.coverage.read().at(row.from).cloned().filter(|r| r.upto >= row.upto);
@@ -869,7 +900,8 @@ impl History {
         }
     }
 
-    /// Turns a block into a gap. One of another version stays on the disk.
+    /// Marks an unreadable block as a gap. A damaged block is deleted by the next sync, whereas a
+    /// block written by another version stays on disk.
     fn mark_unreadable(&self, pending: &mut Pending, row: &Row, why: &keys::Unreadable) -> Gap {
         let mut coverage = self.coverage.write();
         let is_intact = why.is_of_other_version();
@@ -916,7 +948,7 @@ impl History {
         Ok(bytes)
     }
 
-    // Methods for errors.
+    // Error handling.
 
     /// Fails if an error disabled the history.
     pub fn check_enabled(&self) -> Result<(), HistoryError> {
@@ -927,11 +959,12 @@ impl History {
         self.store.failed().get().is_some()
     }
 
-    /// Disables all histories of the directory. Only the first error is kept.
+    /// Disables this history after a storage error, along with the other histories that share its
+    /// database. If this is called more than once, only the first error is recorded.
     fn fail(&self, error: StoreError) -> HistoryError {
         let first = self.store.failed().get_or_init(|| {
             let error = if dir::is_damage(&error) {
-                let mut why = format!("{error}; the next start sets the directory aside");
+                let mut why = format!("{error}; the directory will be set aside at the next start");
                 if let Err(e) = dir::mark_broken(&self.dir, &error.to_string()) {
                     why += &format!(", but recording that failed: {e}");
                 }
@@ -983,8 +1016,8 @@ impl fmt::Debug for History {
     }
 }
 
-/// Finishes the block in `filling` and adds it to `closed`, unless it is empty. Then starts a new
-/// block that begins after revision `next`.
+/// Finishes the block that is being filled and adds it to the `closed` list, unless it is empty.
+/// Then starts a new block that begins after the revision `next`.
 fn close(filling: &mut Builder, closed: &mut Vec<Block>, next: Revision, sizes: Sizes) {
     if !filling.is_empty() {
         closed.push(filling.finish(&sizes));
@@ -992,9 +1025,9 @@ fn close(filling: &mut Builder, closed: &mut Vec<Block>, next: Revision, sizes: 
     filling.start_after(next);
 }
 
-/// Returns the [`Mark`]s (name hashes) of the apps and locks that a filter names, so that a read
-/// can skip blocks that have none of them. Returns `None` if the filter accepts any app or any
-/// lock, so that no block can be skipped.
+/// Returns the name hashes ([`Mark`]s) of the apps and locks that a filter selects. A read can skip
+/// blocks that contain none of these hashes. Returns `None` if the filter matches all apps or all
+/// locks, in which case no block can be skipped.
 fn marks(interest: &EventFilter) -> Option<Vec<Mark>> {
     let EventFilter { apps, kinds, locks, id: _, session: _, lock_request: _, readable: _ } =
         interest;
@@ -1010,7 +1043,7 @@ fn marks(interest: &EventFilter) -> Option<Vec<Mark>> {
     Some(marks)
 }
 
-/// Counts the events in `changes`. The change of one batch request can have thousands.
+/// Counts the events in `changes`. A single batch request can produce thousands.
 fn events_in(changes: &[Arc<Change>]) -> usize {
     changes.iter().map(|change| change.events.len()).sum()
 }

@@ -1,6 +1,9 @@
-//! A node's data on disk: the Raft log, the vote and the snapshots in [`disk`], and the event
-//! history in [`history`]. The state machine publishes each new [`version`] of the state for
-//! readers. Log and history are on a [`volume`].
+//! Stores a node's data on disk.
+//!
+//! - [`disk`] stores the Raft log, the vote and the snapshots.
+//! - [`history`] stores the event history.
+//! - [`version`] lets the state machine publish each new version of the state to readers.
+//! - [`volume`] abstracts the storage that holds the Raft log and the event history.
 //!
 //! The state itself and everything that changes it live in `roster-registry`.
 

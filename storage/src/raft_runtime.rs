@@ -1,5 +1,6 @@
-//! openraft's runtime: tokio, with election timeouts that follow the seed of `fastrand`. openraft's
-//! own generator cannot be seeded, so no simulation could repeat an election.
+//! The async runtime for openraft: tokio, with election timeouts derived from the seed of
+//! `fastrand`. openraft's own random generator cannot be seeded, so a simulation could not
+//! otherwise reproduce an election.
 
 use std::time::Duration;
 
@@ -9,7 +10,7 @@ use openraft::impls::TokioRuntime as Tokio;
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
 
-/// openraft's runtime for tokio, except for its random numbers.
+/// A wrapper around openraft's tokio runtime that replaces only its random number generator.
 #[derive(Debug)]
 pub struct RaftRuntime(Tokio);
 
@@ -36,7 +37,8 @@ impl AsyncRuntime for RaftRuntime {
         T: Future + Send + 'static,
         T::Output: Send + 'static,
     {
-        // With the box, tokio's code for a task is compiled once for each type of result.
+        // Boxing reduces code size: tokio's task code is compiled once per result type instead of
+        // once per future.
         Tokio::spawn(future.boxed())
     }
 

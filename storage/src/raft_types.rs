@@ -9,8 +9,11 @@ use roster_registry::command::{Outcome, Proposal};
 use roster_registry::names::NodeId;
 
 openraft::declare_raft_types!(
-    /// `leader_id_std` allows only one leader per term, unlike openraft's default. Roster needs
-    /// this because it recognizes the commands of a former leader by their term.
+    /// Roster's type configuration for openraft.
+    ///
+    /// It uses `leader_id_std`, which allows only one leader per term, unlike openraft's default.
+    /// Roster needs that guarantee because it uses a command's term to detect that the command came
+    /// from a former leader.
     pub TypeConfig:
         D = Proposal,
         R = Outcome,
@@ -28,8 +31,9 @@ pub struct PeerNode {
     pub peer: String,
     /// `host:port` of the API.
     pub api: String,
-    /// The random id of the node's data directory. A node that returns with another disk id may have
-    /// forgotten its vote, so it does not count as this member (invariant S14 in ARCHITECTURE.md).
+    /// The random id of the node's data directory. A node that comes back with a different disk id
+    /// may have lost its Raft vote, so it is not treated as the same member (invariant S14 in
+    /// ARCHITECTURE.md).
     pub disk_id: String,
 }
 

@@ -1,5 +1,5 @@
-//! The state as the state machine holds it, and the way in which readers get it: the state machine
-//! publishes a [`Version`] after each batch of entries.
+//! The applied state and how readers access it: the state machine publishes a [`Version`] after
+//! each batch of entries.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use roster_registry::events::Change;
 use roster_registry::names::{NodeId, Revision};
 use roster_registry::version::Version;
 
-/// A version of the state, with what Raft must know about it. This is the content of a snapshot.
+/// A version of the state, together with its Raft metadata. This is the content of a snapshot.
 #[derive(Clone, Debug, Default)]
 pub struct AppliedState {
     pub version: Arc<Version>,
@@ -33,9 +33,10 @@ impl AppliedState {
         Self { version: Arc::new(Version::new(catalog, revision)), applied, membership }
     }
 
-    /// Returns the initial state of a new cluster, in which all `members` vote. The cluster's Raft
-    /// log does not start at index 0, but after the catalog's revision `began_after`. So that
-    /// revision becomes the applied index.
+    /// Returns the initial state of a new cluster, in which all `members` are voters.
+    ///
+    /// A cluster's Raft log does not start at index 0, but after the catalog's `began_after`
+    /// revision. The applied index is therefore set to that revision.
     pub fn of_new_cluster(mut catalog: Catalog, members: BTreeMap<NodeId, PeerNode>) -> Self {
         catalog.set_voters(members.len() as u32);
         let applied = Some(LogId::new_term_index(0, catalog.clock().began_after.0));
@@ -99,7 +100,8 @@ pub trait Observer: Send + Sync + 'static {
     /// new state are unknown.
     fn replaced(&self, version: &Arc<Version>);
 
-    /// Called before Raft fails at an entry, or at a snapshot from the leader, of another version.
+    /// Called when a log entry or a snapshot from the leader cannot be read because another version
+    /// of Roster wrote it. Raft stops with an error right after this call.
     fn cannot_read(&self, data: &OtherVersion) {
         let _ = data;
     }
@@ -109,9 +111,10 @@ pub trait Observer: Send + Sync + 'static {
         let _ = loaded;
     }
 
-    /// Called before a snapshot is written. The future must persist whatever the
-    /// observer derived from the entries up to `upto`, such as the event history. A restarted node
-    /// replays only the entries after the snapshot.
+    /// Called before a snapshot is written. The returned future must persist everything that the
+    /// observer has derived from the log entries up to the revision `upto`, such as the event
+    /// history. This is necessary because a restarted node replays only the entries after the
+    /// snapshot.
     fn before_snapshot(&self, upto: Revision) -> BoxFuture<'_, ()> {
         let _ = upto;
         Box::pin(async {})

@@ -1,5 +1,6 @@
-//! The volume of a node's data directory. It provides the two stores that have threads and files of
-//! their own, so that a simulation can keep them in memory.
+//! An abstraction of the volume that holds a node's data directory. A volume provides the Raft log
+//! and the database for the event history. Both use their own threads and files, so simulations use
+//! this abstraction to replace them with in-memory implementations.
 
 use std::fmt::Debug;
 use std::io;
@@ -10,19 +11,20 @@ use crate::history::{Sled, Store, StoreError};
 
 /// The place where a node keeps its Raft log and its event history.
 pub trait Volume: Debug + Send + Sync {
-    /// Opens the log in `dir`, or creates both. Also returns the repairs made: writes that a
-    /// crash left incomplete are removed from the end of the log.
+    /// Opens the log in `dir`, creating the directory and the log if necessary. Also returns the
+    /// repairs made: writes that a crash left incomplete are removed from the end of the log.
     fn open_log(
         &self,
         dir: &Path,
         options: LogOptions,
     ) -> Result<(Box<dyn Log>, Vec<Repair>), DiskError>;
 
-    /// Opens the store of a history in `dir`, or creates both. For `segment_bytes`, see
-    /// [`crate::history::Sizes`].
+    /// Opens the history's store in `dir`, creating the directory and the store if necessary. For
+    /// `segment_bytes`, see [`crate::history::Sizes`].
     fn open_store(&self, dir: &Path, segment_bytes: usize) -> Result<Box<dyn Store>, StoreError>;
 
-    /// Returns the free bytes for `dir`, without those that are reserved for root.
+    /// Returns the free space in bytes on the file system of `dir`, excluding space reserved for
+    /// root.
     fn free_bytes(&self, dir: &Path) -> io::Result<u64>;
 }
 

@@ -1,28 +1,31 @@
-//! The places at which the fuzzer looks into a node, or steers it (docs/internals/simulation.md).
+//! Instrumentation macros through which the fuzzer observes and steers a node
+//! (docs/internals/simulation.md).
 //!
-//! - [`sometimes!`] marks a rare state, so that the fuzzer can tell which ones it never reaches.
-//! - [`limit!`] lets it shrink a limit, so that a small run has full queues and split batches.
-//! - [`level!`] lets it run a node as a later release.
-//! - [`may_stall!`] lets it hold up a task, as a thread that gets no CPU.
-//! - [`observe!`] shows it an event, for its checks.
+//! - [`sometimes!`] marks a rare state, so that the fuzzer can report the states it never reaches.
+//! - [`limit!`] lets the fuzzer shrink a limit, so that even a small run fills queues and splits
+//!   batches.
+//! - [`cluster_version!`] lets the fuzzer run a node as if it were a later release.
+//! - [`may_stall!`] lets the fuzzer pause a task, as if its thread were starved of CPU.
+//! - [`observe!`] reports an event to the fuzzer's invariant checks.
 //!
-//! Without the feature `simulation`, which only the tests switch on, they leave no code behind. With
-//! it, they do nothing on a thread without a probe.
+//! The macros compile to nothing unless the `simulation` feature is enabled, which only tests do.
+//! Even with the feature, they do nothing on a thread that has no probe installed.
 
 #[cfg(feature = "simulation")]
 pub mod simulation;
 
-/// Marks a rare state: `sometimes!("a watcher was closed as lagging")`, or with a condition in front
-/// of the text. The condition must have no effects. A text belongs to one place.
+/// Marks a rare state that the fuzzer should reach: `sometimes!("a watcher was closed as
+/// lagging")`. An optional condition, which must have no side effects, may precede the label. Each
+/// label must be unique in the code base.
 #[macro_export]
 macro_rules! sometimes {
-    ($text:literal) => {
-        $crate::sometimes!(true, $text)
+    ($label:literal) => {
+        $crate::sometimes!(true, $label)
     };
-    ($condition:expr, $text:literal) => {
+    ($condition:expr, $label:literal) => {
         $crate::simulated_or!(
             if $condition {
-                $crate::simulation::reach($crate::mark!($text))
+                $crate::simulation::reach($crate::mark!($label))
             },
             {
                 let _ = || -> bool { $condition };
@@ -31,8 +34,11 @@ macro_rules! sometimes {
     };
 }
 
-/// Returns a limit of a queue, a batch or a cache. In a simulation it may be 1, 2 or 3 instead, the
-/// same for the whole run wherever this expression is written.
+/// Marks a size limit for a queue, batch or cache. Normally, the macro returns its argument
+/// unchanged.
+///
+/// A simulation may shrink the limit to 1, 2 or 3 for a whole run. Call sites that pass the same
+/// expression get the same reduced limit.
 #[macro_export]
 macro_rules! limit {
     ($limit:expr) => {
@@ -40,7 +46,8 @@ macro_rules! limit {
     };
 }
 
-/// Returns the level of the binary. In a simulation it may be higher, as that of a later release.
+/// Takes the highest cluster version that this binary supports, and normally returns it unchanged.
+/// A simulation can make the macro return a higher version, to imitate a later release.
 #[macro_export]
 macro_rules! cluster_version {
     ($cluster_version:expr) => {
@@ -51,17 +58,18 @@ macro_rules! cluster_version {
     };
 }
 
-/// Marks a place in async code at which a simulation may hold the task up, while the node's other
-/// tasks go on. The text says what has stood still, and counts as a [`sometimes!`].
+/// Marks a point in async code where a simulation may pause the task while the node's other tasks
+/// keep running. The argument is a label that describes the paused operation. As with
+/// [`sometimes!`], the fuzzer reports the labels of any points that were never reached.
 #[macro_export]
 macro_rules! may_stall {
-    ($text:literal) => {
-        $crate::simulated_or!($crate::simulation::stall($crate::mark!($text)).await, ())
+    ($label:literal) => {
+        $crate::simulated_or!($crate::simulation::stall($crate::mark!($label)).await, ())
     };
 }
 
-/// Shows a value to the checks of a simulation, which recognize it by its type. The expression is
-/// not evaluated elsewhere.
+/// Reports a value to the simulation's invariant checks, which recognize it by its type. Outside a
+/// simulation, the expression is not evaluated.
 #[macro_export]
 macro_rules! observe {
     ($event:expr) => {

@@ -1,4 +1,4 @@
-//! The simulation's side of the macros.
+//! The interface between the macros and the simulator.
 
 use std::any::Any;
 use std::cell::OnceCell;
@@ -7,7 +7,7 @@ use std::pin::Pin;
 #[doc(hidden)]
 pub use inventory::submit;
 
-/// A use of [`sometimes!`](crate::sometimes) or [`may_stall!`](crate::may_stall).
+/// A call site of [`sometimes!`](crate::sometimes) or [`may_stall!`](crate::may_stall).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Mark {
     pub text: &'static str,
@@ -16,7 +16,7 @@ pub struct Mark {
 
 inventory::collect!(Mark);
 
-/// Returns all marks of this program, in no order.
+/// Returns all call sites of `sometimes!` and `may_stall!` in this binary, in no particular order.
 pub fn marks() -> impl Iterator<Item = Mark> {
     inventory::iter::<Mark>().copied()
 }
@@ -32,19 +32,21 @@ macro_rules! mark {
     }};
 }
 
-/// The time for which a task stands still.
+/// A future that completes when a stalled task may continue.
 pub type Stall = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// What the macros call. By default, they do nothing.
+/// The callbacks that the macros invoke. The default implementations do nothing.
 pub trait Probe {
     fn reach(&self, _: Mark) {}
 
-    /// Returns the small value of the limit that is written as `_name`, if it has one.
+    /// Returns a reduced value for a limit, or `None` to keep the normal value. `_name` identifies
+    /// the limit: it is the argument of the `limit!` macro, converted to a string.
     fn limit(&self, _name: &'static str) -> Option<u8> {
         None
     }
 
-    /// Returns by how much the level of the running process is higher than that of its code.
+    /// Returns an offset that is added to the cluster version that this binary supports. A nonzero
+    /// offset makes the node simulate a later release.
     fn versions_ahead(&self) -> u32 {
         0
     }
@@ -60,14 +62,15 @@ thread_local! {
     static PROBE: OnceCell<Box<dyn Probe>> = const { OnceCell::new() };
 }
 
-/// Makes the macros on this thread call `probe`. Panics if the thread has one already.
+/// Installs `probe` for the current thread. This crate's macros, such as `sometimes!`, then call
+/// the probe. Panics if the thread already has a probe.
 pub fn install(probe: impl Probe + 'static) {
-    let is_first = PROBE.with(|known| known.set(Box::new(probe)).is_ok());
-    assert!(is_first, "a thread has one probe");
+    let is_first = PROBE.with(|cell| cell.set(Box::new(probe)).is_ok());
+    assert!(is_first, "this thread already has a probe");
 }
 
-fn with<T>(ask: impl FnOnce(&dyn Probe) -> T) -> Option<T> {
-    PROBE.with(|probe| probe.get().map(|probe| ask(&**probe)))
+fn with<T>(call: impl FnOnce(&dyn Probe) -> T) -> Option<T> {
+    PROBE.with(|probe| probe.get().map(|probe| call(&**probe)))
 }
 
 #[doc(hidden)]

@@ -1,7 +1,7 @@
 //! Access control: tokens with their grants, and the grants that each command needs.
 //!
 //! Grants do not distinguish between apps, shard sets, locks and elections: a grant for `pay`
-//! covers everything that is called `pay`.
+//! applies to every object named `pay`.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -28,7 +28,8 @@ pub enum Level {
     Join,
     /// Change settings, and act on the instances, shards and locks of other clients.
     Operate,
-    /// Manage tokens and nodes. Can only be granted for everything, as `admin *`.
+    /// Manage tokens and nodes. This level cannot be restricted to a name or prefix, so it is
+    /// always written as `admin *`.
     Admin,
 }
 
@@ -46,15 +47,17 @@ impl Level {
     }
 }
 
-/// A level of access to the apps, shard sets, locks and elections that have a given name or name
-/// prefix. Written as `join pay` or `join pay-*`.
+/// A permission to access apps, shard sets, locks and elections. It consists of an access level and
+/// either a name or a name prefix. For example, `join pay` grants the access level `join` for the
+/// name `pay`, and `join pay-*` grants it for all names that start with `pay-`.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "SmolStr", into = "SmolStr")]
 pub struct Grant {
     level: Level,
     /// A full name, or a prefix if `is_prefix` is set.
     name: SmolStr,
-    /// True if the grant covers all names that begin with `name`, as in `join pay-*`.
+    /// True if the grant applies to all names that begin with `name`. Such a grant is written with
+    /// a trailing `*`, as in `pay-*`.
     is_prefix: bool,
 }
 
@@ -73,18 +76,18 @@ impl Grant {
     }
 }
 
-/// The reason why a text is not a grant.
+/// The reason why a string could not be parsed as a grant.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidGrant {
-    #[error("{0:?} is not a grant; write a level and names, such as \"join pay-*\"")]
+    #[error("{0:?} is not a grant; write an access level and a name, such as \"join pay-*\"")]
     NoPattern(SmolStr),
     #[error("{0:?} does not begin with read, join, operate or admin")]
     UnknownLevel(SmolStr),
     #[error("{0:?} has a * that is not at the end")]
     InnerStar(SmolStr),
-    #[error("{0:?} names something that cannot exist: {1}")]
+    #[error("{0:?} contains an invalid name: {1}")]
     InvalidName(SmolStr, crate::names::InvalidName),
-    #[error("{0:?} is not possible: admin is only for all names, \"admin *\"")]
+    #[error("{0:?} is invalid: admin can only be granted for all names, as \"admin *\"")]
     AdminOfSome(SmolStr),
 }
 
@@ -144,8 +147,8 @@ impl fmt::Debug for Grant {
 #[serde(transparent)]
 pub struct Grants(pub Vec<Grant>);
 
-/// The names that a caller may read. Lists and watches that ask for no name show these. The default
-/// is all names.
+/// The set of names that a caller may read. List requests and watches that have no name filter
+/// return only objects with these names. The default is all names.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Readable(Option<Arc<[Grant]>>);
 
@@ -159,17 +162,18 @@ impl Readable {
     }
 }
 
-/// The grant that a caller lacks.
+/// The reason why a caller is not authorized, usually a grant that it does not have.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Missing {
     #[error("it needs the grant {:?}", format!("{} {name}", .level.as_str()))]
     ForName { level: Level, name: SmolStr },
     #[error("it needs the grant \"{} *\"", .0.as_str())]
     ForAll(Level),
-    /// The caller needs a grant of this level, no matter for which name.
-    #[error("it needs a grant of the level \"{}\"", .0.as_str())]
+    /// The caller needs a grant with at least this access level, but has none. It does not matter
+    /// which names the grant covers.
+    #[error("it needs a grant with the access level \"{}\"", .0.as_str())]
     ForSome(Level),
-    #[error("its grants have changed since the request began; ask again")]
+    #[error("its grants changed while the request was in progress; retry the request")]
     Changed,
     #[error("only the leader may propose this command")]
     LeaderOnly,
@@ -181,7 +185,8 @@ impl Grants {
         Self(vec![Grant::of_everything()])
     }
 
-    /// Requires a grant of at least this level for the app, shard set, lock or election `name`.
+    /// Checks that the caller has at least `level` access to the app, shard set, lock or election
+    /// `name`.
     pub fn require(&self, level: Level, name: &str) -> Result<(), Missing> {
         if self.0.iter().any(|grant| grant.level >= level && grant.covers(name)) {
             Ok(())
@@ -190,13 +195,14 @@ impl Grants {
         }
     }
 
-    /// Requires the grant `join` for every name by which others find an instance of `app`.
+    /// Checks that the caller has the `join` grant for `app` and for each of the instance's
+    /// aliases.
     pub fn require_for_instance(&self, app: &AppName, aliases: &[SmolStr]) -> Result<(), Missing> {
         self.require(Level::Join, app.as_str())?;
         aliases.iter().try_for_each(|alias| self.require(Level::Join, alias))
     }
 
-    /// Requires a grant of at least this level for `*`, which covers all names.
+    /// Checks that the caller has at least `level` access to all names, i.e. a grant for `*`.
     pub fn require_for_all(&self, level: Level) -> Result<(), Missing> {
         if self.0.iter().any(|grant| grant.level >= level && grant.covers_all()) {
             Ok(())
@@ -205,7 +211,8 @@ impl Grants {
         }
     }
 
-    /// Returns the names that these grants permit to read. Fails if there is none.
+    /// Returns the set of object names, such as app names, that the caller has permission to read.
+    /// Fails if the set is empty.
     pub fn readable(&self) -> Result<Readable, Missing> {
         self.require_for_some(Level::Read)?;
         let is_all = self.require_for_all(Level::Read).is_ok();
@@ -213,13 +220,17 @@ impl Grants {
         Ok(Readable((!is_all).then(|| self.0.iter().map(read).collect())))
     }
 
-    /// Requires that these grants permit to read exactly `names`. So a list or a watch ends when it
-    /// would show too much, and also when it would lack something.
+    /// Checks that these grants still give read access to exactly the names in `names`.
+    ///
+    /// A running list request or watch uses this check to stop when its token's permissions change.
+    /// Otherwise the results could include objects that have become forbidden, or omit objects that
+    /// have become readable.
     pub fn require_readable(&self, names: &Readable) -> Result<(), Missing> {
         if self.readable()? == *names { Ok(()) } else { Err(Missing::Changed) }
     }
 
-    /// Requires a grant of at least this level, no matter for which name.
+    /// Checks that the caller has at least one grant (permission) with access level `level` or
+    /// higher, regardless of what the grant applies to.
     pub fn require_for_some(&self, level: Level) -> Result<(), Missing> {
         if self.0.iter().any(|grant| grant.level >= level) {
             Ok(())
@@ -231,7 +242,7 @@ impl Grants {
 
 impl Command {
     /// Checks that a caller with these grants may propose the command. Renewing or closing a
-    /// session needs no grant: its full id is a secret, and every client that knows it may do so.
+    /// session needs no grant: the full session id is a secret, and knowing it is sufficient.
     pub fn authorize(&self, grants: &Grants) -> Result<(), Missing> {
         use Level::{Admin, Join, Operate, Read};
         match self {
@@ -319,16 +330,18 @@ impl BatchItem {
 pub struct Token {
     pub grants: Grants,
     pub quotas: Quotas,
-    /// A note for people; may be empty.
+    /// A human-readable note; may be empty.
     pub note: SmolStr,
     /// The secrets that are valid, oldest first: at most `TOKEN_SECRETS_MAX`.
     pub secrets: Vec<Secret>,
     /// The revision of the token's last change, used as its `ETag`.
     pub revision: Revision,
-    /// The revision of the last change that replaced the grants or immediately invalidated a
-    /// secret. Commands that were authorized against an older version of the token are rejected.
+    /// The revision at which the token was last restricted, meaning that its grants were replaced
+    /// or one of its secrets was invalidated immediately. Commands that were authorized before this
+    /// revision are rejected.
     pub restricted_at: Revision,
-    /// The secret that expired last. It permits nothing, but whoever shows it is told why.
+    /// The most recently expired secret. It grants no access, and is retained only so that a client
+    /// that presents it gets a specific error.
     pub expired: Option<Secret>,
 }
 
@@ -338,13 +351,14 @@ pub struct Author {
     /// The token's name, or `local` for callers that use a node's admin socket and so need no
     /// token.
     pub name: TokenName,
-    /// The token's revision as known to the node that authorized the command. The state machine
-    /// rejects the command if the token was restricted after this revision (see
-    /// [`Token::restricted_at`]).
+    /// The token's revision at the time when the node authorized the command. The state machine
+    /// rejects the command if the token's permissions were replaced or one of its secrets was
+    /// invalidated after this revision (see [`Token::restricted_at`]).
     pub known_at: Revision,
 }
 
-/// The author name for callers that use a node's admin socket. No token can have this name.
+/// The name that identifies callers on a node's admin socket, for example as the author of a
+/// change. No token can have this name.
 pub const LOCAL: &str = "local";
 
 /// One of a token's secrets, which a client presents to authenticate. A token has several valid
@@ -352,18 +366,22 @@ pub const LOCAL: &str = "local";
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Secret {
     pub digest: Digest,
-    /// The leader's wall clock when the secret was created, milliseconds since 1970, for display.
+    /// The leader's wall-clock time when the secret was created, in milliseconds since 1970. Only
+    /// for display.
     pub created_at_ms: u64,
     /// The time at which the secret expires, in milliseconds of cluster time. `None` if it never
     /// expires.
     pub expires_at_ms: Option<u64>,
-    /// The expiry time on the leader's wall clock. A node also rejects the secret once its own wall
-    /// clock has passed this time. `expires_at_ms` alone is not enough, because cluster time does
-    /// not advance during an outage, or between a backup and its restore.
+    /// The time at which the secret expires, according to the leader's wall clock. A node rejects
+    /// the secret once its own wall clock has passed this time.
+    ///
+    /// This check is needed in addition to `expires_at_ms`, which is measured in cluster time.
+    /// Cluster time stops during an outage, and between a backup and its restore.
     pub expires_wall_ms: Option<u64>,
 }
 
-/// The SHA-256 of a token as a client sends it, `rst_<name>_<secret>`. Nodes store only this hash.
+/// The SHA-256 hash of the full token string, `rst_<name>_<secret>`, that a client sends. Nodes
+/// store only this hash.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Digest(pub [u8; 32]);
 
@@ -374,8 +392,8 @@ impl fmt::Debug for Digest {
 }
 
 impl Token {
-    /// Returns the limit that was set for a quota, or else `default`. A token with `admin *` has no
-    /// default limits, since it could raise them.
+    /// Returns the token's limit for `quota`, or `default` if no limit was set. A token with the
+    /// grant `admin *` is exempt from default limits, because it could raise them anyway.
     pub fn quota(&self, quota: Quota, default: u64) -> Option<u64> {
         let has_defaults = || self.grants.require_for_all(Level::Admin).is_err();
         self.quotas.get(&quota).copied().or_else(|| has_defaults().then_some(default))
@@ -413,15 +431,16 @@ impl Token {
 }
 
 impl Access {
-    /// Rejects a command if its author's token was revoked or restricted (see
-    /// [`Token::restricted_at`]) in a revision that the authorizing node had not seen yet.
+    /// Rejects a command that was authorized with an outdated token. This happens if the token was
+    /// revoked or restricted, but the authorizing node had not applied that change yet. See
+    /// [`Token::restricted_at`].
     pub(crate) fn confirm(&self, author: &Author) -> Result<(), Rejection> {
         let is_unchanged = |token: &Arc<Token>| token.restricted_at <= author.known_at;
         let token = self.tokens.get(&author.name);
         if author.name.as_str() == LOCAL || token.is_some_and(is_unchanged) {
             Ok(())
         } else {
-            sometimes!("a token was revoked while its write was on its way");
+            sometimes!("a token was revoked while its write was in flight");
             Err(Rejection::TokenRestricted(author.name.clone()))
         }
     }
@@ -523,8 +542,8 @@ mod tests {
         let ends: Vec<_> = token.secrets.iter().map(|secret| secret.expires_at_ms).collect();
         assert_eq!(ends, [Some(61_000), None]);
         token.rotate(secret(3), (2_000, 6_000), 90_000);
-        let kept: Vec<_> = token.secrets.iter().map(|secret| secret.digest.0[0]).collect();
-        assert_eq!(kept, [2, 3], "there are two at most");
+        let retained: Vec<_> = token.secrets.iter().map(|secret| secret.digest.0[0]).collect();
+        assert_eq!(retained, [2, 3], "a token has at most two secrets");
         token.rotate(secret(4), (3_000, 7_000), 0);
         assert_eq!(token.secrets, [secret(4)]);
     }

@@ -1,5 +1,5 @@
-//! The version of this program, and the error for data that only another version can read
-//! (invariant S24, docs/internals/formats.md).
+//! Identifies the version of this binary. Also defines the error that is returned when reading data
+//! requires a different version of Roster. See invariant S24 and docs/internals/formats.md.
 
 use std::fmt;
 
@@ -9,7 +9,8 @@ use smol_str::SmolStr;
 
 use crate::command::CLUSTER_VERSION;
 
-/// A build of Roster. Files name the one that wrote them, in this form for ever.
+/// Identifies a build of Roster. Data files record which build wrote them, so the encoding of this
+/// struct must never change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Binary {
     pub version: SmolStr,
@@ -18,7 +19,9 @@ pub struct Binary {
 }
 
 impl Binary {
-    /// Returns the running one. A simulation may give a node a higher level than [`CLUSTER_VERSION`].
+    /// Returns the release number of the running binary and the cluster version (data format
+    /// version) that it supports. The cluster version is normally [`CLUSTER_VERSION`], but may be
+    /// higher in a simulation.
     pub fn this() -> Self {
         Self {
             version: SmolStr::new_static(env!("CARGO_PKG_VERSION")),
@@ -26,7 +29,8 @@ impl Binary {
         }
     }
 
-    /// Compares the levels, and then the numbers of the versions.
+    /// Returns whether this build is newer than `other`, comparing first the cluster versions and
+    /// then the release numbers.
     pub fn is_newer_than(&self, other: &Self) -> bool {
         let numbers = |of: &Self| -> Vec<u32> {
             let version = of.version.split(['.', '-']).map_while(|part| part.parse().ok());
@@ -38,23 +42,28 @@ impl Binary {
 
 impl fmt::Display for Binary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Roster {} (level {})", self.version, self.cluster_version)
+        write!(f, "Roster {} (cluster version {})", self.version, self.cluster_version)
     }
 }
 
-/// Checks that this binary can be a member of a cluster of this `cluster_version`.
-pub fn ensure_cluster_version(cluster_version: u32) -> Result<(), String> {
+/// The error for a cluster version that is newer than this binary supports.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the cluster version is {0}")]
+pub struct UnsupportedClusterVersion(pub u32);
+
+/// Checks that this binary is new enough to be a member of a cluster at `cluster_version`.
+pub fn ensure_cluster_version(cluster_version: u32) -> Result<(), UnsupportedClusterVersion> {
     if cluster_version > Binary::this().cluster_version {
-        return Err(format!("the cluster has level {cluster_version}"));
+        return Err(UnsupportedClusterVersion(cluster_version));
     }
     Ok(())
 }
 
-/// Data that matches its checksums, and that this binary cannot read. It is not damaged, so it must
-/// be left as it is.
+/// The error for data that passes its checksums but that this binary cannot read, because another
+/// version wrote it. The data is not damaged, so it must not be modified.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub struct OtherVersion {
-    /// The file or the log entry.
+    /// The name of the file or log entry that could not be read.
     pub data: String,
     pub why: String,
     pub writer: Option<Binary>,
@@ -65,7 +74,7 @@ impl OtherVersion {
         Self { data: data.to_string(), why: why.to_string(), writer: None }
     }
 
-    /// Names the writer, unless it is known already.
+    /// Records which build wrote the data, unless that is already set.
     pub fn written_by(self, writer: Option<Binary>) -> Self {
         Self { writer: self.writer.or(writer), ..self }
     }
@@ -79,8 +88,8 @@ impl fmt::Display for OtherVersion {
         let writer = writer.map_or("another version".into(), Binary::to_string);
         write!(
             f,
-            "{data} is intact, but {writer} wrote it, and this is {this}, which cannot read it: \
-             {why}. It was left as it is: use the version that wrote it \
+            "{data} was written by {writer}. This binary is {this}, which cannot read that data: \
+             {why}. The data is intact and was left unchanged; use the version that wrote it \
              (/usr/share/doc/roster/docs/operating/upgrades.md, \"Data of another version\")"
         )
     }
@@ -91,7 +100,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn binaries_are_ordered_by_level_and_then_by_the_numbers_of_their_versions() {
+    fn binaries_are_ordered_by_cluster_version_and_then_by_release_number() {
         let all = [("0.9.0", 1), ("0.10.0", 1), ("0.10.1-rc.1", 1), ("0.2.0", 2)];
         let all = all
             .map(|(version, cluster_version)| Binary { version: version.into(), cluster_version });

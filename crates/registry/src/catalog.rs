@@ -1,6 +1,6 @@
-//! The replicated state: apps, instances, sessions and all else that commands change. Its maps are
-//! persistent data structures (clones share memory), so a clone is cheap, and readers and snapshots
-//! can use one without blocking writers.
+//! The replicated state: apps, instances, sessions and everything else that commands change. Its
+//! maps are persistent data structures (clones share memory), so a clone is cheap, and readers and
+//! snapshots can use one without blocking writers.
 //!
 //! [`Catalog::apply`] is the only way to change the state. It is a pure function of the state, the
 //! entry's position and the command: no clock, no randomness, no map whose order differs between
@@ -42,7 +42,7 @@ use crate::command::{Command, Outcome, Rejection, ReleasedBy, Reply};
 use crate::events::{Address, Event};
 use crate::eviction::{EvictionMode, Scope, SelfPreservation};
 use crate::limits::{
-    CASE_VARIANTS_MAX, SPELLED_BYTES_MAX, STATE_HASH_EVERY, STATE_HASHES_RETAINED,
+    CASE_INSENSITIVE_BYTES_MAX, CASE_VARIANTS_MAX, STATE_HASH_EVERY, STATE_HASHES_RETAINED,
     TIMERS_PER_ENTRY_MAX,
 };
 use crate::lock::{LockOwner, LockQueue};
@@ -81,40 +81,43 @@ pub struct Catalog {
     /// Instances attached to each shared session. Private sessions are not listed: each has a
     /// single instance, which is stored in its [`Session`].
     held: OrdSet<(SessionId, InstanceKey)>,
-    /// The sessions of agents, by the names of their hosts.
+    /// The agents' sessions, indexed by host name.
     agents: OrdSet<(HostName, SessionId)>,
     /// Sessions that are suspect: their TTL has passed without a heartbeat, but they are not
     /// evicted yet.
     suspects: OrdSet<SessionId>,
-    /// Index of the lock queues: maps (owner, lock or election) to the revision at which the owner
-    /// joined the queue. The queue stores the owner's request under that revision.
+    /// An index into the lock queues. Maps an owner and a lock (or election) to the revision at
+    /// which the owner joined that lock's queue. That revision is the key of the owner's request in
+    /// the queue.
     lock_requests: OrdMap<(LockOwner, LockKey), Revision>,
     /// Timers, sorted by the time at which they fire. That time is in milliseconds of cluster time,
     /// a clock that advances only while there is a leader.
     due: OrdSet<(u64, Timer)>,
-    /// What each token has stored.
+    /// The storage used by each token, for enforcing quotas.
     ledger: usage::Ledger,
     /// See [`Self::freed_bytes`].
     freed_bytes: u64,
-    /// Number of live instances of all apps.
+    /// Number of live instances across all apps.
     instances: u64,
     /// Objects that the log entry being applied has changed. Their events are emitted at the end of
     /// the entry, so this is empty between entries.
     touched: PendingChanges,
 }
 
-/// Rings, shard sets and locks that the log entry being applied has changed. One entry may change
-/// them several times, but emits a single event for each, at its end.
+/// The rings, shard sets and locks that the current log entry has changed so far. An entry may
+/// change the same object several times. Only one event is emitted per object, after the whole
+/// entry has been applied.
 #[derive(Clone, Debug, Default)]
 struct PendingChanges {
-    /// The token that sent the entry's command, for whose quotas new objects count.
+    /// The token that sent the entry's command. New objects count against its quotas.
     author: Option<TokenName>,
-    /// Changed rings, each with its hash from before the entry. The state hash still contains that
-    /// old hash, which is replaced at the end of the entry.
+    /// The changed rings, each with the hash that it had before this log entry. At the end of the
+    /// entry, the state hash is updated by replacing that old hash with the new one.
     rings: BTreeMap<AppName, store::RingHash>,
-    /// Apps whose ring was near its size limit (`RING_SLOTS_MAX`) when this log entry freed room on
-    /// it. Instances that did not fit on the ring are added at the end of the entry.
-    rings_with_room: BTreeSet<AppName>,
+    /// Apps in which this log entry freed slots on a nearly full hash ring (see `RING_SLOTS_MAX`).
+    /// Some of their instances may have been left off the ring for lack of space. The last step of
+    /// applying the entry adds those instances to the ring.
+    rings_with_free_slots: BTreeSet<AppName>,
     shard_sets: BTreeSet<ShardSetName>,
     /// Workers that left a shard set in this log entry, even if they then registered again. Their
     /// assignments end with the reason `WorkerLeft`.
@@ -122,10 +125,11 @@ struct PendingChanges {
     /// The previous address of each instance that this log entry removed or changed. Used to find
     /// the shards whose address has changed.
     addresses: BTreeMap<InstanceKey, Address>,
-    /// Locks and elections that lost a holder or a waiter, and may now be granted to the next one.
+    /// Locks and elections that lost a holder or a waiter, so that the next waiter may now acquire
+    /// them.
     locks: BTreeSet<LockKey>,
-    /// Shard sets that now take their workers from another app, each with the app that provided
-    /// them before this log entry.
+    /// The shard sets that this log entry switched to workers from a different app. Each value is
+    /// the app that provided the workers before the switch.
     previous_workers: BTreeMap<ShardSetName, AppName>,
 }
 
@@ -147,14 +151,16 @@ impl Timer {
     }
 }
 
-/// The result of one command. A rejected command changes nothing and emits no events. Timers that
-/// fire in the same log entry still take effect.
+/// The result of one command. A rejected command changes nothing and emits no events. Applying a
+/// log entry also fires any timers that are due, and those take effect even if the command is
+/// rejected.
 type ApplyResult<R = Reply> = Result<R, Rejection>;
 
 impl Catalog {
     /// Returns the state of a new cluster, whose revisions begin after `began_after`.
     ///
-    /// Pass the highest [level](crate::command::CLUSTER_VERSION) that all members support.
+    /// Pass the highest [cluster version](crate::command::CLUSTER_VERSION) that all members
+    /// support.
     pub fn of_new_cluster(
         began_after: Revision,
         cluster_version: u32,
@@ -172,8 +178,8 @@ impl Catalog {
         self.clock.voters = count;
     }
 
-    /// Applies one log entry and returns the result and the events. Entries must come in log order,
-    /// each once.
+    /// Applies one log entry and returns its outcome and events. Entries must be applied in log
+    /// order, exactly once.
     pub fn apply(&mut self, at: At, command: Command) -> (Outcome, Vec<Event>) {
         self.apply_by(at, command, None)
     }
@@ -281,9 +287,12 @@ impl Catalog {
     /// Advances cluster time to the log entry's time, and fires the timers that are due. Cluster
     /// time is a clock that runs only while there is a leader, and never goes back.
     ///
-    /// If `with_events` is false, stops before the first timer that emits events; the leader soon
-    /// proposes a [`Command::Tick`] to fire the rest. Pass false if a client with a token sent the
-    /// entry's command: the event history would attribute the timers' events to that client.
+    /// If `with_events` is false, this function stops at the first timer that would emit events,
+    /// without firing it. The leader proposes a [`Command::Tick`] soon afterwards to fire the
+    /// remaining timers.
+    ///
+    /// Pass false if the command came from a client with an access token. Otherwise, the event
+    /// history would wrongly show that client as the cause of the timer events.
     fn advance(&mut self, at: At, with_events: bool, events: &mut Vec<Event>) {
         self.clock.cluster_ms = self.clock.cluster_ms.max(at.stamp.cluster_ms);
         self.clock.wall_ms = at.stamp.wall_ms;
@@ -305,14 +314,15 @@ impl Catalog {
         }
     }
 
-    // Methods that only read.
+    // Read-only methods.
 
-    /// Returns the cluster-wide times, counters and settings as of the last applied command.
+    /// Returns the cluster's timestamps, counters and settings as of the last applied command.
     pub fn clock(&self) -> Clock {
         self.clock
     }
 
-    /// Returns the hash over all replicated records, equal on all nodes at the same applied index.
+    /// Returns the hash of all replicated records. Nodes that have applied the same log index have
+    /// the same hash.
     pub fn state_hash(&self) -> u64 {
         self.hash.with_clock(&self.clock)
     }
@@ -346,27 +356,31 @@ impl Catalog {
         self.apps.range::<_, AppName>((after.map_or(Unbounded, Excluded), Unbounded))
     }
 
-    /// Like [`Self::app`], but also returns a reference to the name in the catalogue.
+    /// Returns an app together with its stored name, like `get_key_value` on a map. Use
+    /// [`Self::app`] to get only the app.
     pub fn app_entry(&self, app: &AppName) -> Option<(&AppName, &Arc<App>)> {
         self.apps.get_key_value(app)
     }
 
-    /// Returns the names of the apps that equal `name` but for the case of their letters, at most
-    /// [`CASE_VARIANTS_MAX`]. It follows only the spellings with which the name of some app begins. The
-    /// usual spellings are included even if no such app exists yet.
+    /// Returns case variants of `name`, for a case-insensitive lookup of apps.
+    ///
+    /// The result always includes `name` itself and its upper-case and lower-case forms, whether or
+    /// not those apps exist. It also includes up to [`CASE_VARIANTS_MAX`] names of existing apps
+    /// that match `name` when case is ignored.
     pub fn case_variants(&self, name: &AppName) -> BTreeSet<AppName> {
-        let begins_a_name = |begin: &String| {
-            let Ok(name) = AppName::new(begin.clone()) else { return true };
+        let is_prefix_of_app = |prefix: &String| {
+            let Ok(name) = AppName::new(prefix.clone()) else { return true };
             let next = self.apps.range::<_, AppName>(&name..).next();
-            next.is_some_and(|(next, _)| next.as_str().starts_with(begin.as_str()))
+            next.is_some_and(|(next, _)| next.as_str().starts_with(prefix.as_str()))
         };
         let name = name.as_str();
-        let mut found = Vec::from_iter((name.len() <= SPELLED_BYTES_MAX).then(String::new));
+        let mut found =
+            Vec::from_iter((name.len() <= CASE_INSENSITIVE_BYTES_MAX).then(String::new));
         for letter in name.chars() {
             let cases = BTreeSet::from([letter.to_ascii_lowercase(), letter.to_ascii_uppercase()]);
             let longer =
-                found.iter().flat_map(|begin| cases.iter().map(move |c| format!("{begin}{c}")));
-            found = longer.filter(begins_a_name).take(CASE_VARIANTS_MAX).collect();
+                found.iter().flat_map(|prefix| cases.iter().map(move |c| format!("{prefix}{c}")));
+            found = longer.filter(is_prefix_of_app).take(CASE_VARIANTS_MAX).collect();
         }
         found.extend([name.to_uppercase(), name.to_lowercase(), name.into()]);
         found.into_iter().filter_map(|name| AppName::new(name).ok()).collect()
@@ -394,7 +408,7 @@ impl Catalog {
         self.sessions.iter().map(|(id, s)| (*id, s))
     }
 
-    /// Returns the sessions after `session` in the order in which they were opened.
+    /// Returns the sessions that were opened after `session`, oldest first.
     pub fn sessions_after(
         &self,
         session: Option<SessionId>,
@@ -430,13 +444,13 @@ impl Catalog {
         held.map(|(_, key)| key.clone())
     }
 
-    /// Returns the sessions that miss heartbeats and are not evicted yet, in order.
+    /// Returns the suspect sessions (expired, but not evicted yet), in id order.
     pub fn suspects(&self) -> impl Iterator<Item = SessionId> + '_ {
         self.suspects.iter().copied()
     }
 
-    /// Returns the suspect sessions (expired, but not evicted yet) whose ids follow `session`. Does
-    /// not iterate over the earlier ones.
+    /// Returns the suspect sessions (expired, but not evicted yet) whose ids are greater than
+    /// `session`. Seeks to that id instead of scanning from the start.
     pub fn suspects_after(
         &self,
         session: Option<SessionId>,
@@ -453,8 +467,8 @@ impl Catalog {
         self.preserved_scopes.iter()
     }
 
-    /// Returns the groups of instances ([`Scope`]) in which self-preservation is active, starting
-    /// after `scope` in sort order.
+    /// Returns each [`Scope`] (group of instances) in which self-preservation is slowing down
+    /// evictions. The scopes are sorted, and the iterator starts after `scope`.
     pub fn preserved_scopes_after<'a>(
         &'a self,
         scope: Option<&Scope>,
@@ -478,7 +492,7 @@ impl Catalog {
     }
 
     /// Returns the override (`draining` or `maintenance`) that an operator has set for an instance
-    /// id. Maintenance can exist while no instance has that id.
+    /// id. A `maintenance` override can exist even if no instance with that id is registered.
     pub fn override_of(&self, key: &InstanceKey) -> Option<&Override> {
         self.overrides.get(key)
     }
@@ -487,8 +501,8 @@ impl Catalog {
         self.overrides.len()
     }
 
-    /// Returns the overrides (`draining` or `maintenance`) of one app's instances, in id order.
-    /// Includes those of instances that are not registered.
+    /// Returns the state overrides (`draining` or `maintenance`) for one app, sorted by instance
+    /// id. An override is included even if its instance is not currently registered.
     pub fn overrides_of<'a>(
         &'a self,
         app: &'a AppName,
@@ -498,7 +512,7 @@ impl Catalog {
             .take_while(move |(key, _)| key.app == *app)
     }
 
-    /// Returns the overrides of all apps after `after`, in the order of their keys.
+    /// Returns the overrides of all apps in key order, starting after `after`.
     pub fn overrides_after(
         &self,
         after: Option<&InstanceKey>,
@@ -507,8 +521,9 @@ impl Catalog {
         self.overrides.range::<_, InstanceKey>((from, Unbounded))
     }
 
-    /// Returns the state of an instance as clients see it: the state that an override sets, else
-    /// that of its health, else suspect or up. An unknown instance without an override counts as up.
+    /// Returns the state of an instance as clients see it. An operator's override has the highest
+    /// priority, then any health status other than healthy. If neither applies, the state is
+    /// `suspect` or `up`. An unknown instance without an override counts as `up`.
     pub fn state_of(&self, key: &InstanceKey) -> State {
         match self.overrides.get(key) {
             Some(value) => value.state.into(),
@@ -523,17 +538,18 @@ impl Catalog {
 
     /// Counts an app's live instances by state.
     pub fn counts(&self, name: &AppName) -> Counts {
-        let own = self.apps.get(name).map(|app| app.counts).unwrap_or_default();
-        self.overridden(own, self.overrides_of(name))
+        let base = self.apps.get(name).map(|app| app.counts).unwrap_or_default();
+        self.overridden(base, self.overrides_of(name))
     }
 
     /// Counts the live instances of all apps by state.
     pub fn total_counts(&self) -> Counts {
-        let own = self.apps.values().flat_map(|app| State::ALL.map(|it| (it, app.counts[it])));
-        self.overridden(own.collect(), self.overrides.iter())
+        let base = self.apps.values().flat_map(|app| State::ALL.map(|it| (it, app.counts[it])));
+        self.overridden(base.collect(), self.overrides.iter())
     }
 
-    /// Moves each live instance with an override to the state that the override sets.
+    /// Adjusts `counts` for overrides: each live instance that an operator has set to `draining` or
+    /// `maintenance` is counted under that state instead of its own.
     fn overridden<'a>(
         &self,
         mut counts: Counts,
@@ -554,10 +570,11 @@ mod tests {
     use super::*;
     use crate::command::{AppPolicy, Condition, PutApp, Stamp};
 
-    /// The event history attributes all events of a log entry to its author, the token of the
-    /// client that sent the command. So timers must not emit events in such an entry.
+    /// Timers must not emit events in a log entry that a client sent with a token. The event
+    /// history attributes all events in an entry to that token, and would wrongly include the
+    /// timers' events.
     #[test]
-    fn an_entry_with_an_author_has_no_events_of_timers() {
+    fn an_entry_with_an_author_emits_no_timer_events() {
         let at = |index| At {
             revision: Revision(index),
             term: 1,

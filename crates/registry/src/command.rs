@@ -32,36 +32,38 @@ use crate::quota::{Quota, Quotas};
 use crate::records::Host;
 use crate::shards::scaling::ScalingPolicy;
 
-/// The level of this binary: the newest format version of commands and records that it supports. A
-/// change of a command, a record or a message between nodes raises this number
-/// (docs/internals/formats.md).
+/// The highest cluster version that this binary supports, i.e. the newest format of commands and
+/// records that it can read. Any change to a command, a record or a message between nodes must
+/// increase this number (docs/internals/formats.md).
 ///
-/// The cluster has its own level and uses no newer format. An operator raises the cluster's level
-/// once all nodes are upgraded, so no node receives anything that it cannot read.
+/// A cluster never uses a format newer than its current cluster version. An operator raises that
+/// version once all nodes are upgraded, so no node receives anything that it cannot read.
 pub const CLUSTER_VERSION: u32 = 1;
 
-/// The lowest level that a cluster can have.
+/// The lowest possible cluster version.
 pub const FIRST_CLUSTER_VERSION: u32 = 1;
 
 /// A command together with the type of its reply.
 pub trait Operation: Into<Command> {
     type Reply;
 
-    /// Returns the content of a reply to this command, or else the reply to another one.
+    /// Extracts this command's reply type from `reply`. Returns `reply` unchanged as the error if
+    /// it belongs to a different command.
     fn reply(reply: Reply) -> Result<Self::Reply, Reply>;
 }
 
 /// Defines [`Command`], [`Reply`] and each [`Operation`] from lines of the form `command -> reply`.
 macro_rules! commands {
     ($($(#[$comment:meta])* $name:ident -> $reply:ty,)*) => {
-        /// A replicated command. Encoded with field names, so that later versions can read it. All its
-        /// parts reject unknown fields, so that no node applies half of it (invariant S24).
+        /// A replicated command. It is encoded with field names, so that later versions can read
+        /// it. All nested types reject unknown fields, so that no node applies a command that it
+        /// only partly understands (invariant S24).
         #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
         pub enum Command {
             $($(#[$comment])* $name($name),)*
-            /// Advances the replicated clock ([`Stamp::cluster_ms`]). Only log entries move that clock, so
-            /// without ticks no timer would fire while there are no writes. Also ends the grace period
-            /// after a restore, once its time is over.
+            /// Advances the replicated clock ([`Stamp::cluster_ms`]). That clock only moves when a
+            /// log entry is applied, so ticks are needed to fire timers in an idle cluster. A tick
+            /// also ends the grace period that follows a restore, once that period has elapsed.
             Tick,
         }
 
@@ -84,7 +86,7 @@ macro_rules! commands {
                 type Reply = $reply;
 
                 fn reply(reply: Reply) -> Result<$reply, Reply> {
-                    if let Reply::$name(own) = reply { Ok(own) } else { Err(reply) }
+                    if let Reply::$name(inner) = reply { Ok(inner) } else { Err(reply) }
                 }
             }
         )*
@@ -96,22 +98,23 @@ commands! {
     PutApp -> Put,
     /// Deletes an app; with `cascade`, its instances and documents too.
     DeleteApp -> Removed,
-    /// Registers an instance. If its id is registered already, either updates that instance in
-    /// place, or ends it and begins a new registration (a new incarnation).
+    /// Registers an instance. An existing instance with the same id is normally updated in place.
+    /// In some cases, such as a process restart, it is replaced by a new registration (a new
+    /// incarnation) instead.
     Register -> Registered,
     /// Changes metadata, tags, weight, payload or health of a live instance. Does not count as a
     /// heartbeat.
     Patch -> Incarnation,
-    /// Removes an instance and its shard.
+    /// Removes an instance. If a shard represents the instance, that shard is deleted too.
     Deregister -> Incarnation,
-    /// An operator sets an instance to draining or maintenance. Only maintenance stays when the
-    /// instance restarts, and can be set before it registers.
+    /// Sets an instance to draining or maintenance, at an operator's request. Unlike a drain,
+    /// maintenance survives a restart of the instance and can be set before the instance registers.
     PutOverride -> (),
     ClearOverride -> (),
-    /// Replaces a document of an app as a whole.
+    /// Writes one of an app's documents, replacing any previous value.
     PutDocument -> Put,
     DeleteDocument -> (),
-    /// Enables the ring of an app, or changes it.
+    /// Creates an app's hash ring, or changes the ring's settings.
     PutRing -> RingPut,
     DeleteRing -> (),
     /// Removes the gaps (vacant slots) that departed instances left in a ring. This moves many keys
@@ -121,50 +124,53 @@ commands! {
     /// and its workers.
     PutShardSet -> Put,
     DeleteShardSet -> (),
-    /// A worker gives up shards, or an operator revokes them.
+    /// Releases shards. A worker can release its own shards, or an operator can force the release.
     Release -> Each<()>,
     /// Redistributes the shards of shard sets among their workers. The leader proposes this command
     /// after shards, workers or weights have changed.
     Rebalance -> Rebalanced,
-    /// Opens a session that several instances, locks and candidacies can share.
+    /// Opens a session that can be shared by several instances, locks and election campaigns.
     OpenSession -> SessionOpened,
-    /// Ends a session with everything attached to it.
+    /// Ends a session and removes everything that is attached to the session.
     CloseSession -> Removed,
     /// Requests a lock or campaigns in an election; the request may have to wait in the queue.
-    /// Repeating a campaign updates the value that the candidate publishes.
+    /// Campaigning again updates the value that the candidate publishes.
     AcquireLock -> Acquisition,
     /// Withdraws a request for a lock or an election, whether it is still waiting or was granted.
     LeaveQueue -> QueueExit,
-    /// The holder releases a lock, or the leader of an election steps down.
+    /// Releases a lock, or resigns from an election, at the holder's request.
     ReleaseLock -> (),
-    /// Takes a lock from its holders, or makes the leader of an election step down.
+    /// Forcibly releases a lock, or forces the winner of an election to step down.
     BreakLock -> FormerHolders,
-    /// Registrations and deregistrations, each with its own result.
+    /// Applies several registrations and deregistrations, each with its own result.
     Batch -> Each<ItemReply>,
-    /// The leader ends sessions whose deadline has passed (invariants S4 to S6).
+    /// Ends expired sessions (invariants S4 to S6). Proposed by the leader.
     Evict -> SessionsChanged,
-    /// The leader marks sessions as suspect, or clears the mark when their heartbeats resume.
+    /// Marks sessions as suspect, or clears the mark when their heartbeats resume. Proposed by the
+    /// leader.
     Suspect -> SessionsChanged,
-    /// The leader begins or ends self-preservation, which slows evictions (invariant L2).
+    /// Starts or ends self-preservation, which slows evictions (invariant L2). Proposed by the
+    /// leader.
     SetSelfPreservation -> Effect,
-    /// An operator overrides self-preservation for all apps or for one.
+    /// Overrides self-preservation for all apps or for a single app, at an operator's request.
     PutEvictionOverride -> (),
     ClearEvictionOverride -> Effect,
     /// Creates an access token, changes its permissions (grants), or gives it a new secret.
     PutToken -> Put,
     /// Revokes a token, and ends the sessions that were opened with it.
     DeleteToken -> (),
-    /// Raises the cluster's [level](CLUSTER_VERSION). Proposed only if the binaries of all nodes support the
-    /// new level.
+    /// Raises the [cluster version](CLUSTER_VERSION). Proposed only if the binaries of all nodes
+    /// support the new version.
     RaiseClusterVersion -> ClusterVersion,
-    /// Sets the number of nodes that vote. The leader then changes the membership.
+    /// Sets the desired number of Raft voters. The leader then adjusts the membership to match.
     SetVoters -> (),
-    /// An operator drains all instances on a host, also those that register later, until it is resumed.
+    /// Drains all instances on a host, including those that register later, until an operator
+    /// resumes the host.
     DrainHost -> (),
     ResumeHost -> (),
 }
 
-/// For callers that choose their command at run time.
+/// Lets callers that choose their command at run time receive an untyped [`Reply`].
 impl Operation for Command {
     type Reply = Reply;
 
@@ -174,8 +180,8 @@ impl Operation for Command {
 }
 
 impl Command {
-    /// Returns the lowest [level](CLUSTER_VERSION) at which the command may be proposed. All nodes of a
-    /// cluster at that level can read the command.
+    /// Returns the lowest [cluster version](CLUSTER_VERSION) at which the command may be proposed.
+    /// All nodes of a cluster at that version can read the command.
     pub fn cluster_version(&self) -> u32 {
         match self {
             Self::PutApp(_)
@@ -212,15 +218,16 @@ impl Command {
             | Self::SetVoters(_)
             | Self::DrainHost(_)
             | Self::ResumeHost(_)
-            // `RaiseClusterVersion` is allowed at any level: it is only proposed once the binaries of all
-            // nodes support the new level. A node that is later started with an older binary stops
-            // with an error that asks for a newer version.
+            // `RaiseClusterVersion` is allowed at any cluster version: it is only proposed once the
+            // binaries of all nodes support the new one. A node that is later started with an older
+            // binary stops with an error that asks for a newer version.
             | Self::RaiseClusterVersion(_) => FIRST_CLUSTER_VERSION,
         }
     }
 
     /// Returns the command's idempotency key, if it has one. Every command with a `request` field
-    /// needs an arm here, otherwise a repeated request takes effect twice (invariant S13).
+    /// must be listed in this function's `match`. Otherwise a retried request would take effect
+    /// twice (invariant S13).
     pub fn request(&self) -> Option<&Request> {
         match self {
             Self::OpenSession(c) => c.request.as_ref(),
@@ -253,7 +260,8 @@ impl Condition {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct AppPolicy {
-    /// The app's type, which only other systems' protocols interpret: 0 for an ordinary app.
+    /// The app's type, or 0 for an ordinary app. Only the compatibility APIs for other systems
+    /// interpret this value.
     pub kind: i32,
     /// Default TTL of the app's instances, in milliseconds.
     pub ttl_ms: Option<u64>,
@@ -263,23 +271,27 @@ pub struct AppPolicy {
     /// The app is deleted after it has had no instances for this many milliseconds. Time in which
     /// the cluster has no leader does not count.
     pub remove_when_empty_after_ms: Option<u64>,
-    /// Every node exports the number of this app's instances as the metric `roster_app_instances`.
+    /// If true, every node exports this app's instance count in the `roster_app_instances` metric.
     #[serde(default)]
     pub metrics: bool,
-    /// Whether self-preservation may delay the eviction of the app's instances. For the default,
-    /// see [`crate::catalog::Catalog::may_preserve`].
+    /// Whether evictions may be delayed for this app when many instances expire at once
+    /// (self-preservation). [`crate::catalog::Catalog::may_preserve`] describes the default.
     #[serde(default)]
     pub self_preservation: Option<bool>,
-    /// Milliseconds in which clients raise the weight of an instance that has come into service.
+    /// Length of the warm-up (slow start) in milliseconds: the period over which clients ramp up
+    /// the weight of an instance that has just entered service.
     #[serde(default)]
     pub warm_up_ms: Option<u64>,
-    /// Milliseconds that a drain gives subscribers which cannot acknowledge to act on it.
+    /// Extra time, in milliseconds, to wait when an instance is drained (taken out of service).
+    /// Some clients cannot confirm that they have seen the change. This delay gives them time to
+    /// stop using the instance.
     #[serde(default)]
     pub settle_ms: Option<u64>,
-    /// Callers use only their own zone while at least this many instances are up there.
+    /// Enables zone-aware routing: callers use only the instances in their own zone, as long as
+    /// that zone has at least this many instances that are up.
     #[serde(default)]
     pub own_zone_first: Option<u16>,
-    /// Agents turn to other datacentres while none of the app's instances is up.
+    /// Whether agents fail over to other datacentres while none of the app's instances is up.
     #[serde(default)]
     pub failover: bool,
 }
@@ -307,20 +319,21 @@ pub struct DeleteApp {
 pub struct Register {
     pub key: InstanceKey,
     pub profile: PackedProfile,
-    /// The session to attach the instance to. With `None`, an instance that is registered already
-    /// keeps its session, and a new instance gets a session of its own (a private session).
+    /// The session to attach the instance to. If `None`, an existing instance keeps its session,
+    /// and a new instance gets a private session of its own.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub session: Option<SessionId>,
-    /// TTL in milliseconds, for an instance that has a session of its own instead of a shared one;
-    /// `None`: the app's default. With `TTL_MS_PERSISTENT`, the instance never expires.
+    /// The TTL in milliseconds, or `None` for the app's default. Applies only if the instance was
+    /// registered without an explicit session. If the TTL is `TTL_MS_PERSISTENT`, the instance
+    /// never expires.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ttl_ms: Option<u64>,
-    /// True if the process has restarted. The registration then replaces the live instance by a new
-    /// incarnation instead of updating it in place, even if both have the same session.
+    /// True if the process has restarted. The registration then creates a new incarnation instead
+    /// of updating the live instance in place, even if it uses the same session.
     #[serde(default, skip_serializing_if = "is_false")]
     pub takeover: bool,
-    /// If set, creates the app if it does not exist, with this value as its type
-    /// ([`AppPolicy::kind`]). If `None`, the app must exist.
+    /// If set, a missing app is created automatically, with this value as its type
+    /// ([`AppPolicy::kind`]). If `None`, the app must already exist.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub create_app: Option<i32>,
     #[serde(default, skip_serializing_if = "Condition::is_any")]
@@ -335,8 +348,8 @@ fn is_false(flag: &bool) -> bool {
 #[serde(deny_unknown_fields)]
 pub struct Patch {
     pub key: InstanceKey,
-    /// The incarnation to change. If set, the command is rejected if the id has been registered anew
-    /// since.
+    /// The incarnation (registration) of the instance that this patch is meant for. If a newer
+    /// registration has replaced it, the command is rejected. `None` skips this check.
     pub incarnation: Option<Incarnation>,
     pub metadata: MetadataPatch,
     pub weight: Option<u16>,
@@ -362,8 +375,8 @@ pub struct MetadataPatch {
 #[serde(deny_unknown_fields)]
 pub struct Deregister {
     pub key: InstanceKey,
-    /// The incarnation to remove. If another one is live, the command is rejected, so that a late
-    /// retry cannot remove a newer registration of the same id.
+    /// The incarnation to remove. The command is rejected if the live instance has a different
+    /// incarnation, so that a delayed retry cannot remove a newer registration with the same id.
     pub incarnation: Option<Incarnation>,
     /// True if an operator removes the instance, false if the instance deregisters itself.
     pub by_operator: bool,
@@ -386,8 +399,8 @@ pub struct PutOverride {
     pub key: InstanceKey,
     pub state: OverrideState,
     pub reason: SmolStr,
-    /// Milliseconds until this override of the instance's state ends, not counting time in which
-    /// the cluster has no leader; `None`: it does not expire.
+    /// How long the override lasts, in milliseconds, or `None` if it does not expire. Time during
+    /// which the cluster has no leader does not count.
     pub expires_in_ms: Option<u64>,
 }
 
@@ -404,7 +417,8 @@ pub struct ClearOverride {
 pub struct PutDocument {
     pub app: AppName,
     pub name: DocumentName,
-    /// JSON without insignificant whitespace, at most `DOCUMENT_BYTES_MAX`, checked by the API.
+    /// The document as JSON, without insignificant whitespace. The API limits its size to
+    /// `DOCUMENT_BYTES_MAX`.
     pub value: Arc<str>,
     /// Author of the change, free text.
     pub by: SmolStr,
@@ -427,9 +441,10 @@ pub struct DeleteDocument {
 #[serde(deny_unknown_fields)]
 pub struct PutRing {
     pub app: AppName,
-    /// Seed of the hashes of keys and workers; fixed once the ring exists. At most `RING_SEED_MAX`.
+    /// The seed for hashing keys and worker ids, at most `RING_SEED_MAX`. It cannot be changed once
+    /// the ring exists.
     pub seed: u64,
-    /// Default number of owners of a key: 1 to `RING_REPLICAS_MAX`.
+    /// Default number of owners per key, from 1 to `RING_REPLICAS_MAX`.
     pub replicas: u8,
     pub condition: Condition,
 }
@@ -448,40 +463,44 @@ pub struct CompactRing {
     pub condition: Condition,
 }
 
-/// The configuration of a shard set: the instances that are its shards, and those that are its
-/// workers.
+/// The configuration of a shard set. It specifies which instances are the set's shards and which
+/// are its workers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ShardSetConfig {
-    /// The app whose live instances are the workers. It cannot be deleted while the set exists.
+    /// The app that provides the workers. Each live instance of the app is a worker. The app cannot
+    /// be deleted while the shard set exists.
     pub workers: AppName,
-    /// The apps whose live instances are the shards.
+    /// The set has one shard for each live instance of these apps.
     pub apps: CoveredApps,
     /// Number of workers per shard, 1 to `SHARD_COPIES_MAX`: the holder, plus standby workers that
     /// prepare to take the shard over.
     pub copies: u8,
-    /// The policy for recommending a number of workers; `None`: the set makes no recommendation.
+    /// The policy for recommending a number of workers. If it is `None`, no number is recommended.
     pub scaling: Option<ScalingPolicy>,
-    /// Metadata that an instance must have to be a shard of the set: each of these keys, with the
-    /// given value. `None` accepts any value.
+    /// A metadata filter. An instance becomes a shard only if its metadata contains all of these
+    /// keys with the given values. A value of `None` matches any value.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub metadata: BTreeMap<SmolStr, Option<SmolStr>>,
-    /// The shards of a set that covers no app.
+    /// A fixed list of shards. Only used if the set is not configured to create one shard per
+    /// instance.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub shards: Option<StaticShards>,
 }
 
-/// Shards that stand for no instance, such as partitions or tenants. At most `STATIC_SHARDS_MAX`.
+/// A fixed list of shards that do not correspond to instances, such as partitions or tenants. At
+/// most `STATIC_SHARDS_MAX`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StaticShards {
-    /// The shards `0`, `1` and so on.
+    /// The given number of shards, named `0`, `1` and so on.
     Count(u32),
-    /// No name has a `/`, which is in the ids of the shards of instances.
+    /// Explicitly named shards. A name must not contain `/`, because that character is reserved for
+    /// shards that are created from an app's instances.
     Names(BTreeSet<ShardId>),
 }
 
 impl StaticShards {
-    /// Returns the ids in their order, which is that of texts: `0`, `1`, `10`, `2`.
+    /// Returns the shard ids in lexicographic order: `0`, `1`, `10`, `2`.
     pub fn ids(&self) -> Box<dyn Iterator<Item = ShardId> + '_> {
         match self {
             Self::Names(names) => Box::new(names.iter().cloned()),
@@ -499,23 +518,23 @@ impl StaticShards {
     }
 }
 
-/// The apps whose instances are the shards of a shard set.
+/// The apps that a shard set covers. The set creates one shard per instance of these apps.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CoveredApps {
-    /// All apps except the app of the workers.
+    /// All apps, except the app whose instances are the shard set's workers.
     All,
-    /// These apps, whether they exist yet or not. At most `SHARD_SET_APPS_MAX`.
+    /// The listed apps, which need not exist yet. At most `SHARD_SET_APPS_MAX`.
     Apps(BTreeSet<AppName>),
 }
 
 impl ShardSetConfig {
-    /// Returns the ids of the static shards in their order.
+    /// Returns the ids of the static shards in lexicographic order.
     pub fn static_shards(&self) -> impl Iterator<Item = ShardId> {
         self.shards.iter().flat_map(StaticShards::ids)
     }
 
-    /// Returns true if the set takes shards from this app. [`Self::selects`] then decides which of
-    /// the app's instances are shards.
+    /// Returns true if this app's instances are eligible to be shards in this shard set. Each
+    /// instance must also match the metadata filter; see [`Self::selects`].
     pub fn covers(&self, app: &AppName) -> bool {
         match &self.apps {
             CoveredApps::All => *app != self.workers,
@@ -523,7 +542,7 @@ impl ShardSetConfig {
         }
     }
 
-    /// Returns true if an instance of a covered app has the metadata that the set asks for.
+    /// Returns true if an instance's metadata matches the shard set's metadata filter.
     pub fn selects(&self, profile: &PackedProfile) -> bool {
         let metadata = profile.metadata();
         self.metadata.iter().all(|(key, wanted)| {
@@ -552,8 +571,8 @@ pub struct DeleteShardSet {
 pub struct Release {
     pub set: ShardSetName,
     pub by: ReleasedBy,
-    /// The shards, each with its fencing token. If the token of a shard is wrong, that shard is not
-    /// released; the others are.
+    /// The shards to release, each with its fencing token. A shard with a wrong token is skipped,
+    /// and the others are still released.
     pub shards: Vec<(ShardId, Revision)>,
 }
 
@@ -561,8 +580,8 @@ pub struct Release {
 pub enum ReleasedBy {
     /// The holder, which has stopped working on the shards.
     Worker(InstanceId),
-    /// An operator. The holder may still be working on the shards. Until it stops, only systems
-    /// that check the fencing token are protected from its writes.
+    /// An operator released the shards. Their previous holder may still be working on them. Only
+    /// systems that check the fencing token are protected from that worker's writes.
     Operator,
 }
 
@@ -579,11 +598,11 @@ pub struct Rebalance {
 #[serde(deny_unknown_fields)]
 pub struct Request {
     pub key: IdempotencyKey,
-    /// A 128-bit digest of the request's path and body: XXH64 with two different seeds. A request
-    /// that reuses the key with another digest is rejected.
+    /// A 128-bit digest of the request's path and body, computed with XXH64 and two different
+    /// seeds. A request is rejected if it reuses an idempotency key with a different digest.
     pub digest: (u64, u64),
-    /// The index of this command among the log entries that a large batch was split into; 0 if the
-    /// request was not split.
+    /// A large batch is split into several commands. This is the index of this command among them,
+    /// or 0 if the request was not split.
     pub part: u32,
 }
 
@@ -593,10 +612,11 @@ pub struct OpenSession {
     pub ttl_ms: Option<u64>,
     pub name: SmolStr,
     pub request: Option<Request>,
-    /// Set by an agent.
+    /// The host that the session belongs to. Only agents set this.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host: Option<Box<Host>>,
-    /// The session of the agent's earlier process, see [`crate::catalog::Catalog::resumed_by`].
+    /// The session of the agent's previous process, which the agent wants to resume. See
+    /// [`crate::catalog::Catalog::resumed_by`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub resumes: Option<SessionId>,
 }
@@ -641,12 +661,14 @@ pub struct AcquireLock {
 pub struct LeaveQueue {
     pub lock: LockKey,
     pub by: LockOwner,
-    /// The [`AcquireLock::request_id`] of the request to withdraw. If `by` has requested the lock
-    /// again since, nothing is withdrawn. `None` skips this check.
+    /// The [`AcquireLock::request_id`] of the request to withdraw. If the owner has sent a newer
+    /// request for the lock, nothing is withdrawn. `None` skips this check.
     pub last_request: Option<u64>,
-    /// Decides what happens if the request has been granted in the meantime: true releases the
-    /// lock, false lets the owner keep it. With `last_request`, the owner also keeps a lock that it
-    /// has asked for more than once, see [`LockRequest::is_repeated`].
+    /// Whether to release the lock if the request has been granted in the meantime.
+    ///
+    /// If `last_request` is set and the owner has requested the lock more than once, the lock is
+    /// never released. One of the other requests may have succeeded, so the client may already be
+    /// using the lock (see [`LockRequest::is_retried`]).
     pub if_acquired: bool,
     pub request: Option<Request>,
 }
@@ -665,7 +687,7 @@ pub struct ReleaseLock {
 #[serde(deny_unknown_fields)]
 pub struct BreakLock {
     pub lock: LockKey,
-    /// Takes the lock only from holders with this fencing token; `None`: from all.
+    /// If set, only holders with this fencing token lose the lock. If `None`, all holders do.
     pub fencing_token: Option<Revision>,
     /// The operator's reason, free text; may be empty.
     #[serde(default, skip_serializing_if = "SmolStr::is_empty")]
@@ -683,7 +705,7 @@ pub struct Batch {
 pub enum BatchItem {
     Register(Register),
     Deregister(Deregister),
-    /// Removes an instance because an instance of another app has its address now.
+    /// Removes an instance because an instance of another app has taken over its address.
     Displace(Displace),
 }
 
@@ -691,28 +713,31 @@ pub enum BatchItem {
 #[serde(deny_unknown_fields)]
 pub struct Displace {
     pub key: InstanceKey,
-    /// The incarnation to remove. The item is rejected if the id has been registered anew since.
+    /// The incarnation (registration) to remove. The removal is rejected if the instance has
+    /// registered again since then.
     pub incarnation: Incarnation,
-    /// The instance of another app that has taken over the IP address and port of `key`.
+    /// The instance, in another app, that now uses the IP address and port of the instance being
+    /// removed.
     pub by: InstanceKey,
 }
 
 impl BatchItem {
-    /// An upper bound of the item's size in an encoded [`Batch`]. It is close enough to the actual
-    /// size to split batches without encoding each item first.
+    /// Returns an upper bound on the item's size in an encoded [`Batch`]. The bound is tight enough
+    /// for splitting batches without encoding each item first.
     pub fn encoded_bytes_max(&self) -> usize {
-        /// Upper bound of the bytes that field names, numbers and length prefixes take in an item.
+        /// Upper bound on the number of bytes per item for field names, numbers and length
+        /// prefixes.
         const NAMES_AND_NUMBERS: usize = 256;
-        let (key, texts) = match self {
+        let (key, string_bytes) = match self {
             Self::Register(c) => (&c.key, c.profile.memory_bytes()),
             Self::Deregister(c) => (&c.key, c.reason.len()),
             Self::Displace(c) => (&c.key, c.by.app.as_str().len() + c.by.id.as_str().len()),
         };
-        NAMES_AND_NUMBERS + key.app.as_str().len() + key.id.as_str().len() + texts
+        NAMES_AND_NUMBERS + key.app.as_str().len() + key.id.as_str().len() + string_bytes
     }
 }
 
-/// Ends the sessions that the leader of `term` found to be expired.
+/// Ends the sessions that the leader found to be expired.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Evict {
@@ -726,9 +751,9 @@ pub struct Evict {
 #[serde(deny_unknown_fields)]
 pub struct Eviction {
     pub session: SessionId,
-    /// The session's [`crate::catalog::Session::touched`] revision when the leader proposed this
-    /// eviction. If a registration or lock request has renewed the session since, it is not
-    /// evicted.
+    /// The revision at which the session was opened or last renewed by a write, as the leader saw
+    /// it when it proposed this eviction. See [`crate::catalog::Session::touched`]. If a
+    /// registration or lock request has renewed the session since then, the session is not evicted.
     pub touched: Revision,
     /// Time between the last heartbeat and the proposal, in milliseconds; recorded in the history.
     pub silent_ms: u64,
@@ -750,9 +775,9 @@ pub struct Suspect {
 #[serde(deny_unknown_fields)]
 pub struct SuspectChange {
     pub session: SessionId,
-    /// The session's [`crate::catalog::Session::touched`] revision when the leader proposed this
-    /// change. If a registration or lock request has renewed the session since, the change is
-    /// ignored.
+    /// The revision at which the session was opened or last renewed, as known to the leader when it
+    /// proposed this change (see [`crate::catalog::Session::touched`]). The change is ignored if a
+    /// registration or lock request has renewed the session since then.
     pub touched: Revision,
     /// True marks the session as suspect; false clears the mark.
     pub suspect: bool,
@@ -771,8 +796,9 @@ pub struct SetSelfPreservation {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub enum SelfPreservationChange {
-    /// Self-preservation begins, or its counts are updated. `of` is the number of instances in the
-    /// affected [`Scope`], such as one app, and `missing` is how many of them have expired.
+    /// Starts self-preservation, or updates its counts. The `of` field is the total number of
+    /// instances in the affected [`Scope`], such as one app. The `missing` field is the number of
+    /// expired instances among them.
     On {
         missing: u64,
         of: u64,
@@ -785,11 +811,11 @@ pub enum SelfPreservationChange {
 /// The reason why self-preservation ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SelfPreservationEnd {
-    /// The silent instances resumed their heartbeats.
+    /// The expired instances resumed their heartbeats.
     Recovered,
     /// The expired instances were evicted.
     Evicted,
-    /// An operator allowed evictions at the normal rate.
+    /// An operator explicitly allowed the evictions, so they are no longer slowed down.
     Released,
 }
 
@@ -799,8 +825,8 @@ pub struct PutEvictionOverride {
     pub scope: Scope,
     pub mode: EvictionMode,
     pub reason: SmolStr,
-    /// Milliseconds until this override of self-preservation ends, not counting time in which the
-    /// cluster has no leader; `None`: it does not expire.
+    /// How long the override lasts, in milliseconds, or `None` if it does not expire. Time during
+    /// which the cluster has no leader does not count.
     pub expires_in_ms: Option<u64>,
 }
 
@@ -816,11 +842,11 @@ pub struct PutToken {
     pub name: TokenName,
     pub grants: Grants,
     pub quotas: Quotas,
-    /// A note for people; may be empty.
+    /// A human-readable note; may be empty.
     pub note: SmolStr,
     /// The SHA-256 of the new secret; `None` keeps the current secrets.
     pub secret: Option<Digest>,
-    /// Milliseconds until the new secret expires; `None`: never.
+    /// Milliseconds until the new secret expires, or `None` if it never expires.
     pub expires_in_ms: Option<u64>,
     /// Grace period of a rotation, in milliseconds: the token's earlier secrets stay valid for at
     /// most this long after the new one is added.
@@ -857,7 +883,8 @@ pub struct Outcome<R = Reply> {
 }
 
 impl Outcome {
-    /// Returns this as the outcome of a `C`, or else the reply to another command.
+    /// Converts this into the typed outcome of the command `C`. Returns the reply as the error if
+    /// it belongs to a different command.
     pub fn of<C: Operation>(self) -> Result<Outcome<C::Reply>, Reply> {
         let result = match self.result {
             Ok(reply) => Ok(C::reply(reply)?),
@@ -867,13 +894,13 @@ impl Outcome {
     }
 }
 
-/// An object was created, or else replaced.
+/// The reply to a command that creates or replaces an object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Put {
     pub created: bool,
 }
 
-/// An app or a session is gone, with this many instances.
+/// The reply to deleting an app or closing a session: the number of instances removed with it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Removed {
     pub instances: u64,
@@ -885,19 +912,22 @@ pub struct RingPut {
     pub epoch: Epoch,
 }
 
-/// Revision of a ring's last change: the command's revision, if it changed the ring.
+/// The revision at which a ring last changed. If a command changes the ring, the epoch in the reply
+/// is that command's revision.
 pub type Epoch = Revision;
 
-/// The number of shard sets in which an assignment or a pending handover changed.
+/// The number of shard sets that a rebalance changed. A set counts as changed if a shard's current
+/// or planned assignment changed.
 pub type Rebalanced = u64;
 
-/// The cluster's level after the command, whether or not the command changed it.
+/// The cluster version after the command, whether or not the command changed it.
 pub type ClusterVersion = u32;
 
-/// One result for each item or shard, in the order of the command.
+/// The reply to a command with several items or shards: one result for each, in the command's
+/// order.
 pub type Each<T> = Vec<Result<T, Rejection>>;
 
-/// The holders of a lock that was broken, in queue order.
+/// The holders that lost a lock when an operator forcibly released it, in queue order.
 pub type FormerHolders = Vec<Arc<LockRequest>>;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -913,36 +943,38 @@ pub enum ItemReply {
     Deregistered(Incarnation),
 }
 
-/// `changed` sessions were evicted, marked as suspect, or had that mark cleared. `dropped` sessions
-/// were skipped, because the session was renewed or had ended since the proposal, or the leader had
-/// changed.
+/// The reply to an [`Evict`] or [`Suspect`] command. The `changed` field counts the sessions that
+/// were evicted, marked as suspect, or unmarked. The `dropped` field counts the sessions that were
+/// skipped because they were renewed or closed after the proposal, or because the leader changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SessionsChanged {
     pub changed: u64,
     pub dropped: u64,
 }
 
-/// Whether a command that is never rejected has changed anything.
+/// Indicates whether a command changed anything. This is the reply type for commands that cannot be
+/// rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Effect {
     Changed,
     Unchanged,
 }
 
-/// The result of a request for a lock or an election.
+/// The result of a request to acquire a lock or to become the leader in an election.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Acquisition {
     Holds {
         fencing_token: Revision,
     },
     Waits,
-    /// An earlier request had put the owner in the queue. This one does not wait, so it has removed
-    /// the owner from the queue.
+    /// The owner was waiting in the queue and sent a new request with `waits: false`, which removed
+    /// it from the queue.
     GivenUp,
 }
 
 impl Acquisition {
-    /// Returns the result for a request that is in the queue, and has this fencing token if it holds.
+    /// Returns the result for a request that is in the queue: `Holds` if it has a fencing token,
+    /// otherwise `Waits`.
     pub fn queued(fencing_token: Option<Revision>) -> Self {
         fencing_token.map_or(Self::Waits, |fencing_token| Self::Holds { fencing_token })
     }
@@ -953,26 +985,27 @@ impl Acquisition {
 pub enum QueueExit {
     /// The waiter or holder was removed.
     Left,
-    /// Nothing was withdrawn: the requester has acquired the lock, perhaps by another request, and
-    /// keeps it.
+    /// The request was not withdrawn, because the requester has already acquired the lock. It may
+    /// have done so through a different request. The requester continues to hold the lock.
     Holds { fencing_token: Revision },
     /// The requester neither held the lock nor waited for it.
     NotQueued,
     /// The requester keeps waiting, because it has sent a newer request for the same lock.
-    Kept,
+    StillQueued,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Registered {
-    /// True if the registration began a new incarnation: the id was not registered, or the
-    /// registration replaced the live instance. False if it updated the live instance in place.
+    /// True if a new instance was created, either with a new id or as a replacement for an existing
+    /// instance. False if an existing instance was updated in place.
     pub created: bool,
     pub incarnation: Incarnation,
     pub session: SessionId,
     pub ttl_ms: u64,
 }
 
-/// The reason why a command was rejected and changed nothing. The same on every node.
+/// The reason why a command was rejected. A rejected command changes nothing, and all nodes reject
+/// it for the same reason.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, thiserror::Error)]
 pub enum Rejection {
     #[error("there is no app \"{0}\"")]
@@ -981,29 +1014,29 @@ pub enum Rejection {
     UnknownInstance { app: AppName, id: InstanceId },
     #[error("there is no session {0}; it ended or was never opened")]
     UnknownSession(SessionId),
-    #[error("there is no host \"{0}\": no agent runs there, or its heartbeats have stopped")]
+    #[error("there is no host \"{0}\": no agent is running on it, or its heartbeats stopped")]
     UnknownHost(HostName),
-    #[error("app \"{0}\" exists already")]
+    #[error("app \"{0}\" already exists")]
     AppExists(AppName),
     #[error(
-        "{limit} apps have metrics of their own, which is the limit; switch off those of another \
-         app first"
+        "the limit of {limit} apps with per-app metrics has been reached; disable metrics for \
+         another app first"
     )]
     TooManyAppsWithMetrics { limit: u64 },
-    #[error("instance \"{id}\" of app \"{app}\" exists already")]
+    #[error("instance \"{id}\" of app \"{app}\" already exists")]
     InstanceExists { app: AppName, id: InstanceId },
     #[error("app \"{app}\" has no document \"{name}\"")]
     UnknownDocument { app: AppName, name: DocumentName },
-    #[error("document \"{name}\" of app \"{app}\" exists already")]
+    #[error("document \"{name}\" of app \"{app}\" already exists")]
     DocumentExists { app: AppName, name: DocumentName },
     /// The write would take the app's documents over their total size limit.
     #[error(
-        "the app's documents would take {bytes} bytes, where each counts as at least \
-         {DOCUMENT_BYTES_COUNTED_MIN}; the limit is {limit}; delete some first"
+        "the app's documents would total {bytes} bytes, but the limit is {limit}; delete some \
+         documents first. Each document counts as at least {DOCUMENT_BYTES_COUNTED_MIN} bytes"
     )]
     DocumentsTooLarge { bytes: u64, limit: u64 },
-    /// The object's last change is not at the revision that [`Condition::Unchanged`] requires.
-    /// `current` is the revision of that change, or 0 if the object does not exist.
+    /// The object's revision does not match the revision in [`Condition::Unchanged`]. `current` is
+    /// the revision at which the object was last modified, or 0 if the object does not exist.
     #[error("{}", failed_precondition(*current))]
     PreconditionFailed { current: Revision },
     #[error(
@@ -1024,15 +1057,17 @@ pub enum Rejection {
          another session"
     )]
     SessionFull { session: SessionId, limit: u64 },
-    #[error("app \"{0}\" has no ring; switch it on with PUT /v1/apps/{{app}}/ring")]
+    #[error("app \"{0}\" has no ring; create one with PUT /v1/apps/{{app}}/ring")]
     NoRing(AppName),
-    #[error("app \"{0}\" has a ring already")]
+    #[error("app \"{0}\" already has a ring")]
     RingExists(AppName),
-    #[error("the ring's seed is {seed} and cannot be changed; delete the ring and make another")]
+    #[error(
+        "the ring's seed is {seed} and cannot be changed; delete the ring and create a new one"
+    )]
     RingSeedFixed { seed: u64 },
     #[error("there is no shard set \"{0}\"")]
     UnknownShardSet(ShardSetName),
-    #[error("shard set \"{0}\" exists already")]
+    #[error("shard set \"{0}\" already exists")]
     ShardSetExists(ShardSetName),
     #[error("there are {limit} shard sets, which is the limit; delete one first")]
     TooManyShardSets { limit: u64 },
@@ -1045,24 +1080,25 @@ pub enum Rejection {
     /// holder. The fields give the current token and holder (`None` for a free or unknown shard).
     #[error("{}", stale_token(*current, holder.as_ref()))]
     StaleToken { current: Revision, holder: Option<InstanceId> },
-    /// The lock is not free. If several holders share it, `holder` and `fencing_token` are those of
-    /// the first one in its queue.
+    /// The lock is not free. If the lock has several holders, `holder` and `fencing_token` refer to
+    /// the holder that requested the lock first.
     #[error("{}", lock_held(lock, holder.as_ref(), *fencing_token, *waiting))]
     LockHeld { lock: LockKey, holder: Option<LockOwner>, fencing_token: Revision, waiting: u64 },
     #[error(
-        "{lock} is not granted for another {} s: the cluster was restored from a backup, and a \
-         holder of the earlier cluster may still be at work. Wait for the lock, or ask again then",
+        "{lock} cannot be acquired for the next {} s: the cluster was restored from a backup, and \
+         a holder from before the restore may still be active. Wait for the lock, or retry later",
         left_ms.div_ceil(1_000)
     )]
     GracePeriod { lock: LockKey, left_ms: u64 },
-    #[error("nobody holds {lock} and nobody waits for it")]
+    #[error("{lock} has no holders or waiters")]
     UnknownLock { lock: LockKey },
-    /// `current` is the present fencing token, 0 if nobody holds the lock.
+    /// The fencing token does not match a holder of the lock. `current` is the current fencing
+    /// token, or 0 if nobody holds the lock.
     #[error("{}", stale_lock_token(lock, *current))]
     StaleLockToken { lock: LockKey, current: Revision },
     #[error(
-        "{holders} holders share {lock} with fencing token {fencing_token}; name the session and the \
-         owner of the one to release"
+        "{holders} holders share {lock} with fencing token {fencing_token}; specify the session \
+         and owner of the holder to release"
     )]
     TokenShared { lock: LockKey, fencing_token: Revision, holders: u64 },
     #[error("{lock} has {limit} holders and waiters, which is the limit; try again later")]
@@ -1070,27 +1106,30 @@ pub enum Rejection {
     #[error("there is no token \"{0}\"")]
     UnknownToken(TokenName),
     #[error(
-        "token \"{0}\" was revoked or restricted while this request was on its way; nothing was done"
+        "token \"{0}\" was revoked or restricted while this request was in flight; the request had \
+         no effect"
     )]
     TokenRestricted(TokenName),
-    #[error("token \"{0}\" exists already")]
+    #[error("token \"{0}\" already exists")]
     TokenExists(TokenName),
-    #[error("token \"{0}\" does not exist yet; give the SHA-256 of its text to create it")]
+    #[error(
+        "token \"{0}\" does not exist yet; to create it, provide the SHA-256 hash of its secret"
+    )]
     TokenWithoutSecret(TokenName),
     #[error("there are {limit} tokens, which is the limit; revoke one first")]
     TooManyTokens { limit: u64 },
     #[error(
-        "token \"{token}\" has reached its quota {quota}={limit}; use less, or ask for `roster \
-         token update {token} --quota {quota}=…`"
+        "token \"{token}\" has reached its quota {quota}={limit}; reduce its usage, or have an \
+         administrator run `roster token update {token} --quota {quota}=…`"
     )]
     QuotaReached { token: TokenName, quota: Quota, limit: u64 },
-    #[error("this idempotency key was used with another request")]
+    #[error("this idempotency key was already used for a different request")]
     KeyReused,
-    #[error("too many idempotency keys are kept; try again later")]
+    #[error("too many idempotency keys are cached; try again later")]
     TooManyKeys,
     #[error(
-        "session {session} belongs to token \"{token}\", and only that token can add instances, their \
-         names and locks to it; open a session with your own"
+        "session {session} belongs to token \"{token}\", and only that token can add instances, \
+         aliases and locks to it; open a session with your own token"
     )]
     SessionOfOtherToken { session: SessionId, token: TokenName },
 }
@@ -1098,9 +1137,9 @@ pub enum Rejection {
 fn failed_precondition(current: Revision) -> String {
     match current {
         Revision(0) => "the object does not exist, so the condition cannot match".into(),
-        _ => format!(
-            "the last change of the object is r{current}, which does not match the condition"
-        ),
+        _ => {
+            format!("the object was last changed at r{current}, which does not match the condition")
+        }
     }
 }
 
@@ -1130,14 +1169,15 @@ fn stale_lock_token(lock: &LockKey, current: Revision) -> String {
     match current {
         Revision(0) => format!("nobody holds {lock}"),
         _ => format!(
-            "{lock} is not held with that owner and fencing token; its fencing token is {current}"
+            "the given owner and fencing token do not match any holder of {lock}; the current \
+             fencing token is {current}"
         ),
     }
 }
 
-/// A command is too large for one log entry.
+/// The error for a command that is too large for one log entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the request takes {0} bytes of the log; the limit is {COMMAND_BYTES_MAX}")]
+#[error("the request is too large: its log entry has {0} bytes; the limit is {COMMAND_BYTES_MAX}")]
 pub struct TooLarge(pub usize);
 
 /// An encoded [`Command`]. The node that proposes a command encodes it, and each node decodes it
@@ -1145,13 +1185,13 @@ pub struct TooLarge(pub usize);
 #[derive(Clone, PartialEq, Eq)]
 pub struct EncodedCommand(Bytes);
 
-/// Format number in the first byte of a command that is encoded without an [`Author`] (the client's
-/// token). A new number is needed when older binaries cannot read the new encoding or would misread
-/// it.
+/// Format number for commands that are encoded without an [`Author`] (the client's token). The
+/// number is the first byte of the encoded command. Choose a new number for any encoding that older
+/// binaries cannot read or would misread.
 const FORMAT: u8 = 1;
 
-/// Format number in the first byte of a command that is encoded with an [`Author`] (the client's
-/// token). The byte is followed by the length of the token's name, the name, and
+/// The first byte of an encoded command that includes an [`Author`] (the client's token). It is
+/// followed by three fields: the length of the token's name, the name itself, and
 /// [`Author::known_at`].
 const FORMAT_WITH_AUTHOR: u8 = 2;
 
@@ -1163,7 +1203,7 @@ impl EncodedCommand {
     /// Encodes a command with its author: the token of the client that sent it.
     pub fn by(command: &Command, author: &Author) -> Result<Self, TooLarge> {
         let name = author.name.as_str().as_bytes();
-        let length = u8::try_from(name.len()).expect("names of tokens are short");
+        let length = u8::try_from(name.len()).expect("token names are short");
         let known_at = author.known_at.0.to_be_bytes();
         Self::with_head(command, &[&[FORMAT_WITH_AUTHOR, length], name, &known_at].concat())
     }
@@ -1185,17 +1225,19 @@ impl EncodedCommand {
         Ok(Self(bytes.into()))
     }
 
-    /// Fails unless this binary understands every byte.
+    /// Decodes the command. Fails if there is any part that this binary does not understand,
+    /// including trailing bytes.
     pub fn decode(&self) -> Result<Command, UnreadableCommand> {
         let (_, body) = self.parts()?;
         let mut input = rmp_serde::Deserializer::from_read_ref(body);
         let command =
             Command::deserialize(&mut input).map_err(|e| UnreadableCommand(e.to_string()))?;
         if !matches!(IgnoredAny::deserialize(&mut input), Err(InvalidMarkerRead(_))) {
-            return Err(UnreadableCommand("something follows its end".into()));
+            return Err(UnreadableCommand("it has trailing bytes".into()));
         }
         if let Command::RaiseClusterVersion(c) = &command {
-            ensure_cluster_version(c.cluster_version).map_err(UnreadableCommand)?;
+            ensure_cluster_version(c.cluster_version)
+                .map_err(|e| UnreadableCommand(e.to_string()))?;
         }
         Ok(command)
     }
@@ -1221,8 +1263,8 @@ impl EncodedCommand {
                     ))
                 };
                 let author = author(rest);
-                let (author, head) =
-                    author.ok_or_else(|| UnreadableCommand("its author is damaged".into()))?;
+                let (author, head) = author
+                    .ok_or_else(|| UnreadableCommand("its author field is malformed".into()))?;
                 Ok((Some(author), &rest[head..]))
             }
             [format, ..] => Err(UnreadableCommand(format!(
@@ -1278,14 +1320,16 @@ impl<'de> Deserialize<'de> for EncodedCommand {
     }
 }
 
-/// The times that the leader attaches to a command when it proposes it.
+/// The timestamps that the leader attaches to each command that it proposes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Stamp {
-    /// Cluster time: milliseconds during which the cluster had a leader. Timeouts use this clock.
+    /// The cluster time in milliseconds. This clock advances only while the cluster has a leader.
+    /// Timeouts use this clock.
     pub cluster_ms: u64,
-    /// The leader's wall clock, in milliseconds since 1970. Never goes back. Used for display, and
-    /// to make token secrets expire even if `cluster_ms` stands still, as in an outage.
+    /// The leader's wall-clock time, in milliseconds since 1970. The value never decreases. It is
+    /// used for display and to expire token secrets. Secrets must expire even during an outage,
+    /// when `cluster_ms` does not advance.
     pub wall_ms: u64,
 }
 
@@ -1297,7 +1341,7 @@ pub struct Proposal {
     pub command: EncodedCommand,
 }
 
-/// A short form for log lines. The debug format contains the command.
+/// Writes a short form for log lines. Unlike the `Debug` output, it omits the command.
 impl fmt::Display for Proposal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "command of {} bytes", self.command.len())

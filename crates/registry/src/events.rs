@@ -1,4 +1,5 @@
-//! Events: the changes that result from applying a log entry, with their reasons and revision.
+//! Events, which describe the changes made by applying a log entry. The reason for a change and its
+//! revision are recorded as well.
 
 mod watch_cache;
 
@@ -24,7 +25,8 @@ use crate::names::{
 use crate::records::{At, Document, Instance, State};
 use crate::ring::Ring;
 
-/// The id of the alarm that self-preservation is active. No other alarm produces events.
+/// The id of the alarm that is raised while self-preservation is active. No other alarm produces
+/// events.
 pub const SELF_PRESERVATION: &str = "self-preservation";
 
 /// The reason why something ended or was deleted.
@@ -42,7 +44,8 @@ pub enum Reason {
     Operator,
     /// The client closed its session.
     SessionClosed,
-    /// The app had no instances for as long as its policy allows (`remove_when_empty_after`).
+    /// The app was removed because it had no instances for the duration set in its
+    /// `remove_when_empty_after` policy.
     Empty,
     /// The worker released the shard.
     Released,
@@ -60,17 +63,19 @@ pub enum Reason {
     OperatorBecause {
         why: SmolStr,
     },
-    /// An instance of another app now has the address of the deleted one.
+    /// An instance of another app has taken over the address of the deleted instance.
     Displaced {
         by: InstanceKey,
     },
 }
 
 impl Reason {
-    /// The code of a change of an instance's health, which ends nothing and so has no variant.
+    /// The reason code for a change in an instance's health. It has no variant in this enum,
+    /// because the variants only describe why something ended or was deleted.
     pub const HEALTH: &'static str = "health";
 
-    /// All codes that [`Self::code`] returns, and [`Self::HEALTH`].
+    /// All reason codes. The list contains every value that [`Self::code`] can return, plus
+    /// [`Self::HEALTH`].
     pub const CODES: [&'static str; 9] = [
         "deregistered",
         "expired",
@@ -83,8 +88,8 @@ impl Reason {
         Self::HEALTH,
     ];
 
-    /// Returns the reason for a removal by an operator. `why` is the operator's text and may be
-    /// empty.
+    /// Returns the reason for a removal by an operator. `why` is the operator's explanation and may
+    /// be empty.
     pub(crate) fn operator(why: &SmolStr) -> Self {
         if why.is_empty() { Self::Operator } else { Self::OperatorBecause { why: why.clone() } }
     }
@@ -103,10 +108,10 @@ impl Reason {
         }
     }
 
-    /// A description for people.
+    /// Returns a human-readable description of the reason.
     pub fn detail(&self) -> SmolStr {
         match self {
-            Self::Deregistered => "left by itself".into(),
+            Self::Deregistered => "deregistered itself".into(),
             Self::SessionClosed => "its session was closed".into(),
             Self::Expired { silent_ms } => smol_str::format_smolstr!(
                 "no heartbeat for {}.{} s",
@@ -116,23 +121,25 @@ impl Reason {
             Self::Replaced { by } => smol_str::format_smolstr!("replaced by incarnation {by}"),
             // Do not name the other instance: it belongs to another app, for which the reader of
             // this event may have no grant.
-            Self::Displaced { .. } => "an instance of another app has its address now".into(),
+            Self::Displaced { .. } => {
+                "an instance of another app took over this instance's address".into()
+            }
             Self::Operator => "removed by an operator".into(),
             Self::OperatorBecause { why } => {
                 smol_str::format_smolstr!("removed by an operator: {why}")
             }
-            Self::Empty => "without instances for too long".into(),
+            Self::Empty => "the app had no instances for too long".into(),
             Self::Released => "released by its worker".into(),
             Self::WorkerLeft => "its worker left".into(),
             Self::LockReleased => "released by its holder".into(),
             Self::LeftQueue => "stopped waiting".into(),
-            Self::Recovered => "the silent instances sent heartbeats again".into(),
-            Self::Evicted => "the silent instances were evicted".into(),
+            Self::Recovered => "the expired instances resumed sending heartbeats".into(),
+            Self::Evicted => "the expired instances were evicted".into(),
         }
     }
 }
 
-/// An instance with the state that clients see.
+/// An instance, paired with its state (such as `up` or `draining`) as reported to clients.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct InstanceState {
     pub instance: Arc<Instance>,
@@ -153,18 +160,20 @@ pub enum Event {
         reason: Reason,
     },
     /// An instance was registered or changed, or an operator set its state (such as `draining`).
-    /// The event may also count as one about the instance's shard, see [`Self::puts_shard`].
+    ///
+    /// An instance can also be assigned to a worker as a shard (a unit of work). This event then
+    /// also reports that the shard was created or changed. See [`Self::puts_shard`].
     InstancePut {
         key: InstanceKey,
         now: InstanceState,
         /// The TTL of the instance's session in milliseconds.
         ttl_ms: u64,
-        /// The instance before the change; `None` if the instance is new or replaces an earlier one
-        /// with the same id. Watches need it: if only the old state matches a watch's filter, the
-        /// watch reports that the instance left.
+        /// The instance before the change, or `None` if the instance is new or replaces an earlier
+        /// one with the same id. A filtered watch uses this field to report that an instance no
+        /// longer matches its filter.
         before: Option<InstanceState>,
-        /// The reason that an operator gave for overriding the instance's state (for example to
-        /// `draining`), if that caused this event; otherwise empty.
+        /// The operator's explanation, if this event was caused by an operator overriding the
+        /// instance's state (for example to `draining`). Otherwise empty.
         override_reason: SmolStr,
     },
     InstanceDeleted {
@@ -172,18 +181,18 @@ pub enum Event {
         last: InstanceState,
         reason: Reason,
     },
-    /// A shard was deleted, always at the same revision as its instance (invariant S6 in
-    /// ARCHITECTURE.md).
+    /// A shard was deleted because the instance for which it was created has been removed. Both
+    /// changes always happen at the same revision (invariant S6 in ARCHITECTURE.md).
     ShardDeleted {
         key: InstanceKey,
         incarnation: Incarnation,
         reason: Reason,
-        /// The shard sets that contained the shard, with the worker that held it in each.
+        /// One entry for each shard set that contained the shard. The entry names the set and the
+        /// worker that held the shard, if any.
         held: Vec<ShardHolder>,
     },
-    /// A session was opened, or a repeated registration or a lock request used it. This event makes
-    /// the leader renew the session's lease, as does [`Self::InstancePut`] for a new instance. Not
-    /// visible to clients.
+    /// A session was opened, or was renewed by a re-registration or a lock request. The leader
+    /// reacts by renewing the session's lease. Not visible to clients.
     SessionPut {
         session: SessionId,
         ttl_ms: u64,
@@ -195,7 +204,7 @@ pub enum Event {
         session: SessionId,
         reason: Reason,
     },
-    /// The document was written, possibly with the same value.
+    /// A document was written. This event is emitted even if the document's value did not change.
     DocumentPut {
         app: AppName,
         name: DocumentName,
@@ -218,9 +227,10 @@ pub enum Event {
         app: AppName,
         reason: Reason,
     },
-    /// A worker's assignment of a shard began or changed. The worker got the shard, or got it again
-    /// with a new fencing token; or `revoking` changed; or the address of the shard's instance
-    /// changed.
+    /// A shard was assigned to a worker, or an existing assignment changed. An assignment changes
+    /// when it gets a new fencing token or when its `revoking` flag changes. If the shard
+    /// represents a service instance, the assignment also changes when that instance gets a new
+    /// address.
     AssignmentPut {
         set: ShardSetName,
         /// The app whose instances are the shard set's workers.
@@ -230,7 +240,8 @@ pub enum Event {
         fencing_token: Revision,
         /// The worker must stop working on the shard and release it.
         revoking: bool,
-        /// The address of the shard's instance; `None` if the shard is deleted.
+        /// The address of the instance that this shard represents, or `None` if the shard has been
+        /// deleted.
         address: Option<Arc<Address>>,
     },
     /// A worker no longer holds a shard.
@@ -256,8 +267,11 @@ pub enum Event {
         lock_request: Arc<LockRequest>,
         reason: Reason,
     },
-    /// Self-preservation began for a group of instances (`scope`), or the counts of expired and of
-    /// all instances in that group changed.
+    /// Self-preservation has started, so evictions are slowed down. `scope` identifies the affected
+    /// group of instances.
+    ///
+    /// This event is emitted again when the size of the group changes, or when the number of
+    /// expired instances in the group changes.
     AlarmPut {
         scope: Scope,
         self_preservation: SelfPreservation,
@@ -277,8 +291,12 @@ pub enum Event {
         name: TokenName,
         reason: Reason,
     },
-    /// An operator did `what` to the object `name`, and no other event shows it, or none that is
-    /// safe from floods.
+    /// An audit record of an operator's action. The `what` field describes the action, and `name`
+    /// identifies the object.
+    ///
+    /// This event ensures that the action appears in the history. It is emitted for actions that
+    /// produce no other event. It is also emitted if a flood of registrations could push the
+    /// action's other events out of the history.
     Audited {
         name: SmolStr,
         what: SmolStr,
@@ -299,7 +317,8 @@ impl Address {
     }
 }
 
-/// The holder of a deleted shard in one shard set.
+/// Identifies a shard set that contained a shard, and the worker that held the shard in that set.
+/// Reported when the shard is deleted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ShardHolder {
     pub set: ShardSetName,
@@ -313,22 +332,25 @@ pub enum Kind {
     Instance,
     Shard,
     Document,
-    /// Sessions. Only used within a node, to wait for the end of a session; not visible to clients.
+    /// Session events. A node uses them internally to wait until a session ends. They are not
+    /// visible to clients.
     Session,
     Ring,
-    /// The shards that a worker of a shard set holds.
+    /// Changes to the list of shards that are assigned to a worker.
     Worker,
     /// The holders and waiters of locks.
     Lock,
-    /// The leaders and candidates of elections.
+    /// Changes to the leader or the candidates of an election.
     Election,
-    /// Conditions that operators should look at: active self-preservation.
+    /// Changes to the self-preservation alarm, which tells operators that mass evictions are being
+    /// slowed down. Other alarms produce no events.
     Alarm,
     /// Tokens and their grants. Only sent to clients that explicitly ask for this kind, since it
     /// requires the grant `admin *`.
     Token,
-    /// What operators did to documents, and what no other kind shows. Sent on the same terms as
-    /// [`Self::Token`].
+    /// Audit records of operator actions. They cover document changes and any action that no other
+    /// event kind reports. As with [`Self::Token`], a client receives these events only if it
+    /// explicitly asks for them and has the grant `admin *`.
     Audit,
 }
 
@@ -348,7 +370,7 @@ impl Kind {
         Self::Audit,
     ];
 
-    /// The name in the API.
+    /// Returns the name that the API uses for this event kind.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::App => "app",
@@ -380,7 +402,7 @@ impl From<LockKind> for Kind {
     }
 }
 
-/// A set of kinds.
+/// A set of event kinds, stored as a bit mask.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub struct Kinds(u16);
 
@@ -411,8 +433,8 @@ impl Kinds {
         self.0 |= kind.bit();
     }
 
-    /// Returns whether a filter by app applies to any kind in the set. Such a filter applies to all
-    /// kinds except locks, elections and sessions.
+    /// Returns whether the set contains an event kind that can be filtered by app. All kinds can be
+    /// filtered by app, except lock, election and session events.
     pub fn has_app_scoped(self) -> bool {
         self.0 & !(Self::locks() | Kind::Session.into()).0 != 0
     }
@@ -475,9 +497,11 @@ impl Event {
         self.kind() != Kind::Session
     }
 
-    /// Returns whether the event also creates the instance's shard or changes its address. Shards
-    /// have no events of their own for this, since every instance has exactly one shard, with the
-    /// same address.
+    /// Returns whether this event creates an instance or changes its address.
+    ///
+    /// Every instance also serves as exactly one shard, a unit of work that can be assigned to a
+    /// worker. The shard includes the instance's address. So when this method returns true, the
+    /// shard was created or updated too. No separate event is emitted for the shard.
     pub fn puts_shard(&self) -> bool {
         let Self::InstancePut { now, before, .. } = self else { return false };
         before.as_ref().is_none_or(|before| {
@@ -487,8 +511,9 @@ impl Event {
         })
     }
 
-    /// Returns the kinds under which watchers receive the event: its own kind, plus [`Kind::Shard`]
-    /// if the event also creates a shard or changes its address.
+    /// Returns the event kinds that a watch can select to receive this event. The result always
+    /// contains the event's own kind. It also contains [`Kind::Shard`] if the event creates a shard
+    /// or changes a shard's address.
     pub fn kinds(&self) -> Kinds {
         let mut kinds = Kinds::from(self.kind());
         if self.puts_shard() {
@@ -508,8 +533,8 @@ impl Event {
         own.into_iter().chain(self.puts_shard().then(|| notification(true)))
     }
 
-    /// Returns the session that the event affects: the session ends, gains or loses an instance, or
-    /// one of its instances' records or lock requests changes.
+    /// Returns the session that the event affects, if any. A session is affected when it ends, when
+    /// it gains or loses an instance, and when one of its instances or lock requests changes.
     pub fn affected_session(&self) -> Option<SessionId> {
         match self {
             Self::InstancePut { now, before, .. } => {
@@ -550,7 +575,7 @@ impl Event {
         }
     }
 
-    /// The lock request that the event is about: the lock and the owner.
+    /// Returns the lock and the owner if the event is about a lock request.
     pub fn lock_request(&self) -> Option<(&LockKey, &LockOwner)> {
         match self {
             Self::LockRequestPut { lock, lock_request }
@@ -564,9 +589,10 @@ impl Event {
         self.lock_request().map(|(lock, _)| lock)
     }
 
-    /// Returns the id of the event's subject, unique within its app and kind. That is the instance
-    /// id for a shard, the worker id for an assignment, and the lock name for a lock request.
-    /// `None` if the subject has no such id, like an app or its ring.
+    /// Returns the id of the object that the event is about. The id is unique within the object's
+    /// app and kind. Shard events use the instance id, assignment events use the worker id, and
+    /// lock request events use the lock name. Returns `None` for objects that have no such id, such
+    /// as apps and rings.
     pub fn id(&self) -> Option<&str> {
         match self {
             Self::InstancePut { key, .. }
@@ -590,16 +616,20 @@ impl Event {
 
     /// The approximate memory that the event uses, in bytes, including its serialized forms.
     fn bytes(&self) -> u64 {
-        /// Number of copies of an event's data: its own, and the two of [`Change::serialized`].
+        /// Number of copies of an event's data in memory: the event itself, and the two forms that
+        /// [`Change::serialized`] caches.
         const COPIES: usize = 3;
         /// Estimated size in bytes of an event and its serialized forms, without variable-length
         /// data.
         const FIXED: usize = 768;
-        /// Estimated size in bytes of the serialized notification about an instance's shard.
+        /// Estimated size in bytes of a serialized shard notification. Watchers get one when an
+        /// instance is added or changes its address.
         const SHARD: usize = 256;
-        /// Estimated size in bytes of an event about a shard assignment. Lower than `FIXED`, since
-        /// few of these events are serialized for clients. The difference matters, because one log
-        /// entry may have such an event for every shard.
+        /// Estimated size in bytes of a shard assignment event.
+        ///
+        /// This is lower than `FIXED`, because these events are rarely serialized and so usually
+        /// have no serialized copy in memory. The difference matters, because one log entry can
+        /// emit an event for every shard.
         const WORK: u64 = 256;
         let seen = |seen: &InstanceState| seen.instance.profile.memory_bytes();
         let own = match self {
@@ -621,14 +651,14 @@ impl Event {
     }
 }
 
-/// The changes of one log entry.
+/// The changes that resulted from applying one log entry.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Change {
     pub at: At,
     /// The events, in the order in which they happened. May be empty.
     pub events: Vec<Event>,
     /// The name of the access token with which a client requested the change. `None` if the cluster
-    /// does not require tokens, or made the change by itself.
+    /// does not require tokens, or if the cluster itself initiated the change.
     pub by: Option<TokenName>,
     serialized: SerializedEvents,
     /// The approximate memory use in bytes.
@@ -661,9 +691,11 @@ impl Change {
         event.notifications(position.event).find(|notification| notification.position == position)
     }
 
-    /// The serialized form of a notification. `make` creates it and is only called the first time.
-    /// There are two forms: `is_last` says whether the notification is the last one of this change
-    /// that the watcher gets.
+    /// Returns a serialized notification from the cache. On a cache miss, calls `make` to serialize
+    /// the notification.
+    ///
+    /// `is_last` is true if this is the last notification that the watcher receives for this
+    /// change. The flag is part of the cache key.
     pub fn serialized(
         &self,
         notification: Notification<'_>,
@@ -679,8 +711,11 @@ impl Change {
     }
 }
 
-/// A message to watching clients. Each visible event gives one notification. An event that creates
-/// an instance or changes its address gives a second one, about the instance's shard.
+/// A message to watching clients. Most events that clients can see produce one notification.
+///
+/// An event that creates an instance or changes its address produces two. Each instance is also a
+/// shard (a unit of work that can be assigned to a worker), and the second notification is about
+/// that shard.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Notification<'a> {
     pub event: &'a Event,
@@ -693,11 +728,12 @@ impl Notification<'_> {
     }
 }
 
-/// The position of a notification among those of one log entry ([`Change`]).
+/// Identifies one of the notifications that watchers receive for a log entry ([`Change`]).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NotificationPosition {
     event: usize,
-    /// True if the notification is about the shard of the event's instance.
+    /// An event that creates a shard or changes its address produces a second notification, about
+    /// the shard. This field is true for that second notification.
     shard: bool,
 }
 
@@ -706,9 +742,15 @@ pub struct NotificationPosition {
 #[derive(Default)]
 struct SerializedEvents(OnceLock<Box<[SerializedEvent]>>);
 
-/// The cached bytes of one event's notifications: `own` for the event itself, and `shard` for the
-/// additional one if the event creates a shard or changes its address. Each has the two forms of
-/// [`Change::serialized`]; both are filled only for watchers with different filters.
+/// Caches the serialized notifications for one event.
+///
+/// The `own` field is for the event itself. The `shard` field is for the extra notification that is
+/// sent when the event creates a shard or changes a shard's address.
+///
+/// Each field caches two encodings, because a watcher's last notification for a change is
+/// serialized differently from the earlier ones (see [`Change::serialized`]). The same notification
+/// can be the last for one watcher but not for another. This usually happens only if the watchers
+/// have different filters.
 #[derive(Default)]
 struct SerializedEvent {
     own: [OnceLock<Bytes>; 2],
@@ -716,7 +758,8 @@ struct SerializedEvent {
 }
 
 impl SerializedEvents {
-    /// Returns the serialized notification, and calls `make` if it is not cached yet.
+    /// Returns the serialized form of `notification` from the cache. On a cache miss, calls `make`
+    /// to serialize it.
     fn get(
         &self,
         of: &[Event],
@@ -732,7 +775,7 @@ impl SerializedEvents {
     }
 }
 
-/// Two values always count as equal, since the serialized form depends on the events only.
+/// Always returns true. The cache is derived from the events, so it should not affect comparisons.
 impl PartialEq for SerializedEvents {
     fn eq(&self, _: &Self) -> bool {
         true
@@ -753,19 +796,20 @@ impl fmt::Debug for SerializedEvents {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct EventFilter {
-    /// The apps whose events to include; `None`: all apps.
+    /// The apps whose events to include, or `None` to include all apps.
     pub apps: Option<BTreeSet<AppName>>,
     pub kinds: Kinds,
-    /// The locks and elections to include; `None`: all. Independent of `apps`, since locks belong
-    /// to no app.
+    /// The locks and elections to include, or `None` to include all of them. The `apps` filter does
+    /// not apply to locks, because locks do not belong to an app.
     pub locks: Option<BTreeSet<LockKey>>,
-    /// Include only events of this lock request.
+    /// If set, only events about this lock request match.
     pub lock_request: Option<(LockKey, LockOwner)>,
-    /// Include only events with this [`Event::id`], such as that of an instance.
+    /// If set, only events with this [`Event::id`] (for example, an instance id) match.
     pub id: Option<SmolStr>,
-    /// Include only events that attach something to this session, change or detach it, or end the session.
+    /// Include only events that end this session, or that add, change or remove one of its
+    /// instances or lock requests.
     pub session: Option<SessionId>,
-    /// Include only events of apps, locks and elections with these names.
+    /// Restricts the filter to events about the apps, locks and elections with these names.
     pub readable: Readable,
 }
 
@@ -779,7 +823,8 @@ impl EventFilter {
         self.kinds.has(notification.kind()) && self.covers(notification.event)
     }
 
-    /// Returns whether any notification of the event matches.
+    /// Returns whether the event matches this filter. An event can have several kinds, and the
+    /// filter only needs to select one of them.
     pub fn matches_event(&self, event: &Event) -> bool {
         self.kinds.intersects(event.kinds()) && self.covers(event)
     }
@@ -802,7 +847,8 @@ impl EventFilter {
                 .is_none_or(|(lock, by)| event.lock_request() == Some((lock, by)))
     }
 
-    /// Returns whether the filter selects events by more than their kind.
+    /// Returns whether the filter has any condition other than the event kind, such as an app or a
+    /// session.
     pub fn is_narrow(&self) -> bool {
         self.filters_by_id()
             || self.apps.is_some()

@@ -1,6 +1,6 @@
-//! The replicated state of self-preservation, which slows evictions. The leader controls it, in
-//! `crates/server/src/leases/eviction_policy.rs`. The state is replicated so that watchers see it and the
-//! next leader can continue.
+//! The replicated state of self-preservation, which slows down mass evictions. The leader decides
+//! when self-preservation starts and ends (see `crates/server/src/leases/eviction_policy.rs`). The
+//! state is replicated so that watchers can see it, and so that it survives a leader change.
 //!
 //! When many heartbeats stop at the same time, a failure of the network or of this cluster is more
 //! likely than a failure of all those instances. The leader then slows evictions (invariant L2 in
@@ -10,8 +10,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::names::{AppName, NodeId, Revision};
 
-/// A group of instances whose evictions are controlled together: self-preservation slows them down,
-/// or an operator allows or suspends them.
+/// A group of instances whose evictions are controlled together. The leader can slow down the
+/// group's evictions automatically (self-preservation), and an operator can allow or suspend the
+/// evictions.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Scope {
     /// All instances.
@@ -47,8 +48,8 @@ impl Scope {
     }
 }
 
-/// The record of an ongoing self-preservation for one [`Scope`]: all instances, one app or one
-/// node.
+/// Records that self-preservation, which slows down mass evictions, is active for one [`Scope`]. A
+/// scope is all instances, one app or one node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SelfPreservation {
     /// The revision at which self-preservation began.
@@ -56,14 +57,15 @@ pub struct SelfPreservation {
     /// The leader's wall clock when self-preservation began, in milliseconds since 1970. Only for
     /// display.
     pub since_ms: u64,
-    /// `missing` is the peak number of expired instances, including those already evicted. The
-    /// field `of` is the number of instances before the loss. Both are as the leader last reported
-    /// them.
+    /// The peak number of expired instances, including those already evicted, as last reported by
+    /// the leader.
     pub missing: u64,
+    /// The total number of instances before the `missing` instances expired, as last reported by
+    /// the leader.
     pub of: u64,
 }
 
-/// An operator's order to allow or suspend evictions, for one app or for all apps. It takes
+/// An operator's override that allows or suspends evictions, for one app or for all apps. It takes
 /// precedence over the leader's automatic self-preservation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum EvictionMode {

@@ -23,8 +23,8 @@ pub struct Distribution {
 }
 
 impl Histogram {
-    /// Creates a histogram with a bucket for each bound, which is the largest value in its bucket.
-    /// `bounds` must be ascending. The caller chooses the unit.
+    /// Creates a histogram with one bucket per element of `bounds`. The bounds are inclusive upper
+    /// limits, in ascending order and in any unit.
     pub fn new(bounds: &'static [u64]) -> Self {
         let counts = (0..=bounds.len()).map(|_| AtomicU64::new(0)).collect();
         Self { bounds, counts, sum: AtomicU64::new(0) }

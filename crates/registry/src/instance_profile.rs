@@ -1,10 +1,11 @@
-//! A compact form of [`Profile`], as the catalogue may keep a million of them. With 200 bytes of
-//! metadata it takes 257 bytes instead of 1,005, which saves 71 MiB at 100,000 instances.
+//! A compact form of [`Profile`], needed because the catalogue can hold a million profiles. A
+//! profile with 200 bytes of metadata takes 257 bytes instead of 1,005, which saves 71 MiB at
+//! 100,000 instances.
 //!
-//! A profile's texts are concatenated into two strings, each text prefixed by its length. One
-//! string, the `Shape`, has the texts that most instances of an app have in common (version,
-//! zone, metadata keys) and is shared between them. The other string has the rest. Readers use the
-//! accessors of [`PackedProfile`] and need not know the format.
+//! A profile's string fields are concatenated into two packed strings, each field prefixed by its
+//! length. One packed string, the `Shape`, contains the fields that most instances of an app have
+//! in common (version, zone, metadata keys) and is shared between them. The other contains the
+//! rest. Readers use the accessors of [`PackedProfile`] and need not know the format.
 //!
 //! The log, snapshots and the history store these strings as they are (`encoded.rs`), so a profile
 //! is packed once and never converted again.
@@ -20,24 +21,26 @@ use smol_str::SmolStr;
 
 use crate::health::{Health, HealthStatus};
 
-/// Number of [`Shape`]s that an app remembers for sharing. An app needs one per combination of
-/// version, zone and metadata keys, so a few are enough. The oldest shape is forgotten first;
-/// profiles that already use it keep it.
+/// Maximum number of [`Shape`]s that an app caches so that its instances can share them. An app
+/// needs one shape per combination of version, zone and metadata keys, so a small cache is enough.
+/// When the cache is full, the oldest shape is dropped from it. This does not affect the profiles
+/// that already use that shape.
 const SHAPES_MAX: usize = 16;
 
-/// Size in bytes of the largest [`Shape`] that is remembered. A shape may stay after its last
-/// instance has changed, and then counts for no quota.
+/// Maximum size in bytes of a cached [`Shape`]. A shape can stay in the cache after no instance
+/// uses it any more. It then counts against no quota, so its size must be bounded.
 const SHAPE_BYTES_MAX: usize = 1024;
 
-/// Memory of an alias or a tag without its text, in bytes.
+/// Estimated memory of an alias or a tag in bytes, excluding the string itself.
 const ITEM_BYTES: usize = 24;
 
-/// The description of an instance. Texts have at most `TEXT_BYTES_MAX` bytes, checked by the API.
+/// The description of an instance: its address, metadata, health and so on. The API limits its
+/// strings to `TEXT_BYTES_MAX` bytes.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Profile {
     pub ip: SmolStr,
-    /// 0 if the instance has no port. The REST API accepts 0 to 65,535. The protocols of other
-    /// systems may accept larger numbers, too, hence the `u32`.
+    /// The instance's port, or 0 if it has none. The REST API accepts 0 to 65,535. The type is
+    /// `u32` because third-party protocols may accept larger numbers.
     pub port: u32,
     pub hostname: SmolStr,
     pub version: SmolStr,
@@ -48,10 +51,11 @@ pub struct Profile {
     /// Opaque bytes, base64 in JSON.
     pub payload: Vec<u8>,
     pub health: Health,
-    /// Further names by which clients of other systems find the instance. Each needs a grant like
-    /// the name of its app.
+    /// Additional names under which third-party clients can look up the instance, such as a Eureka
+    /// VIP address. To register the instance, a token needs permission for each alias as well as
+    /// for the app's name.
     pub aliases: Vec<SmolStr>,
-    /// Labels without a value, as they were given: in their order, and with duplicates.
+    /// Labels without a value. Their order and any duplicates are preserved.
     pub tags: Vec<SmolStr>,
 }
 
@@ -64,11 +68,13 @@ pub struct PackedProfile {
     rare: Option<Box<Rare>>,
 }
 
-/// The part of a profile that many instances share: version, zone, then the metadata keys in order.
+/// The fields of a profile that many instances have in common, packed into one string. The string
+/// contains the version, the zone and the sorted metadata keys, in that order.
 #[derive(Debug, PartialEq, Eq)]
 struct Shape(Box<str>);
 
-/// The parts that few instances have, so [`PackedProfile`] spends only a pointer on them.
+/// Profile fields that few instances use. They are stored behind a pointer to keep
+/// [`PackedProfile`] small.
 #[derive(Clone, Debug, Default, PartialEq)]
 struct Rare {
     payload: Box<[u8]>,
@@ -90,31 +96,31 @@ impl PackedProfile {
     }
 
     pub fn ip(&self) -> &str {
-        self.own_texts().text()
+        self.own_strings().string()
     }
 
     pub fn hostname(&self) -> &str {
-        let mut reader = self.own_texts();
-        reader.text();
-        reader.text()
+        let mut reader = self.own_strings();
+        reader.string();
+        reader.string()
     }
 
     pub fn version(&self) -> &str {
-        Reader(&self.shape.0).text()
+        Reader(&self.shape.0).string()
     }
 
     pub fn zone(&self) -> &str {
         let mut reader = Reader(&self.shape.0);
-        reader.text();
-        reader.text()
+        reader.string();
+        reader.string()
     }
 
     pub fn metadata(&self) -> Metadata<'_> {
         let mut keys = Reader(&self.shape.0);
-        let mut values = self.own_texts();
+        let mut values = self.own_strings();
         for reader in [&mut keys, &mut values] {
-            reader.text();
-            reader.text();
+            reader.string();
+            reader.string();
         }
         Metadata { keys, values }
     }
@@ -145,13 +151,14 @@ impl PackedProfile {
         Some(self.health()).filter(|health| **health != Health::default())
     }
 
-    /// Returns the two packed strings: the one that instances share (version, zone, metadata keys),
-    /// and the one with all other fields except the payload.
-    pub(crate) fn texts(&self) -> [&str; 2] {
+    /// Returns the two strings into which the profile's fields are packed. The first contains the
+    /// version, zone and metadata keys, and can be shared between instances. The second contains
+    /// all other fields except the payload.
+    pub(crate) fn strings(&self) -> [&str; 2] {
         [&self.shape.0, &self.own]
     }
 
-    /// Returns the profile that was packed.
+    /// Converts this back into a [`Profile`].
     pub fn unpacked(&self) -> Profile {
         Profile {
             ip: self.ip().into(),
@@ -168,7 +175,7 @@ impl PackedProfile {
         }
     }
 
-    /// Returns the approximate size in bytes, including the texts shared with other profiles.
+    /// Returns the approximate size in bytes, including the strings shared with other profiles.
     pub fn memory_bytes(&self) -> usize {
         let items = self.aliases().iter().chain(self.tags());
         let items: usize = items.map(|item| ITEM_BYTES + item.len()).sum();
@@ -180,7 +187,7 @@ impl PackedProfile {
         Self { shape, own: own.into(), rare: (rare != Rare::default()).then(|| Box::new(rare)) }
     }
 
-    fn own_texts(&self) -> Reader<'_> {
+    fn own_strings(&self) -> Reader<'_> {
         let mut reader = Reader(&self.own);
         reader.number();
         reader.number();
@@ -230,16 +237,16 @@ impl<'a, M: Iterator<Item = (&'a str, &'a str)> + Clone> From<Fields<'a, M>> for
         // others take two.
         let mut shape =
             Writer::with_capacity(version.len() + zone.len() + keys + 2 * (2 + entries));
-        shape.text(version);
-        shape.text(zone);
+        shape.string(version);
+        shape.string(zone);
         let mut own = Writer::with_capacity(ip.len() + hostname.len() + values + 2 * (6 + entries));
         own.number(port);
         own.number(weight.into());
-        own.text(ip);
-        own.text(hostname);
+        own.string(ip);
+        own.string(hostname);
         for (key, value) in metadata {
-            shape.text(key);
-            own.text(value);
+            shape.string(key);
+            own.string(value);
         }
         let rare =
             Rare { payload: payload.into(), health, aliases: aliases.into(), tags: tags.into() };
@@ -293,7 +300,7 @@ pub struct Metadata<'a> {
 impl<'a> Metadata<'a> {
     pub fn get(self, key: &str) -> Option<&'a str> {
         let mut entries = self;
-        entries.find(|(known, _)| *known == key).map(|(_, value)| value)
+        entries.find(|(candidate, _)| *candidate == key).map(|(_, value)| value)
     }
 }
 
@@ -301,7 +308,7 @@ impl<'a> Iterator for Metadata<'a> {
     type Item = (&'a str, &'a str);
 
     fn next(&mut self) -> Option<Self::Item> {
-        (!self.keys.is_at_end()).then(|| (self.keys.text(), self.values.text()))
+        (!self.keys.is_at_end()).then(|| (self.keys.string(), self.values.string()))
     }
 }
 
@@ -323,15 +330,16 @@ impl Serialize for Metadata<'_> {
 pub struct Shapes(Arc<Vec<Arc<Shape>>>);
 
 impl Shapes {
-    /// Replaces the profile's shape (version, zone, metadata keys) with a cached equal one, to save
-    /// memory. If there is none, caches the shape for later profiles.
+    /// Deduplicates the profile's shape (version, zone, metadata keys) to save memory. If an equal
+    /// shape is cached, the profile uses the cached copy. Otherwise its shape is added to the
+    /// cache.
     pub fn share(&mut self, profile: &mut PackedProfile) {
         // Fast path: consecutively decoded profiles often point to the cached shape already.
-        if self.0.iter().any(|known| Arc::ptr_eq(known, &profile.shape)) {
+        if self.0.iter().any(|cached| Arc::ptr_eq(cached, &profile.shape)) {
             return;
         }
-        if let Some(known) = self.0.iter().find(|known| **known == profile.shape) {
-            profile.shape = known.clone();
+        if let Some(cached) = self.0.iter().find(|cached| **cached == profile.shape) {
+            profile.shape = cached.clone();
             return;
         }
         if profile.shape.0.len() <= SHAPE_BYTES_MAX {
@@ -340,7 +348,8 @@ impl Shapes {
         }
     }
 
-    /// Forgets all but the newest `count` shapes. An app keeps no more than it has instances.
+    /// Drops all but the newest `count` entries from this cache. Used so that an app's cache never
+    /// has more entries than the app has instances.
     pub fn keep_newest(&mut self, count: usize) {
         if let Some(surplus @ 1..) = self.0.len().checked_sub(count) {
             Arc::make_mut(&mut self.0).drain(..surplus);
@@ -353,8 +362,8 @@ impl Shapes {
 const DIGIT_BITS: u32 = 6;
 const CONTINUATION_BIT: u8 = 1 << DIGIT_BITS;
 
-/// Writes numbers as varints with [`DIGIT_BITS`] bits per character, lowest bits first, and texts
-/// prefixed by their length.
+/// Encodes numbers and strings into one string. Numbers are written as varints with [`DIGIT_BITS`]
+/// bits per character, lowest bits first. Strings are prefixed with their length.
 struct Writer(String);
 
 impl Writer {
@@ -370,15 +379,15 @@ impl Writer {
         self.0.push(char::from(number as u8));
     }
 
-    fn text(&mut self, text: &str) {
-        // The length fits a `u32`: texts come from commands or snapshot blocks, and both are far
+    fn string(&mut self, string: &str) {
+        // The length fits a `u32`: strings come from commands or snapshot blocks, and both are far
         // smaller than 4 GiB.
-        self.number(u32::try_from(text.len()).expect("texts are shorter than 4 GiB"));
-        self.0.push_str(text);
+        self.number(u32::try_from(string.len()).expect("strings are shorter than 4 GiB"));
+        self.0.push_str(string);
     }
 }
 
-/// Reads the output of [`Writer`] in the same order.
+/// Reads the values that a [`Writer`] wrote, in the order in which they were written.
 #[derive(Clone, Copy)]
 struct Reader<'a>(&'a str);
 
@@ -389,11 +398,12 @@ impl<'a> Reader<'a> {
         self.next_number().unwrap_or_default()
     }
 
-    fn text(&mut self) -> &'a str {
-        self.next_text().unwrap_or_default()
+    fn string(&mut self) -> &'a str {
+        self.next_string().unwrap_or_default()
     }
 
-    /// Returns `None` if no valid number follows.
+    /// Reads a variable-length integer. Returns `None` if the remaining input does not start with a
+    /// valid integer.
     fn next_number(&mut self) -> Option<u32> {
         let mut number = 0;
         let mut shift = 0;
@@ -413,11 +423,11 @@ impl<'a> Reader<'a> {
         None
     }
 
-    fn next_text(&mut self) -> Option<&'a str> {
+    fn next_string(&mut self) -> Option<&'a str> {
         let length = self.next_number()? as usize;
-        let (text, rest) = self.0.split_at_checked(length)?;
+        let (string, rest) = self.0.split_at_checked(length)?;
         self.0 = rest;
-        Some(text)
+        Some(string)
     }
 
     fn is_at_end(&self) -> bool {
@@ -431,23 +441,23 @@ mod tests {
 
     use super::*;
 
-    /// Generates texts, possibly empty, whose length prefixes take one, two or three bytes.
-    fn text() -> impl Strategy<Value = SmolStr> {
+    /// Generates strings, possibly empty, whose length prefixes take one, two or three bytes.
+    fn string() -> impl Strategy<Value = SmolStr> {
         let lengths = prop_oneof![8 => 0..40_usize, 1 => 60..70_usize, 1 => 4_090..4_100_usize];
         (lengths, prop_oneof![Just('x'), Just('应'), Just('\u{7f}'), Just('@')])
             .prop_map(|(length, character)| std::iter::repeat_n(character, length).collect())
     }
 
     fn profile() -> impl Strategy<Value = Profile> {
-        let texts = (text(), text(), text(), text());
-        let metadata = proptest::collection::btree_map(text(), text(), 0..6);
+        let strings = (string(), string(), string(), string());
+        let metadata = proptest::collection::btree_map(string(), string(), 0..6);
         let payload = proptest::collection::vec(any::<u8>(), 0..9);
-        let health = (proptest::sample::select(&HealthStatus::ALL), text());
+        let health = (proptest::sample::select(&HealthStatus::ALL), string());
         let health =
-            proptest::option::of(health.prop_map(|(status, text)| Health::new(status, text)));
+            proptest::option::of(health.prop_map(|(status, string)| Health::new(status, string)));
         let aliases = prop::collection::vec("[A-Z]{1,4}".prop_map(SmolStr::from), 0..2);
-        let lists = (aliases, prop::collection::vec(text(), 0..2));
-        (texts, any::<u32>(), any::<u16>(), metadata, payload, health, lists).prop_map(
+        let lists = (aliases, prop::collection::vec(string(), 0..2));
+        (strings, any::<u32>(), any::<u16>(), metadata, payload, health, lists).prop_map(
             |((ip, hostname, version, zone), port, weight, metadata, payload, health, lists)| {
                 Profile {
                     ip,
@@ -512,7 +522,7 @@ mod tests {
     }
 
     #[test]
-    fn instances_share_the_texts_that_they_have_in_common() {
+    fn instances_share_the_strings_that_they_have_in_common() {
         let mut shapes = Shapes::default();
         let mut packed: Vec<_> = (0..10).map(|build| of_version(1, build)).collect();
         packed.iter_mut().for_each(|profile| shapes.share(profile));

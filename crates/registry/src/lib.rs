@@ -2,9 +2,9 @@
 //!
 //! [`catalog::Catalog`] is the state that every node agrees on. [`command::Command`] lists all
 //! changes to it, and [`catalog::Catalog::apply`] is the only way to make them. Nothing here reads
-//! a clock, draws a random number, opens a file or a socket: time comes in as an argument, so the
-//! same commands give the same state on every node (invariant S9; ARCHITECTURE.md lists the
-//! invariants by number).
+//! a clock, generates random numbers, or opens a file or a socket. Time is passed in as an
+//! argument, so the same commands give the same state on every node (invariant S9; ARCHITECTURE.md
+//! lists the invariants by number).
 
 pub mod access;
 pub mod binary;

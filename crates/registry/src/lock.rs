@@ -20,7 +20,7 @@ use crate::names::{Revision, SessionId};
 pub enum Mode {
     #[default]
     Exclusive,
-    /// Held together with other shared requests.
+    /// Several owners can hold the lock at the same time, if all of them use this mode.
     Shared,
 }
 
@@ -57,18 +57,19 @@ pub struct LockRequest {
     /// The fencing token: the revision at which the request acquired the lock; `None` while the
     /// request waits.
     pub fencing_token: Option<Revision>,
-    /// The `request_id` of the owner's latest call to acquire this lock. A call that times out
-    /// removes this request only if its id is still stored here, so an owner that has retried keeps
-    /// its place in the queue.
+    /// The `request_id` of the owner's latest call to acquire this lock. Only the latest call
+    /// removes the request from the queue when it times out. An owner can therefore retry without
+    /// losing its place in the queue.
     pub last_request: u64,
-    /// True once a second call of the owner has learned of this request. Either call may then tell
-    /// the client its fencing token, so neither may give the lock back by itself (invariant S16).
+    /// True if the owner has called acquire more than once for this request. Any of those calls may
+    /// have returned the fencing token, so the client may already be using the lock. The lock must
+    /// therefore not be released when one of the calls is cancelled (invariant S16).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub is_repeated: bool,
+    pub is_retried: bool,
 }
 
 impl LockRequest {
-    /// Returns whether the request waits, and may get the lock together with others.
+    /// Returns whether this is a shared request that is still waiting.
     pub fn waits_to_share(&self) -> bool {
         self.mode == Mode::Shared && self.fencing_token.is_none()
     }
@@ -78,18 +79,19 @@ impl LockRequest {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct LockQueue {
     lock_requests: OrdMap<Revision, Arc<LockRequest>>,
-    /// The key of the last holder in `lock_requests`. The waiters follow it.
+    /// The highest key in `lock_requests` whose request holds the lock. Requests with higher keys
+    /// are still waiting.
     last_holder: Option<Revision>,
     /// Number of holders.
     holding: usize,
     waiting_to_share: usize,
-    /// The revision of the last change: a request joined, acquired the lock, changed its value or
-    /// left.
+    /// The revision at which the queue last changed. The queue changes when a request is added,
+    /// granted or removed, or gets a new value.
     pub revision: Revision,
 }
 
 impl LockQueue {
-    /// Returns an empty queue.
+    /// Creates an empty queue whose last change was at `revision`.
     pub(crate) fn last_changed_at(revision: Revision) -> Self {
         Self { revision, ..Self::default() }
     }
@@ -108,7 +110,7 @@ impl LockQueue {
         self.lock_requests.len() - self.holding
     }
 
-    /// Returns the number of shared waiters.
+    /// Returns the number of requests that are waiting to acquire the lock in shared mode.
     pub fn waiting_to_share(&self) -> usize {
         self.waiting_to_share
     }
@@ -131,7 +133,7 @@ impl LockQueue {
         self.lock_requests_after(self.last_holder)
     }
 
-    /// Returns the requests that joined the queue after the revision `since`, in queue order.
+    /// Returns the requests that joined the queue after the given revision, in queue order.
     pub fn lock_requests_after(
         &self,
         since: Option<Revision>,
@@ -143,7 +145,7 @@ impl LockQueue {
             .map(|(_, lock_request)| lock_request)
     }
 
-    /// Returns the request that joined the queue at the revision `since`.
+    /// Returns the request that joined the queue at the given revision.
     pub fn lock_request(&self, since: Revision) -> Option<&Arc<LockRequest>> {
         self.lock_requests.get(&since)
     }
@@ -167,8 +169,8 @@ impl LockQueue {
         }
     }
 
-    /// Inserts a request, or replaces the one with the same `since`. The caller must ensure that
-    /// all holders stay in front of all waiters.
+    /// Inserts a request, replacing any request that joined the queue at the same revision. The
+    /// caller must ensure that all holders stay in front of all waiters.
     pub(crate) fn insert(&mut self, lock_request: Arc<LockRequest>) {
         let since = lock_request.since;
         let holds = lock_request.fencing_token.is_some();
@@ -180,7 +182,7 @@ impl LockQueue {
                 self.holding += 1;
                 self.last_holder = self.last_holder.max(Some(since));
             }
-            (true, false) => debug_assert!(false, "a holder does not wait again"),
+            (true, false) => debug_assert!(false, "a holder must not become a waiter again"),
             (true, true) | (false, false) => {}
         }
     }
@@ -217,22 +219,26 @@ impl LockQueue {
         }
     }
 
-    /// Checks the invariants: the holders are counted correctly and come before all waiters. If the
-    /// cluster `grants` locks at present, the first waiter also conflicts with a holder.
+    /// Checks the invariants: the holders are counted correctly and come before all waiters. If
+    /// `grants` is true (the cluster is currently granting locks), the first waiter must also
+    /// conflict with a holder.
     pub(crate) fn verify(&self, grants: bool) -> Result<(), String> {
         let holders =
             self.lock_requests.values().filter(|lock_request| lock_request.fencing_token.is_some());
         let positions: Vec<_> = holders.map(|lock_request| lock_request.since).collect();
-        let known = (positions.len(), positions.last().copied());
-        if known != (self.holding, self.last_holder) {
-            return Err(format!("{known:?} hold, not {:?}", (self.holding, self.last_holder)));
+        let actual = (positions.len(), positions.last().copied());
+        if actual != (self.holding, self.last_holder) {
+            return Err(format!(
+                "the holders are {actual:?}, not {:?}",
+                (self.holding, self.last_holder)
+            ));
         }
         if self.waiters().filter(|it| it.waits_to_share()).count() != self.waiting_to_share {
-            return Err(format!("not {} wait to share the lock", self.waiting_to_share));
+            return Err(format!("wrong count of shared waiters: {}", self.waiting_to_share));
         }
         if self.lock_requests.iter().any(|(position, lock_request)| *position != lock_request.since)
         {
-            return Err("a request is at another one's position".into());
+            return Err("a request is stored under the wrong revision".into());
         }
         let first_waits = self.waiters().next();
         if let Some(late) = first_waits
@@ -242,11 +248,11 @@ impl LockQueue {
         }
         let exclusive = self.holders().any(|holder| holder.mode == Mode::Exclusive);
         if exclusive && self.holding > 1 {
-            return Err(format!("{} hold a lock that is exclusive", self.holding));
+            return Err(format!("an exclusive lock has {} holders", self.holding));
         }
         match first_waits {
             Some(first) if grants && self.could_hold(first.mode) => {
-                Err(format!("{first:?} waits though it could hold the lock"))
+                Err(format!("{first:?} is waiting although the lock is available to it"))
             }
             Some(_) | None => Ok(()),
         }

@@ -1,8 +1,9 @@
-//! Reads and writes msgpack in memory. Encoded values consist of thousands of pieces of one to
-//! nine bytes (markers, numbers, short texts), so this module keeps the cost per piece low.
+//! Reads and writes msgpack in memory. Encoded values consist of thousands of pieces of one to nine
+//! bytes (markers, numbers, short strings), so this module keeps the cost per piece low.
 //!
-//! A decoder is compiled anew for each type of reader and in each crate that uses it, and those of
-//! commands, records and events are large. So this crate has them all, with one type of reader.
+//! A decoder is monomorphized for each reader type and in each crate that uses it, and the decoders
+//! of commands, records and events are large. To limit code size, they are all instantiated here,
+//! with a single reader type.
 
 use std::io::{self, Write};
 
@@ -36,7 +37,8 @@ pub fn write_named(bytes: &mut Vec<u8>, value: &impl Serialize) -> Result<(), Er
     rmp_serde::encode::write_named(&mut BoundedBuffer::up_to(usize::MAX, bytes), value)
 }
 
-/// Reads values up to the end of `bytes`. A last value that is cut short may be left out.
+/// Decodes consecutive values up to the end of `bytes`. A truncated last value may be silently
+/// omitted.
 fn read_all<T: DeserializeOwned>(bytes: &[u8]) -> Result<Vec<T>, decode::Error> {
     let mut input = rmp_serde::Deserializer::from_read_ref(bytes);
     let mut values = Vec::new();
@@ -50,7 +52,7 @@ fn read_all<T: DeserializeOwned>(bytes: &[u8]) -> Result<Vec<T>, decode::Error> 
 }
 
 impl Record {
-    /// Reads consecutive records. A last one that is cut short may be left out.
+    /// Decodes consecutive records. A truncated last record may be silently omitted.
     pub fn read_all(bytes: &[u8]) -> Result<Vec<Self>, decode::Error> {
         read_all(bytes)
     }
@@ -69,8 +71,8 @@ impl Outcome {
     }
 }
 
-/// A change as the history stores it. Fields are encoded by position, without names, so their order
-/// must not change.
+/// The storage format of a change in the event history. Fields are encoded by position, without
+/// names, so their order must not change.
 #[derive(Serialize, Deserialize)]
 struct Stored<E, N> {
     revision: Revision,
@@ -84,7 +86,8 @@ struct Stored<E, N> {
 }
 
 impl Change {
-    /// Appends what clients can see of this change to `bytes`, see [`write_at_most`].
+    /// Encodes the client-visible events of this change and appends them to `bytes`. See
+    /// [`write_at_most`] for `bytes_max`.
     pub fn write_at_most(&self, bytes_max: usize, bytes: &mut Vec<u8>) -> Result<(), Error> {
         let At { revision, term, stamp: Stamp { cluster_ms, wall_ms } } = self.at;
         let events = self.visible().collect::<Vec<_>>();
@@ -92,7 +95,7 @@ impl Change {
         write_at_most(bytes_max, bytes, &Stored { revision, term, cluster_ms, wall_ms, events, by })
     }
 
-    /// Reads consecutive changes. A last one that is cut short may be left out.
+    /// Decodes consecutive changes. A truncated last change may be silently omitted.
     pub fn read_all(bytes: &[u8]) -> Result<Vec<Self>, decode::Error> {
         let change = |stored: Stored<Event, TokenName>| {
             let Stored { revision, term, cluster_ms, wall_ms, events, by } = stored;
@@ -103,10 +106,10 @@ impl Change {
     }
 }
 
-/// A buffer that accepts bytes up to a length.
+/// A writer that appends to a buffer up to a maximum length.
 struct BoundedBuffer<'a> {
     bytes: &'a mut Vec<u8>,
-    /// Largest length of `bytes`; a write beyond it fails.
+    /// The maximum length of the buffer. A write that would exceed this length fails.
     end: usize,
 }
 

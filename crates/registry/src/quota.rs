@@ -1,10 +1,10 @@
-//! What tokens use of their [quotas](Quota).
+//! Storage usage, as counted against the [quotas](Quota) of tokens.
 
 use std::ops::{Add, Sub};
 
 pub use roster_types::quota::{Quota, Quotas};
 
-/// What one token, or all together, have stored.
+/// The storage used by one token, or by all tokens together.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Usage {
     /// See [`Quota::Objects`].
@@ -13,7 +13,7 @@ pub struct Usage {
     pub bytes: u64,
     /// See [`Quota::ShardSets`].
     pub shard_sets: u64,
-    /// The size of the responses that are kept for idempotency keys, as counted against
+    /// The size of the responses that are cached for idempotency keys, as counted against
     /// `IDEMPOTENCY_BYTES_MAX`.
     pub response_bytes: u64,
 }

@@ -50,20 +50,25 @@ pub struct App {
     pub record: AppRecord,
     pub instances: OrdMap<InstanceId, Arc<Instance>>,
     pub documents: OrdMap<DocumentName, Arc<Document>>,
-    /// Derived: the size of the documents as counted against `DOCUMENTS_BYTES_MAX`.
+    /// The total size of the app's documents in bytes, which is limited by `DOCUMENTS_BYTES_MAX`.
+    /// Derived from the stored records.
     pub document_bytes: u64,
-    /// Derived: the size of the instances as counted for quotas.
+    /// The total size of the app's instances in bytes, as counted for quotas. This is derived data.
     pub instance_bytes: u64,
-    /// Derived: the size of the ring as last counted for quotas.
+    /// The amount that the app's ring currently counts against quotas. Recomputed from the ring
+    /// whenever quota usage is updated.
     pub(crate) ring_usage: Usage,
     /// The ring, if enabled. It contains the live instances that are in service.
     pub ring: Option<Arc<Ring>>,
-    /// Derived: number of shard sets that use this app's instances as workers.
+    /// The number of shard sets that use this app's instances as workers. Derived from the stored
+    /// records.
     pub worker_sets: u32,
-    /// Derived: the numbers of instances by the state that they would have without overrides.
+    /// The number of instances in each state. If an operator has overridden an instance's state,
+    /// the instance is counted under the state it would have without the override. Derived from the
+    /// instance records.
     pub(crate) counts: Counts,
-    /// Derived: the version, zone and metadata keys that the app's instances have in common, stored
-    /// once to save memory.
+    /// A cache that saves memory by letting instances share one copy of their version, their zone
+    /// and their list of metadata keys. Derived from the stored records.
     pub(crate) shapes: Shapes,
 }
 
@@ -71,25 +76,27 @@ pub struct App {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct AppRecord {
     pub policy: AppPolicy,
-    /// The revision at which the app was created or its policy last set, used as its `ETag`.
+    /// The revision at which the app's policy was last set, either at creation or later. Used as
+    /// the app's `ETag`.
     pub revision: Revision,
-    /// The revision of the last change to the app's instances or to the states that operators set
-    /// for them (overrides), used as the `ETag` of the list of instances.
+    /// The revision at which any of the app's instances, or an operator's override for one of them,
+    /// last changed. Used as the `ETag` of the instance list.
     pub members_changed: Revision,
     /// The time at which the app became empty, in cluster time ([`Clock::cluster_ms`]); `None`
     /// while it has instances.
     pub empty_since_ms: Option<u64>,
-    /// The revision of the last change to the app's documents, including deletions; 0 if the app
-    /// never had any. [`App::documents_changed`] replaces that 0 with a real revision.
+    /// The revision at which one of the app's documents was last written or deleted, or 0 if the
+    /// app never had a document. If you need a revision that is never 0, use
+    /// [`App::documents_changed`].
     pub documents_changed: Revision,
-    /// The token for whose quotas it counts.
+    /// The token whose quotas the app counts against.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub token: Option<TokenName>,
 }
 
 impl AppRecord {
-    /// Returns all fields except `members_changed`. Every registration changes that field, so it is
-    /// hashed separately and the rest need not be hashed again. So is `token`, if there is one.
+    /// Returns all fields except `members_changed` and `token`, which are hashed separately. This
+    /// avoids rehashing the other fields whenever a registration updates `members_changed`.
     pub(crate) fn rarely_changed(&self) -> impl PartialEq + Serialize + '_ {
         let Self {
             policy,
@@ -103,8 +110,11 @@ impl AppRecord {
     }
 }
 
-/// A live instance. Its shard (the work that it causes for a worker) exists exactly as long as the
-/// instance. So the state needs no list of shards, only their assignments in each [`ShardSet`].
+/// A live instance.
+///
+/// A [`ShardSet`] can treat the instance as a shard (a unit of work) and assign it to a worker.
+/// Such a shard exists exactly as long as the instance, so it needs no record of its own. Each
+/// shard set stores only the shard's assignment.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Instance {
     pub profile: PackedProfile,
@@ -117,31 +127,33 @@ pub struct Instance {
 }
 
 impl Instance {
-    /// Returns the state that the instance has unless an override hides it. `suspects` are the
-    /// sessions that are suspect.
+    /// Returns the state of the instance, ignoring any override. `suspects` is the set of suspect
+    /// sessions.
     pub(crate) fn own_state(&self, suspects: &OrdSet<SessionId>) -> State {
         self.profile.health().status.state(suspects.contains(&self.session))
     }
 }
 
-/// A session: the unit that heartbeats renew. The time of the last heartbeat is known to the leader
-/// only and not stored here.
+/// A session, which is a lease that a client keeps alive by sending heartbeats. The time of the
+/// last heartbeat is not stored here; only the leader knows it.
 //
 // There is about one session per instance, so the fields are kept small to save memory.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(from = "StoredSession")]
 pub struct Session {
     ttl_ms: u32,
-    /// Number of instances and lock requests attached to it, at most `SESSION_ATTACHMENTS_MAX`.
+    /// Number of instances and lock requests attached to this session, at most
+    /// `SESSION_ATTACHMENTS_MAX`.
     pub attachments: u16,
-    /// True while the session misses heartbeats and self-preservation delays its eviction.
+    /// True if the session has expired but is not evicted yet, because self-preservation is slowing
+    /// down evictions.
     pub suspect: bool,
     /// The revision at which the session was opened, or last renewed by a registration or a lock
-    /// request. An eviction that names an older revision is ignored, since the leader proposed it
-    /// without knowing of that renewal.
+    /// request. An eviction that was based on an older revision is ignored, because the leader
+    /// proposed it without knowing about the renewal.
     pub touched: Revision,
-    /// The token with which the session was opened. The session ends with that token, and counts
-    /// for its quotas with everything that is attached to it.
+    /// The token with which the session was opened. The session ends when that token is revoked.
+    /// The session and everything attached to it count against the token's quotas.
     pub token: Option<TokenName>,
     owner: Owner,
 }
@@ -149,7 +161,8 @@ pub struct Session {
 const _: () =
     assert!(TTL_MS_MAX <= u32::MAX as u64 && SESSION_ATTACHMENTS_MAX <= u16::MAX as usize);
 
-/// The machine of the agent that has opened a session. All sessions with its name are one host.
+/// The machine that an agent runs on, stored in the agent's session. Sessions with the same host
+/// name belong to the same host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Host {
@@ -163,11 +176,12 @@ pub struct Host {
 /// The two kinds of session.
 #[derive(Clone, Debug)]
 enum Owner {
-    /// Opened by a client and shared by several instances and locks, with a name for display.
+    /// Shared: opened explicitly by a client, and usable by several instances and locks. Has a
+    /// display name.
     Named(SessionName),
-    /// Private: created for an instance that registered without a session, and ends with that
-    /// instance. Snapshots do not store the instance's app and id here, so they are `None` until
-    /// the loader has filled them in from the instance's record.
+    /// Private: created for an instance that registered without a session. It ends when that
+    /// instance ends. The instance's app and id are not stored in the session's snapshot record, so
+    /// they are `None` until the loader fills them in.
     Instance(Option<(Arc<AppName>, InstanceId)>),
 }
 
@@ -190,12 +204,12 @@ impl Session {
         Self { owner: Owner::Instance(Some((app, id))), ..Self::of_ttl(ttl_ms) }
     }
 
-    /// Sets a name for display, and the host if the session is that of an agent.
+    /// Sets the session's display name and host. Only an agent's session has a host.
     pub fn named(self, name: SmolStr, host: Option<Host>) -> Self {
         Self { owner: Owner::Named(SessionName::new(name, host)), ..self }
     }
 
-    /// Returns the host if the session is that of an agent.
+    /// Returns the session's host, or `None` if the session does not belong to an agent.
     pub fn host(&self) -> Option<&Host> {
         match &self.owner {
             Owner::Named(SessionName(name)) => name.as_ref()?.1.as_ref(),
@@ -211,12 +225,12 @@ impl Session {
         self.ttl_ms = u32::try_from(ttl_ms).unwrap_or(u32::MAX);
     }
 
-    /// Returns true if the session is that of a persistent instance, and so never expires.
+    /// Returns true if the session belongs to a persistent instance, and so never expires.
     pub fn is_persistent(&self) -> bool {
         self.ttl_ms() == TTL_MS_PERSISTENT
     }
 
-    /// Returns the name for display; may be empty.
+    /// Returns the session's display name, which may be empty.
     pub fn name(&self) -> &str {
         match &self.owner {
             Owner::Named(name) => name.as_str(),
@@ -229,7 +243,8 @@ impl Session {
         matches!(self.owner, Owner::Instance(_))
     }
 
-    /// Returns the instance that this session was created for; `None` if a client opened it.
+    /// Returns the instance that owns this session, if the session was created automatically for an
+    /// instance. Returns `None` if a client opened the session explicitly.
     pub fn instance(&self) -> Option<(&AppName, &InstanceId)> {
         match &self.owner {
             Owner::Instance(Some((app, id))) => Some((app, id)),
@@ -237,8 +252,8 @@ impl Session {
         }
     }
 
-    /// Clears the app and id of the instance that this session was created for, if any. Snapshots
-    /// do not store them here; the snapshot loader restores them with [`Self::set_instance`].
+    /// Clears the session's reference to the instance that it was created for, if any. Snapshots
+    /// omit this reference. The snapshot loader restores it with [`Self::set_instance`].
     pub(crate) fn without_derived(mut self) -> Self {
         if let Owner::Instance(instance) = &mut self.owner {
             *instance = None;
@@ -246,8 +261,9 @@ impl Session {
         self
     }
 
-    /// Sets the instance that this session was created for. Returns false if a client opened the
-    /// session, or if the instance is already set.
+    /// Sets the instance that owns this session. Only a session that was created automatically for
+    /// an instance can have such an owner. Returns false for any other session, or if the owner is
+    /// already set.
     pub(crate) fn set_instance(&mut self, app: &Arc<AppName>, id: &InstanceId) -> bool {
         let is_free = matches!(self.owner, Owner::Instance(None));
         if is_free {
@@ -257,7 +273,8 @@ impl Session {
     }
 }
 
-/// Compares only the data that snapshots store, so ignores the app and id in `owner`.
+/// Compares only the data that snapshots store. A session that was created for a single instance
+/// also holds that instance's app name and id. The comparison ignores these two values.
 impl PartialEq for Session {
     fn eq(&self, other: &Self) -> bool {
         let Self { ttl_ms, attachments, suspect, touched, token, owner: _ } = other;
@@ -336,9 +353,12 @@ impl SessionName {
     }
 }
 
-/// A setting that an operator forces. `Override<OverrideState>` takes an instance id out of
-/// service; in maintenance even while it is not registered. `Override<EvictionMode>` allows or suspends evictions
-/// regardless of self-preservation, for one app or for all.
+/// A setting that an operator has made manually. There are two kinds:
+///
+/// - `Override<OverrideState>` takes an instance out of service. If the state is `maintenance`, the
+///   override applies even while the instance is not registered.
+/// - `Override<EvictionMode>` allows or suspends evictions for one app or for all apps. It takes
+///   precedence over self-preservation, which automatically slows down mass evictions.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Override<S = OverrideState> {
     pub state: S,
@@ -346,28 +366,32 @@ pub struct Override<S = OverrideState> {
     /// The time at which the override expires, in cluster time ([`Clock::cluster_ms`]); `None` if
     /// it never does.
     pub expires_at_ms: Option<u64>,
-    /// The expiry on the leader's wall clock, for display.
+    /// The time at which the override expires, according to the leader's wall clock. Only used for
+    /// display.
     pub expires_wall_ms: Option<u64>,
-    /// The leader's wall clock when the override was set, milliseconds since 1970, for display.
+    /// The time at which the override was set, in milliseconds since the Unix epoch. It comes from
+    /// the leader's wall clock and is only used for display.
     pub since_ms: u64,
     pub revision: Revision,
-    /// The token for whose quotas it counts.
+    /// The token whose quotas the override counts against.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub token: Option<TokenName>,
 }
 
-/// A small JSON document of an app.
+/// A small JSON document that belongs to an app.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Document {
-    /// JSON as sent, without insignificant whitespace, so it contains no line breaks.
+    /// The JSON text that the client sent, with insignificant whitespace removed. It contains no
+    /// line breaks.
     pub value: Arc<str>,
     /// Author of the last change, free text.
     pub by: SmolStr,
     /// The revision of the document's last change, used as its `ETag`.
     pub revision: Revision,
-    /// The leader's wall clock at the last change, milliseconds since 1970, for display.
+    /// The leader's wall-clock time when the document was last changed, in milliseconds since 1970.
+    /// Used only for display.
     pub changed_at_ms: u64,
-    /// The token for whose quotas it counts.
+    /// The token whose quotas the document counts against.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub token: Option<TokenName>,
 }
@@ -384,24 +408,28 @@ pub struct ShardSet {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct ShardSetRecord {
     pub config: Arc<ShardSetConfig>,
-    /// The revision of the last change to the configuration, used as the set's `ETag`. Changes of
-    /// shards do not count.
+    /// The revision of the last change to the configuration, used as the set's `ETag`. It is not
+    /// updated when the set's shards change.
     pub revision: Revision,
     /// The revision of the last change to any shard of the set.
     pub epoch: Revision,
-    /// The recommended number of workers, if the configuration asks for one.
+    /// The recommended number of workers, if the configuration has a scaling policy.
     pub scaling: Option<ScalingState>,
-    /// Set while suspects hold shards of the set, or it has unassigned shards but no available
-    /// worker. That raises an alarm. The value is the start of that condition, in milliseconds
-    /// since 1970 on the leader's wall clock.
+    /// The time at which some of the set's shards were left without a live worker, in milliseconds
+    /// since 1970 on the leader's wall clock. The field is set, and an alarm is raised, in two
+    /// cases:
+    ///
+    /// - Shards are held by a worker that has expired but is not evicted yet.
+    /// - Shards are unassigned, and no worker is available to take them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub without_workers_since_ms: Option<u64>,
-    /// The token for whose quotas it counts.
+    /// The token whose quotas the shard set counts against.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub token: Option<TokenName>,
 }
 
-/// The first response to a request, cached for its idempotency key.
+/// The cached response to a request that had an idempotency key. Retries with the same key receive
+/// this response.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct CachedResponse {
     /// Digest of the request. A different request with the same key is rejected.
@@ -411,7 +439,7 @@ pub struct CachedResponse {
     pub until_ms: u64,
     /// Size of the key and the encoded response, counted against `IDEMPOTENCY_BYTES_MAX`.
     pub bytes: u64,
-    /// The token for whose quotas it counts.
+    /// The access token whose storage usage includes this cached response.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub token: Option<TokenName>,
 }
@@ -451,9 +479,13 @@ impl From<OverrideState> for State {
     }
 }
 
-/// A record of a snapshot. [`crate::catalog::Catalog::records`] returns each record after those
-/// that it refers to: an app comes before its ring, instances and documents, a session before
-/// everything attached to it, a shard set before its shards, a lock before its requests.
+/// A record in a snapshot. [`crate::catalog::Catalog::records`] returns each record after the
+/// records that it refers to:
+///
+/// - an app before its ring, instances and documents;
+/// - a session before everything attached to it;
+/// - a shard set before its shards;
+/// - a lock before its requests.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Record {
     Clock(Clock),
@@ -482,8 +514,8 @@ pub enum Record {
         app: AppName,
         value: Arc<Ring>,
     },
-    /// A shard set. In a snapshot it comes after the instances and the states that operators set
-    /// for them, because the snapshot loader needs both to find the set's workers.
+    /// A shard set. In a snapshot it comes after the instances and their overrides, because the
+    /// snapshot loader needs both to determine the set's workers.
     ShardSet {
         set: ShardSetName,
         value: ShardSetRecord,
@@ -502,7 +534,8 @@ pub enum Record {
         lock: LockKey,
         value: Arc<LockRequest>,
     },
-    Kept {
+    /// A response cached for an idempotency key.
+    CachedResponse {
         key: IdempotencyKey,
         part: u32,
         value: CachedResponse,
@@ -519,8 +552,8 @@ pub enum Record {
         scope: Scope,
         value: SelfPreservation,
     },
-    /// An operator's order to allow or suspend the evictions of a group of instances. In a snapshot
-    /// it comes after the apps.
+    /// An operator's decision to allow or suspend evictions for a group of instances. In a
+    /// snapshot, these records follow the app records.
     EvictionOverride {
         scope: Scope,
         value: Override<EvictionMode>,
@@ -530,28 +563,31 @@ pub enum Record {
         name: TokenName,
         value: Arc<Token>,
     },
-    /// The key that signs session ids. A backup does not have it.
+    /// The key that signs session ids. Omitted from backups.
     SessionKey(SessionKey),
-    /// An operator's drain of a host, which need not have an agent now.
+    /// An operator's drain of a host. It exists even while no agent is running on the host.
     HostDrain {
         host: HostName,
         value: Override,
     },
 }
 
-/// Cluster-wide times, counters and settings. The times change with every command.
+/// The replicated record of the current time, along with cluster-wide counters and settings. Every
+/// command updates the two time fields, `cluster_ms` and `wall_ms`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Clock {
-    /// Cluster time: milliseconds during which the cluster had a leader.
+    /// The cluster time, in milliseconds. This clock advances only while the cluster has a leader.
     pub cluster_ms: u64,
-    /// The leader's wall clock at the last applied command, in milliseconds since 1970. It may go
-    /// back, so that a wrong clock leaves no trace in later dates. Timers run on `cluster_ms`.
+    /// The leader's wall-clock time at the last applied command, in milliseconds since 1970.
+    ///
+    /// This value is allowed to move backwards. Otherwise, a single clock reading that is too far
+    /// ahead would affect later timestamps. Timers use `cluster_ms` instead.
     pub wall_ms: u64,
     /// The last session id assigned.
     pub last_session: u64,
     /// The revision just before this cluster's first log entry. Revisions and session ids start
-    /// above it, so they never repeat those of an earlier cluster at the same addresses (invariant
-    /// S15). Records restored from a backup get this revision.
+    /// above this value, so they cannot collide with those of an earlier cluster that used the same
+    /// addresses (invariant S15). Records restored from a backup get this revision.
     pub began_after: Revision,
     /// The version of the commands and records that the cluster uses. A node whose binary has a
     /// lower [`crate::command::CLUSTER_VERSION`] cannot be a member.
@@ -559,8 +595,11 @@ pub struct Clock {
     /// The number of nodes that should be Raft voters; 0 means all. The other nodes are standbys:
     /// they have all data, and take the place of lost voters.
     pub voters: u32,
-    /// The end of the grace period after a restore, in cluster time. While it is set, no lock,
-    /// election or shard is granted (invariant S17).
+    /// The time at which the grace period after a restore ends, or `None` outside a grace period.
+    /// During the grace period, the cluster grants no locks, decides no elections and assigns no
+    /// shards (invariant S17).
+    ///
+    /// The value is in cluster time, which advances only while there is a leader.
     pub grace_until_ms: Option<u64>,
 }
 
@@ -578,12 +617,12 @@ impl Default for Clock {
     }
 }
 
-/// Seed of the state hash. Increase it when the same encoded bytes of a record get another meaning.
-/// Otherwise nodes of different versions could compute equal hashes for different states.
+/// Seed of the state hash. Increase it whenever the meaning of a record changes but its encoding
+/// does not. Otherwise nodes of different versions could compute equal hashes for different states.
 const HASH_SCHEMA: u64 = 1;
 
-/// The wrapping sum of XXH64(kind, key, bytes) over all records. A change subtracts the old record
-/// and adds the new one, without iterating over the state.
+/// A checksum of the state: the wrapping sum of XXH64(kind, key, bytes) over all records. It is
+/// updated incrementally, by subtracting the old record's hash and adding the new record's hash.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StateHash(u64);
 
@@ -596,8 +635,8 @@ impl StateHash {
         self.0 = self.0.wrapping_sub(hash_of(kind, key, value));
     }
 
-    /// Updates the hash after a change of a record or of a part of it. `None` means that the record
-    /// does not exist, before or after the change.
+    /// Updates the hash after a record, or a part of one, has changed. Pass `None` as the old value
+    /// for a new record, and as the new value for a deleted record.
     pub(crate) fn change<K: Serialize, V: Serialize + PartialEq>(
         &mut self,
         kind: u8,
@@ -627,8 +666,9 @@ impl StateHash {
         self.change(kind::APP_TOKEN, app, token(before), token(now));
     }
 
-    /// Updates the hash after a change of a shard set's record. The configuration is hashed
-    /// separately from the rest, as it may name a thousand apps and rarely changes.
+    /// Updates the hash after a shard set's record has changed. The configuration is hashed
+    /// separately from the other fields, because it rarely changes and can contain a thousand app
+    /// names.
     pub(crate) fn change_shard_set(
         &mut self,
         set: &ShardSetName,
@@ -659,8 +699,9 @@ impl StateHash {
         self.0 = self.0.wrapping_sub(hash_of_session(id, value));
     }
 
-    /// Returns the final hash, which includes the [`Clock`] record. That record changes with every
-    /// command, so it is added when the hash is read instead of being kept in the sum.
+    /// Returns the final state hash, after adding the hash of the [`Clock`] record. The clock
+    /// changes with every command, so it is hashed only here and not on every change like the other
+    /// records.
     pub(crate) fn with_clock(mut self, clock: &Clock) -> u64 {
         self.add(kind::CLOCK, &(), clock);
         self.0
@@ -709,25 +750,28 @@ fn hash_of_instance(key: &InstanceKey, value: &Instance) -> u64 {
         for number in [session.0, incarnation.0, revision.0, *registered_at_ms] {
             bytes.extend_from_slice(&number.to_le_bytes());
         }
-        let [shape, own] = profile.texts();
+        let [shape, own] = profile.strings();
         for text in [key.app.as_str(), key.id.as_str(), shape, own] {
-            write_text(bytes, text);
+            write_string(bytes, text);
         }
         bytes.extend_from_slice(profile.payload());
         if let Some(health) = profile.reported_health() {
-            write_text(bytes, health.status.as_str());
-            write_text(bytes, &health.detail);
+            write_string(bytes, health.status.as_str());
+            write_string(bytes, &health.detail);
         }
-        profile.aliases().iter().for_each(|alias| write_text(bytes, alias));
+        profile.aliases().iter().for_each(|alias| write_string(bytes, alias));
         for tag in profile.tags() {
-            // No alias is empty, so a tag does not hash like one.
-            write_text(bytes, "");
-            write_text(bytes, tag);
+            // The empty string marks a tag. Aliases are never empty, so a tag cannot hash like an
+            // alias.
+            write_string(bytes, "");
+            write_string(bytes, tag);
         }
     })
 }
 
-/// Hashes only the data that snapshots store, so ignores the app and id in `owner`.
+/// Hashes the fields of a session that are stored in snapshots. A session that was created for a
+/// single instance also has that instance's app and id. Snapshots do not store these two values, so
+/// they are not hashed.
 fn hash_of_session(id: SessionId, value: &Session) -> u64 {
     let Session { ttl_ms, attachments, suspect, touched, token, owner: _ } = value;
     hash_of_bytes(kind::SESSION, |bytes| {
@@ -737,23 +781,24 @@ fn hash_of_session(id: SessionId, value: &Session) -> u64 {
         bytes.extend_from_slice(&[u8::from(*suspect), u8::from(value.is_private())]);
         bytes.extend_from_slice(value.name().as_bytes());
         if let Some(token) = token {
-            write_text(bytes, token.as_str());
+            write_string(bytes, token.as_str());
         }
         if let Some(Host { name, address, version, zone }) = value.host() {
             [name.as_str(), address, version, zone]
                 .into_iter()
-                .for_each(|it| write_text(bytes, it));
+                .for_each(|it| write_string(bytes, it));
         }
     })
 }
 
-/// Writes the length first, so that adjacent texts cannot be confused.
-fn write_text(bytes: &mut Vec<u8>, text: &str) {
+/// Appends a string prefixed by its length, so that the boundary between adjacent strings is
+/// unambiguous.
+fn write_string(bytes: &mut Vec<u8>, text: &str) {
     bytes.extend_from_slice(&(text.len() as u64).to_le_bytes());
     bytes.extend_from_slice(text.as_bytes());
 }
 
-/// Hashes a record of this kind, whose bytes `write` appends.
+/// Hashes a record of the given kind. `write` must append the record's bytes to the buffer.
 fn hash_of_bytes(kind: u8, write: impl FnOnce(&mut Vec<u8>)) -> u64 {
     thread_local! {
         static SCRATCH: std::cell::RefCell<Vec<u8>> = const { std::cell::RefCell::new(Vec::new()) };
@@ -805,7 +850,7 @@ impl StateHash {
                 self.add(kind::EVICTION_OVERRIDE, scope, value);
             }
             Record::HostDrain { host, value } => self.add(kind::HOST_DRAIN, host, value),
-            Record::Kept { key, part, value } => {
+            Record::CachedResponse { key, part, value } => {
                 self.add(kind::CACHED_RESPONSE, &(key, part), value);
             }
             Record::Token { name, value } => self.add(kind::TOKEN, name, value),
@@ -814,7 +859,7 @@ impl StateHash {
         }
     }
 
-    /// Adds the hash of another set of records, which gives the hash of both sets.
+    /// Merges in the hash of another set of records. Afterwards, this hash covers both sets.
     pub(crate) fn add_hash(&mut self, other: Self) {
         self.0 = self.0.wrapping_add(other.0);
     }

@@ -2,11 +2,12 @@
 //! instances of an app that are in service.
 //!
 //! A worker of weight w holds w numbered *slots*, and jump consistent hash maps a key to a slot. A
-//! slot becomes vacant when its worker leaves. If the key's slot is vacant, the key is hashed again
-//! to try another one. After eight vacant slots, rendezvous hashing decides: the worker with the
-//! highest score for the key owns it. So the owners depend only on which worker holds which slot,
-//! not on the history of the ring, and a change moves only the keys that the changed worker loses
-//! or gains.
+//! slot becomes vacant when its worker leaves. If a key maps to a vacant slot, it is hashed again
+//! to try another slot. After eight failed tries, the lookup falls back to rendezvous hashing,
+//! which picks the worker with the highest score for the key.
+//!
+//! Ownership therefore depends only on which worker holds which slot, not on the ring's history.
+//! When a worker joins, leaves or changes its weight, only keys that it gains or loses are moved.
 //!
 //! [`Ring`] is the replicated state, which nodes use for look-ups. Clients fetch a [`Description`]
 //! and build a [`View`] from it to compute owners locally. `docs/reference/ring.md` specifies the algorithm
@@ -27,8 +28,8 @@ use crate::names::{InstanceId, Revision};
 
 /// A hash ring: its workers, the holder of each slot, and the order in which slots became vacant.
 ///
-/// Two rings are equal if these parts, the seed, the number of replicas and the epoch are equal.
-/// Equal rings give every key the same owners.
+/// Two rings are equal if they have the same workers, slots, order of vacant slots, seed, number of
+/// replicas and epoch. Equal rings give every key the same owners.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(into = "State", try_from = "State")]
 pub struct Ring {
@@ -41,7 +42,8 @@ pub struct Ring {
     /// The workers' handles (indexes into `table.workers`), sorted by worker id.
     by_id: Vec<Handle>,
     vacant_slots: VacantSlots,
-    /// The wrapping sum of one hash per occupied slot; a part of [`Self::fingerprint`].
+    /// The wrapping sum of the hashes of all occupied slots. This is one component of
+    /// [`Self::fingerprint`].
     held_fingerprint: u64,
 }
 
@@ -50,7 +52,8 @@ pub struct Ring {
 pub enum Joined {
     /// The worker is new, or its weight changed.
     Changed,
-    /// The worker had this weight already, or the weight is not within 1 to [`WEIGHT_MAX`].
+    /// Nothing changed, because the worker already has this weight, or because the weight is
+    /// outside the range from 1 to [`WEIGHT_MAX`].
     Unchanged,
     /// The total weight would exceed [`RING_SLOTS_MAX`]; nothing changed.
     Full,
@@ -132,9 +135,9 @@ impl Ring {
         true
     }
 
-    /// Moves workers from the highest slots into the vacant ones until no slot is vacant, and
-    /// returns whether anything changed. Many keys change their owner: 19 % if a tenth of the slots
-    /// is vacant.
+    /// Moves workers from the highest slots into the vacant ones until no slot is vacant. Returns
+    /// whether anything changed. This reassigns many keys: for example, 19 % of them if a tenth of
+    /// the slots are vacant.
     pub fn compact(&mut self) -> bool {
         if self.vacant_slots.is_empty() {
             return false;
@@ -197,24 +200,26 @@ impl Ring {
         self.vacant_slots.len()
     }
 
-    /// The vacant slots with their last holders, the longest vacant first.
+    /// Returns the vacant slots, each with the worker that last held it, in the order in which they
+    /// became vacant.
     pub fn vacant_slots(&self) -> impl Iterator<Item = (u32, &InstanceId)> {
         self.vacant_slots.iter()
     }
 
-    /// The number of workers that last held a vacant slot, and the bytes of their ids.
+    /// Counts the distinct workers that are recorded as the last holder of a vacant slot. Returns
+    /// that count and the total length of their ids in bytes.
     pub(crate) fn last_holders(&self) -> (usize, usize) {
         self.vacant_slots.holders()
     }
 
-    /// The worker that owns a key, `None` only if there are no workers.
+    /// Returns the worker that owns a key. Returns `None` only if the ring has no workers.
     pub fn owner(&self, key: &[u8]) -> Option<&InstanceId> {
         self.table.owner(key)
     }
 
-    /// Returns the owner of a key, followed by the workers that hold its replicas: `replicas`
-    /// workers in total, or all if there are fewer. Asking for more than one is slower, since it
-    /// computes a score for every worker.
+    /// Returns the owner of a key, followed by the workers that hold its replicas. The result has
+    /// `replicas` workers, or all workers if the ring has fewer. Asking for more than one worker is
+    /// slower, since it computes a score for every worker on the ring.
     pub fn owners(&self, key: &[u8], replicas: usize) -> Vec<&InstanceId> {
         self.table.owners(key, replicas)
     }
@@ -237,8 +242,9 @@ impl Ring {
         }
     }
 
-    /// A checksum of the ring's state, without its epoch. Rings with equal state have equal
-    /// fingerprints, whatever their history. Cheap to read: each operation updates it.
+    /// Returns a checksum of the ring's state. The checksum does not cover the ring's epoch (its
+    /// version). Rings with equal state have equal checksums, regardless of their history. This
+    /// call is cheap, because the checksum is updated incrementally on every change.
     pub fn fingerprint(&self) -> u64 {
         fingerprint::settings(self.seed(), self.replicas)
             .wrapping_add(self.held_fingerprint)
@@ -259,8 +265,8 @@ impl Ring {
             .fold(fingerprint::settings(self.seed(), self.replicas), u64::wrapping_add)
     }
 
-    /// An estimate of the memory used, without the texts of ids, which are shared with the
-    /// instances' records.
+    /// Returns an estimate of the memory used, in bytes. Excludes the id strings, which are shared
+    /// with the instances' records.
     pub fn memory_bytes(&self) -> usize {
         size_of::<Self>()
             + self.table.memory_bytes()
@@ -269,7 +275,7 @@ impl Ring {
             + self.vacant_slots.memory_bytes()
     }
 
-    /// The number of held slots, which is the total weight.
+    /// Returns the number of occupied slots, which equals the sum of the workers' weights.
     fn held(&self) -> usize {
         self.slots() - self.vacant()
     }
@@ -325,8 +331,8 @@ impl Ring {
             self.held_fingerprint.wrapping_add(fingerprint::held(slot, worker.id_hash));
     }
 
-    /// Vacates a worker's slots in ascending order. `keep` is the number of its lowest slots that
-    /// it keeps.
+    /// Frees some of a worker's slots. The worker retains the `keep` slots with the lowest indexes.
+    /// The other slots are freed in ascending order.
     fn vacate(&mut self, handle: Handle, keep: usize) {
         let mut slots = self.slots_of(handle);
         slots.sort_unstable();
@@ -360,8 +366,8 @@ impl Ring {
         slots
     }
 
-    /// Removes the worker `by_id[at]`, which must hold no slot. The last worker in `table.workers`
-    /// moves into the gap, as in `swap_remove`, so its handle (its index there) changes.
+    /// Removes the worker at `by_id[at]`, which must not hold any slots. As with `swap_remove`, the
+    /// last worker in `table.workers` moves into the gap and so gets a new handle (index).
     fn forget(&mut self, at: usize) {
         let gone = self.by_id[at];
         let last = self.table.workers.len() as Handle - 1;

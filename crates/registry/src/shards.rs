@@ -1,14 +1,16 @@
 //! Shard sets: the assignment of shards to workers, and the handover from one worker to the next.
 //!
-//! A [`ShardTable`] is the state of one shard set: its workers and a record per shard.
-//! [`ShardTable::rebalance`] computes the *plan*, which says which worker should have each shard
-//! (`plan`), and changes only the records that differ from it. An unassigned shard is assigned
-//! immediately. A shard that another worker holds gets a `next` worker, and is handed over when its
-//! holder releases it or dies. So no two workers ever hold the same shard at the same time, and
-//! shards that do not move are not touched.
+//! A [`ShardTable`] is the state of one shard set: its workers and one record per shard.
+//! [`ShardTable::rebalance`] uses the `plan` module to compute which worker should hold each shard.
+//! It then updates only the records of the shards that have to move.
 //!
-//! The fencing token of an assignment is the log index at which the worker got the shard. A shard's
-//! token rises with each new holder, so a system that workers write to can reject former holders.
+//! An unassigned shard is assigned immediately. If another worker still holds the shard, the new
+//! worker is recorded in the shard's `next` field. The shard is handed over when the current holder
+//! releases it or dies. This ensures that two workers never hold the same shard at the same time.
+//!
+//! The fencing token of an assignment is the log index at which the shard was assigned to the
+//! worker. The token increases with each new holder. An external system can therefore use the token
+//! to reject writes from former holders.
 //!
 //! [`scaling`] computes the desired number of workers.
 
@@ -38,13 +40,13 @@ pub struct Worker {
     /// The worker's failure domain. A shard's standbys, the workers that prepare to take it over,
     /// are spread over zones. The empty string counts as a zone, too.
     pub zone: SmolStr,
-    /// False while the worker is draining, in maintenance or suspect. Such a worker gets no new
-    /// shards. Unless it is suspect, a rebalance starts handing its shards over to other workers,
-    /// but the worker remains the holder of each shard until it releases that shard.
+    /// False while the worker is draining, in maintenance or suspect. An unavailable worker gets no
+    /// new shards. If it is draining or in maintenance, a rebalance also starts moving its shards
+    /// to other workers. It keeps each shard until it releases that shard.
     pub available: bool,
-    /// True while the worker's session has expired, but is not evicted yet. The worker has stopped
-    /// its work and cannot release anything, so rebalances leave its shards alone. If it returns,
-    /// it continues with them.
+    /// True while the worker's session has expired but is not evicted yet. The worker has stopped
+    /// working and cannot release anything, so rebalances leave its shards alone. If it recovers,
+    /// it resumes work on them.
     pub suspect: bool,
 }
 
@@ -57,7 +59,7 @@ pub struct Shard {
     pub fencing_token: Revision,
     /// The worker that gets the shard when its holder releases it. Never set without a holder.
     pub next: Option<InstanceId>,
-    /// The shard was deleted; the record is kept until the holder releases it.
+    /// True if the shard was deleted. The record is retained until the holder releases the shard.
     pub deleted: bool,
 }
 
@@ -73,41 +75,43 @@ impl Shard {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Changed {
     pub shard: ShardId,
-    /// The record before the entry.
+    /// The shard's state before the log entry was applied.
     pub before: Option<Shard>,
-    /// The record after the entry.
+    /// The shard's state after the log entry was applied.
     pub now: Option<Shard>,
 }
 
-/// The numbers of shards by state, and of workers.
+/// Shard counts by state, and worker counts, for one shard set.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Counts {
     /// All shards except deleted ones.
     pub shards: usize,
     /// Shards with a holder.
     pub assigned: usize,
-    /// Shards that wait to be handed over to another worker.
+    /// Number of shards that are waiting to be handed over to another worker.
     pub pending: usize,
     /// Unassigned shards: they have no holder.
     pub unassigned: usize,
-    /// Assigned shards whose holder is suspect. Nobody works on them.
+    /// Number of shards that are not being processed because their worker is suspect (expired but
+    /// not evicted yet).
     pub suspect: usize,
-    /// Deleted shards that are still held. They are not part of the numbers above.
+    /// Deleted shards that a worker still holds. The other shard counts exclude them.
     pub deleted: usize,
     pub workers: usize,
-    /// Workers that may get shards, see [`Worker::available`].
+    /// The number of workers that are eligible to receive shards. See [`Worker::available`].
     pub available_workers: usize,
     pub suspect_workers: usize,
 }
 
-/// The numbers of one worker's shards by state.
+/// Shard counts by state for one worker.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Share {
     /// Shards that the worker holds, including those that it has to release.
     pub held: usize,
-    /// Held shards that the worker has to release: they go to another worker, or are deleted.
+    /// Shards that the worker holds but must release, because they are moving to another worker or
+    /// have been deleted.
     pub revoking: usize,
-    /// Shards that the worker gets when their holders release them.
+    /// Number of shards that will move to this worker once their current holders release them.
     pub incoming: usize,
     /// Shards that the worker will have once pending handovers are done.
     pub planned: usize,
@@ -116,9 +120,11 @@ pub struct Share {
 /// The reason why a rebalance is due. The variants are ordered from least to most urgent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum RebalanceReason {
-    /// A further worker is available. It may have come to replace one that is about to leave.
+    /// A new worker became available. This is the least urgent reason, because the new worker may
+    /// be replacing an old one that has not left yet.
     WorkerJoined,
-    /// The shards, the workers, their weights or another input of the assignment changed.
+    /// Something that affects shard placement has changed, such as the shards, the workers or the
+    /// workers' weights.
     PlanInputChanged,
     /// A worker died and left unassigned shards.
     WorkerLost,
@@ -141,10 +147,12 @@ pub struct ShardTable {
     /// The total length of the ids in `shards`.
     id_bytes: usize,
     suspects: OrdSet<InstanceId>,
-    /// The shard records that the current log entry changed, as they were before each change.
-    /// [`Self::finish`] computes the entry's net changes from them. Empty between entries.
+    /// The previous values of shard records. A value is added each time the current log entry
+    /// changes a shard. [`Self::finish`] uses these values to compute the entry's net changes. The
+    /// list is empty between log entries.
     journal: Vec<(PlanKey, Option<Shard>)>,
-    /// The reason to propose a rebalance, if there is one. Only known to this node, not replicated.
+    /// The reason why a rebalance is needed, if one is. This field is local to the node and is not
+    /// replicated.
     rebalance_due: Option<RebalanceReason>,
 }
 
@@ -159,11 +167,31 @@ impl PartialEq for ShardTable {
     }
 }
 
-/// An empty table with seed 0 and `copies` 1: each shard gets a holder and no standby workers.
+/// Creates an empty table with a hash seed of 0. The table assigns each shard to a single worker,
+/// with no standby workers.
 impl Default for ShardTable {
     fn default() -> Self {
         Self::new(0, 1)
     }
+}
+
+/// An inconsistency found by [`ShardTable::verify`].
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum InconsistentTable {
+    #[error("shard {shard}: {why}")]
+    Record { shard: ShardId, why: &'static str },
+    #[error("the index of shards does not match the records")]
+    Index,
+    #[error("the total length of the shard ids does not match the records")]
+    IdBytes,
+    #[error("the count of available workers ({0}) does not match the worker records")]
+    AvailableWorkers(usize),
+    #[error("the list of suspect workers does not match the worker records")]
+    Suspects,
+    #[error("a shard is being handed over to a suspect worker")]
+    HandoverToSuspect,
+    #[error("the changes from the last log entry were not finalized")]
+    UnfinishedEntry,
 }
 
 impl ShardTable {
@@ -188,8 +216,11 @@ impl ShardTable {
 
     // Operations on the table. A log entry may apply several of them, and must then call `finish`.
 
-    /// Adds a worker or updates its properties. Handovers to a suspect worker are cancelled at
-    /// once, since a release could complete them before the next rebalance.
+    /// Adds a worker or updates its properties.
+    ///
+    /// If the worker is suspect (expired but not evicted yet), pending shard handovers to it are
+    /// cancelled immediately. Otherwise, a shard's current holder could release the shard before
+    /// the next rebalance, and the suspect worker would receive it.
     pub fn put_worker(&mut self, id: &InstanceId, worker: Worker) {
         let Worker { available, suspect, .. } = worker;
         let before = self.workers.insert(id.clone(), worker);
@@ -216,8 +247,9 @@ impl ShardTable {
         }
     }
 
-    /// Removes a worker that died or left. Each of its shards goes to its `next` worker, or becomes
-    /// unassigned, and planned handovers to the worker are cancelled.
+    /// Removes a worker that died or left, and cancels planned handovers to it. Each shard that it
+    /// held goes to the worker that was planned to take over (`next`), or becomes unassigned if
+    /// there is none.
     pub fn remove_worker(&mut self, at: Revision, id: &InstanceId) {
         let Some(worker) = self.workers.remove(id) else { return };
         if worker.available {
@@ -235,7 +267,7 @@ impl ShardTable {
         }
     }
 
-    /// Adds a shard, or restores one that was deleted and is still held.
+    /// Adds a shard. If the shard was deleted but a worker still holds it, the deletion is undone.
     pub fn add(&mut self, id: &ShardId) {
         let key = self.plan_key(id);
         match self.shards.get(&key) {
@@ -246,7 +278,8 @@ impl ShardTable {
         self.note(RebalanceReason::PlanInputChanged);
     }
 
-    /// Deletes a shard. While it is held, its record is kept and marked as deleted.
+    /// Deletes a shard. While a worker still holds it, its record is retained and marked as
+    /// deleted.
     pub fn delete(&mut self, id: &ShardId) {
         let key = self.plan_key(id);
         match self.shards.get(&key) {
@@ -261,8 +294,8 @@ impl ShardTable {
         self.note(RebalanceReason::PlanInputChanged);
     }
 
-    /// Records that the address of a shard's instance changed. If a worker holds the shard, this
-    /// counts as a change of the shard's record, so that the worker learns the new address.
+    /// Records an address change for the instance that the shard `id` represents. If a worker holds
+    /// the shard, the shard is marked as changed so that the worker receives the new address.
     pub fn readdress(&mut self, id: &ShardId) {
         let key = self.plan_key(id);
         if let Some(shard) = self.shards.get(&key).filter(|shard| shard.holder.is_some()) {
@@ -292,11 +325,15 @@ impl ShardTable {
         Ok(())
     }
 
-    /// Computes a balanced assignment (the plan) and applies it: assigns unassigned shards, starts
-    /// handovers of shards that another worker should hold, and cancels handovers that are no
-    /// longer planned. Returns whether a record changed. The cost grows with the number of moved
-    /// shards and of workers, not with the total number of shards. `elsewhere` is the surplus of the
-    /// workers in their other sets.
+    /// Computes a balanced assignment (the plan) and applies it. Assigns unassigned shards, starts
+    /// handovers for shards that should move, and cancels handovers that are no longer needed.
+    /// Returns whether any shard record changed.
+    ///
+    /// `elsewhere` shows how far each worker is above or below its exact share in other shard sets
+    /// (see [`Surplus`]).
+    ///
+    /// The running time depends on the number of workers and moved shards, not on the total number
+    /// of shards.
     pub fn rebalance(&mut self, at: Revision, elsewhere: &Surplus) -> bool {
         let touched = self.journal.len();
         if self.available == 0 {
@@ -321,9 +358,11 @@ impl ShardTable {
         }
     }
 
-    /// Completes the operations of the log entry `at`, and returns their net changes, sorted by
-    /// shard id. If any operation changed a shard's record, [`Self::epoch`] becomes `at`, even if a
-    /// later operation changed the record back.
+    /// Returns the net changes that the current log entry made to the shards, sorted by shard id.
+    /// Call this after applying the entry, with the entry's revision as `at`.
+    ///
+    /// Also sets [`Self::epoch`] to `at` if the entry modified any shard, even if the modifications
+    /// cancel each other out.
     pub fn finish(&mut self, at: Revision) -> Vec<Changed> {
         if self.journal.is_empty() {
             return Vec::new();
@@ -372,7 +411,7 @@ impl ShardTable {
         self.note(RebalanceReason::PlanInputChanged);
     }
 
-    // Methods that only read.
+    // Read-only methods.
 
     pub fn seed(&self) -> u64 {
         self.seed
@@ -387,7 +426,7 @@ impl ShardTable {
         self.epoch
     }
 
-    /// The record of a shard, including a deleted one that is still held.
+    /// Returns the record of a shard. A deleted shard is still returned while a worker holds it.
     pub fn shard(&self, id: &ShardId) -> Option<&Shard> {
         self.shards.get(&self.plan_key(id))
     }
@@ -459,7 +498,7 @@ impl ShardTable {
         self.index.worker_shards(worker).map_or(0, index::WorkerShards::planned)
     }
 
-    /// The numbers of a worker's shards by state; all 0 for an unknown worker.
+    /// Returns how many shards a worker has in each state. All counts are 0 for an unknown worker.
     pub fn share(&self, worker: &InstanceId) -> Share {
         self.index.worker_shards(worker).map_or_else(Share::default, |worker_shards| Share {
             held: worker_shards.held_count(),
@@ -469,10 +508,12 @@ impl ShardTable {
         })
     }
 
-    /// Returns the largest number of shards by which an available worker is above or below its fair
-    /// share. A share may be rounded up or down, so 0 means as even as possible. Counts the shards
-    /// that are *held* now: a shard with a pending handover counts for its holder, which still
-    /// works on it. The shards that stay with suspects are not shared out.
+    /// Returns how unevenly the shards are distributed. Compares each available worker's shard
+    /// count with its fair share, and returns the largest difference. Fair shares can be rounded up
+    /// or down, so 0 means that the load is as even as possible.
+    ///
+    /// While a shard is being moved, it is counted for the worker that still holds it. The fair
+    /// shares exclude the shards of suspect workers, which have expired but are not evicted yet.
     pub fn imbalance(&self) -> usize {
         let staying: usize = self.shards_of_suspects().map(|shards| shards.retained.len()).sum();
         let shards = (self.counts().shards - staying) as u64;
@@ -487,15 +528,15 @@ impl ShardTable {
         self.available_workers().map(distance).max().unwrap_or(0)
     }
 
-    /// Returns the standbys of a shard, best first: the workers that should prepare to take it
-    /// over. There are `copies - 1` of them if enough workers are available, in as many zones as
-    /// possible. For many shards, [`ShardTable::standby_ranking`] is faster.
+    /// Returns the workers that should prepare to take over a shard (its standbys), best first.
+    /// Returns `copies - 1` workers if enough are available, spread over as many zones as possible.
+    /// To look up many shards, [`ShardTable::standby_ranking`] is faster.
     pub fn standbys(&self, shard: &ShardId) -> Vec<InstanceId> {
         self.standby_ranking().standbys(shard)
     }
 
-    /// Returns a ranking of the available workers, with which the standbys of many shards can be
-    /// found quickly. Standbys are the workers that should prepare to take a shard over.
+    /// Returns a ranking of the available workers. Use it to look up the standbys of many shards
+    /// efficiently. A shard's standbys are the workers that should prepare to take it over.
     pub fn standby_ranking(&self) -> StandbyRanking<'_> {
         let ids: Vec<&InstanceId> = self.available_workers().map(|(id, _)| id).collect();
         let ranking = Ranking::new(self.available_workers().map(|(id, worker)| {
@@ -504,59 +545,61 @@ impl ShardTable {
         StandbyRanking { table: self, ids, ranking }
     }
 
-    /// The reason why a rebalance is due, if this node knows one. Always `Some` after a snapshot
-    /// was loaded. Not replicated, so not part of comparisons and checksums.
+    /// Returns the reason why a rebalance is needed, or `None` if no rebalance is needed. Always
+    /// returns `Some` right after a snapshot is loaded.
+    ///
+    /// The value is not replicated, so it is ignored when tables are compared or checksummed.
     pub fn rebalance_due(&self) -> Option<RebalanceReason> {
         self.rebalance_due
     }
 
     /// Checks the consistency of the records, and of the data derived from them.
-    pub fn verify(&self) -> Result<(), String> {
+    pub fn verify(&self) -> Result<(), InconsistentTable> {
         let mut index = Index::default();
         for (key, shard) in &self.shards {
             index.insert(key, shard);
-            self.verify_record(key, shard).map_err(|why| format!("shard {}: {why}", key.id))?;
+            self.verify_record(key, shard)
+                .map_err(|why| InconsistentTable::Record { shard: key.id.clone(), why })?;
         }
         if index != self.index {
-            return Err("the index of shards does not match the records".to_owned());
+            return Err(InconsistentTable::Index);
         }
         if self.shards().map(|(id, _)| id.as_str().len()).sum::<usize>() != self.id_bytes {
-            return Err("the length of the ids does not match the records".to_owned());
+            return Err(InconsistentTable::IdBytes);
         }
         if self.available_workers().count() != self.available {
-            return Err(format!(
-                "{} workers are counted as available, which is wrong",
-                self.available
-            ));
+            return Err(InconsistentTable::AvailableWorkers(self.available));
         }
         if !self.workers().filter(|(_, worker)| worker.suspect).map(|(id, _)| id).eq(&self.suspects)
         {
-            return Err("the list of suspects does not match the workers".to_owned());
+            return Err(InconsistentTable::Suspects);
         }
         if self.shards_of_suspects().any(|shards| !shards.incoming.is_empty()) {
-            return Err("a shard is being handed over to a suspect".to_owned());
+            return Err(InconsistentTable::HandoverToSuspect);
         }
         if !self.journal.is_empty() {
-            return Err("the last entry was not finished".to_owned());
+            return Err(InconsistentTable::UnfinishedEntry);
         }
         Ok(())
     }
 
     fn verify_record(&self, key: &PlanKey, shard: &Shard) -> Result<(), &'static str> {
-        let known = |worker: &Option<InstanceId>| {
+        let is_known = |worker: &Option<InstanceId>| {
             worker.as_ref().is_none_or(|id| self.workers.contains_key(id))
         };
         if *key != self.plan_key(&key.id) {
             return Err("is stored under the wrong hash");
         }
-        if !known(&shard.holder) || !known(&shard.next) {
+        if !is_known(&shard.holder) || !is_known(&shard.next) {
             return Err("refers to an unknown worker");
         }
         if shard.holder.is_none() && (shard.next.is_some() || shard.deleted) {
-            return Err("is unassigned, but deleted or waiting for a handover");
+            return Err("is marked for deletion or handover, but no worker holds it");
         }
         if shard.next.is_some() && (shard.deleted || shard.next == shard.holder) {
-            return Err("has an invalid next worker");
+            return Err(
+                "is being handed over, but is deleted or already held by the target worker",
+            );
         }
         Ok(())
     }
@@ -571,8 +614,8 @@ impl ShardTable {
         self.rebalance_due = self.rebalance_due.max(Some(rebalance_due));
     }
 
-    /// Returns false for a worker that does not serve yet or no longer, and has no shards. No plan
-    /// depends on it.
+    /// Returns whether a worker affects the assignment of shards. This is the case if the worker is
+    /// available or still has shards.
     fn is_in_plan(&self, id: &InstanceId, is_available: bool) -> bool {
         is_available || self.index.worker_shards(id).is_some()
     }
@@ -603,8 +646,9 @@ impl ShardTable {
         replan(&candidates, self.unplaced(), self.copies)
     }
 
-    /// Returns the shards that need a new worker: unassigned ones, and those that would otherwise
-    /// stay with or go to a worker that is draining or in maintenance.
+    /// Returns the shards that need a new worker. These are the unassigned shards, and the shards
+    /// whose planned worker is draining or in maintenance. The planned worker is the one that will
+    /// hold the shard once pending handovers are complete.
     fn unplaced(&self) -> Vec<PlanKey> {
         let unavailable = self.workers().filter(|(_, worker)| !worker.available && !worker.suspect);
         self.index
@@ -617,7 +661,8 @@ impl ShardTable {
             .collect()
     }
 
-    /// Assigns a shard to the planned worker, or starts its handover to it.
+    /// Assigns a shard to the `target` worker. If another worker holds the shard, starts a handover
+    /// instead.
     fn assign(&mut self, at: Revision, key: &PlanKey, target: InstanceId) {
         self.change(key, |shard| {
             if shard.holder.is_none() {
@@ -698,8 +743,8 @@ fn weight(worker: &Worker) -> u64 {
     u64::from(worker.weight.max(1))
 }
 
-/// A lookup table for the standbys of shards: the workers that should prepare to take a shard over.
-/// One table serves many shards.
+/// A ranking of the available workers, used to find a shard's standbys. A standby is a worker that
+/// should prepare to take over the shard. The same ranking can be reused for many shards.
 pub struct StandbyRanking<'a> {
     table: &'a ShardTable,
     /// The ids of the ranked workers, in ascending order. The ranking refers to workers by their

@@ -1,4 +1,4 @@
-//! Immutable versions of the state, from which requests are answered.
+//! Immutable versions of the state, from which requests are served.
 
 use crate::catalog::Catalog;
 use crate::names::Revision;
@@ -12,17 +12,19 @@ pub struct Version {
 }
 
 impl Version {
-    /// Creates the version in which `catalog` is the result of all entries up to `revision`.
+    /// Creates a version of the state. `catalog` must be the result of applying all log entries up
+    /// to `revision`.
     pub fn new(catalog: Catalog, revision: Revision) -> Self {
         Self { catalog, revision }
     }
 
-    /// Returns the index of the last applied entry, 0 before the first.
+    /// Returns the index of the last applied log entry, or 0 if no entry has been applied yet.
     pub fn revision(&self) -> Revision {
         self.revision
     }
 
-    /// Records that the entry `revision` was applied, see [`Catalog::mark_applied`].
+    /// Records that the log entry with the index `revision` was applied. See
+    /// [`Catalog::mark_applied`].
     pub fn mark_applied(&mut self, revision: Revision) {
         self.revision = revision;
         self.catalog.mark_applied(revision.0);

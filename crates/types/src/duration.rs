@@ -1,31 +1,34 @@
-//! Durations and times as text. All such text from outside, whether from a request, a setting, the
-//! command line or a response, is parsed here, after a check against Roster's own limits.
+//! Parsing and formatting of durations and timestamps. This module parses all durations and
+//! timestamps in requests, responses, settings and command-line arguments. Before parsing a string,
+//! it checks limits such as the maximum length.
 
+use std::fmt;
 use std::str::FromStr;
 use std::time::{Duration, SystemTime};
 
 use serde::{Deserialize, Serialize};
 
-/// Maximum length of a duration or a time.
+/// Maximum length in bytes of a duration or timestamp string.
 pub const TEXT_BYTES_MAX: usize = 64;
 
-/// Maximum number of digits of each number in a duration: three years in milliseconds.
+/// Maximum number of digits per number in a duration. Enough for three years in milliseconds.
 const DIGITS_MAX: usize = 11;
 
-/// The reason why a text is not a duration.
+/// The reason why a string could not be parsed as a duration.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 pub enum InvalidDuration {
-    #[error("it has more than {TEXT_BYTES_MAX} bytes")]
+    #[error("it is longer than {TEXT_BYTES_MAX} bytes")]
     TextTooLong,
-    #[error("it may have only numbers, units and spaces")]
+    #[error("it may only contain numbers, units and spaces")]
     Character,
-    #[error("a number is too large; use a larger unit, or a shorter time")]
+    #[error("a number is too large; use a larger unit or a shorter duration")]
     TooLarge,
     #[error("{0}")]
     Syntax(String),
 }
 
-/// Parses a duration such as `500ms` or `1h 30m`. Its milliseconds fit into a `u64`.
+/// Parses a duration such as `500ms` or `1h 30m`. The result is guaranteed to fit into a `u64` of
+/// milliseconds.
 pub fn parse(text: &str) -> Result<Duration, InvalidDuration> {
     if text.len() > TEXT_BYTES_MAX {
         return Err(InvalidDuration::TextTooLong);
@@ -42,14 +45,14 @@ pub fn parse(text: &str) -> Result<Duration, InvalidDuration> {
     u64::try_from(duration.as_millis()).map(|_| duration).map_err(|_| InvalidDuration::TooLarge)
 }
 
-/// Parses a time as the API writes it: RFC 3339, in UTC.
+/// Parses a timestamp in the API's format: RFC 3339, in UTC.
 pub fn parse_utc(text: &str) -> Option<SystemTime> {
     let is_plain = text.len() <= TEXT_BYTES_MAX
         && text.bytes().all(|byte| byte.is_ascii_digit() || b"-T:.Z".contains(&byte));
     is_plain.then(|| humantime::parse_rfc3339(text).ok()).flatten()
 }
 
-/// A duration as text: `500ms`, `10s`, `5m`.
+/// A duration that is serialized as a string, such as `500ms`, `10s` or `5m`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Span(pub Duration);
@@ -61,24 +64,35 @@ impl From<Span> for String {
     }
 }
 
-impl FromStr for Span {
-    type Err = String;
+/// The error for a string that cannot be parsed as a [`Span`].
+#[derive(Clone, Debug, PartialEq, thiserror::Error)]
+pub struct InvalidSpan {
+    pub text: String,
+    pub reason: InvalidDuration,
+}
 
-    fn from_str(text: &str) -> Result<Self, String> {
-        parse(text).map(Self).map_err(|why| {
-            let problem = format!("{text:?} is not a duration such as 500ms, 10s or 5m");
-            match why {
-                InvalidDuration::Syntax(_) => problem,
-                limit => format!("{problem}: {limit}"),
-            }
-        })
+impl fmt::Display for InvalidSpan {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:?} is not a duration such as 500ms, 10s or 5m", self.text)?;
+        match &self.reason {
+            InvalidDuration::Syntax(_) => Ok(()),
+            limit => write!(f, ": {limit}"),
+        }
+    }
+}
+
+impl FromStr for Span {
+    type Err = InvalidSpan;
+
+    fn from_str(text: &str) -> Result<Self, InvalidSpan> {
+        parse(text).map(Self).map_err(|reason| InvalidSpan { text: text.into(), reason })
     }
 }
 
 impl TryFrom<String> for Span {
-    type Error = String;
+    type Error = InvalidSpan;
 
-    fn try_from(text: String) -> Result<Self, String> {
+    fn try_from(text: String) -> Result<Self, InvalidSpan> {
         text.parse()
     }
 }

@@ -1,31 +1,33 @@
-//! What an instance says about its own ability to serve, usually from a health check, and the state
-//! in which clients see it.
+//! The health that an instance reports, usually from a health check, and the state that clients see
+//! as a result.
 
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
-/// The health of an instance. It is part of the instance's record, so it ends with the
-/// incarnation, unlike the override of an operator. The default is healthy, without a text.
+/// The health that an instance reports. It is stored in the instance's record, so it is discarded
+/// when the instance is removed or replaced. The default is healthy, with an empty `detail`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Health {
     pub status: HealthStatus,
-    /// The result of the check, for people. At most `HEALTH_DETAIL_BYTES_MAX`, checked by the API.
+    /// The human-readable output of the health check. The API limits it to
+    /// `HEALTH_DETAIL_BYTES_MAX` bytes.
     pub detail: SmolStr,
 }
 
-/// Only a healthy instance gets calls, keys of a ring and shards.
+/// The status that an instance reports for itself. An instance must be healthy to receive calls, to
+/// own keys in a hash ring, or to be assigned shards.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum HealthStatus {
     #[default]
     Healthy,
-    /// It has not been healthy yet.
+    /// The instance has not become healthy yet.
     Starting,
     Unhealthy,
-    /// It is about to stop.
+    /// The instance is about to stop.
     Draining,
-    /// It has taken itself out of service for a while.
+    /// The instance has temporarily taken itself out of service.
     Maintenance,
 }
 
@@ -39,7 +41,7 @@ impl HealthStatus {
     pub const ALL: [Self; 5] =
         [Self::Healthy, Self::Starting, Self::Unhealthy, Self::Draining, Self::Maintenance];
 
-    /// Returns the word that stands for it in JSON.
+    /// Returns the status as it is written in JSON.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Healthy => "healthy",
@@ -47,7 +49,8 @@ impl HealthStatus {
         }
     }
 
-    /// Returns the state of an instance with this status and without an override.
+    /// Returns the state that clients see for an instance with this health status, assuming that no
+    /// operator has overridden the instance's state.
     pub fn state(self, is_suspect: bool) -> State {
         match self {
             Self::Healthy if is_suspect => State::Suspect,
@@ -66,10 +69,10 @@ pub enum State {
     Up,
     Draining,
     Maintenance,
-    /// The instance misses heartbeats, but self-preservation delays its eviction. It keeps its
-    /// place on rings, its shards and its locks, as it may still be running.
+    /// The instance has stopped sending heartbeats, but self-preservation is delaying its eviction.
+    /// It may still be running, so it stays on its ring and keeps its shards and locks.
     Suspect,
-    /// The instance has not been healthy yet.
+    /// The instance has not become healthy yet.
     Starting,
     Unhealthy,
 }
@@ -84,8 +87,8 @@ impl State {
         Self::Maintenance,
     ];
 
-    /// Returns true if the instance belongs on rings. An instance that only misses heartbeats stays
-    /// in service.
+    /// Returns true if an instance in this state is in service, and so belongs on its app's ring. A
+    /// suspect instance, which has missed heartbeats but is not evicted yet, is still in service.
     pub fn is_in_service(self) -> bool {
         match self {
             Self::Up | Self::Suspect => true,

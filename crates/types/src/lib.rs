@@ -1,5 +1,5 @@
-//! What Roster's nodes and clients have in common below their messages: names, limits, health, and
-//! the arithmetic of rings.
+//! Basic types shared by Roster's nodes and clients: names, limits, health, and the arithmetic of
+//! hash rings.
 
 pub mod duration;
 pub mod health;

@@ -1,25 +1,30 @@
-//! All limits, each with its reason. Times are in milliseconds, sizes in bytes. A request that
-//! exceeds a limit gets a 4xx response that names the field. The comments give the error code of
-//! that response.
+//! Defines Roster's limits and explains why each one exists. Times are in milliseconds, and sizes
+//! are in bytes.
+//!
+//! A request that exceeds a limit gets a 4xx response that names the offending field. The error
+//! codes are documented on the constants below.
 
 /// Maximum length of instance ids, idempotency keys, and the names of apps, documents, shard sets,
 /// locks and elections. Error if exceeded: `invalid-<field>`.
 pub const ID_BYTES_MAX: usize = 1024;
 
-/// Maximum length of `ip`, `hostname`, `version`, `zone`, a session's `name` and a document's
-/// author.
+/// Maximum length of an instance's `ip`, `hostname`, `version` and `zone` fields. Also applies to
+/// session names and document authors.
 pub const TEXT_BYTES_MAX: usize = 1024;
 
-/// Maximum total size of the keys and values in an instance's metadata. It keeps a list of 10,000
-/// instances small enough for a client to read.
+/// Maximum total size of the keys and values in an instance's metadata. This limit ensures that a
+/// list of 10,000 instances is small enough for a client to read.
 pub const METADATA_BYTES_MAX: usize = 16 * 1024;
 
 /// Maximum number of entries in an instance's metadata. It bounds the cost of a filter that loops
 /// over them.
 pub const METADATA_ENTRIES_MAX: usize = 256;
 
-/// Maximum number and total size of an instance's tags, for the same reasons as those of its metadata.
+/// Maximum number of tags per instance. It bounds the cost of a filter that loops over them.
 pub const TAGS_MAX: usize = 256;
+
+/// Maximum total size of an instance's tags. It keeps lists of instances small enough for a client
+/// to read.
 pub const TAGS_BYTES_MAX: usize = 16 * 1024;
 
 /// Maximum size of an instance's payload after base64 decoding.
@@ -38,30 +43,37 @@ pub const DOCUMENTS_BYTES_MAX: u64 = 1024 * 1024;
 /// the app emits an event for each of them in a single log entry.
 pub const DOCUMENT_BYTES_COUNTED_MIN: u64 = 128;
 
-/// Maximum nesting depth of arrays and objects in a document: common JSON parsers stop at 128, and
-/// responses wrap the document in a few more levels. Error if exceeded: `invalid-value`.
+/// Maximum nesting depth of arrays and objects in a document. A deeper document is rejected with
+/// `invalid-value`.
+///
+/// Common JSON parsers allow only 128 levels, and responses wrap the document in a few extra
+/// levels.
 pub const DOCUMENT_DEPTH_MAX: usize = 100;
 
 /// Maximum length of the reason that an operator gives for an action, such as draining an instance.
 pub const REASON_BYTES_MAX: usize = 1024;
 
-/// Maximum length of the text that goes with an instance's health.
+/// Maximum length of the `detail` string of an instance's health.
 pub const HEALTH_DETAIL_BYTES_MAX: usize = 256;
 
 /// The TTL of a persistent instance, which needs no heartbeats and never expires.
 pub const TTL_MS_PERSISTENT: u64 = 0;
 
-/// The shortest TTL. With less, instances could expire during a single Raft election.
+/// The minimum TTL. With a shorter TTL, instances could expire during a single Raft election.
 pub const TTL_MS_MIN: u64 = 1_000;
 
 /// The longest TTL.
 pub const TTL_MS_MAX: u64 = 24 * 60 * 60 * 1000;
 
-/// TTL of instances and sessions that request none.
+/// The TTL for instances and sessions that do not specify one.
 pub const TTL_MS_DEFAULT: u64 = 15_000;
 
-/// The shortest default of the grace period after a restore. It covers holders that the backup does
-/// not know, if their TTL is at most twice the default.
+/// Minimum length of the default grace period after a restore from a backup.
+///
+/// During the grace period, the cluster grants no locks or shards. Clients may have acquired locks
+/// or shards after the backup was made, and the restored cluster does not know about these clients.
+/// The grace period lets their leases expire, provided that their TTL is at most twice
+/// [`TTL_MS_DEFAULT`].
 pub const GRACE_MS_MIN: u64 = 2 * TTL_MS_DEFAULT;
 
 /// Number of heartbeats that a client is asked to send within one TTL.
@@ -85,36 +97,43 @@ pub const EVICTION_INSTANCES_MAX: usize = 10_000;
 /// into the next command.
 pub const SUSPECT_CHANGES_MAX: usize = 1_000;
 
-/// Maximum size of an encoded command. Larger batches are split; any other larger command is
-/// rejected as `too-large`.
+/// Maximum size of an encoded command. A batch that exceeds this size is split. Other commands that
+/// exceed it are rejected as `too-large`.
 pub const COMMAND_BYTES_MAX: usize = 256 * 1024;
 
 /// Maximum number of items in one `POST /v1/instances:batch`.
 pub const BATCH_ITEMS_MAX: usize = 5_000;
 
-/// Time for which the response to a request with an idempotency key is kept for retries. Time in
-/// which the cluster has no leader does not count.
+/// How long the response to a request with an idempotency key is cached for retries. Time in which
+/// the cluster has no leader does not count.
 pub const IDEMPOTENCY_MS: u64 = 10 * 60 * 1000;
 
-/// Maximum total size of the responses kept for idempotency keys, including the keys. A token gets
-/// no more of it than is still free, so it always leaves room for the others. Error if exceeded: 429
-/// `rate-limited`.
+/// Maximum total size of the responses cached for idempotency keys, including the keys.
+///
+/// To keep a single token from filling the cache, each token is limited as well. Once a token's
+/// responses take up at least as much space as remains free, it cannot add more. Requests that
+/// exceed a limit are rejected with 429 `rate-limited`.
 pub const IDEMPOTENCY_BYTES_MAX: u64 = 256 * 1024 * 1024;
 
-/// A response counts as at least this many bytes towards `IDEMPOTENCY_BYTES_MAX`, which limits their
-/// number to 262,144. A batch request that is split into several log entries has one per entry.
+/// Each cached response counts as at least this many bytes towards `IDEMPOTENCY_BYTES_MAX`. This
+/// limits the number of cached responses to 262,144. A batch request that is split into several log
+/// entries has one response per entry.
 pub const IDEMPOTENCY_BYTES_COUNTED_MIN: u64 = 1024;
 
-/// Maximum number of timers that fire while one log entry is applied, so that no entry takes long.
-/// Other due timers wait for the next entry. Timers expire things such as cached responses and an
-/// instance's `draining` state.
+/// Maximum number of timers that fire while one log entry is applied. The limit keeps each entry
+/// fast to apply. Any other timers that are due fire with the next entry. Timers are used, for
+/// example, to remove cached responses and to end an instance's `draining` state.
 pub const TIMERS_PER_ENTRY_MAX: usize = 1_000;
 
-/// Maximum number of records whose change is applied on Raft's threads: about a millisecond of work.
+/// Writes that change at most this many records are applied directly on Raft's threads. This is
+/// about a millisecond of work.
 pub const SMALL_WORK_MAX: usize = 256;
 
-/// Number of records that a write may change from which it is large, and counts towards its token's
-/// quota `work_percent`. A token's other writes through one node change at most this many at a time.
+/// A write is *large* if it could change at least this many records. Large writes count against the
+/// `work_percent` quota of the sender's access token.
+///
+/// This number also limits how many smaller writes can run at once. Together, they may change at
+/// most this many records per token and node.
 pub const LARGE_WORK: usize = 4_096;
 
 /// Number of log entries between two recorded checksums of the state. All nodes record theirs at
@@ -126,34 +145,40 @@ pub const STATE_HASHES_RETAINED: usize = 64;
 
 // Limits of rings.
 
-/// Maximum length of a key whose owner a client looks up, as raw bytes. Keys are hashed, not
-/// stored, so this limit only bounds the request. Error if exceeded: `invalid-key`.
+/// Maximum length in raw bytes of a key in a hash ring lookup. Keys are hashed, not stored, so this
+/// limit only bounds the size of the request. Error if exceeded: `invalid-key`.
 pub const RING_KEY_BYTES_MAX: usize = 64 * 1024;
 
 /// Maximum number of keys whose owners one request may look up on a ring, so that the response
 /// stays bounded. Error if exceeded: `too-large`.
 pub const RING_KEYS_MAX: usize = 10_000;
 
-/// The largest number of owners of a key; the smallest is 1. Error if exceeded: `invalid-replicas`.
+/// Maximum number of owners per key on a ring. The minimum is 1. Values outside this range are
+/// rejected with `invalid-replicas`.
 pub const RING_REPLICAS_MAX: u8 = 16;
 
-/// Maximum total weight of the instances on a ring. Each unit of weight takes one slot in the
-/// ring's table, and this many slots take 4 MiB on every node and in every client. An instance that
-/// would exceed the limit does not join the ring.
+/// Maximum total weight of the instances on a ring. An instance that would exceed the limit does
+/// not join the ring. Each unit of weight takes one slot in the ring's table. At the limit, the
+/// table uses 4 MiB on every node and in every client.
 pub const RING_SLOTS_MAX: usize = 1 << 20;
 
-/// The largest seed of a ring: the largest integer that all JSON parsers read exactly. Error if
-/// exceeded: `invalid-seed`.
+/// Maximum value of a ring's seed. This is the largest integer that all JSON parsers read exactly.
+/// Larger values are rejected with `invalid-seed`.
 pub const RING_SEED_MAX: u64 = (1 << 53) - 1;
 
 /// Maximum number of apps with per-app metrics enabled, each of which adds time series to
 /// `/metrics`. Error if exceeded: 429 `rate-limited`.
 pub const APPS_WITH_METRICS_MAX: usize = 200;
 
-/// Maximum warm-up of an app's instances, in milliseconds. Error if exceeded: `invalid-warm_up`.
+/// Maximum warm-up period for an app's instances, in milliseconds. Larger values are rejected with
+/// `invalid-warm_up`.
 pub const WARM_UP_MS_MAX: u64 = 60 * 60 * 1000;
 
-/// Maximum settling time of an app's subscribers, in milliseconds. Error if exceeded: `invalid-settle`.
+/// Maximum value of an app's `settle` setting, in milliseconds. Larger values are rejected with
+/// `invalid-settle`.
+///
+/// Some clients cannot acknowledge that an instance was drained (taken out of service). `settle` is
+/// how long the drain waits for those clients to stop using the instance.
 pub const SETTLE_MS_MAX: u64 = 10 * 60 * 1000;
 
 // Limits of shard sets.
@@ -169,29 +194,33 @@ pub const SHARD_ID_BYTES_MAX: usize = 3 * ID_BYTES_MAX + 1 + ID_BYTES_MAX;
 /// if exceeded: `invalid-value`.
 pub const SHARD_COPIES_MAX: u8 = 16;
 
-/// Maximum number of shard sets per cluster. The limit is low because every change of an instance
-/// checks all sets. Error if exceeded: 429 `rate-limited`.
+/// Maximum number of shard sets per cluster. The limit is low because all sets must be checked
+/// whenever an instance changes. Error if exceeded: 429 `rate-limited`.
 pub const SHARD_SETS_MAX: usize = 64;
 
-/// Maximum number of apps that a shard set may list. Error if exceeded: `invalid-apps`.
+/// Maximum number of apps in a shard set's configuration. Error if exceeded: `invalid-apps`.
 pub const SHARD_SET_APPS_MAX: usize = 1_000;
 
 /// Maximum number of shards that one request may release. Error if exceeded: `too-large`.
 pub const RELEASES_MAX: usize = 10_000;
 
-/// Limit on the work that one rebalance spends on looking up standbys, the workers that are
-/// prepared to take a shard over. A shard that moves goes to one of its standbys if possible. Past
-/// the limit, it goes to any worker that has less than its share.
+/// Maximum number of steps that one rebalance may spend searching for standbys. A standby is a
+/// worker that is prepared to take over a shard.
 ///
-/// One lookup costs `sum of weights + workers * standbys^2` steps. With 10,000 workers of weight 1
-/// and one standby per shard, the limit allows 500 lookups. Rebalances run in the state machine, so
-/// they must be quick, and all nodes must use the same limit.
+/// A rebalance prefers to move a shard to one of its standbys. Once this limit is reached, the
+/// remaining shards go to any worker that has less than its share of the shards.
+///
+/// The search takes `sum of weights + workers * standbys^2` steps per shard. For example, with
+/// 10,000 workers of weight 1 and one standby per shard, the limit is enough for 500 shards.
+///
+/// Rebalances run in the state machine, so they must be quick, and all nodes must use the same
+/// limit.
 pub const STANDBY_SEARCH_STEPS_MAX: u64 = 10_000_000;
 
 // Limits of locks and elections.
 
-/// Maximum length of a lock request's `owner`, a name that distinguishes the requests of one
-/// session. Error if exceeded: `invalid-owner`.
+/// Maximum length of the `owner` name in a lock request. The name lets one session make several
+/// independent requests. A longer name is rejected with `invalid-owner`.
 pub const OWNER_BYTES_MAX: usize = 1024;
 
 /// Maximum size of the value that a candidate in an election publishes, such as its address. Error
@@ -208,25 +237,26 @@ pub const TOKEN_NAME_BYTES_MAX: usize = 40;
 /// Maximum number of tokens in a cluster. Error if exceeded: 429 `rate-limited`.
 pub const TOKENS_MAX: usize = 1_000;
 
-/// Maximum number of grants of one token. Error if exceeded: `invalid-grants`.
+/// Maximum number of grants per token. Error if exceeded: `invalid-grants`.
 pub const GRANTS_MAX: usize = 64;
 
-/// Maximum number of secrets of one token that are valid at the same time, as during a rotation.
+/// Maximum number of valid secrets per token. A token has more than one during a rotation.
 pub const TOKEN_SECRETS_MAX: usize = 2;
 
-/// Number of objects that a token may store, unless it has another quota. Error if exceeded: 429
+/// Default quota for the number of objects that a token may store. Error if exceeded: 429
 /// `rate-limited`.
 pub const QUOTA_OBJECTS_DEFAULT: u64 = 25_000;
 
-/// Bytes that a token may store, unless it has another quota. Error if exceeded: 429 `rate-limited`.
+/// Default quota for the number of bytes that a token may store. A write that would exceed the
+/// quota is rejected with 429 `rate-limited`.
 pub const QUOTA_BYTES_DEFAULT: u64 = 64 * 1024 * 1024;
 
-/// Number of shard sets that a token may have, unless it has another quota. Error if exceeded: 429
-/// `rate-limited`.
+/// Default quota for the number of shard sets per token. Error if exceeded: 429 `rate-limited`.
 pub const QUOTA_SHARD_SETS_DEFAULT: u64 = SHARD_SETS_MAX as u64 / 4;
 
-/// Maximum number of apps that are found by one name in different cases.
+/// Maximum number of matching apps that a case-insensitive name lookup returns.
 pub const CASE_VARIANTS_MAX: usize = 8;
 
-/// Maximum length in bytes of a name that is found in any case. The search takes its square.
-pub const SPELLED_BYTES_MAX: usize = 128;
+/// Maximum length in bytes of a name that is looked up case-insensitively. The cost of the lookup
+/// is quadratic in the length.
+pub const CASE_INSENSITIVE_BYTES_MAX: usize = 128;

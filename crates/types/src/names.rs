@@ -11,14 +11,14 @@ use smol_str::SmolStr;
 
 use crate::limits::{ID_BYTES_MAX, SHARD_ID_BYTES_MAX, TOKEN_NAME_BYTES_MAX};
 
-/// The reason why a text is not a valid id.
+/// The reason why a string is not a valid id.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidName {
     #[error("must not be empty")]
     Empty,
     #[error("is {0} bytes long; the limit is {ID_BYTES_MAX}")]
     TooLong(usize),
-    #[error("is {0} bytes long; the limit of a shard's id is {SHARD_ID_BYTES_MAX}")]
+    #[error("is {0} bytes long; the limit for a shard id is {SHARD_ID_BYTES_MAX}")]
     ShardIdTooLong(usize),
     #[error("has a control character at byte {0}")]
     Control(usize),
@@ -28,23 +28,25 @@ pub enum InvalidName {
     NotATokenName,
 }
 
-/// Checks the rules of every id: 1 to [`ID_BYTES_MAX`] bytes of UTF-8, no control characters.
+/// Checks the rules that apply to every id: 1 to [`ID_BYTES_MAX`] bytes of UTF-8, no control
+/// characters.
 fn check(text: &str) -> Result<(), InvalidName> {
     if text.len() > ID_BYTES_MAX {
         return Err(InvalidName::TooLong(text.len()));
     }
-    check_text(text)
+    check_characters(text)
 }
 
-/// Checks a shard id, which may be as long as an escaped app name and an instance id together.
+/// Checks the length and the characters of a shard id. The length limit is large enough for an
+/// escaped app name followed by an instance id.
 fn check_shard_id(text: &str) -> Result<(), InvalidName> {
     if text.len() > SHARD_ID_BYTES_MAX {
         return Err(InvalidName::ShardIdTooLong(text.len()));
     }
-    check_text(text)
+    check_characters(text)
 }
 
-/// Checks a token's name. The name is embedded in the token text that clients send, so only a few
+/// Checks a token's name. The name is embedded in the token string that clients send, so only a few
 /// characters are allowed.
 fn check_token_name(text: &str) -> Result<(), InvalidName> {
     let is_allowed = |byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-');
@@ -55,7 +57,7 @@ fn check_token_name(text: &str) -> Result<(), InvalidName> {
     }
 }
 
-fn check_text(text: &str) -> Result<(), InvalidName> {
+fn check_characters(text: &str) -> Result<(), InvalidName> {
     if text.is_empty() {
         return Err(InvalidName::Empty);
     }
@@ -69,34 +71,34 @@ fn check_text(text: &str) -> Result<(), InvalidName> {
     }
 }
 
-/// Compares texts as [`str`] does, but eight bytes at a time. Most names differ within their first
-/// sixteen bytes, and for so few bytes this is faster than a call to `memcmp`.
+/// Compares strings as [`str`] does, but eight bytes at a time. Most names differ within their
+/// first sixteen bytes, and for so few bytes this is faster than a call to `memcmp`.
 fn order(a: &str, b: &str) -> Ordering {
     let mut a = a.as_bytes();
     let mut b = b.as_bytes();
-    while let (Some((first, behind)), Some((other, other_behind))) =
+    while let (Some((first, rest)), Some((other, other_rest))) =
         (a.split_first_chunk::<8>(), b.split_first_chunk::<8>())
     {
         if first != other {
             return u64::from_be_bytes(*first).cmp(&u64::from_be_bytes(*other));
         }
-        (a, b) = (behind, other_behind);
+        (a, b) = (rest, other_rest);
     }
     // Zero padding makes "a" and "a\0" compare as equal, so the length breaks ties.
     first_eight(a).cmp(&first_eight(b)).then(a.len().cmp(&b.len()))
 }
 
 /// The first eight bytes as a big-endian number, padded with zeros.
-fn first_eight(text: &[u8]) -> u64 {
-    let at_end = 64 - 8 * text.len().min(8);
-    if let Some(first) = text.first_chunk::<8>() {
+fn first_eight(bytes: &[u8]) -> u64 {
+    let at_end = 64 - 8 * bytes.len().min(8);
+    if let Some(first) = bytes.first_chunk::<8>() {
         u64::from_be_bytes(*first)
-    } else if let (Some(first), Some(last)) = (text.first_chunk::<4>(), text.last_chunk::<4>()) {
+    } else if let (Some(first), Some(last)) = (bytes.first_chunk::<4>(), bytes.last_chunk::<4>()) {
         // With 4 to 7 bytes, the first and the last four overlap. The overlapping bytes are the
         // same in both halves, so the OR leaves them intact.
         u64::from(u32::from_be_bytes(*first)) << 32 | u64::from(u32::from_be_bytes(*last)) << at_end
     } else {
-        text.iter().fold(0, |word, byte| word << 8 | u64::from(*byte)).unbounded_shl(at_end as u32)
+        bytes.iter().fold(0, |word, byte| word << 8 | u64::from(*byte)).unbounded_shl(at_end as u32)
     }
 }
 
@@ -119,13 +121,13 @@ macro_rules! name {
                 &self.0
             }
 
-            /// Returns the name that sorts before all others: a space is the lowest character
-            /// allowed.
+            /// Returns the name that sorts before all others. It is a single space, the lowest
+            /// character allowed in a name.
             pub fn lowest() -> Self {
                 Self(SmolStr::new_static(" "))
             }
 
-            /// Validates a text without allocating.
+            /// Checks that a string is a valid name, without allocating.
             pub fn check(text: &str) -> Result<(), InvalidName> {
                 $check(text)
             }
@@ -177,7 +179,7 @@ macro_rules! name {
             }
         }
 
-        /// Writes the name in quotes, for messages to clients such as `app "pay"`.
+        /// Writes the name in quotes, as in `app "pay"`. Messages to clients use this format.
         impl fmt::Debug for $name {
             fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 fmt::Debug::fmt(self.as_str(), f)
@@ -202,12 +204,13 @@ name! {
 }
 
 name! {
-    /// The value of an `Idempotency-Key` header: a POST repeated with it takes effect only once.
+    /// The value of an `Idempotency-Key` header. A POST that is retried with the same key takes
+    /// effect only once.
     IdempotencyKey
 }
 
 name! {
-    /// The name of a host, as its agents give it.
+    /// The name of a host, as reported by its agents.
     HostName
 }
 
@@ -222,14 +225,15 @@ name! {
 }
 
 name! {
-    /// The name of a token: 1 to [`TOKEN_NAME_BYTES_MAX`] of the characters `a` to `z`, `0` to `9`
-    /// and `-`.
+    /// The name of a token. It has 1 to [`TOKEN_NAME_BYTES_MAX`] characters, which must be
+    /// lower-case ASCII letters, digits or `-`.
     TokenName, check_token_name
 }
 
 name! {
-    /// The id of a shard, 1 to [`SHARD_ID_BYTES_MAX`] bytes: `<app>/<instance>` of its instance, as
-    /// written by [`InstanceKey::shard_id`], or the name of a static shard.
+    /// The id of a shard, 1 to [`SHARD_ID_BYTES_MAX`] bytes long. A shard that represents an
+    /// instance has the id `<app>/<instance>` (see [`InstanceKey::shard_id`]). For a static shard,
+    /// the id is its name.
     ShardId, check_shard_id
 }
 
@@ -256,8 +260,8 @@ impl From<u32> for ShardId {
 }
 
 impl ShardId {
-    /// Returns the instance of this shard, or `None` if the id is not one that
-    /// [`InstanceKey::shard_id`] returns.
+    /// Returns the instance that this shard represents, or `None` if the id does not have the
+    /// format produced by [`InstanceKey::shard_id`].
     pub fn key(&self) -> Option<InstanceKey> {
         let (app, id) = self.0.split_once('/')?;
         let app = app.replace("%2F", "/").replace("%25", "%");
@@ -301,8 +305,8 @@ number! {
 }
 
 number! {
-    /// One lifetime of an instance, identified by the [`Revision`] that began it: unique and
-    /// ordered.
+    /// Identifies one lifetime of an instance by the [`Revision`] at which it was registered.
+    /// Incarnations are unique and ordered.
     Incarnation
 }
 
@@ -318,7 +322,7 @@ impl From<Revision> for Incarnation {
     }
 }
 
-/// The id of a node of the cluster.
+/// The id of a cluster node.
 pub type NodeId = u64;
 
 /// Identifies an instance by its app and id.
@@ -334,8 +338,8 @@ impl InstanceKey {
         Self { app, id }
     }
 
-    /// Returns the id of this instance's shard: `<app>/<instance>`, with `%` and `/` of the app
-    /// escaped as `%25` and `%2F`, so that the first `/` always ends the app.
+    /// Returns the id of this instance's shard, `<app>/<instance>`. Any `%` or `/` in the app name
+    /// is escaped as `%25` or `%2F`, so the first `/` always separates the two parts.
     pub fn shard_id(&self) -> String {
         let app = self.app.as_str();
         if app.contains(['%', '/']) {
@@ -360,7 +364,7 @@ pub enum LockKind {
 }
 
 impl LockKind {
-    /// The name in the API.
+    /// Returns the name that the API uses for this kind: `lock` or `election`.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Lock => "lock",
@@ -406,16 +410,16 @@ mod tests {
         /// A map keyed by names can be searched with a plain `&str`, so names must sort exactly as
         /// strings do.
         #[test]
-        fn names_sort_as_their_texts_do(
+        fn names_sort_as_strings_do(
             both in "[ab\u{e9}]{0,20}",
             a in "[ -~\u{e9}\u{5fdc}]{1,20}",
             b in "[ -~\u{e9}\u{5fdc}]{1,20}",
         ) {
             for (a, b) in [(a.clone(), b), (a.clone(), String::new()), (a.clone(), a)] {
-                let texts = [format!("{both}{a}"), format!("{both}{b}x")];
-                let names = texts.clone().map(|text| AppName::new(text).expect("a name"));
-                prop_assert_eq!(names[0].cmp(&names[1]), texts[0].cmp(&texts[1]));
-                prop_assert_eq!(names[1].cmp(&names[0]), texts[1].cmp(&texts[0]));
+                let strings = [format!("{both}{a}"), format!("{both}{b}x")];
+                let names = strings.clone().map(|text| AppName::new(text).expect("a name"));
+                prop_assert_eq!(names[0].cmp(&names[1]), strings[0].cmp(&strings[1]));
+                prop_assert_eq!(names[1].cmp(&names[0]), strings[1].cmp(&strings[0]));
                 prop_assert_eq!(names[0].cmp(&names[0].clone()), Ordering::Equal);
             }
         }
@@ -423,13 +427,13 @@ mod tests {
 
     /// `order` compares eight bytes at a time, so test the lengths around multiples of eight.
     #[test]
-    fn names_sort_as_their_texts_do_at_every_length() {
-        let texts: Vec<String> = (0..=17)
+    fn names_sort_as_strings_do_at_every_length() {
+        let strings: Vec<String> = (0..=17)
             .map(|length| "x".repeat(length))
             .flat_map(|x| ["a", "x", "z", "\u{e9}", "ax", "\u{e9}x"].map(|end| format!("{x}{end}")))
             .collect();
-        for a in &texts {
-            for b in &texts {
+        for a in &strings {
+            for b in &strings {
                 let name = |text: &str| AppName::new(text).expect("a name");
                 assert_eq!(name(a).cmp(&name(b)), a.cmp(b), "{a:?} and {b:?}");
             }
@@ -474,7 +478,7 @@ mod tests {
     }
 
     #[test]
-    fn a_text_that_is_no_shard_id_has_no_instance() {
+    fn an_invalid_shard_id_has_no_instance() {
         for text in ["pay", "/x", "pay/", "a%2fb/x", "a%/x", "%41/x"] {
             let shard: ShardId = text.parse().expect("a shard id");
             assert_eq!(shard.key(), None, "{text}");

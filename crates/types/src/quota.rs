@@ -1,6 +1,6 @@
-//! Quotas: how much of a cluster one token may use, so that it leaves room for the others.
+//! Quotas limit how much of a cluster one token may use, so that capacity remains for other tokens.
 //!
-//! The state machine enforces the quotas on what is stored. Each node enforces the others for the
+//! The state machine enforces the storage quotas. Each node enforces the remaining quotas for the
 //! requests that it serves.
 
 use std::collections::BTreeMap;
@@ -8,23 +8,26 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// Something of which a token may use only a limited amount.
+/// A resource whose use is limited per token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Quota {
-    /// Apps, instances, shared sessions, lock requests, documents, overrides and shard sets.
+    /// The number of apps, instances, shared sessions, lock requests, documents, overrides and
+    /// shard sets.
     Objects,
-    /// The memory that these objects take, with their rings and shards.
+    /// The memory used by the objects that count against the token's quota, such as apps and shard
+    /// sets. This includes the hash rings of the apps and the shards of the shard sets.
     Bytes,
-    /// Shard sets, of which the whole cluster has only a few.
+    /// The number of shard sets. They have their own quota because the cluster-wide limit is low.
     ShardSets,
     /// Open connections to one node.
     Connections,
-    /// Watches, long polls and waits for locks on one node.
+    /// The number of concurrent watches, long polls and lock waits on one node.
     Watches,
     /// Bytes of the requests that one node is serving, and of the responses that it is sending.
     BytesInFlight,
-    /// The share of one node's costly work, such as searches and large writes, in percent.
+    /// The token's share of one node's capacity for expensive work, such as searches and large
+    /// writes, in percent.
     WorkPercent,
 }
 
@@ -39,7 +42,7 @@ impl Quota {
         Self::WorkPercent,
     ];
 
-    /// The name in the API.
+    /// Returns the quota's name as used in the API.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Objects => "objects",
@@ -59,5 +62,5 @@ impl fmt::Display for Quota {
     }
 }
 
-/// The quotas that were set for a token. The others have their defaults.
+/// The quotas that were explicitly set for a token. Any other quota has its default value.
 pub type Quotas = BTreeMap<Quota, u64>;

@@ -11,7 +11,7 @@ use crate::scalar::{Integer, Millis};
 #[cfg(feature = "openapi")]
 use crate::schemas::AppKind;
 
-/// The policy of an app. Fields that are left out get their default values.
+/// The policy of an app. Omitted fields get their default values.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
@@ -31,32 +31,37 @@ pub struct PolicyBody {
     /// Maximum TTL that an instance may choose.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ttl_max: Option<Millis>,
-    /// Time without instances after which the app is deleted; never if left out.
+    /// Deletes the app after it has had no instances for this long. If omitted, the app is never
+    /// deleted automatically.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub remove_when_empty_after: Option<Millis>,
     /// Makes every node export the app's instance counts as the metric `roster_app_instances`. At
     /// most 200 apps can enable this.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub metrics: Option<bool>,
-    /// Whether evictions of the app's instances slow down when many expire at once. If left out,
-    /// they do, except for workers of shard sets and for instances whose session holds or waits for
-    /// a lock or an election.
+    /// Whether self-preservation applies to this app, slowing down evictions when many instances
+    /// expire at once. By default it applies, with two exceptions: shard set workers, and instances
+    /// whose session holds or waits for a lock or takes part in an election.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub self_preservation: Option<bool>,
-    /// Time in which clients raise the weight of an instance that has come into service, from a tenth
-    /// to the whole; at most 1h.
+    /// Slow-start period, at most 1h. After an instance comes into service, clients ramp its weight
+    /// up from 10% to 100% over this time.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub warm_up: Option<Millis>,
-    /// Time that a drain gives subscribers which cannot acknowledge to act on it; at most 10m. If left
-    /// out, 4s for clients of Consul, 1s for long polls, 250ms for xDS, and none for others.
+    /// How long to wait after an instance is drained (taken out of service), so that clients have
+    /// time to react. Applies only to clients that watch the app but cannot acknowledge changes.
+    /// The maximum is 10m. The default is 4s for Consul clients, 1s for long polls, 250ms for xDS,
+    /// and zero for other clients.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub settle: Option<Millis>,
-    /// Callers use only their own zone while at least this many instances are up there, and otherwise
-    /// all zones. If left out or 0, zones do not count.
+    /// Enables zone-aware routing. A client uses only the instances in its own zone as long as at
+    /// least this many are up in that zone. Otherwise it uses all zones. If omitted or 0, zones are
+    /// ignored.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<u16>, maximum = 65535))]
     pub own_zone_first: Option<Integer<u16>>,
-    /// Whether agents turn to their other datacentres, in DNS and xDS, while no instance is up here.
+    /// Whether agents direct DNS and xDS clients to other datacentres when none of the app's
+    /// instances is up in the local datacentre.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub failover: Option<bool>,
 }
@@ -66,7 +71,7 @@ pub struct PolicyBody {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct AppView {
     pub app: String,
-    /// The first label of the app's name in DNS. Null if the app's name cannot be one.
+    /// The app's name as a DNS label. Null if the name is not a valid label.
     #[cfg_attr(feature = "openapi", schema(required))]
     pub dns_label: Option<String>,
     pub kind: i32,
@@ -81,16 +86,18 @@ pub struct AppView {
     pub metrics: bool,
     #[cfg_attr(feature = "openapi", schema(required))]
     pub self_preservation: Option<bool>,
-    /// Absent if the app's instances need no warm-up.
+    /// The slow-start period for new instances. Absent if there is none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub warm_up: Option<Millis>,
-    /// Absent if each protocol's own settling time applies.
+    /// How long a drain (taking an instance out of service) waits for watching clients that cannot
+    /// acknowledge changes. If absent, the wait depends on the protocol that each client uses.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub settle: Option<Millis>,
-    /// Absent if zones do not count.
+    /// The threshold for zone-aware routing. Clients use only the instances in their own zone as
+    /// long as at least this many instances are up there. Absent if zones are ignored.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub own_zone_first: Option<u16>,
-    /// Absent if false.
+    /// Whether agents fail over to other datacentres. Absent if false.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub failover: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -112,7 +119,7 @@ pub struct CountsView {
 }
 
 impl CountsView {
-    /// Returns each state with its number, in the order of [`State::ALL`].
+    /// Returns each state with its instance count, in the order of [`State::ALL`].
     pub fn by_state(self) -> [(State, u64); State::ALL.len()] {
         State::ALL.map(|state| {
             let count = match state {
@@ -133,9 +140,9 @@ impl CountsView {
     }
 }
 
-/// Returns the label by which agents answer for an app in DNS: its name in lower case. Returns
-/// `None` unless the name has 1 to 63 ASCII letters, digits, `-` and `_`, and begins and ends with a
-/// letter or a digit.
+/// Returns the DNS label under which agents serve an app, which is its name in lower case. Returns
+/// `None` unless the name consists of 1 to 63 ASCII letters, digits, `-` and `_`, and begins and
+/// ends with a letter or a digit.
 pub fn dns_label(app: &str) -> Option<String> {
     let is_edge = |c: char| c.is_ascii_alphanumeric();
     let is_label = app.len() <= 63
@@ -145,22 +152,24 @@ pub fn dns_label(app: &str) -> Option<String> {
     is_label.then(|| app.to_ascii_lowercase())
 }
 
-/// The apps that some names stand for, if the case of letters does not count.
+/// The result of a case-insensitive lookup of app names.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct AppLookup {
-    /// For each name, the apps that the caller may read, with the revisions at which their instances last
-    /// changed. A name is left out if the caller may not know whether it has any.
+    /// Maps each requested name to the matching apps that the caller may read. Each app comes with
+    /// the revision at which its instances last changed. A name is omitted if the caller lacks
+    /// permission to find out whether any app matches that name.
     #[cfg_attr(feature = "openapi", schema(value_type = BTreeMap<String, BTreeMap<String, u64>>))]
     pub names: BTreeMap<String, BTreeMap<String, Revision>>,
-    /// The revision after which the cluster was created or restored.
+    /// The revision at which the cluster was created or restored. Every change made in this cluster
+    /// has a higher revision.
     #[cfg_attr(feature = "openapi", schema(value_type = u64))]
     pub began_after: Revision,
     /// The name of the cluster's datacentre.
     pub datacenter: String,
 }
 
-/// An app in a list.
+/// The summary of an app in a list of apps.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct AppLine {

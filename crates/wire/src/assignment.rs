@@ -1,4 +1,5 @@
-//! Assignments in a shard set: its shards, its workers, and the release of shards.
+//! Request and response types for inspecting which shards are assigned to which workers, and for
+//! releasing shards.
 
 use roster_types::names::{InstanceId, Revision, ShardId};
 use serde::{Deserialize, Serialize};
@@ -9,7 +10,8 @@ use crate::scalar::{Integer, present};
 #[cfg(feature = "openapi")]
 use crate::schemas::{InstanceState, Name, ShardText};
 
-/// A shard of a set with its assignment. A deleted shard has no address.
+/// A shard in a shard set, with the worker that it is assigned to. A deleted shard remains in the
+/// set until its worker releases it. The `ip` and `port` of a deleted shard are null.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct SetShardView {
@@ -39,7 +41,7 @@ pub struct SetShardView {
     pub standbys: Option<Vec<InstanceId>>,
 }
 
-/// A worker with the number of its shards.
+/// A worker and its shard counts.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct WorkerLine {
@@ -79,7 +81,8 @@ pub struct HeldShard {
     pub app: Option<String>,
     #[cfg_attr(feature = "openapi", schema(required))]
     pub instance: Option<String>,
-    /// The address of the instance; null if the shard is deleted.
+    /// If the shard was created for an instance, the address of that instance. Null if the shard
+    /// has been deleted.
     #[cfg_attr(feature = "openapi", schema(required))]
     pub ip: Option<String>,
     #[cfg_attr(feature = "openapi", schema(required))]
@@ -130,14 +133,15 @@ pub struct ReleasedView {
     pub code: Option<Code>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub detail: Option<String>,
-    /// The effect of a failed release: `none`, or `unknown` if it may still take effect.
+    /// The outcome if the request to release the shard failed. `none` means that the request had no
+    /// effect. `unknown` means that the request may still take effect.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub outcome: Option<Outcome>,
-    /// The current holder, if the fencing token was not the current one.
+    /// The shard's current holder. Present if the request's fencing token was outdated.
     #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
     pub holder: Option<Option<String>>,
-    /// The current fencing token, if the request named another one.
+    /// The current fencing token, if the request specified a different one.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<u64>))]
     pub fencing_token: Option<Revision>,

@@ -35,9 +35,10 @@ pub enum Op {
     Deregister,
 }
 
-/// An item of a batch: the operation, the instance, and for registrations its record.
+/// One operation in a batch, and the instance that it applies to. A registration also includes the
+/// instance's data.
 //
-// Repeats the fields of `InstanceBody`, since serde cannot reject unknown fields of a flattened
+// Duplicates the fields of `InstanceBody`, since serde cannot reject unknown fields of a flattened
 // struct.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -73,7 +74,7 @@ pub struct ItemBody {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<Weight>))]
     pub weight: Option<Integer<u64>>,
-    /// A key whose value is null counts as absent.
+    /// The instance's metadata. Keys with a null value are ignored.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<BTreeMap<String, Option<String>>>))]
     pub metadata: Option<Metadata>,
@@ -88,17 +89,17 @@ pub struct ItemBody {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<SessionText>))]
     pub session: Option<SmolStr>,
-    /// If left out, the instance is healthy.
+    /// The instance's initial health. Defaults to healthy.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub health: Option<HealthBody>,
-    /// The instance needs no heartbeats, and stays until it is deregistered. Cannot be combined with
-    /// `ttl` or `session`.
+    /// If true, the instance needs no heartbeats and stays registered until it is deregistered.
+    /// Cannot be combined with `ttl` or `session`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub persistent: Option<bool>,
 }
 
 impl ItemBody {
-    /// Creates an item whose other fields are left out.
+    /// Creates an item with all optional fields unset.
     pub fn new(op: Op, app: AppName, id: InstanceId) -> Self {
         Self {
             op,
@@ -142,7 +143,7 @@ pub enum ItemView {
     Failed(ItemFailed),
 }
 
-/// The error of an item that had no effect, or whose outcome is unknown.
+/// The error for a failed batch item. The item either had no effect, or its outcome is unknown.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ItemFailed {
@@ -153,14 +154,17 @@ pub struct ItemFailed {
 }
 
 impl ItemFailed {
-    /// Sets the outcome to `none` (no effect), for an item that was never proposed. A large batch
-    /// takes several log entries. If one fails, the later entries are not proposed, and their items
-    /// get a copy of its error.
+    /// Sets the outcome to `none`, which tells the client that the item had no effect. Use this for
+    /// an item that was never proposed to Raft.
+    ///
+    /// A large batch is split into several log entries. If proposing one entry fails, the later
+    /// entries are not proposed, and their items get a copy of the failed entry's error.
     pub fn never_sent(self) -> Self {
         Self { outcome: Outcome::Nothing, ..self }
     }
 
-    /// The error for an item without a result from the leader, which would be a bug.
+    /// Creates the error for an item for which the leader returned no result, which indicates a
+    /// bug.
     pub fn missing() -> Self {
         let detail = "the leader returned no result for this item".to_owned();
         Self { code: Code::Timeout, detail, outcome: Outcome::Unknown }

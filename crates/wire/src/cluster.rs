@@ -15,14 +15,14 @@ pub enum Role {
     Leader,
     Follower,
     Candidate,
-    /// Has all data, but does not vote.
+    /// A non-voting member that replicates all data (a Raft learner).
     Standby,
     /// Raft is not running: the node is joining, loading its state, or stopped.
     Outside,
 }
 
 impl Role {
-    /// Returns the word that stands for it in JSON.
+    /// Returns the role's name as used in JSON.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Leader => "leader",
@@ -50,24 +50,24 @@ pub struct NodeView {
     /// The last log index that the node has applied.
     pub applied: u64,
     pub state_hash: Hex,
-    /// Pairs of a log index and the hash of the whole replicated state at that index, for comparing
-    /// nodes. Covers the most recent indexes that are divisible by 1,024, oldest first.
+    /// Recent hashes of the replicated state, as pairs of log index and hash, oldest first. A hash
+    /// is recorded at every index that is divisible by 1,024, so that nodes can be compared.
     pub state_hashes: Vec<(u64, Hex)>,
     pub version: String,
     /// CPU time in seconds that the process has used.
     pub cpu_seconds: f64,
     /// Resident memory of the process in bytes.
     pub memory_bytes: u64,
-    /// Progress of loading the state after a start; absent once it is loaded.
+    /// How much of its state the node has loaded during startup. Absent once loading has finished.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub loading: Option<String>,
 }
 
-/// Settings and log lines of a node, to find out why it does not work as expected.
+/// A node's settings and recent log lines, for troubleshooting.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct DiagnosticsView {
-    /// The time by the node's clock.
+    /// The current time according to the node's clock.
     pub time: Moment,
     /// The node's settings, including those left at their defaults.
     #[cfg_attr(feature = "openapi", schema(value_type = HashMap<String, Value>))]
@@ -76,7 +76,7 @@ pub struct DiagnosticsView {
     pub log: Vec<String>,
 }
 
-/// The cluster as seen by the node that answers.
+/// The status of the cluster, as seen by the responding node.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ClusterView {
@@ -85,26 +85,27 @@ pub struct ClusterView {
     #[cfg_attr(feature = "openapi", schema(required))]
     pub leader: Option<String>,
     pub term: u64,
-    /// The cluster's level: the newest version of commands that it may write to its log. Operators
-    /// raise the level after upgrading all nodes.
+    /// The cluster version: the newest command format that the cluster may write to its log.
+    /// Operators raise it after upgrading all nodes.
     pub cluster_version: u32,
-    /// True if all nodes have answered and their software versions allow raising `cluster_version`.
+    /// True if all nodes responded and their software versions allow raising `cluster_version`.
     pub can_upgrade: bool,
     /// Number of nodes that should vote. The others are standbys, which have all data but no vote.
     pub voters: usize,
     pub nodes: Vec<MemberView>,
     pub alarms: Vec<AlarmView>,
-    /// The state of self-preservation, including operators' orders to allow or suspend evictions.
-    /// Null if it is inactive and there are no such orders.
+    /// The state of self-preservation, which slows down mass evictions. Includes any overrides that
+    /// operators have set to allow or suspend evictions. Null if self-preservation is inactive and
+    /// there are no overrides.
     #[cfg_attr(feature = "openapi", schema(required))]
     pub self_preservation: Option<SelfPreservationView>,
     pub counts: CountsView,
-    /// Number of successful heartbeats in the last second; null if the leader did not answer.
+    /// Number of successful heartbeats in the last second; null if the leader did not respond.
     #[cfg_attr(feature = "openapi", schema(required))]
     pub heartbeats_per_second: Option<u64>,
 }
 
-/// The cluster's load in the last day.
+/// Samples of the cluster's load over the last 24 hours.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct SamplesView {
@@ -113,7 +114,7 @@ pub struct SamplesView {
     pub samples: Vec<SampleView>,
 }
 
-/// The load of the cluster at one time.
+/// A sample of the cluster's load at one point in time.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct SampleView {
@@ -122,13 +123,13 @@ pub struct SampleView {
     pub up: u64,
     pub instances: u64,
     /// Number of successful heartbeats in the second before `time`; null if the leader did not
-    /// answer.
+    /// respond.
     #[cfg_attr(feature = "openapi", schema(required))]
     pub heartbeats_per_second: Option<u64>,
 }
 
-/// The response to an upgrade. `cluster_version` is the newest command version that the cluster may write to
-/// its Raft log from now on.
+/// The response to an upgrade. `cluster_version` is the newest command format that the cluster may
+/// write to its Raft log from now on.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct UpgradedView {
@@ -167,7 +168,7 @@ pub struct NodeChanged {
     pub leader: Option<String>,
 }
 
-/// A node of the cluster. Fields that only the node itself knows are null if it did not answer.
+/// A node of the cluster. If the node did not respond, its self-reported fields are null.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct MemberView {
@@ -178,7 +179,7 @@ pub struct MemberView {
     pub role: Option<Role>,
     /// True for a Raft voter. False for a standby, which has all data but no vote.
     pub votes: bool,
-    /// True while an operator keeps the node from leading.
+    /// True if an operator has drained the node, so that it does not become the leader.
     pub drained: bool,
     /// True if a majority of the voters would remain available if this node stopped now.
     pub may_stop: bool,
@@ -186,8 +187,8 @@ pub struct MemberView {
     pub commit: Option<u64>,
     #[cfg_attr(feature = "openapi", schema(required))]
     pub applied: Option<u64>,
-    /// Number of log entries by which the node lags behind the highest commit index of all nodes;
-    /// null until the node has applied a snapshot or a log entry.
+    /// Number of log entries that the node still has to apply to reach the highest commit index in
+    /// the cluster. Null until the node has applied a snapshot or a log entry.
     #[cfg_attr(feature = "openapi", schema(required))]
     pub lag: Option<u64>,
     #[cfg_attr(feature = "openapi", schema(required))]
@@ -197,13 +198,13 @@ pub struct MemberView {
     pub state_hash_at: Option<u64>,
     #[cfg_attr(feature = "openapi", schema(required))]
     pub version: Option<String>,
-    /// The time at which the node last sent a complete backup; null if it has sent none since its
-    /// start.
+    /// The time at which the node last sent a complete backup. Null if the node has not sent a
+    /// backup since it started.
     #[cfg_attr(feature = "openapi", schema(required))]
     pub last_backup: Option<Moment>,
 }
 
-/// An alarm of the cluster.
+/// An alarm about a problem in the cluster.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct AlarmView {

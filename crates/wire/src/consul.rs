@@ -1,4 +1,4 @@
-//! Reads of Consul's catalogue and health checks, which both the nodes and an agent answer.
+//! Consul-compatible catalogue and health queries, which both nodes and agents serve.
 
 mod extras;
 mod members;
@@ -19,54 +19,65 @@ pub const INDEX: HeaderName = HeaderName::from_static("x-consul-index");
 pub const KNOWN_LEADER: HeaderName = HeaderName::from_static("x-consul-knownleader");
 pub const LAST_CONTACT: HeaderName = HeaderName::from_static("x-consul-lastcontact");
 
-/// The time that Consul's clients need to act on a change. Traefik passes one on 2 s after the one
-/// before, and consul-template reloads a proxy.
+/// The time that Consul clients are given to act on a change. Some clients are slow: Traefik waits
+/// at least 2 s between configuration updates, and consul-template has to reload a proxy.
 pub const SETTLES_IN: Duration = Duration::from_secs(4);
 
 /// Default and maximum wait of a blocking query.
 const WAIT: Millis = Millis(5 * 60 * 1000);
 const WAIT_MAX: Millis = Millis(10 * 60 * 1000);
 
-/// Maximum number of tags in a query. Each is compared with all tags of each instance.
+/// Maximum number of tags in a query. The limit bounds the cost of filtering, because every queried
+/// tag is compared with all tags of every instance.
 const TAGS_MAX: usize = 16;
 
-/// The metadata key of the instances of Sentinel's transports.
-const OF_TRANSPORTS: &str = "app_type";
+/// The metadata key that identifies instances registered by Sentinel's transport module.
+const SENTINEL_TRANSPORT_KEY: &str = "app_type";
 
-/// Labels that have another meaning in the names of DNS.
-const NO_DATACENTERS: [&str; 4] = ["addr", "node", "query", "service"];
+/// DNS labels that have a special meaning in Consul's DNS names, and so cannot name a datacentre.
+const RESERVED_LABELS: [&str; 4] = ["addr", "node", "query", "service"];
 
-/// Returns the name of a datacentre as answers have it, which is in lower case.
+/// The reason why a string cannot be the name of a datacentre.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum InvalidDatacenter {
+    #[error("{0:?} is reserved in DNS names; choose another name")]
+    Reserved(String),
+    #[error(
+        "{0:?} must be 1 to 63 letters, digits, - and _, and begin and end with a letter or a digit"
+    )]
+    NotDnsLabel(String),
+}
+
+/// Validates a datacentre name and returns it in lower case, as it appears in responses.
 ///
 /// # Errors
-/// It could not be a part of the names in DNS.
-pub fn datacenter_name(text: &str) -> Result<String, String> {
+/// Fails if the name is not a valid DNS label, or is a reserved one.
+pub fn datacenter_name(text: &str) -> Result<String, InvalidDatacenter> {
     match dns_label(text) {
-        Some(name) if NO_DATACENTERS.contains(&name.as_str()) => {
-            Err(format!("{name:?} has another meaning in the names of DNS; choose another name"))
+        Some(name) if RESERVED_LABELS.contains(&name.as_str()) => {
+            Err(InvalidDatacenter::Reserved(name))
         }
         Some(name) => Ok(name),
-        None => Err(format!(
-            "{text:?} must be 1 to 63 letters, digits, - and _, and begin and end with a letter or a digit"
-        )),
+        None => Err(InvalidDatacenter::NotDnsLabel(text.into())),
     }
 }
 
-/// Fails if a client has asked for another datacentre than the cluster's `own`.
-pub fn check_datacenter(asked: Option<&str>, own: &str) -> Result<(), Invalid> {
-    match asked {
-        Some(asked) if asked != own => {
-            Err(("dc", format!("must be {own}, the --datacenter of the nodes: there is no other")))
-        }
+/// Fails if a client requested a datacentre other than `own`, the cluster's datacentre.
+pub fn check_datacenter(requested: Option<&str>, own: &str) -> Result<(), Invalid> {
+    match requested {
+        Some(requested) if requested != own => Err((
+            "dc",
+            format!("must be {own}, the only datacentre that these nodes serve (--datacenter)"),
+        )),
         Some(_) | None => Ok(()),
     }
 }
 
-/// The parameters of a query, read by Consul's rules: most unknown and empty ones are ignored, and
-/// the last of several values counts.
+/// The query parameters of a Consul request, parsed by Consul's rules: most unknown and empty
+/// parameters are ignored, and the last of several values wins.
 #[derive(Debug)]
 pub struct Query {
-    /// The index of the response that the client has, or 0 if the query does not block.
+    /// The index of the client's previous response, or 0 if this is not a blocking query.
     pub index: u64,
     pub wait: Duration,
     pub selection: Selection,
@@ -76,11 +87,11 @@ pub struct Query {
     pub is_consistent: bool,
 }
 
-/// The name of a parameter, and what is wrong with it.
+/// An invalid parameter: its name, and a description of the problem.
 pub type Invalid = (&'static str, String);
 
 impl Query {
-    /// Reads the decoded names and values of a query.
+    /// Parses a query from its decoded name-value pairs.
     pub fn parse(pairs: impl Iterator<Item = (String, String)>) -> Result<Self, Invalid> {
         let mut index = 0;
         let mut wait = WAIT;
@@ -94,12 +105,14 @@ impl Query {
                 ("stale", value) => is_stale = flag("stale", value)?,
                 ("consistent", value) => is_consistent = flag("consistent", value)?,
                 (_, "") | ("ns" | "partition", "default") => {}
-                // Only a linearizable read is sure to be new enough.
+                // Only a linearizable read is guaranteed to satisfy any staleness bound.
                 ("max_stale", _) => is_consistent = true,
                 ("index", value) => {
                     index = value.parse().map_err(|_| ("index", "is not a number".into()))?;
                 }
-                ("wait", value) => wait = parse_millis(value).map_err(|why| ("wait", why))?,
+                ("wait", value) => {
+                    wait = parse_millis(value).map_err(|why| ("wait", why.to_string()))?;
+                }
                 ("tag", _) if selection.tags.len() == TAGS_MAX => {
                     return Err(("tag", format!("must not be given more than {TAGS_MAX} times")));
                 }
@@ -111,7 +124,9 @@ impl Query {
                     return Err(("filter", why.into()));
                 }
                 ("node-meta" | "ns" | "partition" | "peer" | "sameness-group", _) => {
-                    let why = format!("has `{name}`, which Roster does not know; select by tag=");
+                    let why = format!(
+                        "contains the parameter `{name}`, which Roster does not support; filter with `tag` instead"
+                    );
                     return Err(("query", why));
                 }
                 _ => {}
@@ -131,7 +146,7 @@ fn flag(name: &'static str, value: &str) -> Result<bool, Invalid> {
     }
 }
 
-/// The instances of a service that a client wants.
+/// A filter that selects a service's instances by tags and health.
 #[derive(Debug, Default, PartialEq)]
 pub struct Selection {
     /// An instance must have all of these tags, which are in lower case.
@@ -140,7 +155,9 @@ pub struct Selection {
 }
 
 impl Selection {
-    /// Returns the part that counts in a form. Consul's catalogue knows nothing of health.
+    /// Returns a copy of this filter without the conditions that do not apply to the response
+    /// format `form`. For example, [`Form::Catalog`] drops the health condition, because Consul's
+    /// catalogue endpoints ignore health.
     #[must_use]
     pub fn of(self, form: Form) -> Self {
         match form {
@@ -150,18 +167,24 @@ impl Selection {
         }
     }
 
-    /// `is_whole` says that the service is one app. Otherwise it may be `pay` for Sentinel and `PAY`
-    /// for Eureka, and only the latter takes its calls.
+    /// Returns whether `member` passes this filter.
+    ///
+    /// `is_whole` is true if the Consul service maps to a single app.
+    ///
+    /// If the service maps to several apps, one process may appear twice. For example, Sentinel may
+    /// register the process as `pay` while Eureka registers it as `PAY`. Only the Eureka
+    /// registration has the address that serves application requests. Instances registered by
+    /// Sentinel are therefore excluded when `is_whole` is false.
     pub fn matches(&self, member: &Member<'_>, is_whole: bool) -> bool {
         let profile = &member.instance.profile;
         let has = |wanted: &String| profile.tags().iter().any(|own| own.to_lowercase() == *wanted);
         (!self.passing || status(member) == "passing")
-            && (is_whole || profile.metadata().get(OF_TRANSPORTS).is_none())
+            && (is_whole || profile.metadata().get(SENTINEL_TRANSPORT_KEY).is_none())
             && self.tags.iter().all(has)
     }
 }
 
-/// The forms in which the instances of a service are listed.
+/// The formats in which Consul's endpoints list the instances of a service.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Form {
     Health,
@@ -170,7 +193,7 @@ pub enum Form {
 }
 
 impl Form {
-    /// Appends an instance in this form, like [`push_item`].
+    /// Appends an instance to an encoded JSON list, in this format. See [`push_item`].
     pub fn push(self, list: &mut Vec<u8>, service: Service<'_>) {
         match self {
             Self::Health => push_item(list, &ServiceEntry::from(service)),

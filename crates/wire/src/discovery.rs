@@ -1,4 +1,4 @@
-//! What the responses in the protocols of other registries have in common, at the nodes and at an agent.
+//! Helpers that nodes and agents share to build responses in other registries' protocols.
 
 use std::fmt;
 use std::net::Ipv6Addr;
@@ -7,7 +7,7 @@ use roster_registry::catalog::{Catalog, Instance, State};
 use roster_registry::names::{AppName, InstanceId, InstanceKey};
 
 /// An instance as listed for the clients of other registries, such as Consul and Eureka. Instances
-/// without `ip` or `port` are left out, since nobody could connect to them.
+/// without `ip` or `port` are omitted, since clients could not connect to them.
 #[derive(Clone, Copy)]
 pub struct Member<'a> {
     pub app: &'a AppName,
@@ -57,7 +57,7 @@ impl fmt::Display for Endpoint<'_> {
     }
 }
 
-/// Appends `item` as JSON to an encoded list: items with commas between them, and no brackets.
+/// Appends `item` as JSON to `list`, a buffer of comma-separated JSON values without brackets.
 pub fn push_item(list: &mut Vec<u8>, item: &impl serde::Serialize) {
     if !list.is_empty() {
         list.push(b',');

@@ -1,4 +1,4 @@
-//! Errors: their codes, and the body of an error answer.
+//! Error codes, and the body of an error response.
 
 use std::fmt;
 
@@ -13,22 +13,23 @@ use utoipa::openapi::Ref;
 const INVALID_PREFIX: &str = "invalid-";
 
 macro_rules! codes {
-    ($(#[doc = $meaning:literal] $name:ident $($set:ident)? = $word:literal, $status:ident;)*) => {
-        /// The machine-readable code of an error. This table is the only list of them: error answers
-        /// and the OpenAPI document are generated from it, and clients match on it.
+    ($($(#[doc = $meaning:literal])+ $name:ident $($set:ident)? = $word:literal, $status:ident;)*) => {
+        /// The machine-readable code of an error. This table is the single source of error codes:
+        /// error responses and the OpenAPI document are generated from it, and clients match on it.
         #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
         #[serde(from = "SmolStr", into = "SmolStr")]
         pub enum Code {
-            /// A field, parameter or header has an invalid value. Holds the whole code, which
-            /// [`Code::invalid`] makes.
+            /// A field, parameter or header has an invalid value. Holds the full code, as built by
+            /// [`Code::invalid`].
             Invalid(SmolStr),
-            $(#[doc = $meaning] $name,)*
-            /// A code that this version does not know, such as one of a newer node.
+            $($(#[doc = $meaning])+ $name,)*
+            /// A code that this version does not know, for example one sent by a newer node.
             Other(SmolStr),
         }
 
-        /// One bit mask per code, by its position in [`Code::ALL`]. A handler's OpenAPI annotation
-        /// combines the masks with `|` to declare the errors that the handler can return.
+        /// Bit masks for the error codes. Each code uses the bit that matches its index in
+        /// [`Code::ALL`]. A handler's OpenAPI annotation combines the masks with `|` to declare the
+        /// errors that the handler can return.
         #[cfg(feature = "openapi")]
         pub mod sets {
             #[expect(dead_code, reason = "no operation declares `method-not-allowed`")]
@@ -52,11 +53,12 @@ macro_rules! codes {
         }
 
         impl Code {
-            /// All known codes. `invalid-<field>` stands for those of all fields.
+            /// All known codes. The codes for invalid fields are represented by a single
+            /// placeholder entry, `invalid-<field>`.
             pub const ALL: &[Self] =
                 &[Self::Invalid(SmolStr::new_static("invalid-<field>")), $(Self::$name),*];
 
-            /// The code as it appears in answers.
+            /// Returns the code as it appears in responses.
             pub fn as_str(&self) -> &str {
                 match self {
                     $(Self::$name => $word,)*
@@ -67,11 +69,11 @@ macro_rules! codes {
             /// Returns the human-readable explanation of the code.
             pub fn meaning(&self) -> &'static str {
                 match self {
-                    $(Self::$name => $meaning.trim_ascii(),)*
+                    $(Self::$name => concat!($($meaning),+).trim_ascii(),)*
                     Self::Invalid(_) => {
                         "A field, parameter or header has an invalid value; `errors` says which and why."
                     }
-                    Self::Other(_) => "This version of Roster does not know the code.",
+                    Self::Other(_) => "This version of Roster does not recognize this error code.",
                 }
             }
 
@@ -94,17 +96,19 @@ codes! {
     UnknownField UNKNOWN_FIELD = "unknown-field", BAD_REQUEST;
     /// The request has no token, or one that is not valid.
     Unauthenticated UNAUTHENTICATED = "unauthenticated", UNAUTHORIZED;
-    /// The token lacks a grant, which `detail` names.
+    /// The token is missing a required grant, which `detail` names.
     Forbidden FORBIDDEN = "forbidden", FORBIDDEN;
     /// The app does not exist.
     UnknownApp UNKNOWN_APP = "unknown-app", NOT_FOUND;
     /// No live instance has this id.
     UnknownInstance UNKNOWN_INSTANCE = "unknown-instance", NOT_FOUND;
-    /// The session does not exist, or was created automatically for a single instance.
+    /// The session does not exist. Also returned for a private session, which is created
+    /// automatically for a single instance and cannot be accessed directly.
     UnknownSession UNKNOWN_SESSION = "unknown-session", NOT_FOUND;
-    /// No agent runs on a host of this name, and it is not drained.
+    /// The host is unknown. A host is known only while an agent runs on it or while it is drained
+    /// (taken out of service).
     UnknownHost UNKNOWN_HOST = "unknown-host", NOT_FOUND;
-    /// The instance has no override that sets it to `draining` or `maintenance`.
+    /// No operator has overridden the instance's state with `draining` or `maintenance`.
     UnknownOverride UNKNOWN_OVERRIDE = "unknown-override", NOT_FOUND;
     /// The app has no such document.
     UnknownDocument UNKNOWN_DOCUMENT = "unknown-document", NOT_FOUND;
@@ -126,27 +130,27 @@ codes! {
     UnknownRoute UNKNOWN_ROUTE = "unknown-route", NOT_FOUND;
     /// The path does not support this method; the `Allow` header lists the supported ones.
     MethodNotAllowed = "method-not-allowed", METHOD_NOT_ALLOWED;
-    /// The app has instances or documents, and `cascade=true` is not set.
+    /// The app still has instances or documents; use `cascade=true` to delete them as well.
     AppNotEmpty APP_NOT_EMPTY = "app-not-empty", CONFLICT;
-    /// The app provides the workers of a shard set, which `detail` names.
+    /// The app cannot be deleted: it provides the workers for the shard set named in `detail`.
     AppInUse APP_IN_USE = "app-in-use", CONFLICT;
     /// The instance was replaced by a newer incarnation, given in `incarnation`.
     StaleIncarnation STALE_INCARNATION = "stale-incarnation", CONFLICT;
-    /// Only the instance itself may send its heartbeats: another app has registered its address.
+    /// Another app uses this instance's address, so the instance must send its own heartbeats.
     AddressReused ADDRESS_REUSED = "address-reused", CONFLICT;
-    /// The ring is not at the requested epoch (revision of its last change), but at `epoch`.
+    /// The ring has a different epoch than the request expects; `epoch` holds the current one.
     StaleEpoch STALE_EPOCH = "stale-epoch", CONFLICT;
-    /// The fencing token is outdated; `fencing_token` has the current one, if there is one.
+    /// The fencing token is outdated; `fencing_token` holds the current one, if any.
     StaleToken STALE_TOKEN = "stale-fencing-token", CONFLICT;
-    /// Another owner holds the lock (`fencing_token` is its token), or the request left the queue.
+    /// The lock was not acquired: another owner holds it, or the request was withdrawn.
     LockHeld LOCK_HELD = "lock-held", CONFLICT;
-    /// The change would leave no working majority, at once or if one more node fails; see `detail`.
+    /// The cluster would lose quorum after this change, or after one more node fails; see `detail`.
     QuorumAtRisk QUORUM_AT_RISK = "quorum-at-risk", CONFLICT;
-    /// The chosen node is a non-voter, drained, stopping or catching up, or its disk is full.
+    /// The node cannot lead: it is a non-voter, drained, stopping or lagging, or its disk is full.
     CannotLead CANNOT_LEAD = "cannot-lead", CONFLICT;
-    /// Install this node's version of Roster on all nodes, then run `roster cluster upgrade`.
+    /// The cluster version is too old; upgrade all nodes, then run `roster cluster upgrade`.
     NeedsUpgrade NEEDS_UPGRADE = "needs-upgrade", CONFLICT;
-    /// The requested revisions are no longer kept; continue from `restart_from`.
+    /// The requested revisions are no longer retained; continue from `restart_from`.
     Compacted COMPACTED = "compacted", GONE;
     /// The object has changed since the revision in `If-Match`, or does not exist.
     PreconditionFailed PRECONDITION_FAILED = "precondition-failed", PRECONDITION_FAILED;
@@ -162,7 +166,7 @@ codes! {
     ShardSetExists SHARD_SET_EXISTS = "shard-set-exists", PRECONDITION_FAILED;
     /// The token already exists.
     TokenExists TOKEN_EXISTS = "token-exists", PRECONDITION_FAILED;
-    /// The body or the requested result is over a size limit, which `detail` names.
+    /// The request body or the result is too large; `detail` gives the limit.
     TooLarge TOO_LARGE = "too-large", PAYLOAD_TOO_LARGE;
     /// This operation does not accept the body's content type.
     ContentType CONTENT_TYPE = "invalid-content-type", UNSUPPORTED_MEDIA_TYPE;
@@ -176,9 +180,9 @@ codes! {
     NotReady NOT_READY = "not-ready", SERVICE_UNAVAILABLE;
     /// Too many requests are waiting, or too many connections are open.
     Overloaded OVERLOADED = "overloaded", SERVICE_UNAVAILABLE;
-    /// The disk of this node or of too many nodes is nearly full, so writes are rejected.
+    /// Writes are rejected because this node, or too many other nodes, are low on disk space.
     ReadOnly READ_ONLY = "read-only", SERVICE_UNAVAILABLE;
-    /// No response in time; for a write, `outcome` says whether it may still take effect.
+    /// The request timed out; for a write, `outcome` says whether it may still take effect.
     Timeout TIMEOUT = "timeout", GATEWAY_TIMEOUT;
 }
 
@@ -225,13 +229,14 @@ pub enum Outcome {
     /// The write has not taken effect and never will.
     #[serde(rename = "none")]
     Nothing,
-    /// The write may have taken effect, or may still do so. Any unknown word is read as this.
+    /// The write may have taken effect, or may still do so. Unrecognized values deserialize to
+    /// this.
     #[serde(rename = "unknown", other)]
     Unknown,
 }
 
 impl Outcome {
-    /// Returns the word that stands for it in JSON.
+    /// Returns the outcome's name as used in JSON.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Nothing => "none",
@@ -242,8 +247,8 @@ impl Outcome {
 
 /// An error, as an RFC 9457 problem document with additional members.
 //
-// A reader needs only `code`, `outcome` and `retryable` to decide what to do next, so it accepts a
-// document that lacks the other members.
+// A client needs only `code`, `outcome` and `retryable` to decide what to do next, so the other
+// members are optional when deserializing.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[cfg_attr(feature = "openapi", schema(as = Problem, examples(json!({
@@ -274,8 +279,8 @@ pub struct ProblemDocument {
     /// The leader's node id, null if none is known.
     #[cfg_attr(feature = "openapi", schema(required))]
     pub leader: Option<String>,
-    /// The revision at which the request was rejected or the state was read; otherwise the last
-    /// revision that this node applied.
+    /// The revision at which the request was rejected, or at which it read the state. If neither
+    /// applies, this is the node's last applied revision.
     #[serde(default)]
     #[cfg_attr(feature = "openapi", schema(value_type = u64, required))]
     pub revision: Revision,
@@ -287,7 +292,8 @@ pub struct ProblemDocument {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<u64>))]
     pub incarnation: Option<Incarnation>,
-    /// The ring's current epoch (the revision of its last change). Only with `stale-epoch`.
+    /// The ring's current epoch (the revision of its last change). Present only in `stale-epoch`
+    /// errors.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<u64>))]
     pub epoch: Option<Revision>,
@@ -295,7 +301,7 @@ pub struct ProblemDocument {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<u64>))]
     pub fencing_token: Option<Revision>,
-    /// The revision from which to continue. Only in the error `compacted`.
+    /// The revision from which to continue. Present only if the error code is `compacted`.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<u64>))]
     pub restart_from: Option<Revision>,
@@ -308,7 +314,7 @@ pub struct ProblemDocument {
     pub errors: Vec<FieldError>,
 }
 
-/// A check of `/readyz`.
+/// The name of a readiness check that `/readyz` runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
@@ -319,7 +325,7 @@ pub enum CheckName {
     Disk,
     State,
     InService,
-    /// A check of a newer version.
+    /// A check that this version does not know, reported by a newer node.
     #[serde(other)]
     Other,
 }
@@ -359,7 +365,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_code_is_read_as_it_was_written_also_one_of_a_newer_node() {
+    fn known_and_unknown_codes_round_trip() {
         for code in Code::ALL.iter().chain(&[Code::invalid("ttl"), Code::Other("new".into())]) {
             let json = serde_json::to_string(code).expect("encodes");
             assert_eq!(json, format!("\"{code}\""));

@@ -1,5 +1,5 @@
-//! Events in watches and in the history, and the markers with which a watch reports its progress or
-//! its end.
+//! Events in watches and in the history. Also defines markers, the lines in a watch stream that
+//! report progress or the end of the stream.
 
 use std::collections::BTreeSet;
 
@@ -37,7 +37,8 @@ pub struct EventView {
     /// The leader's wall-clock time of the change; absent in the initial state.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub time: Option<Moment>,
-    /// Absent for locks and elections, which do not belong to an app.
+    /// The app that the object belongs to. Absent for locks and elections, which do not belong to
+    /// an app.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub app: Option<String>,
     /// The id or name of the object within its app.
@@ -45,25 +46,29 @@ pub struct EventView {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<u64>))]
     pub incarnation: Option<Incarnation>,
-    /// The shard set. Only present in events about a worker's assignments, and about deleted shards
-    /// that were in a set.
+    /// The name of the shard set. Only present in shard assignment events, and in the deletion
+    /// event of a shard that belonged to a set.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub set: Option<String>,
     /// The shard. Only present in events about a worker's assignments.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub shard: Option<String>,
-    /// In the event about a shard's deletion: the worker that held the shard in `set`.
+    /// The worker that held the deleted shard. The `set` field names the shard set in which the
+    /// worker held it. Only present when a shard is deleted.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub holder: Option<String>,
-    /// In the event about a shard's deletion: its shard sets other than `set`, with their holders.
+    /// The other shard sets that contained the deleted shard, in addition to `set`. Each entry
+    /// includes the worker that held the shard. Only present when a shard that belonged to several
+    /// sets is deleted.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub also_held: Vec<HeldView>,
-    /// In the event about the end of a shard's assignment to a worker: its fencing token.
+    /// The fencing token of a shard assignment. Only present in events about the end of an
+    /// assignment.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<u64>))]
     pub fencing_token: Option<Revision>,
-    /// The object after the change. Absent in `delete` events, except for locks, elections and
-    /// alarms: there it is the lock request, candidacy or alarm that ended.
+    /// The object after the change. Most `delete` events have no value. For locks, elections and
+    /// alarms, a `delete` event contains the lock request, candidacy or alarm that ended.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<EventValue>))]
     pub value: Option<Box<RawValue>>,
@@ -73,19 +78,21 @@ pub struct EventView {
     /// A human-readable explanation of the change.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub detail: Option<String>,
-    /// The name of the token that requested the change. For a deleted document, it also has the
-    /// request's `?by=`; with neither a token nor `?by=`, it is the client's address.
+    /// Identifies who made the change. This is normally the name of the client's access token.
+    ///
+    /// For a document deletion, the value also includes the request's `?by=` parameter. If the
+    /// deletion request had neither a token nor `?by=`, the value is the client's address.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub by: Option<String>,
-    /// In a watch: true if more events of this revision follow.
+    /// True if more events of this revision follow. Only set in a watch.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[cfg_attr(feature = "openapi", schema(ignore))]
     pub more: bool,
 }
 
 impl EventView {
-    /// Deserializes the value; `None` if there is none or it does not match `T`. [`EventValue`]
-    /// lists the types that it can have.
+    /// Deserializes the event's value. Returns `None` if the event has no value or the value is not
+    /// a `T`. See [`EventValue`] for the possible types.
     pub fn value_as<T: DeserializeOwned>(&self) -> Option<T> {
         serde_json::from_str(self.value.as_ref()?.get()).ok()
     }
@@ -99,12 +106,12 @@ pub enum Action {
     /// change, the event also has a reason.
     #[default]
     Put,
-    /// The object was deleted. The event has the reason.
+    /// The object was deleted. The event's `reason` field says why.
     Delete,
 }
 
 impl Action {
-    /// Returns the word that stands for it in JSON.
+    /// Returns the action's name as used in JSON.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Put => "put",
@@ -138,8 +145,8 @@ pub struct GrantedView {
     pub grants: Vec<String>,
 }
 
-/// Part of the event about a shard's deletion: a shard set that contained the shard, and the worker
-/// that held it in that set.
+/// Describes where a shard was assigned before it was deleted. Contains a shard set and the worker
+/// that held the shard in that set. Shard deletion events include this information.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct HeldView {
@@ -159,7 +166,8 @@ pub struct AssignmentView {
     pub app: Option<String>,
     #[cfg_attr(feature = "openapi", schema(required))]
     pub instance: Option<String>,
-    /// The address of the instance; null if the shard is deleted.
+    /// The IP address of the instance that the shard represents. Null if the shard has been
+    /// deleted.
     #[cfg_attr(feature = "openapi", schema(required))]
     pub ip: Option<String>,
     #[cfg_attr(feature = "openapi", schema(required))]
@@ -171,13 +179,14 @@ pub struct AssignmentView {
     pub revoking: bool,
 }
 
-/// A marker in a watch: its progress, or the reason for its end.
+/// A marker line in a watch, which reports the watch's progress or the reason why it ends.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct MarkView {
     #[cfg_attr(feature = "openapi", schema(value_type = String))]
     pub event: MarkKind,
-    /// The revision of the initial state, or the revision up to which all changes were sent.
+    /// For `initial-state-begin` and `initial-state-end`, the revision of the initial state. For
+    /// other markers, the revision up to which all changes have been sent.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<u64>))]
     pub revision: Option<Revision>,
@@ -193,26 +202,28 @@ pub struct MarkView {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum MarkKind {
-    /// The events that follow list the objects that exist at `revision`.
+    /// Marks the start of the initial state. The next events describe the objects that exist at
+    /// `revision`.
     InitialStateBegin,
     /// The initial state is complete.
     InitialStateEnd,
     /// All changes up to `revision` were sent.
     Bookmark,
-    /// A drain waits until the subscriber acknowledges `revision`, up to which all changes were sent.
+    /// A drain is waiting for the subscriber to acknowledge `revision`. All changes up to that
+    /// revision have been sent.
     AckRequest,
-    /// The watch was read too slowly, and ends after `revision`.
+    /// The client read too slowly, so the watch ends after `revision`.
     Lagging,
-    /// The next changes are no longer kept on the node.
+    /// The node no longer retains the changes that the watch needs in order to continue.
     Compacted,
     /// The node stops serving, and the watch ends after `revision`.
     Bye,
-    /// The token was revoked or lost the grant for this watch.
+    /// The client's token was revoked, or no longer has the permission that this watch requires.
     Forbidden,
 }
 
 impl MarkKind {
-    /// Returns the word that stands for it in JSON.
+    /// Returns the marker's name as used in JSON.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::InitialStateBegin => "initial-state-begin",
@@ -227,7 +238,7 @@ impl MarkKind {
     }
 }
 
-/// A line of a watch.
+/// One line of a watch stream: an event or a marker.
 #[derive(Clone, Debug, Serialize)]
 #[serde(untagged)]
 pub enum WatchLine {
@@ -236,8 +247,8 @@ pub enum WatchLine {
 }
 
 impl WatchLine {
-    /// Parses a line. Returns `None` for a kind of line that is newer than this program, which the
-    /// protocol allows ignoring.
+    /// Parses a line of a watch stream. Returns `None` for a kind of line that this version does
+    /// not know, which the protocol allows clients to ignore.
     pub fn parse(json: &str) -> Result<Option<Self>, serde_json::Error> {
         #[derive(Deserialize)]
         struct Tagged {
@@ -261,18 +272,18 @@ impl WatchLine {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[cfg_attr(feature = "openapi", schema(bound = ""))]
 pub struct EventList<E = EventView> {
-    // `E` is `Box<RawValue>` where the events are wanted as JSON.
+    // `E` is `Box<RawValue>` where the events are handled as raw JSON.
     #[cfg_attr(feature = "openapi", schema(value_type = Vec<EventView>))]
     pub events: Vec<E>,
-    /// Null on the last page.
+    /// The cursor for the next page. Null on the last page.
     #[cfg_attr(feature = "openapi", schema(required))]
     pub next_cursor: Option<String>,
-    /// The ranges of revisions, each as `[first, last]`, for which this node has stored every
-    /// event.
+    /// The revision ranges for which this node's event history is complete, each as
+    /// `[first, last]`.
     #[cfg_attr(feature = "openapi", schema(value_type = Vec<(u64, u64)>))]
     pub covered: Vec<(Revision, Revision)>,
-    /// The cluster's first revision. If the first range in `covered` begins with it, no older
-    /// events are missing.
+    /// The cluster's first revision. If `covered` begins at this revision, the history goes back to
+    /// the creation of the cluster.
     #[cfg_attr(feature = "openapi", schema(value_type = u64))]
     pub first_revision: Revision,
 }
@@ -293,7 +304,8 @@ pub struct ChangesView {
 pub struct Changed {
     #[cfg_attr(feature = "openapi", schema(value_type = EventKind))]
     pub kind: String,
-    /// Absent for locks and elections, which do not belong to an app.
+    /// The app that the object belongs to. Absent for locks and elections, which do not belong to
+    /// an app.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub app: Option<String>,
     pub id: String,

@@ -1,21 +1,24 @@
-//! The names of the API's own headers.
+//! The names of the HTTP headers that the API defines.
 
 use http::HeaderName;
 
-/// In every response: its revision, which never decreases between consecutive requests of a client.
+/// The revision of the state that a response reflects. It never decreases from one request to the
+/// next. Present in every response.
 pub const REVISION: HeaderName = HeaderName::from_static("roster-revision");
 
-/// In the response to a read: `linearizable` or `stale`.
+/// The consistency of a read: `linearizable` or `stale`. Present in responses to reads.
 pub const CONSISTENCY: HeaderName = HeaderName::from_static("roster-consistency");
 
-/// In every response: the node that answered.
+/// The id of the node that served the request. Present in every response.
 pub const NODE: HeaderName = HeaderName::from_static("roster-node");
 
-/// In every response: the Raft term in which the node answered.
+/// The Raft term in which the node served the request. Present in every response.
 pub const TERM: HeaderName = HeaderName::from_static("roster-term");
 
-/// In every response: the id of the request, which the client may choose by sending this header.
+/// The id of the request. Present in every response; a client may choose the id by sending this
+/// header.
 pub const REQUEST_ID: HeaderName = HeaderName::from_static("request-id");
 
-/// In a `POST`: a key with which the request takes effect only once, however often it is repeated.
+/// A request header that makes a `POST` take effect only once, no matter how often it is retried
+/// with the same key.
 pub const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");

@@ -16,8 +16,8 @@ pub struct RenewedView {
     pub heartbeat_interval: Millis,
     #[cfg_attr(feature = "openapi", schema(value_type = u64))]
     pub revision: Revision,
-    /// The revision at which the instance's record last changed, as far as the answering node
-    /// knows. Only present for heartbeats of an instance.
+    /// The revision at which the instance's record last changed, as far as the responding node
+    /// knows. Present for instance heartbeats, but not for session heartbeats.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<u64>))]
     pub record_revision: Option<Revision>,

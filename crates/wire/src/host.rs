@@ -12,10 +12,10 @@ use crate::subscriber::DrainView;
 #[cfg(feature = "openapi")]
 use crate::schemas::{Name, ReasonText, SessionText, ShortText};
 
-/// Maximum number of agents, and of instances, that the view of a host shows.
+/// Maximum number of agents, and of instances, that a [`HostView`] lists.
 pub const SHOWN_MAX: usize = 1_000;
 
-/// The machine of an agent. All sessions that give one name are one host.
+/// The machine that an agent runs on. All sessions with the same host name belong to one host.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
@@ -34,23 +34,25 @@ pub struct HostBody {
     pub zone: Option<SmolStr>,
 }
 
-/// A host in a list. Its address, version and zone are those of its oldest agent, and empty without one.
+/// The summary of a host. The address, version and zone are those reported by the host's oldest
+/// agent. They are empty if the host has no agent.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct HostLine {
     pub host: String,
-    /// The first that applies of `absent` (it is drained and has no agent), `suspect` (all its agents
-    /// miss their heartbeats), `draining` and `up`.
+    /// The host's state, which is the first of these that applies: `absent` (drained and without an
+    /// agent), `suspect` (all of its agents have stopped sending heartbeats), `draining`, `up`.
     pub state: String,
     pub address: String,
     pub version: String,
     pub zone: String,
-    /// Number of its agents. Each `roster run` is one.
+    /// Number of agents on the host. Each `roster run` process counts as one agent.
     pub agent_count: usize,
-    /// True if its agents have different addresses, so that several machines seem to use the name.
+    /// True if the host's agents report different addresses, which suggests that several machines
+    /// use the same name.
     pub is_ambiguous: bool,
     pub counts: CountsView,
-    /// Present from a drain of the host until it is resumed.
+    /// Details of the drain, if an operator has drained the host.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub drained: Option<SetOverrideView>,
 }
@@ -61,32 +63,34 @@ pub struct HostLine {
 pub struct HostView {
     #[serde(flatten)]
     pub line: HostLine,
-    /// The oldest 1,000.
+    /// The host's agents, limited to the oldest 1,000.
     pub agents: Vec<AgentView>,
-    /// The first 1,000, by agent, app and id.
+    /// The host's instances, sorted by agent, app and id, and limited to the first 1,000.
     pub instances: Vec<InstanceView>,
 }
 
-/// An agent, as its session describes it.
+/// An agent that runs on a host. The details are taken from the agent's session.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct AgentView {
     #[cfg_attr(feature = "openapi", schema(value_type = SessionText))]
     pub session: Text<SessionId>,
-    /// The name of its session.
+    /// The name of the agent's session.
     pub name: String,
-    /// The token that opened its session. Any that may register can name any host.
+    /// The token that opened the agent's session. It shows who claimed the host name, which matters
+    /// because any token that may register instances can claim any host name.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub token: Option<String>,
     pub address: String,
     pub version: String,
     pub zone: String,
     pub ttl: Millis,
-    /// True while it misses its heartbeats, and self-preservation delays its eviction.
+    /// True if the agent has stopped sending heartbeats, but self-preservation is delaying its
+    /// eviction.
     pub suspect: bool,
 }
 
-/// The drain of a host.
+/// A request to drain a host.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
@@ -103,7 +107,8 @@ pub struct HostChanged {
     pub host: String,
     #[cfg_attr(feature = "openapi", schema(value_type = u64))]
     pub revision: Revision,
-    /// The end of the wait for the subscribers of its apps, if the request had `wait`.
+    /// Reports whether the clients that watch the host's apps have seen this change to the host.
+    /// Only present if the request had the `wait` parameter.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub drain: Option<DrainView>,
 }

@@ -1,4 +1,4 @@
-//! Instances, their registrations and the overrides on them.
+//! Instances, their registrations and their state overrides.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +20,7 @@ use crate::schemas::{
     ReasonText, SessionText, ShortText, Tags, Weight,
 };
 
-/// The full record of an instance, for its registration.
+/// The full record of an instance, as sent to register it.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
@@ -47,7 +47,7 @@ pub struct InstanceBody {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<Weight>))]
     pub weight: Option<Integer<u64>>,
-    /// A key whose value is null counts as absent.
+    /// The instance's metadata. Keys with a null value are ignored.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<BTreeMap<String, Option<String>>>))]
     pub metadata: Option<Metadata>,
@@ -57,41 +57,50 @@ pub struct InstanceBody {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<Payload>))]
     pub payload: Option<String>,
-    /// TTL of the instance. If left out, the instance gets the default TTL of its app. Cannot be
-    /// combined with `session`, because a session has its own TTL.
+    /// TTL of the instance. Defaults to the TTL of its app. Cannot be combined with `session`,
+    /// because a session has its own TTL.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ttl: Option<Millis>,
-    /// The session that owns the instance. If left out, a private session is created for this
+    /// The session that owns the instance. If omitted, a private session is created for this
     /// instance alone.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<SessionText>))]
     pub session: Option<SmolStr>,
-    /// If left out, the instance is healthy.
+    /// The instance's initial health. Defaults to healthy.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub health: Option<HealthBody>,
-    /// The instance needs no heartbeats, and stays until it is deregistered. Cannot be combined with
-    /// `ttl` or `session`.
+    /// If true, the instance needs no heartbeats and stays registered until it is deregistered.
+    /// Cannot be combined with `ttl` or `session`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub persistent: Option<bool>,
+}
+
+/// The error for tags that exceed the limits. The message is meant to follow the field name `tags`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "must not exceed {TAGS_MAX} items or {TAGS_BYTES_MAX} bytes in total; got {count} items and \
+     {bytes} bytes"
+)]
+pub struct TagsTooLarge {
+    pub count: usize,
+    pub bytes: usize,
 }
 
 /// Checks the tags of an instance against the limits.
 ///
 /// # Errors
-/// The limit that they exceed, as the end of a sentence that begins with their name.
-pub fn check_tags(tags: &[impl AsRef<str>]) -> Result<(), String> {
+/// Fails if there are too many tags, or their total length is too large.
+pub fn check_tags(tags: &[impl AsRef<str>]) -> Result<(), TagsTooLarge> {
     let count = tags.len();
     let bytes = tags.iter().map(|tag| tag.as_ref().len()).sum::<usize>();
     if count > TAGS_MAX || bytes > TAGS_BYTES_MAX {
-        return Err(format!(
-            "are {count} in {bytes} bytes; the limit is {TAGS_MAX} in {TAGS_BYTES_MAX} bytes"
-        ));
+        return Err(TagsTooLarge { count, bytes });
     }
     Ok(())
 }
 
-/// What an instance says about its own ability to serve. Only a healthy one gets calls, keys of a
-/// ring and shards.
+/// An instance's self-reported health. Only healthy instances receive requests, ring keys and
+/// shards.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
@@ -121,8 +130,8 @@ impl From<HealthBody> for Health {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct PatchBody {
-    /// Metadata to change. A key whose value is null is removed. Null instead of the object removes
-    /// all keys.
+    /// The metadata entries to change. A key whose value is null is removed. If the field itself is
+    /// null, all keys are removed.
     #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<BTreeMap<String, Option<String>>>))]
     pub metadata: Option<Option<BTreeMap<SmolStr, Option<SmolStr>>>>,
@@ -130,11 +139,11 @@ pub struct PatchBody {
     #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<Tags>))]
     pub tags: Option<Option<Vec<SmolStr>>>,
-    /// Null resets the weight to 1.
+    /// The new weight. Null resets it to 1.
     #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<Weight>))]
     pub weight: Option<Option<Integer<u64>>>,
-    /// Null removes the payload.
+    /// The new payload. Null removes it.
     #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<Payload>))]
     pub payload: Option<Option<String>>,
@@ -162,12 +171,13 @@ pub struct RegisteredView {
 
 /// Returns the interval at which a client with this TTL should send heartbeats.
 pub fn heartbeat_interval(ttl_ms: u64) -> Millis {
-    // A client that sends heartbeats for a persistent instance must not send them without a pause.
+    // A persistent instance has a TTL of 0, which would make a client send heartbeats in a busy
+    // loop.
     let ttl_ms = if ttl_ms == TTL_MS_PERSISTENT { TTL_MS_MAX } else { ttl_ms };
     Millis(ttl_ms / HEARTBEATS_PER_TTL)
 }
 
-/// The response to a change or a deregistration.
+/// The response to updating or deregistering an instance.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ChangedView {
@@ -177,7 +187,8 @@ pub struct ChangedView {
     pub incarnation: Incarnation,
     #[cfg_attr(feature = "openapi", schema(value_type = u64))]
     pub revision: Revision,
-    /// The end of the wait for the app's subscribers, if the request had `wait`.
+    /// The result of waiting for the app's subscribers to receive the change. Only present if the
+    /// request had the `wait` parameter.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub drain: Option<DrainView>,
 }
@@ -190,9 +201,9 @@ impl ChangedView {
     }
 }
 
-/// An instance with its record and state.
+/// A registered instance, including its address, metadata and current state.
 //
-// Lists have thousands of these, so the texts are `SmolStr`s, which mostly need no allocation.
+// Lists have thousands of these, so the strings are `SmolStr`s, which rarely allocate.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct InstanceView {
@@ -214,21 +225,21 @@ pub struct InstanceView {
     pub weight: u16,
     #[cfg_attr(feature = "openapi", schema(value_type = MetadataText))]
     pub metadata: Metadata,
-    /// Absent if there are none.
+    /// The instance's tags. Absent if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[cfg_attr(feature = "openapi", schema(value_type = Tags))]
     pub tags: Vec<SmolStr>,
     pub payload: Base64,
     #[cfg_attr(feature = "openapi", schema(value_type = InstanceState))]
     pub state: SmolStr,
-    /// The override with which an operator has set `state` to `draining` or `maintenance`, if any.
-    /// Always absent in events.
+    /// The operator's override, present if an operator has set `state` to `draining` or
+    /// `maintenance`. Events never include this field.
     #[serde(rename = "override", skip_serializing_if = "Option::is_none")]
     pub overridden: Option<SetOverrideView>,
-    /// Absent if the instance is healthy and has given no text.
+    /// The instance's self-reported health. Absent if it is healthy and has no detail message.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub health: Option<HealthBody>,
-    /// Present, and true, if the instance needs no heartbeats. Its `ttl` is 0.
+    /// True if the instance needs no heartbeats, in which case its `ttl` is 0. Absent otherwise.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub persistent: bool,
     pub ttl: Millis,
@@ -237,13 +248,15 @@ pub struct InstanceView {
     pub registered_at: Moment,
     #[cfg_attr(feature = "openapi", schema(value_type = u64))]
     pub revision: Revision,
-    /// The time of the last heartbeat that the instance sent itself. In lists, only present with
-    /// `heartbeats=true`. Null if the leader does not know the session, or in a stale read of a
-    /// single instance.
+    /// The time of the instance's last heartbeat, not counting heartbeats that other processes sent
+    /// on its behalf. List responses include this field only with `heartbeats=true`. Null if the
+    /// leader does not know the instance's session, or if a single instance was read with
+    /// `consistency=stale`.
     #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
     pub last_heartbeat: Option<Option<Moment>>,
     /// True if the instance stays registered only because other processes send heartbeats on its
-    /// behalf (with `observed=true`). Present if `last_heartbeat` has a value.
+    /// behalf. Such heartbeats have the parameter `observed=true`. This field is omitted if
+    /// `last_heartbeat` is null or absent.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub observed: Option<bool>,
 }
@@ -272,7 +285,7 @@ pub enum OutOfServiceState {
 }
 
 impl OutOfServiceState {
-    /// Returns the word that stands for it in JSON.
+    /// Returns the state's name as used in JSON.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Draining => "draining",
@@ -281,7 +294,8 @@ impl OutOfServiceState {
     }
 }
 
-/// The reason why an operator has overridden an instance's state, and the override's start and end.
+/// Details of an operator's override of an instance's state: the reason, and when the override
+/// began and expires.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct SetOverrideView {
@@ -314,18 +328,20 @@ pub struct OverrideChanged {
     pub state: Option<OutOfServiceState>,
     #[cfg_attr(feature = "openapi", schema(value_type = u64))]
     pub revision: Revision,
-    /// The end of the wait for the app's subscribers, if the request had `wait`.
+    /// The result of waiting for the app's subscribers to receive the change. Only present if the
+    /// request had the `wait` parameter.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub drain: Option<DrainView>,
 }
 
-/// Returns the id of the instance for a service of an agent. Services have ids that are unique only
-/// within their agent, whose name is the instance's `hostname`.
+/// Returns the instance id for a service that an agent registers. Service ids are unique only
+/// within one agent, so the agent's name (`hostname`) is appended to make the id unique.
 pub fn id_on_host(service_id: &str, hostname: &str) -> String {
     format!("{service_id}@{hostname}")
 }
 
-/// Undoes [`id_on_host`]. Returns `None` for an instance that no agent has registered.
+/// Extracts the service id from an instance id built by [`id_on_host`]. Returns `None` if the
+/// instance was not registered by an agent.
 pub fn service_id<'a>(id: &'a str, hostname: &str) -> Option<&'a str> {
     id.strip_suffix(hostname).filter(|_| !hostname.is_empty())?.strip_suffix('@')
 }

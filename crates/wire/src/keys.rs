@@ -1,4 +1,5 @@
-//! The keys that a request looks up on a ring: up to thousands of arbitrary byte strings.
+//! The keys that a request looks up on a hash ring. A key is an arbitrary byte string, and one
+//! request may contain thousands of keys.
 
 use std::fmt::Write as _;
 
@@ -8,11 +9,11 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::scalar::Base64;
 
-/// Keys in the order of the request, stored in one buffer.
+/// A list of ring keys in request order, stored in a single buffer.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Keys {
     bytes: Vec<u8>,
-    /// The end of each key in the buffer.
+    /// The end offset of each key in the buffer.
     ends: Vec<usize>,
 }
 
@@ -58,8 +59,8 @@ impl<K: AsRef<[u8]>> FromIterator<K> for Keys {
     }
 }
 
-/// Writes an array of strings. A key that is not UTF-8 is written as a byte string, which only
-/// MessagePack has.
+/// Serializes as an array of strings. A key that is not UTF-8 is written as a byte string, which
+/// only MessagePack supports.
 impl Serialize for Keys {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut array = serializer.serialize_seq(Some(self.len()))?;
@@ -110,7 +111,7 @@ impl Visitor<'_> for Next<'_> {
     type Value = ();
 
     fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("a key as text or as bytes")
+        f.write_str("a string or a byte array")
     }
 
     fn visit_str<E: Error>(self, key: &str) -> Result<(), E> {
@@ -123,7 +124,8 @@ impl Visitor<'_> for Next<'_> {
     }
 }
 
-/// A key in a response: `key` if it is UTF-8, else `key_base64`.
+/// A ring key in a response. It is given as `key` if it is valid UTF-8, and as `key_base64`
+/// otherwise.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct KeyView {

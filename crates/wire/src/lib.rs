@@ -2,13 +2,14 @@
 //! line and the tests all use these types. They are separate from the types of the registry, so
 //! that the state machine can change without changing the API.
 //!
-//! A type named `…Body` is the body of a request, and rejects unknown fields. The node checks its
-//! values. Answers ignore unknown fields, and keep the words that a newer node may add to (kinds
-//! of events, states and reasons) as strings. An unknown error code is [`error::Code::Other`].
+//! A type named `…Body` is the body of a request, and rejects unknown fields. The node validates
+//! its values. Response types ignore unknown fields, and use strings for enumerations that a newer
+//! node may extend (event kinds, states and reasons). An unknown error code is
+//! [`error::Code::Other`].
 //!
 //! The doc comments of the messages and their fields are part of the OpenAPI document, which is
-//! generated with the feature `openapi`. The feature `registry` adds what needs the state machine,
-//! which a client does without.
+//! generated with the `openapi` feature. The `registry` feature adds the code that depends on the
+//! state machine, which clients do not need.
 
 pub mod app;
 pub mod assignment;

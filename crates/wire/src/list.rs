@@ -1,7 +1,7 @@
-//! Pages of lists.
+//! Types for paginated list responses.
 //!
-//! The items of a page are a `Vec` by default. A node puts a type in its place that makes each item
-//! while the page is encoded, so that it never holds a copy of all of them.
+//! By default, a page stores its items in a `Vec`. The server uses a different type that produces
+//! each item lazily during serialization, so that it never holds a copy of the whole page.
 
 use roster_types::names::Revision;
 use serde::de::DeserializeOwned;
@@ -16,15 +16,15 @@ use crate::lock::{ElectionView, LockView};
 use crate::session::SessionView;
 use crate::shard_set::ShardSetView;
 
-/// A page of any list, for readers that treat all lists alike.
+/// A page of any list, for code that handles all lists generically.
 pub trait Page: Serialize + DeserializeOwned {
     /// The type of the list's objects.
     type Item;
 
-    /// The objects on this page.
+    /// Returns the objects on this page.
     fn items_mut(&mut self) -> &mut Vec<Self::Item>;
 
-    /// The cursor of the next page; `None` on the last one.
+    /// Returns the cursor for the next page, or `None` on the last page.
     fn next_cursor(&self) -> Option<&str>;
 }
 
@@ -44,7 +44,7 @@ macro_rules! lists {
         }
 
         impl<I> $list<I> {
-            /// Creates a page. `next_cursor` is `None` on the last one.
+            /// Creates a page. `next_cursor` is `None` on the last page.
             pub fn new($items: I, next_cursor: Option<String>, revision: Revision) -> Self {
                 Self { $items, next_cursor, revision }
             }

@@ -9,10 +9,11 @@ use crate::scalar::{Integer, Millis, Text};
 #[cfg(feature = "openapi")]
 use crate::schemas::{CandidateValue, Name, OwnerText, SessionText};
 
-/// Maximum number of a lock's holders that a response lists. The rest are only counted.
+/// Maximum number of lock holders listed in a response. Further holders are counted but not listed.
 pub const HOLDERS_SHOWN: usize = 100;
 
-/// Maximum number of an election's candidates that a response lists. The rest are only counted.
+/// Maximum number of election candidates listed in a response. Further candidates are counted but
+/// not listed.
 pub const CANDIDATES_SHOWN: usize = 100;
 
 /// A request for a lock on behalf of a session.
@@ -45,7 +46,7 @@ pub enum LockMode {
 }
 
 impl LockMode {
-    /// Returns the word that stands for it in JSON.
+    /// Returns the mode's name as used in JSON.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Exclusive => "exclusive",
@@ -54,7 +55,7 @@ impl LockMode {
     }
 }
 
-/// The candidacy of a session.
+/// A request to make a session a candidate in an election.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
@@ -64,7 +65,7 @@ pub struct CampaignBody {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<CandidateValue>))]
     pub value: Option<String>,
-    /// Maximum time to wait for the leadership, at most 10m [default: 0s].
+    /// Maximum time to wait to be elected, at most 10m [default: 0s].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub wait: Option<Millis>,
 }
@@ -114,7 +115,7 @@ pub struct AcquiredView {
     pub revision: Revision,
 }
 
-/// The state of a candidacy, with the fencing token if it leads.
+/// The state of a candidacy, with the fencing token if the candidate is the leader.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct CampaignView {
@@ -127,7 +128,7 @@ pub struct CampaignView {
     pub revision: Revision,
 }
 
-/// The response to a release or a resignation.
+/// The response to a request that releases a lock or resigns from an election.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct LockChanged {
@@ -147,8 +148,8 @@ pub struct CheckView {
     pub revision: Revision,
 }
 
-/// The response to forcibly releasing a lock or deposing an election's leader. `broken` lists the
-/// former holders or the former leader.
+/// The response to forcibly releasing a lock or deposing an election's leader. The `broken` field
+/// contains the former holders or the former leader.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct BrokenView {
@@ -171,7 +172,8 @@ pub struct LockRequestView {
     pub mode: Option<LockMode>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub value: Option<String>,
-    /// The holder's or leader's fencing token; null for a request that still waits.
+    /// The fencing token of the lock holder or election leader. Null if the request is still
+    /// waiting.
     #[cfg_attr(feature = "openapi", schema(value_type = Option<u64>, required))]
     pub fencing_token: Option<Revision>,
 }
@@ -210,7 +212,7 @@ pub struct ElectionView {
     pub revision: Revision,
 }
 
-/// A candidate that does not lead.
+/// A candidate that is waiting to become the leader.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct CandidateView {
@@ -231,7 +233,7 @@ pub struct HeldLockView {
     pub fencing_token: Option<Revision>,
 }
 
-/// An election in which a session leads or is a candidate.
+/// A session's participation in an election, either as the leader or as a candidate.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct CandidacyView {

@@ -14,7 +14,7 @@ pub struct Metadata(Vec<(SmolStr, SmolStr)>);
 impl Metadata {
     /// Returns the value of a key.
     pub fn get(&self, key: &str) -> Option<&str> {
-        self.iter().find(|(known, _)| *known == key).map(|(_, value)| value)
+        self.iter().find(|(name, _)| *name == key).map(|(_, value)| value)
     }
 
     /// Returns the keys with their values, in the order of the keys.
@@ -28,7 +28,7 @@ impl Metadata {
             // `dedup` keeps it.
             entries.reverse();
             entries.sort_by(|(one, _), (other, _)| one.cmp(other));
-            entries.dedup_by(|(later, _), (kept, _)| later == kept);
+            entries.dedup_by(|(later, _), (earlier, _)| later == earlier);
         }
         Self(entries)
     }
@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     fn read(json: &str) -> Metadata {
-        serde_json::from_str(json).expect("it is an object of texts")
+        serde_json::from_str(json).expect("an object of strings")
     }
 
     proptest! {
@@ -87,19 +87,19 @@ mod tests {
         fn entries_equal_those_of_a_sorted_map(
             pairs in prop::collection::vec(("[ab\\\\\"\n应]{0,2}", "[c\\\\\"\n用]{0,2}"), 0..8)
         ) {
-            let texts: Vec<_> = pairs
+            let members: Vec<_> = pairs
                 .iter()
-                .map(|(name, text)| format!("{}:{}", quoted(name), quoted(text)))
+                .map(|(name, value)| format!("{}:{}", quoted(name), quoted(value)))
                 .collect();
-            let json = format!("{{{}}}", texts.join(","));
+            let json = format!("{{{}}}", members.join(","));
             let expected: BTreeMap<_, _> = pairs.into_iter().collect();
             let entries = read(&json);
-            let found = entries.iter().map(|(name, text)| (name.to_owned(), text.to_owned()));
+            let found = entries.iter().map(|(name, value)| (name.to_owned(), value.to_owned()));
             prop_assert!(found.eq(expected), "{json}");
         }
     }
 
     fn quoted(text: &str) -> String {
-        serde_json::to_string(text).expect("a text")
+        serde_json::to_string(text).expect("a string")
     }
 }

@@ -1,8 +1,9 @@
 //! The query parameters of requests.
 //!
-//! A query consists of one or more of these groups: a list of apps, for example, takes
-//! [`ReadParams`], [`PageParams`] and [`ListAppsParams`]. The node rejects a parameter that is in
-//! none of the groups of its operation. A `Vec` stands for a parameter that may be repeated.
+//! Each operation's query consists of one or more of these parameter groups. Listing apps, for
+//! example, takes [`ReadParams`], [`PageParams`] and [`ListAppsParams`]. The node rejects any
+//! parameter that is not in one of the operation's groups. A `Vec` field is a parameter that may be
+//! given several times.
 
 use roster_types::names::{
     AppName, Incarnation, InstanceId, LockName, Revision, ShardId, ShardSetName, TokenName,
@@ -25,15 +26,16 @@ pub const LIMIT_DEFAULT: usize = 500;
 /// Maximum page size. A larger `?limit=` is rejected with `invalid-limit`.
 pub const LIMIT_MAX: usize = 10_000;
 
-/// Maximum number of times that a request may repeat a parameter, such as `?app=`. A client that
-/// needs the events of more apps or locks can subscribe to all of them instead.
+/// Maximum number of values for a multi-valued parameter such as `?app=`. A client that needs the
+/// events of more apps or locks can subscribe to all of them instead.
 pub const VALUES_MAX: usize = 1_000;
 
-/// The only parameter whose value need not be UTF-8: the key of a ring.
+/// The name of the only parameter whose value does not have to be UTF-8: the key to look up on a
+/// ring.
 pub const BINARY_PARAMETER: &str = "key";
 
-/// Reads an optional number or flag whose value must not be empty. Otherwise `?epoch=` would be
-/// read as a request without that condition.
+/// Deserializes an optional number or flag, and rejects an empty value. Otherwise `?epoch=` would
+/// be treated as if the parameter were absent.
 pub fn not_empty<'de, T: Deserialize<'de>, D: Deserializer<'de>>(
     value: D,
 ) -> Result<Option<T>, D::Error> {
@@ -49,12 +51,12 @@ pub enum Consistency {
     /// (invariant S1 in ARCHITECTURE.md).
     #[default]
     Linearizable,
-    /// Reads this node's state, however outdated.
+    /// Reads this node's local state, which may be arbitrarily out of date.
     Stale,
 }
 
 impl Consistency {
-    /// Returns the word that stands for it in a query and in `Roster-Consistency`.
+    /// Returns the name used in the query string and in the `Roster-Consistency` header.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Linearizable => "linearizable",
@@ -73,44 +75,48 @@ pub struct ReadParams {
     /// reads this node's memory, which may lag behind.
     #[cfg_attr(feature = "openapi", param(inline))]
     pub consistency: Consistency,
-    /// Waits until this node has reached this revision, else 504 `timeout`.
+    /// Waits until this node has reached this revision. Fails with 504 `timeout` if it does not
+    /// catch up in time.
     #[cfg_attr(feature = "openapi", param(value_type = Number))]
     pub min_revision: Option<Revision>,
 }
 
-/// Makes a read a long poll.
+/// The parameters that turn a read into a long poll.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
 #[serde(default)]
 #[cfg_attr(feature = "openapi", into_params(parameter_in = Query))]
 pub struct PollParams {
-    /// Long poll: answers when the result has changed after this revision, or unchanged when `wait`
-    /// is over. Use the `Roster-Revision` of your last response.
+    /// Turns the read into a long poll, which waits for the result to change after this revision.
+    /// If the `wait` timeout expires first, the unchanged result is returned. Pass the
+    /// `Roster-Revision` header of your previous response.
     #[cfg_attr(feature = "openapi", param(value_type = Number))]
     pub index: Option<Revision>,
     /// Maximum wait of a long poll, at most 10m [default: 30s]. Requires `index`.
     pub wait: Option<Millis>,
 }
 
-/// Describes a client that follows the instances of apps.
+/// The parameters with which a subscriber (a client that watches the instances of apps) identifies
+/// itself.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
 #[serde(default)]
 #[cfg_attr(feature = "openapi", into_params(parameter_in = Query))]
 pub struct SubscriberParams {
-    /// The app that the caller belongs to, for the subscribers of the apps that it follows.
+    /// The app that the caller belongs to. It is shown in the subscriber lists of the apps that the
+    /// caller watches.
     #[cfg_attr(feature = "openapi", param(value_type = Name))]
     pub subscriber_app: Option<AppName>,
 }
 
-/// Makes a change of an instance wait for the subscribers of its app.
+/// The parameter that makes a write wait until the app's subscribers have received the change.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
 #[serde(default)]
 #[cfg_attr(feature = "openapi", into_params(parameter_in = Query))]
 pub struct DrainWaitParams {
-    /// Answers when every subscriber of the app has the change, or after this time, at most 10m.
-    /// `drain` in the response says which it was.
+    /// Delays the response until every subscriber of the app has received the change, or until this
+    /// timeout expires (at most 10m). The response's `drain` field reports which happened.
     pub wait: Option<Millis>,
 }
 
@@ -124,12 +130,14 @@ pub struct PageParams {
     #[serde(deserialize_with = "not_empty")]
     #[cfg_attr(feature = "openapi", param(value_type = Limit, inline))]
     pub limit: Option<u64>,
-    /// Continues after the page that returned this `next_cursor`. The cursor pins that page's
-    /// revision for one minute, on the node that returned it (else 410 `compacted`).
+    /// The `next_cursor` from the previous page. The next page is read at the same revision. A
+    /// cursor is valid for one minute, and only on the node that returned it. An expired cursor, or
+    /// one from another node, fails with 410 `compacted`.
     pub cursor: Option<String>,
 }
 
-/// Selects a page of a list that clients usually read completely.
+/// Pagination parameters for lists that clients usually read in full. The default page size is
+/// 10,000, which is larger than for other lists.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
 #[serde(default)]
@@ -139,39 +147,42 @@ pub struct LongPageParams {
     #[serde(deserialize_with = "not_empty")]
     #[cfg_attr(feature = "openapi", param(value_type = LongLimit, inline))]
     pub limit: Option<u64>,
-    /// Continues after the page that returned this `next_cursor`. The cursor pins that page's
-    /// revision for one minute, on the node that returned it (else 410 `compacted`).
+    /// The `next_cursor` from the previous page. The next page is read at the same revision. A
+    /// cursor is valid for one minute, and only on the node that returned it. An expired cursor, or
+    /// one from another node, fails with 410 `compacted`.
     pub cursor: Option<String>,
 }
 
-/// Selects apps.
+/// The filters for listing apps.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
 #[serde(default)]
 #[cfg_attr(feature = "openapi", into_params(parameter_in = Query))]
 pub struct ListAppsParams {
-    /// Starts after this item, at the newest revision. Cannot be combined with `cursor`.
+    /// Starts the list after the app with this name. The page is read from the current state,
+    /// whereas `cursor` continues in the state that the first page was read from. Cannot be
+    /// combined with `cursor`.
     #[cfg_attr(feature = "openapi", param(value_type = Name))]
     pub after: Option<AppName>,
-    /// Only apps whose name contains this text, ignoring case.
+    /// Only apps whose name contains this string, ignoring case.
     pub q: Option<String>,
     /// Only apps with at least one instance in one of these states, separated by commas.
     #[cfg_attr(feature = "openapi", param(value_type = StateList, inline))]
     pub state: Option<String>,
 }
 
-/// Names that stand for apps.
+/// The parameters of a case-insensitive lookup of app names.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
 #[serde(default)]
 #[cfg_attr(feature = "openapi", into_params(parameter_in = Query))]
 pub struct AppLookupParams {
-    /// The names of apps, in any case; at most 1,000.
+    /// The app names to look up, ignoring case; at most 1,000.
     #[cfg_attr(feature = "openapi", param(value_type = Vec<Name>, max_items = 1000))]
     pub app: Vec<AppName>,
 }
 
-/// The options of an app's deletion.
+/// The options for deleting an app.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
 #[serde(default)]
@@ -182,32 +193,33 @@ pub struct DeleteAppParams {
     pub cascade: bool,
 }
 
-/// The instance after which the list of an app's instances starts.
+/// The `after` query parameter, which makes a list of an app's instances start after a given id.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
 #[serde(default)]
 #[cfg_attr(feature = "openapi", into_params(parameter_in = Query))]
 pub struct AfterParams {
-    /// Starts after this item, at the newest revision. Cannot be combined with `cursor`.
+    /// Starts the list after the instance with this id. Unlike `cursor`, this reads the newest
+    /// state. Cannot be combined with `cursor`.
     #[cfg_attr(feature = "openapi", param(value_type = Name))]
     pub after: Option<InstanceId>,
 }
 
-/// Selects instances.
+/// The filters for listing or searching instances.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
 #[serde(default)]
 #[cfg_attr(feature = "openapi", into_params(parameter_in = Query))]
 pub struct SearchParams {
     /// Only instances that match this label selector, such as `zone=a,version in (1,2),!canary`. A
-    /// key is `app`, `id`, `ip`, `port`, `hostname`, `version`, `zone`, `weight`, `state`, or a key
-    /// of the metadata, with or without `metadata.` before it.
+    /// key is `app`, `id`, `ip`, `port`, `hostname`, `version`, `zone`, `weight`, `state`, or a
+    /// metadata key, optionally prefixed with `metadata.`.
     pub filter: Option<String>,
-    /// Only instances with this text in their app, id, ip, hostname, zone, version or metadata,
+    /// Only instances whose app, id, ip, hostname, zone, version or metadata contains this string,
     /// ignoring case.
     pub q: Option<String>,
-    /// Only instances in these states, separated by commas: `up,suspect` for those that may receive
-    /// requests.
+    /// Only instances in these states, separated by commas. Use `up,suspect` for the instances that
+    /// may receive requests.
     #[cfg_attr(feature = "openapi", param(value_type = StateList, inline))]
     pub state: Option<String>,
     /// Adds `last_heartbeat` and `observed` to each instance, which requires a call to the leader.
@@ -215,13 +227,14 @@ pub struct SearchParams {
     pub heartbeats: bool,
 }
 
-/// Keeps a request meant for an earlier incarnation from affecting the current one.
+/// Restricts a request to one incarnation (one registration) of an instance. This keeps an outdated
+/// request from affecting an instance that has registered again.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
 #[serde(default)]
 #[cfg_attr(feature = "openapi", into_params(parameter_in = Query))]
 pub struct IncarnationParams {
-    /// Only if this is the current incarnation (else 409 `stale-incarnation`).
+    /// Fails with 409 `stale-incarnation` unless this is the instance's current incarnation.
     #[cfg_attr(feature = "openapi", param(value_type = Number))]
     pub incarnation: Option<Incarnation>,
 }
@@ -232,30 +245,33 @@ pub struct IncarnationParams {
 #[serde(default)]
 #[cfg_attr(feature = "openapi", into_params(parameter_in = Query))]
 pub struct RegisterParams {
-    /// Creates the app if it does not exist [default: true]. With `false`: 404 `unknown-app`.
+    /// Creates the app if it does not exist [default: true]. If `false`, a missing app causes 404
+    /// `unknown-app`.
     #[serde(deserialize_with = "not_empty")]
     #[cfg_attr(feature = "openapi", param(value_type = bool))]
     pub create_app: Option<bool>,
-    /// Replaces a live instance of the same id by a new incarnation.
+    /// If an instance with this id is already registered, replaces it with a new incarnation.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub takeover: bool,
 }
 
-/// The options of an instance's heartbeat.
+/// Query parameters for sending an instance heartbeat.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
 #[serde(default)]
 #[cfg_attr(feature = "openapi", into_params(parameter_in = Query))]
 pub struct HeartbeatParams {
-    /// Only if this is the current incarnation (else 409 `stale-incarnation`).
+    /// Fails with 409 `stale-incarnation` unless this is the instance's current incarnation.
     #[cfg_attr(feature = "openapi", param(value_type = Number))]
     pub incarnation: Option<Incarnation>,
-    /// Creates the app if it does not exist [default: true]. With `false`: 404 `unknown-app`.
+    /// Creates the app if it does not exist [default: true]. If `false`, a missing app causes 404
+    /// `unknown-app`.
     #[serde(deserialize_with = "not_empty")]
     #[cfg_attr(feature = "openapi", param(value_type = bool))]
     pub create_app: Option<bool>,
-    /// Set by a client that sends the heartbeat for another process, because it could reach that
-    /// process. Keeps the instance registered, but does not count as its `last_heartbeat`.
+    /// Set to true if the sender is not the instance itself, but a client that has successfully
+    /// contacted the instance. Such a heartbeat keeps the instance registered, but does not update
+    /// the instance's `last_heartbeat`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub observed: bool,
 }
@@ -266,33 +282,34 @@ pub struct HeartbeatParams {
 #[serde(default)]
 #[cfg_attr(feature = "openapi", into_params(parameter_in = Query))]
 pub struct DeregisterParams {
-    /// Only if this is the current incarnation (else 409 `stale-incarnation`).
+    /// Fails with 409 `stale-incarnation` unless this is the instance's current incarnation.
     #[cfg_attr(feature = "openapi", param(value_type = Number))]
     pub incarnation: Option<Incarnation>,
-    /// The reason of an operator who removes the instance, for the history. An instance that
-    /// deregisters itself gives none.
+    /// The operator's reason for removing the instance, which is recorded in the event history.
+    /// Omit it when an instance deregisters itself.
     #[cfg_attr(feature = "openapi", param(value_type = ReasonText))]
     pub reason: Option<String>,
 }
 
-/// The options of an override's removal.
+/// The options for removing an override.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
 #[serde(default)]
 #[cfg_attr(feature = "openapi", into_params(parameter_in = Query))]
 pub struct ClearOverrideParams {
-    /// The reason, for the history.
+    /// The reason for the removal, which is recorded in the event history.
     #[cfg_attr(feature = "openapi", param(value_type = ReasonText))]
     pub reason: Option<String>,
 }
 
-/// Decides whether a document creates its app.
+/// Controls whether writing a document creates its app.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
 #[serde(default)]
 #[cfg_attr(feature = "openapi", into_params(parameter_in = Query))]
 pub struct CreateAppParams {
-    /// Creates the app if it does not exist [default: true]. With `false`: 404 `unknown-app`.
+    /// Creates the app if it does not exist [default: true]. If `false`, a missing app causes 404
+    /// `unknown-app`.
     #[serde(deserialize_with = "not_empty")]
     #[cfg_attr(feature = "openapi", param(value_type = bool))]
     pub create_app: Option<bool>,
@@ -309,7 +326,7 @@ pub struct AuthorParams {
     pub by: Option<SmolStr>,
 }
 
-/// The key whose owners are requested.
+/// The parameters for looking up the owners of a key on a ring.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
 #[serde(default)]
@@ -318,26 +335,28 @@ pub struct OwnersParams {
     /// The key: at most 65,536 arbitrary bytes, percent-encoded.
     #[cfg_attr(feature = "openapi", param(value_type = String, required = true))]
     pub key: Option<String>,
-    /// Number of owners to return [default: that of the ring].
+    /// How many instances to return as owners of the key. Defaults to the ring's `replicas`
+    /// setting.
     #[serde(deserialize_with = "not_empty")]
     #[cfg_attr(feature = "openapi", param(value_type = Replicas))]
     pub replicas: Option<u64>,
-    /// Only if the ring is at this epoch (else 409 `stale-epoch`).
+    /// Fails with 409 `stale-epoch` unless the ring is at this epoch.
     #[serde(deserialize_with = "not_empty")]
     #[cfg_attr(feature = "openapi", param(value_type = Number))]
     pub epoch: Option<u64>,
 }
 
-/// Selects among the shards of a set.
+/// The filters for listing the shards of a shard set.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
 #[serde(default)]
 #[cfg_attr(feature = "openapi", into_params(parameter_in = Query))]
 pub struct ListAssignmentsParams {
-    /// Starts after this shard, at the newest revision. Cannot be combined with `cursor`.
+    /// Starts the list after this shard. Unlike `cursor`, this reads the newest state. Cannot be
+    /// combined with `cursor`.
     #[cfg_attr(feature = "openapi", param(value_type = ShardText))]
     pub after: Option<ShardId>,
-    /// Only shards of this app's instances.
+    /// Returns only the shards that represent instances of this app.
     #[cfg_attr(feature = "openapi", param(value_type = Name))]
     pub app: Option<AppName>,
     /// Only shards held by this worker.
@@ -349,12 +368,13 @@ pub struct ListAssignmentsParams {
     /// Includes deleted shards that are still held.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub deleted: bool,
-    /// Adds the standby workers of each shard, best first.
+    /// If true, the response also lists each shard's standbys, in order of preference. Standbys are
+    /// the workers that are next in line to take over the shard.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub standbys: bool,
 }
 
-/// The fencing token to check.
+/// The parameters for checking whether a fencing token is current.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
 #[cfg_attr(feature = "openapi", into_params(parameter_in = Query))]
@@ -362,29 +382,29 @@ pub struct CheckParams {
     /// The fencing token to check.
     #[cfg_attr(feature = "openapi", param(value_type = Number))]
     pub fencing_token: Revision,
-    /// Only if this session is the holder.
+    /// If set, the check succeeds only if the fencing token's holder is this session.
     #[cfg_attr(feature = "openapi", param(value_type = Option<SessionText>))]
     pub session: Option<SmolStr>,
-    /// Only if this owner within the session is the holder. Requires `session`.
+    /// Also requires that the lock is held under this owner name. Must be used with `session`.
     #[cfg_attr(feature = "openapi", param(value_type = Option<String>))]
     pub owner: Option<SmolStr>,
 }
 
-/// The options of an operator who takes a lock away from its holders.
+/// The options for forcibly taking a lock away from its holders.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
 #[serde(default)]
 #[cfg_attr(feature = "openapi", into_params(parameter_in = Query))]
 pub struct BreakParams {
-    /// Only if held under this fencing token (else 409 `stale-fencing-token`).
+    /// Fails with 409 `stale-fencing-token` unless the lock is held under this fencing token.
     #[cfg_attr(feature = "openapi", param(value_type = Number))]
     pub fencing_token: Option<Revision>,
-    /// The operator's reason, for the history.
+    /// The operator's reason, which is recorded in the event history.
     #[cfg_attr(feature = "openapi", param(value_type = ReasonText))]
     pub reason: Option<String>,
 }
 
-/// Selects the events of a watch, a list of changes or the history.
+/// The parameters that select events in watches, `GET /v1/changes` and the event history.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
 #[serde(default)]
@@ -393,13 +413,14 @@ pub struct EventFilterParams {
     /// Only events of these apps, at most 1,000 [default: all].
     #[cfg_attr(feature = "openapi", param(value_type = Vec<Name>, max_items = 1000))]
     pub app: Vec<AppName>,
-    /// Only events of these kinds, repeated or separated by commas [default: all].
+    /// Only events of these kinds [default: all]. Give the parameter several times, or separate the
+    /// values with commas.
     #[cfg_attr(feature = "openapi", param(value_type = Vec<KindList>, max_items = 1000, inline))]
     pub kind: Vec<String>,
-    /// Only events of these locks, at most 1,000.
+    /// Only events about these locks. At most 1,000 locks can be given.
     #[cfg_attr(feature = "openapi", param(value_type = Vec<Name>, max_items = 1000))]
     pub lock: Vec<LockName>,
-    /// Only events of these elections, at most 1,000.
+    /// Only events about these elections. At most 1,000 elections can be given.
     #[cfg_attr(feature = "openapi", param(value_type = Vec<Name>, max_items = 1000))]
     pub election: Vec<LockName>,
 }
@@ -410,29 +431,35 @@ pub struct EventFilterParams {
 #[serde(default)]
 #[cfg_attr(feature = "openapi", into_params(parameter_in = Query))]
 pub struct WatchParams {
-    /// Only the instance (with its shard), document or worker with this id.
+    /// Only events about the instance, document or worker with this id. If the instance is also a
+    /// shard in a shard set, events about that shard are included.
     #[cfg_attr(feature = "openapi", param(value_type = Name))]
     pub id: Option<InstanceId>,
-    /// Only the assignments of workers in this shard set.
+    /// Limits the watch to events about the assignment of shards to workers in the given shard set.
     #[cfg_attr(feature = "openapi", param(value_type = Name))]
     pub set: Option<ShardSetName>,
-    /// Only instances that match this label selector, as in lists.
+    /// Watches only the instances that match this label selector. The syntax is the same as for
+    /// listing instances.
     pub filter: Option<String>,
-    /// Starts with the changes after this revision; without it, the initial state is sent first.
+    /// The revision after which the watch starts. If this parameter is omitted, the initial state
+    /// is sent first.
     #[cfg_attr(feature = "openapi", param(value_type = Number))]
     pub from: Option<Revision>,
-    /// Maximum time for this node to reach `from`, at most 10m [default: 5s].
+    /// Maximum time to wait for this node to catch up to `from`, at most 10m [default: 5s].
     pub wait: Option<Millis>,
-    /// Sends the initial state in the same stream if the changes after `from` are no longer kept.
+    /// What to do if the changes after `from` are no longer retained. With `initial-state`, the
+    /// watch does not fail. Instead, it starts over by sending the current state.
     #[cfg_attr(feature = "openapi", param(inline))]
     pub restart: Option<Restart>,
-    /// A name that no other watch of this token has. Drains then send `ack-request` into the watch,
-    /// and wait for `PUT /v1/subscribers/{id}`.
+    /// Registers the watch as a subscriber that acknowledges changes. The value is the subscriber's
+    /// id, which must be unique among this token's watches. During a drain, the watch receives an
+    /// `ack-request` line, and the drain waits until the client responds with
+    /// `PUT /v1/subscribers/{id}`.
     #[cfg_attr(feature = "openapi", param(value_type = Name))]
     pub subscriber: Option<InstanceId>,
 }
 
-/// The way in which a watch goes on if it cannot resume.
+/// How a watch continues if it cannot resume from the requested revision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
@@ -440,13 +467,14 @@ pub enum Restart {
     InitialState,
 }
 
-/// Selects a part of the history.
+/// The filters and sort order for listing the event history.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
 #[serde(default)]
 #[cfg_attr(feature = "openapi", into_params(parameter_in = Query))]
 pub struct HistoryParams {
-    /// Only events of instances with this id, and of their shards.
+    /// Filters the events by instance id. If a shard set has created a shard for that instance,
+    /// events about the shard are also returned.
     #[cfg_attr(feature = "openapi", param(value_type = Name))]
     pub instance: Option<InstanceId>,
     /// Only events after this revision or time (RFC 3339).
@@ -456,7 +484,8 @@ pub struct HistoryParams {
     /// Only changes made with this token.
     #[cfg_attr(feature = "openapi", param(value_type = Name))]
     pub by: Option<TokenName>,
-    /// Only events with these reasons, repeated or separated by commas.
+    /// Only events with these reasons. Give the parameter several times, or separate the values
+    /// with commas.
     #[cfg_attr(feature = "openapi", param(value_type = Vec<ReasonList>, max_items = 1000, inline))]
     pub reason: Vec<String>,
     /// `desc` (default) returns the newest events first, `asc` the oldest.
@@ -474,7 +503,7 @@ pub enum Order {
     Desc,
 }
 
-/// The revision after which a list of changes starts, and the wait for the first change.
+/// The parameters of `GET /v1/changes`: the starting revision, and how long to wait for a change.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
 #[serde(default)]
@@ -487,50 +516,51 @@ pub struct ChangesParams {
     pub wait: Option<Millis>,
 }
 
-/// Selects an override of self-preservation: that for all apps, or that for one.
+/// Selects a self-preservation override: either the cluster-wide one, or the one for a single app.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
 #[serde(default)]
 #[cfg_attr(feature = "openapi", into_params(parameter_in = Query))]
 pub struct ScopeParams {
-    /// `all` apps, or one `app`.
+    /// Whether the override applies to `all` apps or to one `app`.
     #[cfg_attr(feature = "openapi", param(inline))]
     pub scope: Option<ScopeKind>,
-    /// The app, with scope `app`.
+    /// The app that the override applies to, if `scope` is `app`.
     #[cfg_attr(feature = "openapi", param(value_type = Name))]
     pub app: Option<SmolStr>,
 }
 
-/// The options of a change that leaves fewer voters.
+/// Query parameters for requests that can reduce the number of voting nodes.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
 #[serde(default)]
 #[cfg_attr(feature = "openapi", into_params(parameter_in = Query))]
 pub struct ShrinkParams {
-    /// Allows fewer than three voters, so that the loss of one more node can stop the cluster.
+    /// Allows the cluster to shrink to fewer than three voters. Losing one more node can then stop
+    /// the cluster.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub shrink: bool,
 }
 
-/// The options of a node's maintenance.
+/// The options for draining a node.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
 #[serde(default)]
 #[cfg_attr(feature = "openapi", into_params(parameter_in = Query))]
 pub struct DrainParams {
-    /// Drains the node even if no majority of the voters remains available.
+    /// Drains the node even if the remaining available voters would not form a majority.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub force: bool,
 }
 
-/// The kind and the details of a readiness check. Only the presence of a parameter matters.
+/// The options of a readiness check. Only the presence of a parameter matters, not its value.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
 #[serde(default)]
 #[cfg_attr(feature = "openapi", into_params(parameter_in = Query))]
 pub struct ReadinessParams {
-    /// Checks only whether the node has data for stale reads and is not drained. Succeeds without a
-    /// leader, too.
+    /// If set, the node counts as ready when it can serve stale reads, even without a leader. A
+    /// node that has been drained (taken out of service) still fails the check.
     pub stale: Option<String>,
     /// Lists the result of every check, as text.
     pub verbose: Option<String>,

@@ -1,4 +1,4 @@
-//! Makes messages from the records of the state machine, in a file for each resource.
+//! Builds API messages from the state machine's records, one file per resource.
 
 mod app;
 mod assignment;

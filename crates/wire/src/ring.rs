@@ -1,4 +1,4 @@
-//! Rings and the owners of keys.
+//! Request and response types for hash rings and for looking up which instance owns a key.
 
 use roster_types::names::{Incarnation, InstanceId, Revision};
 use roster_types::ring::Description;
@@ -10,7 +10,7 @@ use crate::scalar::Integer;
 #[cfg(feature = "openapi")]
 use crate::schemas::{Name, Replicas, Seed, Weight};
 
-/// The settings of a ring. Fields that are left out get their default values.
+/// The settings of a ring. Omitted fields get their default values.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
@@ -24,7 +24,7 @@ pub struct RingBody {
     pub replicas: Option<Integer<u64>>,
 }
 
-/// The response to a change of a ring.
+/// The response to changing or deleting a ring.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct RingChanged {
@@ -37,8 +37,8 @@ pub struct RingChanged {
     pub revision: Revision,
 }
 
-/// The description of a ring, from which clients compute owners. All numbers are integers below
-/// 2^53.
+/// The description of a hash ring, from which clients compute the owner of each key. All numbers
+/// are integers below 2^53.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[expect(dead_code, reason = "it is the schema of `Description`")]
 pub(crate) struct RingDescription {
@@ -65,7 +65,7 @@ pub(crate) struct RingDescription {
     left_out: Vec<String>,
 }
 
-/// The description of a ring, from which clients compute owners.
+/// The description of a hash ring, from which clients compute the owner of each key.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct RingView {
@@ -116,8 +116,8 @@ pub struct OwnersBody {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<Replicas>))]
     pub replicas: Option<Integer<u64>>,
-    /// The epoch (revision of the ring's last change) that the caller expects. If the ring has
-    /// another one, the request fails with 409 `stale-epoch`.
+    /// The expected epoch, which is the revision of the ring's last change. If the ring's epoch
+    /// differs, the request fails with 409 `stale-epoch`.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<u64>))]
     pub epoch: Option<Integer<u64>>,
@@ -141,8 +141,8 @@ pub struct OwnersOfKey {
     pub owners: Vec<InstanceId>,
 }
 
-/// The workers that would leave and join, and the keys to examine (10,000 generated ones if left
-/// out).
+/// A request to simulate a ring change: the workers that would leave and join, and the keys to
+/// examine. If `keys` is omitted, 10,000 generated keys are used.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
@@ -156,7 +156,7 @@ pub struct SimulateBody {
     pub keys: Option<Keys>,
 }
 
-/// A worker that would join.
+/// A worker that joins the ring in a simulation.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
@@ -179,8 +179,8 @@ pub struct SimulatedView {
     /// Number of keys whose owner would change.
     pub moved: usize,
     pub moves: Vec<KeyMoved>,
-    /// Number of moved keys that are not in `moves`. `moves` lists at most 1,000 keys, and none if
-    /// the request named no keys.
+    /// Number of moved keys omitted from `moves`. That list holds at most 1,000 keys, and is empty
+    /// if the request supplied no keys.
     pub moves_omitted: usize,
     pub workers: Vec<WorkerShare>,
 }

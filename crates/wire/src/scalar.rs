@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use roster_types::duration;
+use roster_types::duration::{self, InvalidDuration};
 use serde::de::{Error, Unexpected, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use smol_str::{SmolStr, SmolStrBuilder};
@@ -21,14 +21,14 @@ pub struct Millis(pub u64);
 pub const WAIT_MAX: Millis = Millis(10 * 60 * 1000);
 
 impl Millis {
-    /// Converts to the standard type.
+    /// Converts to a [`Duration`].
     pub fn duration(self) -> Duration {
         Duration::from_millis(self.0)
     }
 
-    /// Returns the duration as text. Does not use `fmt`, which is slower: every response to a
-    /// heartbeat contains two durations.
-    fn text(self) -> SmolStr {
+    /// Formats the duration as a string. Avoids `fmt`, which is slower, because every heartbeat
+    /// response contains two durations.
+    fn format(self) -> SmolStr {
         let seconds = self.0 / 1000;
         let ms = self.0 % 1000;
         let parts =
@@ -51,20 +51,20 @@ impl From<Duration> for Millis {
 
 impl fmt::Display for Millis {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.text())
+        f.write_str(&self.format())
     }
 }
 
 impl Serialize for Millis {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.serialize_str(&self.text())
+        serializer.serialize_str(&self.format())
     }
 }
 
 impl<'de> Deserialize<'de> for Millis {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Text;
-        impl Visitor<'_> for Text {
+        struct DurationVisitor;
+        impl Visitor<'_> for DurationVisitor {
             type Value = Millis;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -75,18 +75,23 @@ impl<'de> Deserialize<'de> for Millis {
                 parse_millis(text).map_err(E::custom)
             }
         }
-        deserializer.deserialize_str(Text)
+        deserializer.deserialize_str(DurationVisitor)
     }
 }
 
+/// The error for a string that cannot be parsed as [`Millis`]. The message is meant to follow the
+/// name of a field.
+#[derive(Clone, Debug, PartialEq, thiserror::Error)]
+#[error("must be a duration such as \"10s\" or \"500ms\": {0}")]
+pub struct InvalidMillis(pub InvalidDuration);
+
 /// Parses a duration, within the limits of [`duration::parse`].
-pub fn parse_millis(text: &str) -> Result<Millis, String> {
-    let span = duration::parse(text)
-        .map_err(|e| format!("must be a duration such as \"10s\" or \"500ms\": {e}"))?;
+pub fn parse_millis(text: &str) -> Result<Millis, InvalidMillis> {
+    let span = duration::parse(text).map_err(InvalidMillis)?;
     Ok(Millis(span.as_millis() as u64))
 }
 
-/// A time in milliseconds since 1970, written as RFC 3339.
+/// A point in time. It is stored as milliseconds since 1970, and serialized as an RFC 3339 string.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Moment(pub u64);
 
@@ -94,7 +99,7 @@ pub struct Moment(pub u64);
 const LAST_MS: u64 = 253_402_300_799_999;
 
 impl Moment {
-    /// Converts to the standard type.
+    /// Converts to a [`SystemTime`].
     pub fn time(self) -> SystemTime {
         SystemTime::UNIX_EPOCH + Duration::from_millis(self.0.min(LAST_MS))
     }
@@ -242,7 +247,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn durations_are_written_as_they_are_read() {
+    fn durations_round_trip() {
         for (ms, text) in [
             (15_000, "15s"),
             (500, "500ms"),

@@ -1,4 +1,4 @@
-//! Schemas of the strings and numbers in requests and answers, each described once.
+//! Shared OpenAPI schemas for the strings and numbers in requests and responses.
 
 use roster_registry::catalog::State;
 use roster_registry::events::{Kind, Reason};
@@ -18,17 +18,17 @@ use crate::keys::Keys;
 use crate::query::{LIMIT_DEFAULT, LIMIT_MAX};
 use crate::scalar::{Base64, Hex, Millis, Moment};
 
-/// Strings without control characters.
+/// A pattern that matches strings without control characters.
 const NO_CONTROLS: &str = r"^[^\u0000-\u001f\u007f-\u009f]*$";
 
-/// Canonical base64 with its padding.
+/// A pattern that matches canonical, padded base64.
 const BASE64: &str =
     r"^([A-Za-z0-9+/]{4})*([A-Za-z0-9+/][AQgw]==|[A-Za-z0-9+/]{2}[AEIMQUYcgkosw048]=)?$";
 
-/// Durations: numbers, each with a unit, or 0.
+/// A pattern that matches a duration: either 0, or a sequence of numbers with units.
 const DURATION: &str = "^0$|^ *([0-9]+ *(ns|nsec|us|usec|ms|msec|s|sec|secs|second|seconds|m|min|mins|minute|minutes|h|hr|hrs|hour|hours|d|day|days|w|week|weeks) *)+$";
 
-/// Maximum length of a duration in bytes.
+/// Maximum length in bytes of a duration string such as `1m30s`.
 const DURATION_BYTES_MAX: usize = 64;
 
 macro_rules! schemas {
@@ -86,8 +86,8 @@ described! {
         .min_length(Some(1))
         .pattern(Some(NO_CONTROLS))
         .examples(["pay/10.0.0.1:8719"]);
-    /// The id of a session: its number as a string. The full id, which only the client that opened
-    /// the session gets, also has a dot and a secret code.
+    /// A session id, which is the session's number as a string. The client that opened the session
+    /// gets the full id, in which the number is followed by a dot and a secret code.
     SessionText = text_up_to(37)
         .min_length(Some(1))
         .pattern(Some(r"^[0-9]{1,20}(\.[0-9a-f]{16})?$"))
@@ -97,7 +97,7 @@ described! {
         .min_length(Some(1))
         .pattern(Some("^[a-z0-9-]{1,40}$"))
         .examples(["ci"]);
-    /// A SHA-256 as hexadecimal digits.
+    /// A SHA-256 digest as 64 hexadecimal digits.
     Sha256Text = text().pattern(Some("^[0-9a-fA-F]{64}$"));
     /// A string of at most 1,024 bytes without control characters.
     ShortText = text_up_to(TEXT_BYTES_MAX).pattern(Some(NO_CONTROLS));
@@ -113,39 +113,44 @@ described! {
     CandidateValue = text_up_to(CAMPAIGN_VALUE_BYTES_MAX).examples(["10.0.0.1:8719"]);
     /// A TCP port, 0 to 65,535.
     Port = integer(0, u16::MAX.into()).examples([8719]);
-    /// The weight of an instance, relative to that of others, 1 to 1,024.
+    /// The relative weight of an instance, from 1 to 1,024.
     Weight = integer(1, WEIGHT_MAX.into()).examples([1]);
-    /// Metadata: strings by key, at most 16 KiB of keys and values together.
+    /// A map of string keys to string values, at most 16 KiB in total.
     MetadataText = ObjectBuilder::new().additional_properties(Some(Schema::from(text().build())));
-    /// Labels without a value, at most 16 KiB together. Their order and duplicates are kept.
+    /// A list of tags (labels without a value), at most 16 KiB in total. Order and duplicates are
+    /// preserved.
     Tags = ArrayBuilder::new().items(text()).max_items(Some(TAGS_MAX));
     /// Up to 64 KiB of arbitrary bytes, as base64 with padding.
     Payload = text_up_to(PAYLOAD_BYTES_MAX.div_ceil(3) * 4)
         .pattern(Some(BASE64))
         .content_encoding("base64");
-    /// The number of workers that hold a key, including its owner, 1 to 16.
+    /// The number of workers that hold each key, from 1 to 16. The key's owner counts as one of
+    /// them.
     Replicas = integer(1, RING_REPLICAS_MAX.into());
     /// The seed for hashing keys and ids, 0 to 2^53-1.
     Seed = integer(0, RING_SEED_MAX);
-    /// The number of workers per shard, 1 to 16: its holder, plus standby workers that can preload
-    /// what the shard needs.
+    /// The number of workers per shard, from 1 to 16. One worker holds the shard. The others are
+    /// standbys, which can preload the shard's data.
     Copies = integer(1, SHARD_COPIES_MAX.into());
     /// A number from 0 to 4,294,967,295.
     Count = integer(0, u32::MAX.into());
-    /// The state of an instance. `up` and `suspect` (expired, but not evicted yet) follow from its
-    /// heartbeats. The others come from its health, or, for `draining` and `maintenance`, from an
-    /// override, which takes precedence.
+    /// The state of an instance. The states `up` and `suspect` (expired, but not evicted yet)
+    /// depend on heartbeats. The other states come from the instance's reported health. An operator
+    /// can also set `draining` or `maintenance` with an override, which takes precedence.
     InstanceState = words(State::ALL.map(State::as_str));
-    /// What an instance says about itself. `starting` is for one that has not been healthy yet.
+    /// An instance's self-reported health status. `starting` means that it has not been healthy
+    /// yet.
     HealthWord = words(HealthStatus::ALL.map(HealthStatus::as_str));
     /// The result of a health check, at most 256 bytes.
     HealthDetail = text_up_to(HEALTH_DETAIL_BYTES_MAX).examples(["GET /health: 200 OK"]);
     /// The kind of object that an event is about.
     EventKind = words(Kind::VISIBLE.map(Kind::as_str));
-    /// The scope of self-preservation: all instances, those of one app, or those that send their
-    /// heartbeats to one node.
+    /// The scope of self-preservation, which slows down mass evictions. A scope covers all
+    /// instances, the instances of one app, or the instances that send their heartbeats to one
+    /// node.
     EvictionScope = words(["all", "app", "node"]);
-    /// The type of an app, a number that clients of other systems report. 0 is an ordinary app.
+    /// The type of an app, as a number. Sentinel clients report this number in the `app_type`
+    /// parameter of their heartbeats. Ordinary apps have type 0.
     AppKind = ObjectBuilder::new()
         .schema_type(Type::Integer)
         .minimum(Some(i32::MIN))
@@ -157,20 +162,20 @@ described! {
     Number = integer(0, u64::MAX);
     /// The size of a page.
     Limit = integer(1, LIMIT_MAX as u64).default(Some(LIMIT_DEFAULT.into()));
-    /// The size of a page of a list that clients usually read completely.
+    /// The page size for a list that clients usually read in full.
     LongLimit = integer(1, LIMIT_MAX as u64).default(Some(LIMIT_MAX.into()));
     /// A string of 1 to 1,024 bytes without control characters.
     AuthorText = text_up_to(TEXT_BYTES_MAX).min_length(Some(1)).pattern(Some(NO_CONTROLS));
-    /// States of instances, separated by commas.
+    /// A comma-separated list of instance states.
     StateList = separated_by_commas(&State::ALL.map(State::as_str));
-    /// Kinds of events, separated by commas.
+    /// A comma-separated list of event kinds.
     KindList = separated_by_commas(&Kind::VISIBLE.map(Kind::as_str));
-    /// Reasons of events, separated by commas.
+    /// A comma-separated list of event reasons.
     ReasonList = separated_by_commas(&Reason::CODES);
 }
 
 schemas! {
-    /// A duration as a string: numbers, each with its unit (`10s`, `500ms`, `1m30s`). Answers use
+    /// A duration as a string of numbers with units (`10s`, `500ms`, `1m30s`). Responses use only
     /// `h`, `m`, `s` and `ms`.
     Millis as "Duration", text_up_to(DURATION_BYTES_MAX).pattern(Some(DURATION)).examples(["30s"]);
     /// A time, RFC 3339 with milliseconds, in UTC.
@@ -182,8 +187,8 @@ schemas! {
     Outcome as "WriteOutcome", words([Outcome::Nothing, Outcome::Unknown].map(Outcome::as_str));
     /// A 64-bit hash as 16 hexadecimal digits.
     Hex as "Hash", text().pattern(Some("^[0-9a-f]{16}$")).examples(["00000000000004d2"]);
-    /// Keys of a ring: at most 10,000, each of at most 65,536 bytes. In MessagePack, strings or
-    /// binaries.
+    /// The keys to look up on a ring: at most 10,000 keys of up to 65,536 bytes each. In
+    /// MessagePack, a key can be a string or a binary value.
     Keys as "Keys", ArrayBuilder::new()
         .items(text_up_to(RING_KEY_BYTES_MAX))
         .max_items(Some(RING_KEYS_MAX));

@@ -1,4 +1,5 @@
-//! Self-preservation: its state, alarms and overrides.
+//! Messages about self-preservation, which slows down mass evictions. They describe its state, its
+//! alarms, and the overrides that operators have set.
 
 use roster_types::names::Revision;
 use serde::{Deserialize, Serialize};
@@ -9,7 +10,8 @@ use crate::scalar::{Millis, Moment};
 #[cfg(feature = "openapi")]
 use crate::schemas::{EvictionScope, Expires, Name, ReasonText};
 
-/// An alarm that self-preservation is active for all instances, one app, or one node's clients.
+/// An alarm that is raised while self-preservation is slowing down mass evictions. The alarm
+/// applies to all instances, to one app, or to the clients of one node.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[cfg_attr(feature = "openapi", schema(as = SelfPreservationAlarm))]
@@ -23,11 +25,13 @@ pub struct AlarmView {
     pub since: Moment,
     /// Number of instances that had expired or been evicted when this alarm was last updated.
     pub missing: u64,
-    /// Number of instances that `scope` had before they began to expire.
+    /// Total number of instances that this alarm covers, as counted before the mass expiry began.
     pub of: u64,
 }
 
-/// A scope in which self-preservation is active: all instances, one app, or one node's clients.
+/// A group of instances whose evictions are being slowed down by self-preservation. The group
+/// consists of all instances, the instances of one app, or the instances that send their heartbeats
+/// to one node.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct PreservedScopeView {
@@ -57,19 +61,20 @@ pub struct EvictionOverrideView {
     pub revision: Revision,
 }
 
-/// The scopes (apps, nodes, or all) in which self-preservation is active, and the overrides with
-/// which operators allow or suspend evictions.
+/// The status of self-preservation, which slows down mass evictions. Shows whether it is active for
+/// individual apps, for nodes or for the whole cluster. Also lists the operator overrides that
+/// allow or suspend evictions.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct SelfPreservationView {
-    /// Scopes (apps, nodes, or all) in self-preservation, those with the most expired instances
-    /// first.
+    /// The scopes (such as apps or nodes) in which self-preservation is active. Scopes with the
+    /// most expired instances come first.
     pub scopes: Vec<PreservedScopeView>,
-    /// Number of further scopes in self-preservation, left out of `scopes` to limit its length.
+    /// Number of additional scopes in self-preservation, omitted from `scopes` to limit its length.
     #[serde(default, skip_serializing_if = "is_none")]
     pub more: usize,
     pub overrides: Vec<EvictionOverrideView>,
-    /// Number of further overrides, left out of `overrides` to limit its length.
+    /// Number of additional overrides, omitted from `overrides` to limit its length.
     #[serde(default, skip_serializing_if = "is_none")]
     pub more_overrides: usize,
 }
@@ -99,7 +104,7 @@ pub struct SelfPreservationStatus {
     pub revision: Revision,
 }
 
-/// The self-preservation settings of the node that answers.
+/// The self-preservation settings of the responding node.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct SettingsView {
@@ -109,11 +114,12 @@ pub struct SettingsView {
     /// starts for that app.
     pub app_threshold_percent: u64,
     pub window: Millis,
-    /// Number of sessions with instances of one app that may expire within `window` without starting
-    /// self-preservation, even if they exceed `app_threshold_percent`.
+    /// Number of sessions per app that can always expire within `window` without triggering
+    /// self-preservation, which slows down mass evictions. This setting takes precedence over
+    /// `app_threshold_percent`.
     pub min_sessions: u64,
-    /// Number of sessions of all apps together that may expire within `window` without starting
-    /// self-preservation, even if they exceed `threshold_percent`.
+    /// Number of sessions that may always expire cluster-wide within `window`. Up to this number,
+    /// self-preservation does not slow down evictions, regardless of `threshold_percent`.
     pub min_sessions_of_all: u64,
     pub evict_within: Millis,
     /// Maximum number of evictions per second outside self-preservation.
@@ -148,7 +154,8 @@ pub enum ScopeKind {
     App,
 }
 
-/// `allow` evicts expired instances at the normal rate; `suspend` evicts none.
+/// The effect of an eviction override: `allow` evicts expired instances at the normal rate, and
+/// `suspend` evicts none.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
@@ -159,7 +166,7 @@ pub enum OverrideMode {
 }
 
 impl OverrideMode {
-    /// Returns the word that stands for it in JSON.
+    /// Returns the mode's name as used in JSON.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Allow => "allow",
@@ -168,8 +175,7 @@ impl OverrideMode {
     }
 }
 
-/// The response to setting or removing an override, with which an operator allows or suspends
-/// evictions.
+/// The response to setting or removing an eviction override, which allows or suspends evictions.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct EvictionOverrideChanged {

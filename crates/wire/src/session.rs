@@ -1,4 +1,4 @@
-//! Sessions.
+//! Messages for opening, reading and closing sessions.
 
 use roster_types::names::{Incarnation, Revision, SessionId};
 use serde::{Deserialize, Serialize};
@@ -23,12 +23,14 @@ pub struct SessionBody {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<ShortText>))]
     pub name: Option<SmolStr>,
-    /// Makes the session that of an agent on this host.
+    /// If set, marks the session as belonging to the Roster agent on the specified host.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub host: Option<HostBody>,
-    /// With `host`: the session of the agent's earlier process. If that still exists, with the same name,
-    /// token, host and address, it gets these settings and no other is opened. So does its copy in a
-    /// restored cluster.
+    /// A session that a restarted agent wants to resume. Only used with `host`.
+    ///
+    /// The session is resumed if it still exists and has the same name, token, host and address. It
+    /// is then updated with these settings, and no new session is opened. This also works after the
+    /// cluster has been restored from a backup.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<SessionText>))]
     pub resumes: Option<SmolStr>,
@@ -66,15 +68,15 @@ pub struct SessionView {
     #[cfg_attr(feature = "openapi", schema(value_type = SessionText))]
     pub session: Text<SessionId>,
     pub name: String,
-    /// The name of its host, if it is the session of an agent.
+    /// The host's name, if the session belongs to an agent.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub host: Option<String>,
     pub ttl: Millis,
     pub instances: Vec<Held>,
     pub locks: Vec<HeldLockView>,
     pub elections: Vec<CandidacyView>,
-    /// Number of instances, locks and candidacies that are left out. Only present in a list of
-    /// sessions, which shows just the first few for each session.
+    /// Number of instances, locks and candidacies omitted from this view. Only present when listing
+    /// sessions, where just the first few are shown for each session.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub omitted: Option<usize>,
 }
@@ -87,13 +89,13 @@ pub struct Held {
     pub id: String,
     #[cfg_attr(feature = "openapi", schema(value_type = Option<u64>, required))]
     pub incarnation: Option<Incarnation>,
-    /// The revision of its last change.
+    /// The revision of the instance's last change.
     #[cfg_attr(feature = "openapi", schema(value_type = Option<u64>, required))]
     pub revision: Option<Revision>,
 }
 
-/// Maximum number of instances that a list of sessions shows for each session. It shows up to the
-/// same number of the session's requests for locks and elections.
+/// Maximum number of instances shown per session when listing sessions. The same limit applies to
+/// the combined number of lock requests and election requests shown per session.
 pub const SHOWN_IN_LIST: usize = 10;
 
 /// The response to closing a session.

@@ -1,9 +1,11 @@
-//! Shards: one per live instance.
+//! API types for shards. A shard is a unit of work that can be assigned to a worker. Roster creates
+//! one shard for each live instance.
 
 use roster_types::names::Revision;
 use serde::{Deserialize, Serialize};
 
-/// A shard: the unit of work that stands for one live instance.
+/// A shard, which is a unit of work associated with one live instance. For example, the work may be
+/// to poll that instance.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ShardView {
@@ -12,7 +14,8 @@ pub struct ShardView {
     pub instance: String,
     pub ip: String,
     pub port: u32,
-    /// The revision at which the shard was created, together with its instance.
+    /// The revision at which the shard was created. A shard is created at the same revision as its
+    /// instance.
     #[cfg_attr(feature = "openapi", schema(value_type = u64))]
     pub revision: Revision,
 }

@@ -11,13 +11,15 @@ use crate::scalar::{Integer, Millis, Moment};
 #[cfg(feature = "openapi")]
 use crate::schemas::{Copies, Count, Name, ShortText, Weight};
 
-/// The wildcard in `apps`. It stands for all apps except the workers' own app.
+/// The wildcard in a shard set's `apps` list. It matches every app except the one in which the
+/// set's workers are registered.
 pub const ALL: &str = "*";
 
-/// Maximum number of shard moves that a dry run lists. The rest are only counted.
+/// Maximum number of shard moves listed in the result of a dry run. Further moves are counted but
+/// not listed.
 pub const MOVES_MAX: usize = 10_000;
 
-/// The configuration of a shard set. Fields that are left out get their default values.
+/// The configuration of a shard set. Omitted fields get their default values.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
@@ -28,7 +30,8 @@ pub const MOVES_MAX: usize = 10_000;
 pub struct ShardSetBody {
     #[cfg_attr(feature = "openapi", schema(value_type = Name))]
     pub workers: AppName,
-    /// The apps whose instances are the shards. A set has either `apps` or `shards`.
+    /// The apps from which the shards are created, with one shard for each instance. A shard set
+    /// has either `apps` or `shards`.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<Vec<Name>>))]
     pub apps: Option<Vec<SmolStr>>,
@@ -39,15 +42,15 @@ pub struct ShardSetBody {
     pub copies: Option<Integer<u64>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub scaling: Option<ScalingBody>,
-    /// Only instances that have all of these metadata entries are shards of the set. An entry whose
-    /// value is null requires only the key, with any value.
+    /// A metadata filter for the instances of `apps`. A shard is created only for instances that
+    /// have all of these entries. A null value matches any value for that key.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<BTreeMap<String, Option<String>>>))]
     pub metadata: Option<BTreeMap<SmolStr, Option<SmolStr>>>,
 }
 
-/// Static shards, at most 100,000: their number, for the names `0`, `1` and so on, or their names,
-/// without `/`.
+/// A fixed set of at most 100,000 shards. Either a count, which creates shards named `0`, `1` and
+/// so on, or a list of names, which must not contain `/`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(untagged, expecting = "a number of shards, or a list of their names")]
@@ -73,13 +76,13 @@ pub struct ScalingBody {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<Count>))]
     pub max: Option<Integer<u32>>,
-    /// The desired number of workers drops only after fewer workers would have sufficed for this
-    /// long [default: 5m].
+    /// The scale-down cooldown. Demand must stay low for this long before the desired number of
+    /// workers is reduced [default: 5m].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cooldown: Option<Millis>,
 }
 
-/// The response to a change of a shard set.
+/// The response to changing or deleting a shard set.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ShardSetChanged {
@@ -88,26 +91,28 @@ pub struct ShardSetChanged {
     pub revision: Revision,
 }
 
-/// A shard set with the distribution of its shards.
+/// A shard set's configuration, with statistics on how its shards are distributed among the
+/// workers.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ShardSetView {
     pub set: String,
     pub workers: String,
-    /// Empty if the set has static shards.
+    /// The set has one shard for each instance of these apps. The list is empty if the set has
+    /// static shards.
     pub apps: Vec<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub shards: Option<Shards>,
     pub copies: u8,
     #[cfg_attr(feature = "openapi", schema(required))]
     pub scaling: Option<PolicyView>,
-    /// The metadata entries that an instance needs to be a shard of the set. An entry whose value
-    /// is null requires only the key, with any value.
+    /// A filter on instance metadata. An instance becomes a shard in this set only if it has all of
+    /// these entries. A null value matches any value for that key.
     #[cfg_attr(feature = "openapi", schema(value_type = BTreeMap<String, Option<String>>))]
     pub metadata: BTreeMap<SmolStr, Option<SmolStr>>,
     pub counts: CountsView,
-    /// The largest difference between the number of shards that a worker holds and the number that
-    /// its weight entitles it to.
+    /// A measure of imbalance: the largest difference, over all workers, between a worker's shard
+    /// count and its fair share by weight.
     pub imbalance: usize,
     /// The revision of the last change to the set's assignments.
     #[cfg_attr(feature = "openapi", schema(value_type = u64))]
@@ -125,24 +130,26 @@ pub struct PolicyView {
     pub cooldown: Millis,
 }
 
-/// Number of shards and workers of a set.
+/// The shard and worker counts for a shard set.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[cfg_attr(feature = "openapi", schema(as = ShardSetCounts))]
 pub struct CountsView {
-    /// Static shards, or those of live instances.
+    /// Total number of shards. A shard set has either a fixed list of shards, or one shard for each
+    /// live instance.
     pub shards: usize,
     /// Shards held by a worker.
     pub assigned: usize,
-    /// Shards that are moving to another worker, but that their holder has not released yet.
+    /// Shards that are moving to another worker and are waiting for their current holder to release
+    /// them.
     pub pending: usize,
     /// Shards without a holder.
     pub unassigned: usize,
-    /// Assigned shards whose holder is suspect: its TTL has passed, but it is not evicted yet.
-    /// Nobody works on them.
+    /// Assigned shards whose holder is suspect: its TTL has passed, but it is not evicted yet. No
+    /// worker is processing these shards.
     pub suspect: usize,
-    /// Deleted shards that their holders have not released yet. The other numbers do not include
-    /// them.
+    /// Deleted shards that have not been released by their holders yet. These shards are not
+    /// included in the other counts.
     pub deleted: usize,
     pub workers: usize,
     /// Workers that are up.
@@ -167,11 +174,11 @@ pub struct ScalingView {
     #[cfg_attr(feature = "openapi", schema(value_type = Vec<Name>))]
     pub victims: Vec<InstanceId>,
     pub shards: usize,
-    /// The last changes of `desired`, oldest first, as far as this node remembers.
+    /// The recent changes of `desired` that this node has recorded, oldest first.
     pub history: Vec<DesiredView>,
 }
 
-/// A value of `desired`, and the time at which it took effect.
+/// The desired number of workers for a shard set, and the time at which that number took effect.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct DesiredView {
@@ -191,7 +198,7 @@ pub struct PlanBody {
     pub leave: Option<Vec<InstanceId>>,
 }
 
-/// A worker that would join.
+/// A worker that joins the shard set in a dry run.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
@@ -215,15 +222,15 @@ pub struct PlanView {
     pub moves: Vec<MoveView>,
     /// Number of moves that `moves` omits, because it lists at most 10,000.
     pub moves_omitted: usize,
-    /// Number of shards that would be taken from workers that stay in the set.
+    /// Number of shards that would move even though their current worker remains in the set.
     pub voluntary: usize,
-    /// Lower bound for `voluntary`: no equally balanced plan takes fewer shards from the workers
-    /// that stay.
+    /// A lower bound for the `voluntary` field. To distribute the shards as evenly as this plan
+    /// does, any plan must move at least this many shards away from workers that remain in the set.
     pub fewest: usize,
     pub loads: Vec<LoadView>,
 }
 
-/// A shard that would move.
+/// A shard that would be reassigned if the simulated change to the workers were applied.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct MoveView {
@@ -234,8 +241,8 @@ pub struct MoveView {
     pub to: Option<String>,
 }
 
-/// The number of shards planned for a worker before and after the simulated joins and leaves; 0
-/// while the worker is not in the set.
+/// The number of shards that a worker would have before and after a simulated change to the set of
+/// workers. `before` is 0 for a worker that joins, and `after` is 0 for a worker that leaves.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct LoadView {

@@ -1,4 +1,4 @@
-//! Subscribers: the clients that follow the instances of an app.
+//! Subscribers: the clients that watch the instances of an app.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,58 +8,77 @@ use serde::{Deserialize, Serialize};
 
 use crate::scalar::{Integer, Millis};
 
-/// The time within which a subscriber has found another node, once its own no longer serves it.
-/// ARCHITECTURE.md has the rules.
+/// How long a subscriber (a client that watches an app) has to reconnect to another node after its
+/// current node stops serving it. ARCHITECTURE.md calls this the subscriber's lease and describes
+/// the rules.
 pub const LEASE: Duration = Duration::from_secs(5);
 
-/// A subscriber that acknowledges gets a bookmark at least this often.
+/// Maximum interval between bookmarks in a watch stream. Applies only if the watching client
+/// acknowledges changes.
 pub const BOOKMARK_EVERY: Duration = Duration::from_secs(1);
 
-/// A node gives up on a silent leader after this time, and a subscriber on a silent node. A lease is
-/// long enough for that to happen twice.
+/// How long a node waits for an unresponsive leader, and how long a watching client waits for an
+/// unresponsive node. A client can be delayed by both timeouts in a row, so [`LEASE`] is more than
+/// twice this value.
 pub const SILENCE_MAX: Duration = Duration::from_secs(2);
 
-/// The time for which callers that have lost their subscriber are expected back. gRPC's clients pause for
-/// up to 23 s after an absence of a minute.
+/// How long clients are expected to take to reconnect to a relay, such as an agent, that forwards
+/// changes to them.
+///
+/// The value is chosen to cover gRPC's reconnect backoff, which reaches up to 23 s after a
+/// one-minute outage.
 pub const CALLERS_RETURN_WITHIN: Duration = Duration::from_secs(30);
 
-/// Time after which no drain waits any longer for a subscriber or a caller that does not answer.
+/// How long to wait for a subscriber (a client that watches the app) to acknowledge a change when
+/// an instance is taken out of service. If the subscriber relays changes to downstream clients, the
+/// same timeout applies to those clients.
 pub const STALLED_AFTER: Duration = LEASE.saturating_mul(3);
 
-/// A client that follows the instances of an app.
+/// A client that watches the instances of an app.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct SubscriberView {
-    /// The app that the subscriber says it belongs to.
+    /// The app that the subscriber claims to belong to.
     #[cfg_attr(feature = "openapi", schema(required))]
     pub app: Option<String>,
-    /// The name of a subscriber that acknowledges changes; null for all others.
+    /// The subscriber's id if it acknowledges changes; null otherwise.
     #[cfg_attr(feature = "openapi", schema(required))]
     pub id: Option<String>,
-    /// The name of its token.
+    /// The name of the subscriber's token.
     #[cfg_attr(feature = "openapi", schema(required))]
     pub token: Option<String>,
-    /// The IP address from which it connects, which may be that of a proxy.
+    /// The IP address that the subscriber connects from, which may be a proxy's address.
     #[cfg_attr(feature = "openapi", schema(required))]
     pub address: Option<String>,
-    /// `watch`, `long-poll`, or the name of another system, such as `consul` or `xds`.
+    /// How the subscriber receives changes: `watch`, `long-poll`, or another system's protocol,
+    /// such as `consul` or `xds`.
     pub protocol: String,
-    /// The node that serves it.
+    /// The node that serves the subscriber.
     pub node: String,
-    /// False between two requests, and while it reconnects.
+    /// Whether the subscriber has a request open. False between two polls, and while it reconnects.
     pub connected: bool,
-    /// True if it has left a change unacknowledged for 15 s. No drain waits for it until it answers.
+    /// True if the subscriber has left a change unacknowledged for 15 s. Drains do not wait for it
+    /// until it acknowledges again.
     pub stalled: bool,
-    /// It is known to have all changes of the app's instances up to this revision. A subscriber with
-    /// an `id` is asked only during a drain, so it may have more.
+    /// The revision up to which the subscriber is known to have received all changes to the app's
+    /// instances.
+    ///
+    /// If `id` is set, this value comes from the subscriber's acknowledgements. Acknowledgements
+    /// are sent only while an instance is being taken out of service, so the subscriber may be
+    /// further ahead.
     #[cfg_attr(feature = "openapi", schema(required, value_type = Option<u64>))]
     pub revision: Option<Revision>,
-    /// The number of revisions by which it is behind the last change of the app's instances; 0 if it is
-    /// current. What it was sent counts, unless it owes a drain an acknowledgement. Null if it has
+    /// The number of revisions by which the subscriber lags behind the last change to the app's
+    /// instances. It is 0 if the subscriber is up to date, and null if the subscriber has received
     /// nothing yet.
+    ///
+    /// A change normally counts as received as soon as it is sent. However, a drain (a request to
+    /// take an instance out of service) may ask the subscriber to acknowledge a change. That change
+    /// counts as received only after the acknowledgement.
     #[cfg_attr(feature = "openapi", schema(required))]
     pub behind: Option<u64>,
-    /// What is wrong with its list, such as why it has rejected it. Absent if nothing is.
+    /// A problem that the subscriber reported with its instance list, such as why it rejected the
+    /// list. Absent if there is none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub detail: Option<String>,
 }
@@ -68,130 +87,158 @@ pub struct SubscriberView {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct SubscriberList {
-    /// The first 10,000, by the apps that they belong to.
+    /// The subscribers, sorted by the app that they belong to, and limited to the first 10,000.
     pub subscribers: Vec<SubscriberView>,
-    /// Number of further subscribers.
+    /// Number of subscribers omitted from the list.
     pub omitted: usize,
-    /// Nodes whose subscribers are unknown: they did not answer, or have just started.
+    /// Nodes whose subscribers are unknown, because the node did not respond or has just started.
     pub unresponsive_nodes: Vec<String>,
-    /// The end of the wait for the subscribers, if the request had `wait`.
+    /// The result of waiting for the subscribers to receive all changes. Only present if the
+    /// request had the `wait` parameter.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub drain: Option<DrainView>,
 }
 
-/// The end of a wait for the subscribers of an app.
+/// The result of waiting for an app's subscribers to receive a change.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct DrainView {
-    /// True if nobody is left to wait for; false if the wait was over first.
+    /// True if there are no more subscribers to wait for; false if the wait timed out first.
     pub complete: bool,
-    /// Up to 100 subscribers that lack the change. After a complete drain, all of them are `stalled`.
+    /// Up to 100 subscribers (clients that watch the app) that have not yet received the change
+    /// that takes instances out of service. A drain does not wait for stalled subscribers. If
+    /// `complete` is true, the list contains only stalled subscribers.
     pub lagging: Vec<SubscriberView>,
-    /// Number of further subscribers that lack it.
+    /// Number of lagging subscribers omitted from `lagging`.
     pub omitted: usize,
-    /// Nodes whose subscribers are unknown: they did not answer, are cut off, or have just started. After
-    /// a complete drain, their subscribers have had 5 s to move to other nodes.
+    /// Nodes whose subscribers (clients that watch the app) are unknown, because the node did not
+    /// respond, is partitioned or has just started. The drain does not complete until those
+    /// subscribers have had 5 s to reconnect to other nodes.
     pub unresponsive_nodes: Vec<String>,
-    /// The rest of the time that subscribers which cannot acknowledge get to act on the change. Absent
-    /// if there is none.
+    /// The remaining time to wait for clients that cannot acknowledge changes. These clients are
+    /// expected to stop using the drained instance within this time. Absent once the time has
+    /// elapsed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub settling: Option<Millis>,
 }
 
 impl DrainView {
-    /// Says who lacks the change, for people. The names are those that the subscribers gave.
+    /// Returns a human-readable list of the subscribers that have not received the change, using
+    /// their self-reported names.
     pub fn describe(&self) -> String {
         let subscribers = self.lagging.iter().map(|it| {
             let of_app = it.app.as_ref().map(|app| format!(" of app {app}")).unwrap_or_default();
             let name = it.id.as_ref().unwrap_or(&it.protocol);
             let address = it.address.as_deref().unwrap_or("the admin socket");
             let remark = if it.stalled { Some("stalled") } else { it.detail.as_deref() };
-            let remark = remark.map(|text| format!(" ({text})")).unwrap_or_default();
+            let remark = remark.map(|remark| format!(" ({remark})")).unwrap_or_default();
             format!("{name}{of_app} at {address}{remark}")
         });
         let more = (self.omitted > 0).then(|| format!("{} more", self.omitted));
         let nodes = self.unresponsive_nodes.iter();
-        let nodes = nodes.map(|node| format!("the subscribers of node {node} (no response)"));
-        let settling = self.settling.map(|left| format!("those that settle for another {left}"));
+        let nodes =
+            nodes.map(|node| format!("any subscribers connected to unresponsive node {node}"));
+        let settling = self.settling.map(|left| {
+            format!(
+                "subscribers that cannot acknowledge changes (the wait for them ends in {left})"
+            )
+        });
         Vec::from_iter(subscribers.chain(more).chain(nodes).chain(settling)).join(", ")
     }
 }
 
-/// The apps that follow other apps, as the edges of a graph.
+/// The dependency graph between apps, as a list of edges: which apps subscribe to which.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct DependencyList {
-    /// At most 10,000.
+    /// The edges of the graph, at most 10,000.
     pub dependencies: Vec<Dependency>,
-    /// Nodes whose subscribers are unknown: they did not answer, or have just started.
+    /// Nodes whose subscribers are unknown, because the node did not respond or has just started.
     pub unresponsive_nodes: Vec<String>,
 }
 
-/// The subscribers of one app that follow another one.
+/// A dependency between two apps: clients in the app `from` watch the app `to`. The `subscribers`
+/// field is the number of these clients.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Dependency {
-    /// The app that the subscribers say they belong to; null for those that name none.
+    /// The app that the subscribers claim to belong to; null if they did not specify one.
     #[cfg_attr(feature = "openapi", schema(required))]
     pub from: Option<String>,
-    /// The app that they follow; null for all that their token may read.
+    /// The app that the subscribers watch; null if they watch all apps that their token may read.
     #[cfg_attr(feature = "openapi", schema(required))]
     pub to: Option<String>,
     pub subscribers: usize,
 }
 
-/// A subscriber's answer to an `ack-request` in its watch.
+/// A subscriber's acknowledgement, sent in response to an `ack-request` on its watch.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct AckBody {
-    /// The subscriber has stopped using the instances that were out of service at this revision.
+    /// The acknowledged revision. The subscriber has stopped using all instances that were out of
+    /// service at this revision.
     #[cfg_attr(feature = "openapi", schema(value_type = u64))]
     pub revision: Integer<u64>,
-    /// The apps whose changes it passes on to clients that cannot acknowledge, each with the time that
-    /// these need to act, such as `1s`. An app's `settle` takes the place of that time.
+    /// For each app, how long your own clients need to act on a change, such as `1s`. Set this
+    /// field if you relay changes to clients that cannot acknowledge them. The `settle` setting in
+    /// an app's policy overrides this value.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<BTreeMap<String, Option<String>>>))]
     pub settling: Option<BTreeMap<String, Option<Millis>>>,
-    /// Up to 1,000 callers to which it passes changes on, and which acknowledge them. They are shown as
-    /// subscribers until its next acknowledgement, and drains wait for them.
+    /// The clients to which the subscriber relays changes. List at most 1,000 clients, and only
+    /// those that acknowledge changes. Each acknowledgement replaces the previous list.
+    ///
+    /// These clients are shown when subscribers are listed. A request to drain an instance (take it
+    /// out of service) also waits for them.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub callers: Option<Vec<CallerBody>>,
 }
 
-/// A caller of one app behind a subscriber. Its texts, but for `follows`, are cut after 256 bytes.
+/// A client that receives an app's instances indirectly, through another client that watches the
+/// app (a subscriber). An example is an xDS client that is connected to an agent.
+///
+/// All strings except `watched_app` are truncated to 256 bytes.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct CallerBody {
-    /// The app whose instances it gets.
-    pub follows: String,
-    /// A name that no other caller or subscriber has.
+    /// The app whose instances the caller receives.
+    pub watched_app: String,
+    /// The caller's name, which must be unique among all callers and subscribers.
     pub id: String,
-    /// The app that it says it belongs to.
+    /// The app that the caller claims to belong to.
     pub app: Option<String>,
-    /// Its IP address, unless that is the subscriber's.
+    /// The client's IP address. Omitted if the client has the same address as the subscriber (such
+    /// as an agent) that relays changes to it.
     pub address: Option<String>,
     pub protocol: String,
-    /// False while it is expected back.
+    /// False if the caller has disconnected and is expected to reconnect.
     pub connected: bool,
-    /// True if no drain is to wait for it.
+    /// True if the cluster should not wait for this client's acknowledgement when an instance is
+    /// drained (taken out of service).
     pub stalled: bool,
-    /// Set if it lacks a change: it has all of them up to this revision.
+    /// The revision up to which this client has received all changes. The changes are relayed to
+    /// the client by a subscriber, such as an agent that watches the app. This field is set only if
+    /// the client lags behind the subscriber.
     #[cfg_attr(feature = "openapi", schema(value_type = Option<u64>))]
     pub revision: Option<Integer<u64>>,
-    /// What is wrong with its list.
+    /// The client's own description of a problem with the instance list that it received.
     pub detail: Option<String>,
 }
 
 impl CallerBody {
-    /// Returns the revision up to which it has all changes, if its subscriber has them up to `own`.
-    pub fn known(&self, own: Revision) -> Revision {
-        self.revision.map_or(own, |it| own.min(Revision(it.0)))
+    /// Returns the revision up to which this client has received all changes.
+    ///
+    /// The client receives its changes through a relay, such as an agent. `subscriber_revision` is
+    /// the revision that the relay has reached. The result is the same revision, unless the client
+    /// lags behind the relay.
+    pub fn effective_revision(&self, subscriber_revision: Revision) -> Revision {
+        self.revision.map_or(subscriber_revision, |it| subscriber_revision.min(Revision(it.0)))
     }
 }
 
-/// The response to a subscriber that acknowledges a revision, or leaves.
+/// The response to acknowledging a revision or unsubscribing.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct SubscriberChanged {

@@ -15,11 +15,11 @@ use {
     utoipa::openapi::schema::{AdditionalProperties, Object, ObjectBuilder, SchemaType, Type},
 };
 
-/// The prefix of every token's text. Secret scanners recognize leaked tokens by this prefix.
+/// The prefix of every token string. Secret scanners recognize leaked tokens by this prefix.
 pub const PREFIX: &str = "rst_";
 
-/// A token to create or change. The cluster gets only the SHA-256 of the token string that clients
-/// authenticate with, so nobody but the token's owner knows that string.
+/// The settings for creating or updating a token. The request contains only the SHA-256 digest of
+/// the token string, so the cluster never stores the secret itself.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
@@ -29,22 +29,26 @@ pub const PREFIX: &str = "rst_";
     "expires": "90days",
 }))))]
 pub struct TokenBody {
-    /// Grants such as `join pay-*`: an access level, then the apps, shard sets, locks and elections
-    /// that it covers, given as a name, a name prefix with `*`, or just `*`. The levels are `read`,
-    /// `join`, `operate` and `admin`; each includes those before it. At most 64 grants.
+    /// The token's grants, at most 64. A grant such as `join pay-*` consists of an access level and
+    /// a name pattern.
+    ///
+    /// The levels are `read`, `join`, `operate` and `admin`, and each includes those before it. The
+    /// pattern selects apps, shard sets, locks and elections. It is an exact name, a prefix
+    /// followed by `*`, or just `*`.
     #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>, max_items = 64))]
     pub grants: Vec<SmolStr>,
     /// The quotas that differ from their defaults.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(schema_with = quotas_schema))]
     pub quotas: Option<BTreeMap<Quota, Option<Integer<u64>>>>,
-    /// The SHA-256 of the token's whole text, `rst_<name>_<secret>`. Required for a new token. For
-    /// an existing token, it replaces the secret.
+    /// The SHA-256 hash of the whole token string, `rst_<name>_<secret>`. Required for a new token.
+    /// For an existing token, set this field to change the secret.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<Sha256Text>))]
     pub sha256: Option<SmolStr>,
-    /// A duration (`"90days"`) or a time after which the new secret expires. Use a time if the
-    /// request may be repeated later: repeating it with a duration would revive an expired secret.
+    /// When the new secret expires, as a duration from now (`"90days"`) or an absolute time. Use an
+    /// absolute time if the request might be sent again later. A duration starts over each time the
+    /// request is sent, which could make an expired secret valid again.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<Expires>))]
     pub expires: Option<SmolStr>,
@@ -56,8 +60,8 @@ pub struct TokenBody {
     pub note: Option<SmolStr>,
 }
 
-/// An access token. Its secrets are described only by their times of creation and expiry, since
-/// only the token's owner knows their values.
+/// An access token. The view shows when each secret was created and when it expires, but never the
+/// secret itself.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct TokenView {
@@ -74,14 +78,14 @@ pub struct TokenView {
     pub revision: Revision,
 }
 
-/// A quota of a token with its use. `objects` and `bytes` count for the whole cluster, the others
-/// for the node that answers.
+/// One of a token's quotas, with its current usage. `objects` and `bytes` apply to the whole
+/// cluster; the other quotas apply to the responding node.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct UsageView {
     pub quota: String,
     pub used: u64,
-    /// Null if there is no limit.
+    /// The quota's limit. Null if it is unlimited.
     #[cfg_attr(feature = "openapi", schema(required))]
     pub limit: Option<u64>,
 }
@@ -95,12 +99,12 @@ fn quotas_schema() -> Object {
     Quota::ALL.iter().fold(object, |object, quota| object.property(quota.as_str(), limit())).build()
 }
 
-/// A valid secret of a token.
+/// The creation and expiry times of one of a token's currently valid secrets.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct SecretView {
     pub created_at: Moment,
-    /// Null if it does not expire.
+    /// The time at which the secret expires. Null if it never does.
     #[cfg_attr(feature = "openapi", schema(required))]
     pub expires_at: Option<Moment>,
 }
@@ -114,7 +118,7 @@ pub struct TokenList {
     pub revision: Revision,
 }
 
-/// The response to a change of a token.
+/// The response to creating, updating or revoking a token.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct TokenChanged {
@@ -129,7 +133,7 @@ impl TokenChanged {
     }
 }
 
-/// The caller and what it may do.
+/// The caller's identity, grants and quota usage.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[cfg_attr(feature = "openapi", schema(examples(json!({"name": "ci", "grants": ["join pay-*"]}))))]

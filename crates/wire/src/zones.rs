@@ -1,10 +1,16 @@
-//! Near before far: the rule by which callers keep to their own zone. `crates/registry/tests/vectors/zones.json` has
-//! its cases, for the agent and the clients in all languages.
+//! Zone-aware routing: the rule that decides when a client uses only instances in its own zone. The
+//! test vectors in `crates/registry/tests/vectors/zones.json` are shared by the agent and the
+//! clients in all languages.
 
-/// Returns whether a caller uses only the instances in its own `zone`, which is empty if it has none.
+/// Returns whether a client should use only the instances in its own `zone`. Pass an empty string
+/// if the client has no zone.
 ///
-/// `own_zone_first` is that of the app's policy, and `up` has the zone of each instance that is `up` and
-/// that the caller could use. A `suspect` does not count, since a lost zone leaves many of them.
+/// `own_zone_first` is the minimum number of available instances that the zone must have. It comes
+/// from the app's policy.
+///
+/// `up` yields the zone of each available instance. An instance is available if the client can use
+/// it and its state is "up". Leave out instances that have expired but have not been evicted yet,
+/// because a failed zone still has many such instances.
 pub fn stays_in<'a>(
     zone: &str,
     own_zone_first: Option<u16>,

@@ -1,14 +1,15 @@
-//! What a node or a client gets from outside: clocks, secrets, the network and threads.
+//! The environment of a node or client (clocks, secure random numbers, the network and threads),
+//! abstracted so that it can be simulated.
 //!
-//! The functions here ask the [`World`] that the calling thread has [entered](enter), as tokio's
-//! ask its runtime. Unless a simulation has handed the thread another one, that is the operating
-//! system. The rest of a process's world comes by other ways:
+//! The functions here call the [`World`] that the current thread has [entered](enter), just as
+//! tokio's functions use the current runtime. By default this is the operating system; a simulation
+//! substitutes its own. Other parts of the environment are simulated in other ways:
 //!
 //! - The monotonic clock and timers are tokio's, which a simulation pauses and advances.
 //! - Random choices that need not be secret come from `fastrand`, which a simulation seeds.
 //! - A node's Raft log and history are on the `Volume` that it is started with.
 //!
-//! `crates/server/clippy.toml` forbids the ways around this crate.
+//! `crates/server/clippy.toml` forbids calls that would bypass this crate.
 
 mod system;
 
@@ -26,7 +27,8 @@ use tokio::sync::oneshot;
 
 use system::System;
 
-/// The surroundings of one process. The functions of the same names describe the methods.
+/// The environment of one process: the real operating system or a simulation. Each method is
+/// documented on the free function of the same name.
 pub trait World {
     fn wall_time(&self) -> SystemTime;
     fn boot_time(&self) -> Duration;
@@ -39,25 +41,27 @@ pub trait World {
     fn thread(&self, name: &str, nice: i32, work: BoxFuture<'static, ()>) -> io::Result<()>;
 }
 
-/// One end of a TCP connection. It sends without delay (`TCP_NODELAY`).
+/// One end of a TCP connection, with `TCP_NODELAY` enabled.
 pub trait Socket: AsyncRead + AsyncWrite + Debug + Unpin + Send + Sync {
-    /// Reads without consuming, and returns the number of bytes; 0 at the end of the stream.
+    /// Reads data without consuming it. Returns the number of bytes read, which is 0 at the end of
+    /// the stream.
     fn poll_peek(&self, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<usize>>;
 
     /// Returns whether the other end has closed the connection, even if data is still unread.
     fn is_closed_by_peer(&self) -> bool;
 
-    /// Probes the idle connection at the interval `every`, and closes it after `timeout` without an
-    /// answer.
+    /// Enables TCP keepalive. The `every` argument is the interval between probes on an idle
+    /// connection. The connection is closed if the peer does not respond within `timeout`.
     fn keep_alive(&self, every: Duration, timeout: Duration) -> io::Result<()>;
 
-    /// Closes the connection if sent data is not acknowledged within `limit`, where the system can.
+    /// Closes the connection if sent data is not acknowledged within `limit` (`TCP_USER_TIMEOUT`).
+    /// Has no effect on systems that do not support this.
     fn limit_stalls(&self, limit: Duration);
 }
 
-/// A TCP port.
+/// A listening TCP socket.
 pub trait Listener: Debug + Send + Sync {
-    /// Waits for a connection, and returns it with the caller's address. Cancel safe.
+    /// Waits for a connection, and returns it with the peer's address. Cancel safe.
     fn accept(&self) -> BoxFuture<'_, io::Result<(Box<dyn Socket>, SocketAddr)>>;
 
     fn local_addr(&self) -> io::Result<SocketAddr>;
@@ -67,9 +71,9 @@ thread_local! {
     static ENTERED: RefCell<Option<Arc<dyn World + Send + Sync>>> = const { RefCell::new(None) };
 }
 
-/// Calls `run` with `world` as the world of this thread.
+/// Calls `run` with `world` as the current thread's [`World`].
 pub fn enter<T>(world: Arc<dyn World + Send + Sync>, run: impl FnOnce() -> T) -> T {
-    /// Restores the earlier world, also after a panic.
+    /// A guard that restores the thread's previous [`World`] when dropped, even during a panic.
     struct Leave(Option<Arc<dyn World + Send + Sync>>);
     impl Drop for Leave {
         fn drop(&mut self) {
@@ -80,19 +84,19 @@ pub fn enter<T>(world: Arc<dyn World + Send + Sync>, run: impl FnOnce() -> T) ->
     run()
 }
 
-fn with<T>(ask: impl FnOnce(&dyn World) -> T) -> T {
+fn with<T>(call: impl FnOnce(&dyn World) -> T) -> T {
     ENTERED.with_borrow(|entered| match entered {
-        Some(world) => ask(&**world),
-        None => ask(&System),
+        Some(world) => call(&**world),
+        None => call(&System),
     })
 }
 
-/// Returns the time by this machine's wall clock, which may jump.
+/// Returns the current time on this machine's wall clock, which may jump.
 pub fn wall_time() -> SystemTime {
     with(|world| world.wall_time())
 }
 
-/// Returns [`wall_time`] in milliseconds since 1970; 0 for an earlier time.
+/// Returns [`wall_time`] in milliseconds since 1970, or 0 if the clock is set before 1970.
 pub fn wall_ms() -> u64 {
     let since = wall_time().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
@@ -113,17 +117,20 @@ pub fn random_bytes() -> io::Result<[u8; 16]> {
     with(|world| world.random_bytes())
 }
 
-/// Returns the addresses of `HOST:PORT`.
+/// Resolves `HOST:PORT` to socket addresses.
 pub async fn look_up(address: String) -> io::Result<Vec<SocketAddr>> {
     with(|world| world.look_up(address)).await
 }
 
-/// Connects to the first of the addresses that accepts within its share of `limit`.
+/// Tries the addresses in order, and returns the first connection that succeeds. The timeout
+/// `limit` is divided equally among the addresses.
 ///
 /// # Errors
-/// That of the last address; [`io::ErrorKind::TimedOut`] if it did not answer.
+/// If all addresses fail, returns the error for the last one. That error is
+/// [`io::ErrorKind::TimedOut`] if the address did not respond.
 pub async fn connect(addresses: &[SocketAddr], limit: Duration) -> io::Result<Box<dyn Socket>> {
-    let mut failure = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
+    let mut failure =
+        io::Error::new(io::ErrorKind::NotFound, "the name did not resolve to any address");
     for address in addresses {
         let share = limit / addresses.len() as u32;
         failure = match tokio::time::timeout(share, with(|world| world.connect(*address))).await {
@@ -137,35 +144,36 @@ pub async fn connect(addresses: &[SocketAddr], limit: Duration) -> io::Result<Bo
     Err(failure)
 }
 
-/// Opens a port, whose connections the current runtime drives.
+/// Binds a listening socket to `address`. Its connections are driven by the current runtime.
 pub fn listen(address: SocketAddr) -> io::Result<Box<dyn Listener>> {
     with(|world| world.listen(address))
 }
 
-/// The result of [`blocking`] or [`thread`]; an error if the work has panicked. The work goes on if
-/// this is dropped.
+/// A future for the result of [`blocking`] or [`thread`]. It resolves to an error if the work
+/// panicked. Dropping it does not cancel the work.
 pub type Outcome<T> = futures::future::MapErr<oneshot::Receiver<T>, fn(Lost) -> io::Error>;
 
 type Lost = oneshot::error::RecvError;
 
 fn outcome<T>(result: oneshot::Receiver<T>) -> Outcome<T> {
-    let lost: fn(Lost) -> io::Error = |_| io::Error::other("a thread ended without a result");
+    let lost: fn(Lost) -> io::Error = |_| io::Error::other("a thread exited without a result");
     futures::TryFutureExt::map_err(result, lost)
 }
 
-/// Starts work that waits for a disk, on the current runtime's threads for that. The work must not
-/// wait for a task.
+/// Runs blocking work, such as disk I/O, on the current runtime's blocking thread pool. The work
+/// must not wait for an async task.
 pub fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Outcome<T> {
     let (done, result) = oneshot::channel();
     with(|world| world.blocking(Box::new(move || drop(done.send(work())))));
     outcome(result)
 }
 
-/// Starts long work on a thread of its own, where it may compute and wait for a disk between its
-/// awaits. `nice` lowers the priority of the thread, and of those that it starts.
+/// Runs a long-lived future on a dedicated thread, where it may do CPU-heavy work and blocking disk
+/// I/O between its awaits. `nice` lowers the priority of the thread and of any threads that it
+/// spawns.
 ///
 /// # Errors
-/// The system has rejected the thread.
+/// Fails if the operating system cannot create the thread.
 pub fn thread<T: Send + 'static>(
     name: &str,
     nice: i32,

@@ -1,4 +1,4 @@
-//! The operating system as the world.
+//! The implementation of `World` for the real operating system.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -71,7 +71,8 @@ impl World for System {
             // On Linux this affects only the calling thread. If it fails, the work is done at the
             // normal priority.
             let _ = rustix::process::nice(nice);
-            // A runtime without sockets needs nothing that the system could reject.
+            // A runtime without an I/O driver needs no system resources, so building it should not
+            // fail.
             if let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_time().build()
             {
                 runtime.block_on(work);
@@ -81,13 +82,14 @@ impl World for System {
     }
 }
 
-/// Reads a clock that starts at 0.
+/// Returns the current value of `clock`. The clock must count up from zero, as a CPU time clock
+/// does.
 fn read(clock: ClockId) -> Duration {
     clock_gettime(clock).try_into().unwrap_or_default()
 }
 
 fn socket(stream: TcpStream) -> Box<dyn Socket> {
-    // This fails only for a connection that has ended, which its next use reports.
+    // This fails only if the connection is already closed, which its next use will report.
     let _ = stream.set_nodelay(true);
     Box::new(stream)
 }
@@ -113,7 +115,8 @@ impl Socket for TcpStream {
         poll(&mut [PollFd::new(self, PollFlags::RDHUP)], Some(&Timespec::default())) == Ok(1)
     }
 
-    /// Other systems tell that only once the data has been read.
+    /// Always returns false. Operating systems other than Linux report a closed connection only
+    /// after all data has been read.
     #[cfg(not(target_os = "linux"))]
     fn is_closed_by_peer(&self) -> bool {
         false

@@ -1,11 +1,12 @@
-//! Applies log entries with `Catalog::apply`, and publishes the versions.
+//! Applies log entries with `Catalog::apply`, and publishes the resulting versions of the state.
 //!
-//! Entries are applied in batches. Each batch creates one new [`Version`], which is published as a
-//! whole, then passed to the [`Observer`], and only then are its clients answered. So clients read
-//! their own writes, and the state always matches its index (invariant S8).
+//! Entries are applied in batches. Each batch creates one new [`Version`], which is published
+//! atomically and passed to the [`Observer`] before the batch's clients get their responses. As a
+//! result, clients read their own writes. The published state also always corresponds to the log
+//! index that it reports as applied (invariant S8).
 //!
-//! A little work is done at once, since waking another thread would take longer. All other work leaves
-//! Raft's threads, which must not miss a heartbeat for it.
+//! Small batches are applied inline, since waking another thread would take longer. All other work
+//! is moved off Raft's threads, so that it cannot delay a Raft heartbeat.
 
 use std::io;
 use std::iter::Peekable;
@@ -28,26 +29,28 @@ use super::measures::{ApplyMeasures, Stopwatch};
 use crate::raft_types::{Entry, EntryPayload, StoredMembership, TypeConfig};
 use crate::version::{AppliedState, Observer, Published};
 
-/// The work at which a batch ends that is not applied on Raft's threads, in records. That also bounds
-/// the memory of its changes, each of which may have a copy of a ring.
+/// Maximum number of records that one batch of log entries may change. Each batch is applied on a
+/// blocking thread.
+///
+/// The limit also bounds memory use, because each change may hold its own copy of a hash ring.
 const BATCH_WORK_MAX: usize = 4 * SMALL_WORK_MAX;
 
-/// An entry that this node has just applied, for the checks of a simulation.
+/// An entry that this node has just applied, as reported to a simulation's invariant checks.
 #[derive(Debug)]
 pub struct Applied {
     pub entry: Entry,
     pub outcome: Outcome,
-    /// The state after the entry.
+    /// The state after the log entry was applied.
     pub state: AppliedState,
 }
 
-/// An entry with its command and the author of that, if it has them.
+/// A log entry with its decoded command, if it has one, and the command's author.
 struct Decoded {
     entry: Entry,
     command: Option<(Command, Option<Author>)>,
 }
 
-/// Committed entries in order, each with the way to answer its client.
+/// Committed entries in log order, each with the responder for its client.
 type Entries = Peekable<Box<dyn Iterator<Item = io::Result<(Decoded, Responder)>> + Send>>;
 type Responder = Option<ApplyResponder<TypeConfig>>;
 
@@ -87,7 +90,8 @@ impl Applier {
         Ok(())
     }
 
-    /// Applies the first entry, and further ones up to `work_max`. Publishes the result.
+    /// Applies the next entry, and further entries while the total work stays within `work_max`.
+    /// Then publishes the new state and responds to the clients.
     fn apply_batch(&self, rest: &mut Entries, work_max: usize) -> io::Result<()> {
         let since = Stopwatch::start();
         let mut count = 0;
@@ -111,7 +115,7 @@ impl Applier {
             responses.extend(responder.map(|responder| (responder, outcome)));
             (count, total) = (count + 1, total + work);
         }
-        sometimes!(count > 1, "several entries were applied at once");
+        sometimes!(count > 1, "several entries were applied in one batch");
         let version = state.version.clone();
         self.published.store(state);
         self.observer.applied(&version, &changes);
@@ -133,7 +137,8 @@ impl Applier {
     }
 }
 
-/// Returns the work of the next entry in records; `None` if there is no entry.
+/// Estimates how many records the next log entry will change. Returns `None` if there are no more
+/// entries.
 fn work_of_next(rest: &mut Entries, version: &Version) -> Option<usize> {
     Some(rest.peek()?.as_ref().map_or(0, |(next, _)| next.work(version)))
 }
@@ -146,8 +151,9 @@ fn command_of(entry: &Entry) -> Option<&EncodedCommand> {
 }
 
 impl Decoded {
-    /// Fails if this binary cannot decode the command, which stops the node. Skipping it would make
-    /// this node's state differ from that of the nodes that applied it.
+    /// Decodes a log entry. Fails if this binary cannot decode the command, and that error stops
+    /// the node. The entry must not be skipped, or this node's state would diverge from the other
+    /// nodes.
     fn new(entry: Entry, decoder: &Decoder) -> Result<Self, OtherVersion> {
         let id = entry.log_id;
         let decode = |it: &EncodedCommand| decoder.decode(it).and_then(|c| Ok((c, it.author()?)));

@@ -1,5 +1,5 @@
-//! Backups: the state of a cluster in one file. It has the format of a snapshot, but is compressed,
-//! contains no secrets, and belongs to no node.
+//! Backups: the state of a cluster in one file. A backup has the format of a snapshot, but is
+//! compressed, contains no secrets, and is not tied to a node.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -42,8 +42,8 @@ pub fn write_backup(out: impl Write, version: &Version) -> io::Result<()> {
     format::write(out, &backup_state(version), true).map(drop)
 }
 
-/// Like [`write_backup`], but sends the file in pieces, and encodes each only once there is room for
-/// the one before.
+/// Like [`write_backup`], but streams the file to a channel in pieces. Applies backpressure: a
+/// piece is encoded only after the channel has accepted the previous one.
 ///
 /// # Errors
 /// [`io::ErrorKind::BrokenPipe`] if the receiver is gone.
@@ -67,7 +67,7 @@ fn backup_state(version: &Version) -> AppliedState {
     AppliedState::new(version.catalog.for_backup(), applied, StoredMembership::default())
 }
 
-/// A backup file whose bytes all match their checksums.
+/// A backup file whose checksums have been verified.
 #[derive(Debug)]
 pub struct Backup {
     path: PathBuf,
@@ -82,8 +82,8 @@ impl Backup {
         Ok(Self { summary: format::verify(path, &file)?, path: path.into(), file })
     }
 
-    /// Verifies the checksums of a backup, and returns its summary. Unlike [`Self::open`], this accepts
-    /// the backup of a later version.
+    /// Verifies the checksums of a backup, and returns its summary. Unlike [`Self::open`], this
+    /// also accepts backups written by a later version.
     pub fn verify(path: &Path) -> Result<Summary, BackupError> {
         match Self::open(path) {
             Err(BackupError::Unreadable(DiskError::OtherVersion(_))) => Self::summary_of(path),
@@ -91,7 +91,7 @@ impl Backup {
         }
     }
 
-    /// Returns the summary of a backup of any version, without reading the rest of the file.
+    /// Returns the summary of a backup written by any version. Reads only the file's header.
     pub fn summary_of(path: &Path) -> Result<Summary, BackupError> {
         let file = File::open(path).map_err(DiskError::io("open", path))?;
         Ok(format::summary(path, &file)?)
@@ -121,16 +121,16 @@ impl Backup {
     }
 }
 
-/// Reads the state from the disk of a stopped node: the newest snapshot with the whole log applied.
-/// The result may include the effects of log entries that were never committed. With `before`, leaves
-/// out the entry of that revision and all later ones.
+/// Reads the state from a stopped node's disk by loading the newest snapshot and replaying the log.
+/// The result may include the effects of log entries that were never committed. If the `before`
+/// argument is set, replay stops just before that revision.
 pub fn read_stopped_node(dir: &Path, before: Option<Revision>) -> Result<Version, DiskError> {
     let disk = Disk::open(&FileSystem, dir, LogOptions::default(), Arc::new(()), None)?;
     let applied = disk.state_machine.published().load().revision();
     let entries = match before.unwrap_or(Revision(u64::MAX)) {
         end if end > applied => disk.log.read(applied.0 + 1, end.0, usize::MAX),
         _ => Err(io::Error::other(format!(
-            "its snapshot has revision {applied} already; name a later one with --before"
+            "its snapshot is already at revision {applied}; pass a later revision to --before"
         ))),
     };
     let entries = entries.map_err(DiskError::io("apply the log in", dir))?;

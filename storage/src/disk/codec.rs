@@ -30,16 +30,17 @@ use crate::raft_types::{EntryPayload, LogId, TypeConfig, Vote};
 use roster_registry::command::{EncodedCommand, Proposal, Stamp};
 use roster_registry::histogram::Histogram;
 
-/// The size of a command's [`Stamp`]: two u64s for the time of its proposal, as cluster time and as
-/// wall time.
+/// The encoded size of a command's [`Stamp`] in bytes. A stamp consists of two u64 values: the
+/// cluster time and the wall-clock time at which the command was proposed.
 const STAMP_BYTES: usize = 16;
 
 /// The maximum size of a payload's body, far above that of any command or membership. Longer bodies
-/// are never written, so a greater length on disk means damage. The reader reports it before
-/// allocating memory.
+/// are never written, so the reader treats a greater length as damage instead of allocating memory
+/// for it.
 const BODY_BYTES_MAX: usize = 16 * 1024 * 1024;
 
-/// The first byte of a payload. Never change these numbers.
+/// The values of the first byte of a log entry's payload, which identifies the kind of entry. Never
+/// change these values.
 mod kind {
     pub const BLANK: u8 = 0;
     pub const COMMAND: u8 = 1;
@@ -116,7 +117,7 @@ impl Decode for StoredVote {
         vote.committed = match read_array::<1>(&mut r)? {
             [0] => false,
             [1] => true,
-            [other] => return Err(invalid(format!("a vote's flag is {other}"))),
+            [other] => return Err(invalid(format!("invalid committed flag {other} in a vote"))),
         };
         Ok(Self(vote))
     }
@@ -152,7 +153,7 @@ impl Decode for StoredPayload {
                 let body = read_body(&mut r, length, 1..=BODY_BYTES_MAX)?;
                 rmp_serde::from_slice(&body).map(EntryPayload::Membership).map_err(invalid)
             }
-            other => Err(invalid(format!("a payload has kind {other}"))),
+            other => Err(invalid(format!("unknown payload kind {other}"))),
         }
         .map(Self)
     }
@@ -187,14 +188,17 @@ fn write_frame(w: &mut impl Write, kind: u8, head: &[u8], body: &[u8]) -> io::Re
     Ok(5 + length)
 }
 
-/// Reads a body whose length is known. Rejects lengths that are never written.
+/// Reads a payload body of the given length. Fails if that length is invalid for the kind of
+/// payload.
 fn read_body(
     r: &mut impl Read,
     length: usize,
     allowed: RangeInclusive<usize>,
 ) -> io::Result<Vec<u8>> {
     if !allowed.contains(&length) {
-        return Err(invalid(format!("a payload of its kind cannot have {length} bytes")));
+        return Err(invalid(format!(
+            "{length} bytes is an invalid length for this kind of payload"
+        )));
     }
     let mut body = vec![0; length];
     r.read_exact(&mut body)?;
@@ -218,17 +222,17 @@ fn invalid(e: impl ToString) -> io::Error {
 /// A callback that the log's writer thread runs once it has finished all writes queued before the
 /// callback.
 pub(super) enum WriterCallback {
-    /// Records the position up to which the log is durable now, and notifies openraft.
-    ApiResponse(Arc<Synced>, u64, Ack),
-    /// Frees the disk space of the log files that the writer has deleted. The handles in
-    /// [`OpenFiles`] keep that space allocated until then.
+    /// Records that the log is durable up to the given position, and notifies openraft.
+    Acknowledge(Arc<Synced>, u64, Ack),
+    /// Frees the disk space of the log files that the writer has deleted. Deleting the files is not
+    /// enough, because [`OpenFiles`] still holds open handles to them.
     Free(OpenFiles),
 }
 
 impl raft_log::Callback for WriterCallback {
     fn send(self, result: io::Result<()>) {
         match self {
-            Self::ApiResponse(synced, position, ack) => {
+            Self::Acknowledge(synced, position, ack) => {
                 ack.respond(result.inspect(|()| synced.advance(position)));
             }
             Self::Free(held) => drop(held.free_removed()),
@@ -238,8 +242,9 @@ impl raft_log::Callback for WriterCallback {
 
 /// Notifies openraft when a write is durable or has failed.
 ///
-/// When the log's writer fails, it drops the requests in its queue. openraft must be notified of
-/// those, too, or the node would hang instead of stopping. So dropping an `Ack` reports a failure.
+/// Dropping an `Ack` without completing it reports a failure. This matters when the log's writer
+/// fails and drops its queued requests: if openraft were not notified, the node would hang instead
+/// of stopping.
 pub struct Ack {
     flushed: Option<IOFlushed<TypeConfig>>,
     since: Stopwatch,
@@ -263,8 +268,9 @@ impl Ack {
 impl Drop for Ack {
     fn drop(&mut self) {
         if let Some(flushed) = self.flushed.take() {
-            flushed
-                .io_completed(Err(io::Error::other("the log's writer stopped before this write")));
+            flushed.io_completed(Err(io::Error::other(
+                "the log writer stopped before completing this write",
+            )));
         }
     }
 }
@@ -281,7 +287,7 @@ mod tests {
 
     fn bytes_of(value: &impl Encode) -> Vec<u8> {
         let mut bytes = Vec::new();
-        let count = value.encode(&mut bytes).expect("memory takes it");
+        let count = value.encode(&mut bytes).expect("encodes");
         assert_eq!(count, bytes.len());
         bytes
     }
@@ -289,7 +295,7 @@ mod tests {
     fn payloads() -> Vec<EntryPayload> {
         let node = PeerNode { peer: "a:1".into(), api: "a:2".into(), disk_id: "d".into() };
         let nodes = BTreeMap::from([(1, node)]);
-        let membership = Membership::new(vec![[1].into()], nodes).expect("it is one");
+        let membership = Membership::new(vec![[1].into()], nodes).expect("a valid membership");
         let stamp = Stamp { cluster_ms: 0x0102, wall_ms: 0x0304 };
         let command = EncodedCommand::from_bytes(Bytes::from_static(b"\x01abc"));
         vec![

@@ -9,8 +9,8 @@ use std::thread;
 
 use roster_registry::command::{Command, EncodedCommand, UnreadableCommand};
 
-/// The size of a batch of commands below which it is decoded on the calling thread, since starting
-/// another thread would cost more than it saves. Decoding a batch of this size takes a few
+/// Batches of commands smaller than this many bytes are decoded on the calling thread, since
+/// starting another thread would cost more than it saves. Decoding a batch of this size takes a few
 /// milliseconds.
 const INLINE_BYTES_MAX: usize = 1024 * 1024;
 
@@ -20,7 +20,8 @@ const AHEAD_MAX: usize = 4;
 
 type Decoded = Result<Command, UnreadableCommand>;
 
-/// Decodes the commands of a batch in order, either on request or ahead on another thread.
+/// Decodes a batch of commands in order. Commands are decoded either on demand on the calling
+/// thread, or in advance on a separate thread.
 pub(super) enum Decoder {
     /// Decodes each command on request.
     Inline,
@@ -28,7 +29,8 @@ pub(super) enum Decoder {
 }
 
 impl Decoder {
-    /// Prepares to decode `commands`. [`Self::decode`] must be called for each of them, in order.
+    /// Creates a decoder for `commands`. The caller must then call [`Self::decode`] once per
+    /// command, in order.
     pub fn of<'a>(commands: impl Iterator<Item = &'a EncodedCommand> + Clone) -> Self {
         let bytes: usize = commands.clone().map(EncodedCommand::len).sum();
         if bytes < INLINE_BYTES_MAX {
@@ -43,7 +45,7 @@ impl Decoder {
         };
         #[expect(
             clippy::disallowed_methods,
-            reason = "the thread only computes, and is waited for"
+            reason = "the thread does no I/O, and the caller waits for its results"
         )]
         let started = thread::Builder::new().name("decoding".into()).spawn(decode);
         started.map_or(Self::Inline, |_| Self::Threaded(ahead))

@@ -1,9 +1,11 @@
 //! Frees the disk space of removed files on a separate thread, in small steps.
 //!
-//! The log's writer thread removes old chunks between two syncs. File systems were measured to take
-//! 20 to 36 ms to free a chunk of 32 MiB, so purging ten chunks would delay all writes by a quarter
-//! of a second. Removing a file that is still open only removes its name, which is fast. So the
-//! chunks are opened before the writer removes them, and truncated step by step afterwards.
+//! The Raft log is stored in files called chunks. The log's writer thread removes old chunks, and
+//! cannot sync new writes while it does so. In measurements, freeing a 32 MiB chunk took 20 to 36
+//! ms, so purging ten chunks would delay all writes by a quarter of a second.
+//!
+//! Removing a file that is still open only removes its name, which is fast. This module therefore
+//! opens the chunks before the writer removes them, and truncates them step by step afterwards.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -20,8 +22,8 @@ const STEP_BYTES: u64 = 2 * 1024 * 1024;
 pub(super) struct OpenFiles(Vec<File>);
 
 impl OpenFiles {
-    /// Opens the files. A file that cannot be opened is skipped: removing it then frees all its
-    /// space in one step.
+    /// Opens the files, skipping any that cannot be opened. If a skipped file is later removed, its
+    /// space is freed all at once instead of gradually.
     pub fn open(paths: impl IntoIterator<Item = PathBuf>) -> Self {
         let open = |path| OpenOptions::new().write(true).open(path).ok();
         Self(paths.into_iter().filter_map(open).collect())
@@ -29,13 +31,14 @@ impl OpenFiles {
 
     /// Frees the space of the removed files on a new thread, and closes the other files. Returns
     /// the thread, or `None` if no file was removed. If no thread can be started, frees the space
-    /// at once and returns `None`.
+    /// immediately and returns `None`.
     ///
-    /// The thread need not be joined: exiting the process frees the rest.
+    /// The thread need not be joined. If the process exits first, the operating system frees the
+    /// remaining space.
     #[expect(clippy::disallowed_methods, reason = "nothing waits for the thread")]
     pub fn free_removed(self) -> Option<JoinHandle<io::Result<()>>> {
         let Self(mut files) = self;
-        files.retain(|file| file.metadata().is_ok_and(|known| known.nlink() == 0));
+        files.retain(|file| file.metadata().is_ok_and(|metadata| metadata.nlink() == 0));
         if files.is_empty() {
             return None;
         }
@@ -60,18 +63,19 @@ mod tests {
     #[test]
     fn only_removed_files_are_freed() {
         let dir = tempfile::tempdir().expect("a directory");
-        let [kept, removed] = ["kept", "removed"].map(|name| dir.path().join(name));
+        let [retained, removed] = ["retained", "removed"].map(|name| dir.path().join(name));
         let length = 2 * STEP_BYTES + 1;
-        for path in [&kept, &removed] {
-            File::create(path).and_then(|file| file.set_len(length)).expect("room");
+        for path in [&retained, &removed] {
+            File::create(path).and_then(|file| file.set_len(length)).expect("disk space");
         }
-        let held = OpenFiles::open([kept.clone(), removed.clone(), dir.path().join("never there")]);
+        let held =
+            OpenFiles::open([retained.clone(), removed.clone(), dir.path().join("never there")]);
         let seen = File::open(&removed).expect("it is there");
         std::fs::remove_file(&removed).expect("it is removed");
         let freeing = held.free_removed().expect("there is work");
         freeing.join().expect("no panic").expect("it is freed");
         assert_eq!(seen.metadata().expect("it is open").len(), 0);
-        assert_eq!(std::fs::metadata(&kept).expect("it is there").len(), length);
-        assert!(OpenFiles::open([kept]).free_removed().is_none());
+        assert_eq!(std::fs::metadata(&retained).expect("it is there").len(), length);
+        assert!(OpenFiles::open([retained]).free_removed().is_none());
     }
 }

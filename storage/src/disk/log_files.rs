@@ -1,9 +1,9 @@
-//! The [`Log`] in files, implemented with the `raft-log` crate.
+//! A file-based [`Log`], implemented with the `raft-log` crate.
 //!
-//! Entries, votes, the committed index and purges are written to one sequence of records, in the
-//! order of the calls. A writer thread of the crate writes and fsyncs them, and [`Ack`] notifies
-//! openraft. After a failed write that thread ends: pending writes and all later calls fail, and
-//! openraft stops the node.
+//! Entries, votes, the committed index and purges are appended to a single sequence of records, in
+//! call order. The writer thread of `raft-log` writes and fsyncs the records, and [`Ack`] then
+//! notifies openraft. If a write fails, the writer thread exits. All pending writes and later calls
+//! then fail, and openraft stops the node.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -47,9 +47,12 @@ pub struct LogOptions {
     /// The total size of the commands in the in-memory cache of log entries. Older entries are read
     /// from their files.
     ///
-    /// The cache must be larger than a chunk and one command. `raft-log` cannot read the newest
-    /// chunk, and yet may drop that chunk's entries from the cache if they replace entries of a
-    /// later term.
+    /// The cache must be larger than one chunk (log file) plus one command. This ensures that the
+    /// newest chunk is always cached, which is necessary because the `raft-log` crate cannot read
+    /// that chunk from disk.
+    ///
+    /// The size matters when log entries are overwritten by entries with a lower term. A smaller
+    /// cache could then evict the new entries, even though they are in the newest chunk.
     pub cache_bytes: usize,
 }
 
@@ -63,7 +66,7 @@ impl Default for LogOptions {
 pub(crate) struct LogFiles {
     dir: PathBuf,
     log: RwLock<RaftLog<LogTypes>>,
-    /// The position after the last entry, vote or truncation.
+    /// The log position just after the most recent entry, vote or truncation record.
     end: AtomicU64,
     synced: Arc<Synced>,
 }
@@ -131,8 +134,8 @@ impl Log for LogFiles {
         self.log.write().truncate(from).map(|record| self.added(record))
     }
 
-    /// Also requests a sync, because `raft-log` removes old log files only after the purge is
-    /// durable. A separate thread frees the files' disk space.
+    /// Purges old entries and requests a sync, because `raft-log` removes old log files only after
+    /// the purge is durable. A separate thread frees the files' disk space.
     fn purge(&self, upto: LogId) -> io::Result<()> {
         // Holds the log's files open during the purge, so that removing them does not free their
         // disk space yet, which would delay writes. If listing them fails, accepts that delay.
@@ -147,7 +150,7 @@ impl Log for LogFiles {
         let end = self.end.load(Ordering::Relaxed);
         self.log
             .write()
-            .flush(true, Some(WriterCallback::ApiResponse(self.synced.clone(), end, ack)))
+            .flush(true, Some(WriterCallback::Acknowledge(self.synced.clone(), end, ack)))
     }
 
     fn write(&self) -> io::Result<()> {
@@ -172,10 +175,10 @@ impl Log for LogFiles {
 }
 
 fn config(dir: &Path, options: LogOptions) -> Result<raft_log::Config, DiskError> {
-    let text = dir.to_str().ok_or_else(|| {
+    let path = dir.to_str().ok_or_else(|| {
         DiskError::io("use", dir)(io::Error::other("the path of the data directory must be UTF-8"))
     })?;
-    let mut config = raft_log::Config::new(text);
+    let mut config = raft_log::Config::new(path);
     config.log_cache_max_items = Some(CACHE_ENTRIES_MAX);
     config.log_cache_capacity = Some(options.cache_bytes);
     config.wal.read_buffer_size = Some(READ_BUFFER_BYTES);
@@ -187,13 +190,13 @@ fn config(dir: &Path, options: LogOptions) -> Result<raft_log::Config, DiskError
     Ok(config)
 }
 
-/// Explains why the log cannot be opened. Scans for the damaged file and offset, which the crate's
-/// errors do not include.
+/// Returns an error that explains why the log cannot be opened. Errors from the `raft-log` crate do
+/// not say which file is damaged or at what offset, so this function scans the log to find out.
 fn explain_open_error(dir: &Path, error: io::Error) -> DiskError {
     match repair::find_damage(dir) {
         Err(damage) => damage,
         Ok(()) if error.kind() == io::ErrorKind::InvalidData => {
-            DiskError::missing(dir, format!("a file of the log ({error})"))
+            DiskError::missing(dir, format!("one of the Raft log files ({error})"))
         }
         // All records match their checksums, and raft-log rejects their order.
         Ok(()) if error.kind() == io::ErrorKind::Other => {
@@ -203,8 +206,8 @@ fn explain_open_error(dir: &Path, error: io::Error) -> DiskError {
     }
 }
 
-/// Checks that the entries begin right after the purged ones. They do not if the oldest file is
-/// missing.
+/// Checks that the first stored entry directly follows the last purged entry. A gap means that the
+/// oldest log file is missing.
 fn ensure_no_hole(dir: &Path, log: &RaftLog<LogTypes>) -> Result<(), DiskError> {
     let state = log.log_state();
     let first = LogTypes::next_log_index(state.purged());
@@ -213,6 +216,7 @@ fn ensure_no_hole(dir: &Path, log: &RaftLog<LogTypes>) -> Result<(), DiskError> 
     if found == expected {
         return Ok(());
     }
-    let what = format!("{} of the {expected} entries from {first} on", expected - found);
+    let what =
+        format!("{} of the {expected} log entries that start at index {first}", expected - found);
     Err(DiskError::missing(dir, what))
 }

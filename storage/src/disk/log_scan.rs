@@ -1,10 +1,13 @@
-//! Reads a chunk (one file of the Raft log) record by record, and decides whether the first
-//! unreadable record is certainly a torn write.
+//! Scans a chunk (one file of the Raft log) for the first unreadable record, and determines whether
+//! that record can safely be treated as a torn write.
 //!
-//! A power failure can tear the end of the newest chunk. If the file is cut short, the record was
-//! never acknowledged, since an fsync makes the file's length durable, too. Any other unreadable
-//! record proves nothing: a sector that was never written looks like one that a failing disk lost.
-//! But one that matches its checksum is neither: another version has written it.
+//! A power failure can leave a torn write at the end of the newest chunk. There are three cases:
+//!
+//! - The file ends in the middle of the record. The record was never acknowledged, because an
+//!   fsync would also have made the file's length durable.
+//! - The record matches its checksum. It is intact, but was written by another version of Roster.
+//! - In any other case, the cause is unknown. A sector that was never written looks the same as a
+//!   sector that was lost by a failing disk.
 
 use std::hash::Hasher;
 use std::io;
@@ -21,10 +24,10 @@ const ENTRY_HEAD_BYTES: usize = 4 + 16 + 5;
 /// The size of a record's checksum: a u64 with the CRC in its lower half.
 const CHECKSUM_BYTES: usize = 8;
 
-/// The type of a record that appends an entry.
+/// The record type for appending a log entry.
 const APPEND: u8 = 1;
 
-/// The highest type of a record. Types begin at 0.
+/// The highest valid record type. Types are numbered from 0.
 const TYPE_MAX: u8 = 5;
 
 /// The first unreadable record of a log file.
@@ -62,9 +65,14 @@ fn read_record(rest: &mut &[u8]) -> io::Result<()> {
     RaftLogRecord::<LogTypes>::decode(rest).map(|_| ())
 }
 
-/// Returns whether `rest` begins with a record that matches its checksum. An entry must have the length
-/// that it names, since clients choose much of its content. Other records may have any. Zeros do not
-/// count as a checksum, since a torn write may have millions of them.
+/// Returns whether the bytes in `rest` start with a record that matches its checksum.
+///
+/// The checksum follows the record. If the record is a log entry, its length field determines where
+/// the checksum must be. Searching for the checksum would be unsafe, because a client could embed a
+/// matching checksum in the entry's content. For other kinds of record, a matching checksum is
+/// accepted at any position.
+///
+/// A checksum of zero never counts as a match, since a torn write may contain millions of zeros.
 fn is_intact(rest: &[u8]) -> bool {
     let entry_bytes = match rest.first_chunk::<ENTRY_HEAD_BYTES>() {
         Some(&[0, 0, 0, APPEND, .., a, b, c, d]) => {
@@ -87,7 +95,7 @@ fn is_intact(rest: &[u8]) -> bool {
 /// record follows, or if correcting the length or type makes the checksum match.
 fn is_cut_short(rest: &[u8]) -> bool {
     let another = (1..rest.len()).any(|at| record_begins(&rest[at..]));
-    !another && !is_whole_but_for_its_head(rest)
+    !another && !is_complete_with_damaged_header(rest)
 }
 
 fn record_begins(mut bytes: &[u8]) -> bool {
@@ -95,18 +103,21 @@ fn record_begins(mut bytes: &[u8]) -> bool {
     plausible && read_record(&mut bytes).is_ok()
 }
 
-/// Returns whether the bytes are a complete record with a damaged type or length field: some
-/// correction of these fields makes the checksum match.
-fn is_whole_but_for_its_head(record: &[u8]) -> bool {
+/// Returns whether the bytes are a complete record with a damaged type or length field. To find
+/// out, tries each plausible value for these fields and tests whether the checksum then matches.
+fn is_complete_with_damaged_header(record: &[u8]) -> bool {
     let Some((body, stored)) = record.split_last_chunk::<CHECKSUM_BYTES>() else { return false };
     let stored = u64::from_be_bytes(*stored);
     let matches = |candidate: &[u8]| Crc32fast::hash(candidate) == stored;
     heads(body).any(|candidate| matches(&candidate))
 }
 
-/// Returns copies of a record with every plausible correction of its header. Some copies try each
-/// record type. The others treat the record as a log entry, try each payload kind, and set the
-/// length field to the actual length.
+/// Returns candidate repairs for a record whose header may be damaged. Each candidate is a copy of
+/// the record with a guessed header.
+///
+/// The first candidates try every possible record type. The remaining candidates assume that the
+/// record is a log entry. They try every possible payload type, and set the length field to the
+/// payload's actual length.
 fn heads(body: &[u8]) -> impl Iterator<Item = Vec<u8>> + '_ {
     let typed = (0..=TYPE_MAX).filter(|_| body.len() >= 4).map(|kind| {
         let mut candidate = body.to_vec();

@@ -1,5 +1,5 @@
-//! The Raft log and the vote: openraft's log storage, on top of a [`Log`]. This module decides what
-//! is synced, and who waits for that.
+//! Implements openraft's log storage on top of a [`Log`]. It stores the Raft log and the node's
+//! vote. This module decides which writes are synced to disk, and which calls wait for the sync.
 
 use std::fmt::Debug;
 use std::io;
@@ -19,19 +19,21 @@ use crate::raft_types::{Entry, EntryPayload, LogId, TypeConfig, Vote};
 use crate::volume::Volume;
 use roster_registry::histogram::Histogram;
 
-/// The maximum size of the commands in one read for replication, so that a lagging follower gets
-/// pieces that can be sent within one Raft heartbeat interval.
+/// The maximum total size of the commands returned by one read for replication. It keeps each
+/// message to a lagging follower small enough to be sent within one Raft heartbeat interval.
 const READ_BYTES_MAX: usize = 1024 * 1024;
 
-/// The approximate size of an entry without its command, which counts towards [`READ_BYTES_MAX`].
+/// The approximate size of a log entry, excluding its command. This overhead is added for each
+/// entry when a read is checked against [`READ_BYTES_MAX`].
 const ENTRY_OVERHEAD_BYTES: usize = 128;
 
-/// A write-ahead log. Reads see each change at once. Changes become durable in the order of the
-/// calls, at the latest with the next [`Log::sync`]. After a failed write, all later ones fail.
+/// A write-ahead log. Reads see each change immediately. Changes become durable in the order of the
+/// calls, at the latest with the next [`Log::sync`]. After a failed write, all later writes fail.
 pub trait Log: Send + Sync {
     fn marks(&self) -> LogMarks;
 
-    /// Passes the entries with the indexes `from..to` to `take`, until it returns false.
+    /// Calls the `take` callback for each entry in the index range `from..to`. Stops early if the
+    /// callback returns false.
     fn read(&self, from: u64, to: u64, take: &mut dyn FnMut(Entry) -> bool) -> io::Result<()>;
 
     fn append(&self, entries: Vec<Entry>) -> io::Result<()>;
@@ -40,19 +42,19 @@ pub trait Log: Send + Sync {
 
     fn commit(&self, committed: LogId) -> io::Result<()>;
 
-    /// Removes the entries from this index on.
+    /// Removes the entry at index `from` and all later entries.
     fn truncate(&self, from: u64) -> io::Result<()>;
 
     /// Removes the entries up to `upto`, and frees their space.
     fn purge(&self, upto: LogId) -> io::Result<()>;
 
-    /// Begins to make all changes durable, and answers `ack` when they are.
+    /// Starts syncing all changes to disk, and completes `ack` once they are durable.
     fn sync(&self, ack: Ack) -> io::Result<()>;
 
-    /// Begins to write all changes, without a sync.
+    /// Starts writing all changes to the file, without syncing them.
     fn write(&self) -> io::Result<()>;
 
-    /// Blocks until the writes and syncs that have begun are done.
+    /// Blocks until all pending writes and syncs have completed.
     fn wait_until_written(&self) -> io::Result<()>;
 
     /// The size of the log on disk, in bytes.
@@ -64,7 +66,7 @@ pub trait Log: Send + Sync {
     fn mark_verified(&self) -> io::Result<()>;
 }
 
-/// The vote in a [`Log`], and its last purged, committed and appended entries.
+/// The vote stored in a [`Log`], and the ids of its last purged, committed and appended entries.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct LogMarks {
     pub vote: Option<Vote>,
@@ -94,14 +96,17 @@ impl LogStore {
         Ok((Self { log: log.into(), has_unwritten_commit: Arc::default(), times }, repairs))
     }
 
-    /// Returns whether the log may have lost acknowledged data: this start or an earlier one removed
-    /// a part of it that cannot be proved to be an incomplete write.
+    /// Returns whether the log is unverified, meaning that it may have lost acknowledged data. The
+    /// log becomes unverified when the node removes an unreadable tail at startup but cannot prove
+    /// that the tail was an incomplete write. This status persists across restarts.
     pub fn is_unverified(&self) -> bool {
         self.log.is_unverified()
     }
 
-    /// Records that the log lacks nothing that the node may have acknowledged before its start.
-    /// Waits for queued writes first, since they may be what it lacked.
+    /// Marks the log as verified. A verified log contains every entry that the node may have
+    /// acknowledged before it restarted.
+    ///
+    /// Waits for queued writes first, since they may restore entries that were lost.
     pub fn mark_verified(&self) -> io::Result<()> {
         self.wait_until_written()?;
         self.log.mark_verified()
@@ -129,7 +134,8 @@ impl LogStore {
         &self.times
     }
 
-    /// Reads the entries with the indexes `from..to`: the first, and further ones up to `bytes_max`.
+    /// Reads the entries with the indexes `from..to`, up to a total size of `bytes_max`. The first
+    /// entry is returned even if it is larger.
     pub(super) fn read(&self, from: u64, to: u64, bytes_max: usize) -> io::Result<Vec<Entry>> {
         let mut entries = Vec::new();
         let mut bytes = 0;
@@ -212,9 +218,10 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         self.sync().await
     }
 
-    /// Buffers the committed index, which reaches the file with the next entry or with
-    /// [`Self::write_committed`]. A write of its own would wake the writer thread twice per entry.
-    /// If a crash loses the index, the restarted node waits for the leader to send it again.
+    /// Buffers the committed index. It is written to the file together with the next entry, or by
+    /// [`Self::write_committed`]. Writing it separately would wake the writer thread twice per
+    /// entry. If the index is lost in a crash, the restarted node waits for the leader to send it
+    /// again.
     ///
     /// Skips an index beyond the end of the log. That occurs after a snapshot was installed, and
     /// the snapshot contains all entries up to that index.

@@ -1,4 +1,4 @@
-//! Measurements of the disk and of applying entries, for metrics and quotas.
+//! Statistics about disk activity and applied log entries. They are used for metrics and quotas.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -51,8 +51,9 @@ const APPLY_BOUNDS: &[u64] = &[
 /// Histogram buckets for the number of entries in one batch.
 const BATCH_BOUNDS: &[u64] = &[1, 2, 4, 8, 16, 32, 64, 128, 256, 512];
 
-/// Histogram buckets for the duration of writing one snapshot, in nanoseconds. They are large
-/// because a snapshot is synced in small pieces, so that it does not delay the Raft log's fsyncs.
+/// Histogram buckets for the duration of writing one snapshot, in nanoseconds. The range extends to
+/// minutes because snapshots are deliberately written slowly: they are synced in small pieces to
+/// avoid delaying the Raft log's fsyncs.
 const SNAPSHOT_BOUNDS: &[u64] = &[
     10 * MS,
     50 * MS,
@@ -73,7 +74,7 @@ pub(super) struct Stopwatch(Instant);
 
 #[expect(
     clippy::disallowed_methods,
-    reason = "neither the state nor the order of entries depends on it"
+    reason = "measured times affect neither the state nor the order of entries"
 )]
 impl Stopwatch {
     pub fn start() -> Self {
@@ -85,14 +86,15 @@ impl Stopwatch {
     }
 }
 
-/// Measurements of applying entries.
+/// Metrics about how long the state machine takes to apply log entries, and about batch sizes.
 #[derive(Debug)]
 pub struct ApplyMeasures {
     /// The duration of each batch, in nanoseconds.
     pub times: Histogram,
     /// The number of entries in each batch.
     pub entries: Histogram,
-    /// The total duration of each token's large writes.
+    /// The total time spent applying large writes (writes that change thousands of records),
+    /// grouped by the access token that sent them.
     by_token: Mutex<BTreeMap<TokenName, Duration>>,
 }
 
@@ -107,12 +109,14 @@ impl Default for ApplyMeasures {
 }
 
 impl ApplyMeasures {
-    /// Returns the total duration of a token's large writes.
+    /// Returns the total time spent applying the large writes that were sent with this access
+    /// token. A write is large if it changes thousands of records.
     pub fn time_of(&self, token: &TokenName) -> Duration {
         self.by_token.lock().get(token).copied().unwrap_or_default()
     }
 
-    /// Records a large write, and forgets the tokens that are no longer in `access`.
+    /// Adds the duration of a large write to the total for the token that sent it. Also drops the
+    /// totals of tokens that no longer exist.
     pub(super) fn charge(&self, token: TokenName, since: Stopwatch, access: &Access) {
         let mut by_token = self.by_token.lock();
         *by_token.entry(token).or_default() += since.elapsed();
@@ -128,7 +132,7 @@ impl ApplyMeasures {
 /// Measurements of snapshots.
 #[derive(Debug)]
 pub struct SnapshotMeasures {
-    /// The duration of writing each snapshot, in nanoseconds.
+    /// How long it took to write each snapshot, in nanoseconds.
     pub times: Histogram,
     written_bytes: AtomicU64,
     installed: AtomicU64,
@@ -154,7 +158,7 @@ impl SnapshotMeasures {
         self.installed.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// The size of all snapshots that this node wrote since the start, in bytes.
+    /// The total size of the snapshots that this node has written since it started, in bytes.
     pub fn written_bytes(&self) -> u64 {
         self.written_bytes.load(Ordering::Relaxed)
     }
@@ -165,8 +169,8 @@ impl SnapshotMeasures {
     }
 }
 
-/// Creates a histogram for the nanoseconds from queueing a Raft log append or a vote until it is
-/// durable.
+/// Creates a histogram for the latency of writing Raft log entries and votes, in nanoseconds. The
+/// latency is measured from when a write is queued until it is durable.
 pub(super) fn log_times() -> Histogram {
     Histogram::new(LOG_BOUNDS)
 }

@@ -1,16 +1,21 @@
-//! Prepares the log's directory for opening. A torn tail (the incomplete last write before a crash) is
-//! moved to a separate file; any other unreadable record is reported as damage.
+//! Checks and repairs the log's directory before the log is opened.
 //!
-//! By default, the `raft-log` crate truncates any incomplete record, acknowledged or not, and
-//! removes a last chunk (log file) whose first record is incomplete. Roster disables this
-//! behaviour, and [`prepare`] checks the end of the log before the crate opens it. Normally only
-//! the newest chunk can be torn, since each chunk is synced before the first record of the next one
-//! is written. But if the newest chunk has no complete first record, that sync may not have
-//! happened, so the chunk before it can be torn, too.
+//! A crash can leave the last write incomplete. Such a torn write is moved to a separate file. Any
+//! other unreadable record is reported as damage.
 //!
-//! Nothing is removed that [`Synced`] knows to be durable. An unreadable record beyond that position
-//! may still be damage, unless it is cut short. Its removal leaves the file `UNVERIFIED`, which stays
-//! until the node has made sure that it lacks nothing.
+//! By default, the `raft-log` crate truncates any incomplete record, even an acknowledged one. It
+//! also removes the last log file if that file's first record is incomplete. Roster disables this
+//! behaviour and uses [`prepare`] to check the end of the log instead.
+//!
+//! Normally, only the newest log file (chunk) can contain a torn write, because each file is synced
+//! before the next one is written to. However, if the newest file has no complete record, that sync
+//! may not have happened. The previous file can then contain a torn write too.
+//!
+//! [`Synced`] stores the position up to which the log is durable. Data before that position is
+//! never removed. An unreadable record after that position is removed. If that record was not
+//! simply cut short, the cause could be damage rather than a torn write. In that case, the marker
+//! file `UNVERIFIED` is created. The marker stays until the node has confirmed that no entries are
+//! missing from its log.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read, Write};
@@ -36,7 +41,7 @@ pub struct Repair {
     pub offset: u64,
     /// The number of bytes removed.
     pub bytes: u64,
-    /// The file that these bytes were saved to. It can be deleted.
+    /// The file in which the removed bytes were saved. The file can be deleted.
     pub saved_as: PathBuf,
 }
 
@@ -86,8 +91,8 @@ fn read_from_disk(path: &Path) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Returns the first unreadable record of a log file. An empty file counts as cut short: the node
-/// crashed before it wrote the first record.
+/// Returns the first unreadable record of a log file. An empty file is treated as truncated,
+/// because it means that the node crashed before writing the first record.
 fn torn_tail(bytes: &[u8]) -> Option<Failure> {
     let error = io::Error::other("it is empty");
     let empty = || Failure { offset: 0, is_cut_short: true, is_intact: false, error };
@@ -136,13 +141,13 @@ fn file_name(path: &Path) -> String {
     path.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default()
 }
 
-/// Returns the position in the log at which a chunk begins; `None` if the file is no chunk.
+/// Returns the position in the log at which a chunk begins, or `None` if the file is not a chunk.
 fn position_of(chunk: &Path) -> Option<u64> {
     raft_log::chunked_wal::Config::parse_chunk_file_name(&file_name(chunk)).ok()
 }
 
-/// Truncates the log file `chunk` at `offset`, after saving the bytes from there on durably in a
-/// separate file. Removes `chunk` if `offset` is 0.
+/// Truncates the log file `chunk` at `offset`. The bytes that are cut off are first saved durably
+/// to a separate file. If `offset` is 0, the log file is removed.
 fn set_aside(dir: &Path, chunk: &Path, bytes: &[u8], offset: usize) -> Result<Repair, DiskError> {
     let saved_as = free_name(chunk, offset);
     write_synced(&saved_as, &bytes[offset..], OpenOptions::new().create_new(true))?;
@@ -161,8 +166,8 @@ fn set_aside(dir: &Path, chunk: &Path, bytes: &[u8], offset: usize) -> Result<Re
     })
 }
 
-/// Returns an unused path for the bytes cut off `chunk`. The log does not mistake that name for one
-/// of its own files.
+/// Returns an unused path for saving the bytes that are cut off a log file. The name is chosen so
+/// that it cannot be mistaken for a log file.
 fn free_name(chunk: &Path, offset: usize) -> PathBuf {
     let name = |n: u32| chunk.with_file_name(format!("{}.torn-{offset}-{n}", file_name(chunk)));
     (0..).map(name).find(|path| !path.exists()).expect("some number is free")

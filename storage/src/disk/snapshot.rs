@@ -1,11 +1,14 @@
-//! Snapshots: the whole state in one file, which is also the form in which it is sent to followers.
+//! Snapshot files. A snapshot stores the whole state in one file. The same file is sent to
+//! followers.
 //!
 //! A file gets its final name only when it is complete and synced.
 //!
-//! The previous snapshot's file is kept as a spare, which the next snapshot overwrites. Freeing and
-//! allocating hundreds of megabytes instead would delay the log's syncs by a quarter of a second.
-//! If the spare is still being sent to a follower, it is deleted rather than overwritten, and the
-//! sender reads on through its open handle.
+//! The previous snapshot's file is kept as a spare, and the next snapshot overwrites it. This
+//! avoids freeing and allocating hundreds of megabytes, which would delay syncs of the log by a
+//! quarter of a second.
+//!
+//! If the spare is still being sent to a follower, it is deleted rather than overwritten. The
+//! sender continues reading through its open file handle.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, BufWriter, Write};
@@ -26,21 +29,23 @@ const PREFIX: &str = "snapshot-";
 const SUFFIX: &str = ".roster";
 const UNFINISHED: &str = ".tmp";
 
-/// The file name of the [`Spare`]: an old snapshot that is kept for the next one to overwrite.
+/// The name of the [`Spare`] file. This is an old snapshot file that is kept so that the next
+/// snapshot can overwrite it.
 const SPARE: &str = "snapshot.spare";
 
 /// The buffer size for copying a file.
 const COPY_BYTES: usize = 1024 * 1024;
 
-/// The number of bytes written between two syncs. A disk writes this much in a few milliseconds, so
-/// the log's syncs never wait long.
+/// The number of bytes of a snapshot to write between two syncs. A disk writes this much in a few
+/// milliseconds, so a snapshot never delays the Raft log's syncs for long.
 const PIECE_BYTES: usize = 2 * 1024 * 1024;
 
 /// The alignment for direct I/O, in memory and in the file. Disks have blocks of 512 bytes or 4
 /// KiB.
 const BLOCK_BYTES: usize = 4096;
 
-/// The file name of the snapshot at an index. Names sort like indexes.
+/// Returns the file name of the snapshot at a log index. The names sort in the order of their
+/// indexes.
 pub(super) fn file_name(index: u64) -> String {
     format!("{PREFIX}{index:020}{SUFFIX}")
 }
@@ -74,9 +79,9 @@ impl SnapshotFile {
         Self::finish(dir, state, temp_file, written)
     }
 
-    /// Writes a snapshot of `state`. If `spare` (the file of an old snapshot) is given,
-    /// overwrites that file instead of allocating a new one. The snapshot being replaced becomes
-    /// the next spare.
+    /// Writes a snapshot of `state`. If `spare` (the file of an old snapshot) is given, overwrites
+    /// that file instead of allocating a new one. Afterwards, the file of the previously current
+    /// snapshot is kept as the next spare.
     pub(super) fn write_into(
         dir: &Path,
         state: &AppliedState,
@@ -103,7 +108,7 @@ impl SnapshotFile {
         Self::of(state.snapshot_meta(), temp_file, sum).install(dir)
     }
 
-    /// Loads and verifies the newest snapshot of the directory, and reports the progress to
+    /// Loads and verifies the newest snapshot in the directory, and reports the progress to
     /// `on_progress`. Removes unfinished files that a crash left behind.
     pub fn open_newest(
         dir: &Path,
@@ -147,7 +152,8 @@ impl SnapshotFile {
         Ok(state)
     }
 
-    /// Reads up to `length` bytes from `offset`; fewer at the end of the file, none after it.
+    /// Reads `length` bytes starting at `offset`. Returns fewer bytes if the file ends first, and
+    /// no bytes if `offset` is past the end of the file.
     pub fn read_at(&self, offset: u64, length: usize) -> Result<Vec<u8>, DiskError> {
         let left = usize::try_from(self.bytes.saturating_sub(offset)).unwrap_or(usize::MAX);
         let mut bytes = vec![0; length.min(left)];
@@ -155,7 +161,7 @@ impl SnapshotFile {
         Ok(bytes)
     }
 
-    /// Begins to read the file for a transfer.
+    /// Starts reading the file in order to send it to another node.
     pub fn outgoing(self) -> Outgoing {
         Outgoing { snapshot: self, sent: Checksummed::new(()) }
     }
@@ -165,9 +171,11 @@ impl SnapshotFile {
         e
     }
 
-    /// Returns whether reading or sending the file has failed. The node should then write a new
-    /// snapshot from its state in memory. If it lacks that state, because it could not load this
-    /// snapshot from the leader, it stops instead.
+    /// Returns whether reading or sending the snapshot file has failed.
+    ///
+    /// The node should replace a damaged file by writing a new snapshot from its in-memory state.
+    /// However, if the file came from the leader and could not be loaded, the in-memory state is
+    /// outdated and cannot replace the file. In that case, the node stops.
     pub fn is_damaged(&self) -> bool {
         self.is_damaged.load(Ordering::Relaxed)
     }
@@ -177,8 +185,8 @@ impl SnapshotFile {
         self.meta.last_log_id.map_or(0, |id| id.index)
     }
 
-    /// Gives a written or received file its final name in the directory, and keeps the previous
-    /// snapshot's file as the [`Spare`]. A file from another directory is copied.
+    /// Moves a newly written or received snapshot file to its final name in `dir`, copying it if it
+    /// is in another directory. The previous snapshot's file is kept as the [`Spare`].
     pub(super) fn install(self, dir: &Path) -> Result<Self, DiskError> {
         let name = file_name(self.index());
         let path = dir.join(&name);
@@ -224,11 +232,12 @@ pub struct Outgoing {
 }
 
 impl Outgoing {
-    /// Reads the next piece of up to `length` bytes; `None` at the end. Blocks on disk I/O.
+    /// Reads the next piece of the file, up to `length` bytes. Returns `None` at the end of the
+    /// file. Blocks on disk I/O.
     ///
     /// # Errors
-    /// The file cannot be read, or does not match its checksum. Both set
-    /// [`SnapshotFile::is_damaged`].
+    /// Fails if the file cannot be read or does not match its checksum. In both cases, the file is
+    /// marked as damaged (see [`SnapshotFile::is_damaged`]).
     pub fn read(&mut self, length: usize) -> Result<Option<Vec<u8>>, DiskError> {
         let Self { snapshot, sent } = self;
         if sent.sum().bytes < snapshot.bytes {
@@ -245,8 +254,8 @@ impl Outgoing {
     }
 }
 
-/// A snapshot that is being received. Its file is removed if it is dropped before the end. All
-/// methods block on disk I/O.
+/// A snapshot that is being received. Dropping it before the transfer is complete removes its file.
+/// All methods block on disk I/O.
 pub struct Incoming {
     out: Checksummed<SyncedPieces>,
     temp_file: TempFile,
@@ -265,8 +274,9 @@ impl Incoming {
         self.out.write_all(bytes).map_err(self.temp_file.failed("write"))
     }
 
-    /// Checks that everything was received correctly, and syncs the file. It keeps its temporary
-    /// name until openraft installs it, and is removed if dropped before.
+    /// Checks that everything was received correctly, and syncs the file. The file keeps its
+    /// temporary name until openraft installs it. Dropping the returned snapshot before then
+    /// removes the file.
     pub fn finish(mut self, bytes: u64, checksum: u64) -> Result<SnapshotFile, DiskError> {
         self.out.flush().map_err(self.temp_file.failed("write"))?;
         let sum = self.out.sum();
@@ -293,8 +303,8 @@ struct SyncedPieces {
     direct_io: bool,
     /// The number of bytes written to the file.
     written: u64,
-    /// The data that waits to be written is `buffer[begin..begin + filled]`. `begin` aligns it in
-    /// memory for direct I/O.
+    /// Holds the unwritten data, at `buffer[begin..begin + filled]`. The offset `begin` is chosen
+    /// so that the data has the memory alignment that direct I/O requires.
     buffer: Vec<u8>,
     begin: usize,
     filled: usize,
@@ -307,7 +317,8 @@ impl SyncedPieces {
         Self { file, direct_io: false, written: 0, buffer, begin: 0, filled: 0 }
     }
 
-    /// Creates a writer that uses direct I/O where supported, for data that is not read soon.
+    /// Creates a writer that uses direct I/O where supported. Use this for data that will not be
+    /// read again soon.
     fn direct_io(file: Arc<File>) -> Self {
         let buffer = vec![0; PIECE_BYTES + BLOCK_BYTES];
         match buffer.as_ptr().align_offset(BLOCK_BYTES) {
@@ -360,7 +371,8 @@ fn is_unsupported(e: &io::Error) -> bool {
     matches!(e.kind(), io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported)
 }
 
-/// Writes with direct I/O, then disables it again, since readers of the file use unaligned buffers.
+/// Writes `piece` using direct I/O. Direct I/O is switched off afterwards, because readers of the
+/// file use unaligned buffers.
 fn write_direct(file: &File, piece: &[u8], at: u64) -> io::Result<()> {
     let flags = fcntl_getfl(file)?;
     fcntl_setfl(file, flags | OFlags::DIRECT)?;
@@ -369,7 +381,7 @@ fn write_direct(file: &File, piece: &[u8], at: u64) -> io::Result<()> {
     written
 }
 
-/// A file with a temporary name, removed when dropped. After a rename the removal has no effect.
+/// A temporary file that is deleted when this value is dropped, unless the file has been renamed.
 #[derive(Debug)]
 struct TempFile {
     path: PathBuf,
@@ -416,19 +428,22 @@ fn index_of(name: &str) -> Option<u64> {
     name.strip_prefix(PREFIX)?.strip_suffix(SUFFIX)?.parse().ok()
 }
 
-/// The file of an older snapshot, which the next snapshot overwrites to avoid freeing and
-/// allocating disk space. Has a temporary name, and nothing reads it any more.
+/// An old snapshot file that is reused for the next snapshot. Overwriting the file avoids the cost
+/// of freeing disk space and allocating it again. The file has a temporary name and no longer has
+/// any readers.
 pub(super) struct Spare(TempFile);
 
 impl Spare {
-    /// Returns the directory's spare file for the next snapshot to overwrite.
+    /// Takes the spare file: an old snapshot file that the next snapshot can overwrite.
     ///
-    /// `retired` is the open file of the previous snapshot. The spare must be that same file, and
-    /// `retired` its last reference. Otherwise a transfer to another node may still be reading the
-    /// spare, so this deletes it and returns `None`.
+    /// The spare must not be overwritten while it is being sent to another node. To check this, the
+    /// caller passes `retired`, a handle to the previous snapshot's file. If `retired` is the only
+    /// remaining handle to the spare, the spare is safe to reuse. Otherwise, this function deletes
+    /// the spare and returns `None`.
     ///
-    /// Renames the file first, since other threads may replace the spare when they install a
-    /// snapshot, or delete it when the disk is full.
+    /// The spare is renamed before it is opened, to avoid races with other threads. Another thread
+    /// may replace the spare when it installs a snapshot, or delete the spare when the disk is
+    /// full.
     pub fn take(dir: &Path, retired: Option<Arc<File>>) -> Result<Option<Self>, DiskError> {
         let path = TempFile::name_in(dir);
         match std::fs::rename(dir.join(SPARE), &path) {
@@ -440,20 +455,20 @@ impl Spare {
         let file = Arc::new(opened.map_err(DiskError::io("open", &path))?);
         let spare = TempFile { path, file };
         let inode = |file: &File| {
-            let known =
+            let metadata =
                 file.metadata().map_err(DiskError::io("read the metadata of", &spare.path))?;
-            Ok::<_, DiskError>((known.dev(), known.ino()))
+            Ok::<_, DiskError>((metadata.dev(), metadata.ino()))
         };
         let is_free = match retired.and_then(|file| Arc::try_unwrap(file).ok()) {
-            Some(own) => inode(&own)? == inode(&spare.file)?,
+            Some(retired) => inode(&retired)? == inode(&spare.file)?,
             None => false,
         };
         // If the file is not reused, dropping `spare` deletes it.
         Ok(is_free.then_some(Self(spare)))
     }
 
-    /// Opens the spare file (an old snapshot) that an earlier run of the node left, if any. This
-    /// run has not sent it to any node, so it is safe to overwrite.
+    /// Opens the spare file (an old snapshot) left by a previous node process, if there is one. The
+    /// current process has not sent that file to any node, so it is safe to overwrite.
     pub fn left_behind(dir: &Path) -> Option<Arc<File>> {
         File::open(dir.join(SPARE)).ok().map(Arc::new)
     }
@@ -462,14 +477,16 @@ impl Spare {
         remove(&dir.join(SPARE))
     }
 
-    /// Returns the size in bytes of the old snapshot that is kept for reuse, or 0 if there is none.
+    /// Returns the size in bytes of the old snapshot that is retained for reuse, or 0 if there is
+    /// none.
     pub fn bytes(dir: &Path) -> u64 {
-        std::fs::metadata(dir.join(SPARE)).map_or(0, |known| known.len())
+        std::fs::metadata(dir.join(SPARE)).map_or(0, |metadata| metadata.len())
     }
 }
 
-/// Renames each snapshot older than `newest` to [`SPARE`], which replaces any earlier spare. If a
-/// crash interrupts this, the next start does it again.
+/// Removes the snapshots that are older than `newest`, but keeps one file for the next snapshot to
+/// overwrite. Each old snapshot is renamed to [`SPARE`], so only the last one renamed remains. If a
+/// crash interrupts this function, it runs again at the next startup.
 fn retire_older(dir: &Path, newest: &str) -> Result<(), DiskError> {
     let names = list(dir)?;
     let older = names.iter().filter(|name| index_of(name).is_some() && name.as_str() < newest);

@@ -2,26 +2,29 @@
 //!
 //! ```text
 //! "ROSTSNAP" | format u32
-//! block: the header, msgpack with field names: log id, membership, state hash, level, a summary,
-//!        whether the following blocks are compressed, the parameters of a restore, and the writer
+//! block: the header, msgpack with field names: log id, membership, state hash, cluster version,
+//!        a summary, whether the following blocks are compressed, the parameters of a restore,
+//!        and the build that wrote the file
 //! block: records, msgpack, one after the other; sessions and instances have no field names
 //! ...
-//! 0 u32 | number of records u64 | XXH64 of all before u64
+//! 0 u32 | number of records u64 | XXH64 of all preceding bytes u64
 //! block = length u32 (never 0) | XXH64 of the bytes u64 | bytes
 //! compressed bytes = length of the records u32, little endian | LZ4 block
 //! ```
 //!
-//! A reader verifies the checksum of each block before it decodes the block. At the end it verifies
-//! the checksum of the whole file, that no data follows, and that the state has the same hash as
-//! when it was written.
+//! A reader verifies the checksum of each block before it decodes the block. At the end, it
+//! verifies the checksum of the whole file and checks that there is no trailing data. It also
+//! checks that the loaded state matches the state hash in the header.
 //!
-//! Every format must keep the first two lines, `written_by` and `summary` in the header, and the
-//! checksum at the end. By them any version tells a file of another version from a damaged one, and
-//! stores the backups of a later one.
+//! Every future format must keep the magic bytes, the format number, the header block with its
+//! fields `written_by` and `summary`, and the checksum at the end. With these, any version of
+//! Roster can tell a damaged file from a file written by another version. It can also store backups
+//! written by a later version.
 //!
-//! The first snapshot of a restored cluster contains the backup's blocks unchanged, with the
-//! parameters of the restore in its header. Every node that loads the file repeats the restore.
-//! Copying the blocks is much faster than encoding the restored state.
+//! Restoring a backup converts its records into the state of a new cluster. The new cluster's first
+//! snapshot contains the backup's blocks unchanged, because copying them is much faster than
+//! encoding the converted state. The header holds the parameters for the conversion, such as the
+//! new starting revision. Every node performs the conversion when it loads the file.
 
 use std::fs::File;
 use std::hash::Hasher;
@@ -49,8 +52,8 @@ use roster_registry::version::Version;
 const MAGIC: [u8; 8] = *b"ROSTSNAP";
 const FORMAT: u32 = 1;
 
-/// The size at which a block of records is full, so that the next record begins a new block. Also
-/// the size of the read buffer.
+/// The target size of a block of records in bytes. Once a block reaches this size, the next record
+/// starts a new block. Also used as the size of the read buffer.
 const BLOCK_BYTES: usize = 256 * 1024;
 
 /// The maximum number of threads that decode blocks. More would not help, since a single thread
@@ -70,19 +73,21 @@ struct Header {
     state_hash: u64,
     /// Backups are compressed. Periodic snapshots are not, since they are written and loaded often.
     is_compressed: bool,
-    /// The revision and counts of the state, so that a backup can be described without decoding its
-    /// records.
+    /// The revision and the number of apps, instances and other objects. The summary makes it
+    /// possible to describe a backup without decoding its records.
     summary: Summary,
-    /// Set in the first snapshot of a restored cluster. Its records are an unchanged copy of the
-    /// backup's, so the reader must convert them again, with these restore parameters.
+    /// The restore parameters, present only in the first snapshot of a restored cluster. That
+    /// snapshot's records are copied unchanged from the backup. The reader must use these
+    /// parameters to convert the records into the new cluster's initial state.
     restored: Option<Restored>,
-    /// The cluster's level. A binary with a lower one cannot read the records and rejects the file.
+    /// The cluster version at which the file was written. A binary that does not support this
+    /// version cannot read the records, and rejects the file.
     cluster_version: u32,
     #[serde(default)]
     written_by: Option<Binary>,
 }
 
-/// The part of the header that every format has.
+/// The header fields that are present in every version of the format.
 #[derive(Deserialize)]
 struct Signature {
     written_by: Option<Binary>,
@@ -111,15 +116,17 @@ impl Header {
         }
     }
 
-    /// Returns the state hash of the records as they are stored. In the first snapshot of a
-    /// restored cluster, this is the backup's hash rather than `state_hash`.
+    /// Returns the expected hash of the records in this file, which is normally `state_hash`. The
+    /// first snapshot of a restored cluster contains the backup's records unchanged, so the
+    /// backup's hash is returned for that snapshot.
     fn records_hash(&self) -> u64 {
         self.restored.map_or(self.state_hash, |restored| restored.backup_hash)
     }
 
-    /// Returns `restore`, with `keeps_tokens` cleared if this file comes from an earlier restore
-    /// that dropped the access tokens. The file's records still contain those tokens, and they must
-    /// not come back.
+    /// Adjusts the `restore` options so that discarded access tokens are not brought back.
+    ///
+    /// If this file was created by an earlier restore that discarded the tokens, the file still
+    /// contains the token records. In that case, this method sets `keeps_tokens` to false.
     fn without_dropped_tokens(&self, restore: Restore) -> Restore {
         let has_tokens = self.restored.is_none_or(|earlier| earlier.restore.keeps_tokens);
         Restore { keeps_tokens: restore.keeps_tokens && has_tokens, ..restore }
@@ -131,8 +138,9 @@ impl Header {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Summary {
     pub revision: Revision,
-    /// The revision after which the cluster began. It tells clusters apart, including those that
-    /// began anew or were restored at the same addresses (invariant S15).
+    /// The revision just before the cluster's first log entry. This value also identifies the
+    /// cluster. A recreated or restored cluster gets a different value, even if its nodes have the
+    /// same addresses as before (invariant S15).
     pub began_after: Revision,
     /// The leader's wall clock at the last change, in milliseconds since 1970.
     pub changed_at_ms: u64,
@@ -236,19 +244,19 @@ pub(super) struct Encoder<W> {
 }
 
 impl<W: Write> Encoder<W> {
-    /// Writes the header.
+    /// Creates an encoder and writes the file's header.
     pub fn new(file: W, state: &AppliedState, is_compressed: bool) -> io::Result<Self> {
         Ok(Self {
             out: write_header(file, &Header { is_compressed, ..Header::of(state) })?,
             is_compressed,
-            // Leaves room for the last record, which takes the block beyond `BLOCK_BYTES`.
+            // Leaves space for the last record, which takes the block beyond `BLOCK_BYTES`.
             block: Vec::with_capacity(2 * BLOCK_BYTES),
             records: 0,
         })
     }
 
-    /// Writes a block with the next records. If there are none, ends the file and returns its
-    /// checksum.
+    /// Writes a block with the next records. If no records are left, writes the footer instead and
+    /// returns the file's checksum.
     pub fn write_block(
         &mut self,
         records: &mut impl Iterator<Item = Record>,
@@ -278,7 +286,7 @@ impl<W: Write> Encoder<W> {
 }
 
 /// Writes the first snapshot of a restored cluster by copying the blocks of the backup at `path`.
-/// `state` must be the result of restoring that backup with the parameters `restore`.
+/// `state` must have been restored from the same backup, using the same `restore` parameters.
 pub(super) fn write_restored(
     file: impl Write,
     state: &AppliedState,
@@ -336,7 +344,7 @@ fn write_block(out: &mut impl Write, block: &[u8]) -> io::Result<()> {
     out.write_all(block)
 }
 
-/// Reads a file from its beginning, independently of the position of other readers.
+/// Reads a file from the start, independently of the position of other readers.
 struct FromStart<'a> {
     file: &'a File,
     offset: u64,
@@ -350,18 +358,19 @@ impl Read for FromStart<'_> {
     }
 }
 
-/// Reads a file and keeps track of the offset, for messages about damage.
+/// A file reader that tracks its offset, so that errors can report where the file is damaged.
 struct Checked<'a> {
     path: &'a Path,
     file: &'a File,
     input: Checksummed<BufReader<FromStart<'a>>>,
 }
 
-/// A callback for the progress of reading, called after each block.
+/// A progress callback, called after each block has been read.
 pub(super) type OnProgress<'a> = &'a dyn Fn(LoadProgress);
 
-/// Runs `read` on the file. What looks like damage is another version's work if the whole file matches
-/// its checksum.
+/// Runs the `read` callback on the file. If the callback reports damage but the file matches its
+/// overall checksum, another version of Roster must have written the file. In that case the error
+/// is converted to [`OtherVersion`].
 fn reading<T>(
     path: &Path,
     file: &File,
@@ -400,8 +409,8 @@ pub(super) fn read(
     })
 }
 
-/// Reads and verifies a whole backup, and converts it into the state of a new cluster with the
-/// parameters `restore`.
+/// Reads and verifies a whole backup, and converts it into the state of a new cluster. The
+/// `restore` argument holds the settings for the conversion.
 pub(super) fn restore(path: &Path, file: &File, restore: Restore) -> Result<Catalog, DiskError> {
     reading(path, file, |mut input| {
         let header = input.header()?;
@@ -423,8 +432,8 @@ fn read_catalog(
     Ok((builder.finish(), sum))
 }
 
-/// Like [`read_catalog`], but gives the records the revisions, session ids and fencing tokens of a
-/// new cluster.
+/// Like [`read_catalog`], but for restoring a backup into a new cluster. The revisions, session ids
+/// and fencing tokens in the records are replaced with values for the new cluster.
 fn read_restored(
     input: Checked<'_>,
     header: &Header,
@@ -452,13 +461,14 @@ pub(super) fn verify(path: &Path, file: &File) -> Result<Summary, DiskError> {
     })
 }
 
-/// Reads and verifies only the header of a file of any version, and returns its summary.
+/// Returns the summary from a snapshot file's header. Only the header is read and verified. Works
+/// with every version of the file format.
 pub(super) fn summary(path: &Path, file: &File) -> Result<Summary, DiskError> {
     Ok(Checked::new(path, file).signature()?.summary)
 }
 
-/// Reads all records. One thread reads the file, others verify and decode a block each, and the
-/// calling thread passes the records to `add`.
+/// Reads all records. One thread reads blocks from the file, a pool of threads verifies and decodes
+/// them, and the calling thread passes the records to the `add` callback.
 fn read_records(
     input: Checked<'_>,
     header: &Header,
@@ -526,7 +536,7 @@ fn thread_pool<'scope, In: Send + 'scope, Out: Send + 'scope>(
         (send_block, results)
     };
     let (senders, results): (_, Vec<_>) = (0..count).map(start).unzip();
-    (senders, (0..count).cycle().map_while(move |turn| results[turn].recv().ok()))
+    (senders, (0..count).cycle().map_while(move |worker| results[worker].recv().ok()))
 }
 
 impl Block {
@@ -589,8 +599,8 @@ impl<'a> Checked<'a> {
         }
     }
 
-    /// Reads the format and the bytes of the header.
-    fn beginning(&mut self) -> Result<(u32, Vec<u8>), DiskError> {
+    /// Reads the start of the file, and returns the format number and the encoded header.
+    fn preamble(&mut self) -> Result<(u32, Vec<u8>), DiskError> {
         if self.array()? != MAGIC {
             return Err(self.damaged("it is not a snapshot file"));
         }
@@ -603,7 +613,7 @@ impl<'a> Checked<'a> {
     }
 
     fn header(&mut self) -> Result<Header, DiskError> {
-        let (format, bytes) = self.beginning()?;
+        let (format, bytes) = self.preamble()?;
         if format != FORMAT {
             return Err(self.damaged(format!("it has format {format}, not {FORMAT}")));
         }
@@ -613,7 +623,7 @@ impl<'a> Checked<'a> {
     }
 
     fn signature(mut self) -> Result<Signature, DiskError> {
-        let (_, header) = self.beginning()?;
+        let (_, header) = self.preamble()?;
         rmp_serde::from_slice(&header).map_err(|e| self.damaged(e))
     }
 
@@ -627,8 +637,8 @@ impl<'a> Checked<'a> {
         Ok(self.input.sum().checksum == u64::from_be_bytes(self.array()?))
     }
 
-    /// Reads the next block, or returns `None` at the zero length that follows the last block. Does
-    /// not verify the block's checksum.
+    /// Reads the next block without verifying its checksum. Returns `None` at the end marker, which
+    /// is a block length of zero.
     fn block(&mut self) -> Result<Option<Block>, DiskError> {
         let length = u32::from_be_bytes(self.array()?) as usize;
         if length == 0 {
@@ -665,7 +675,7 @@ impl<'a> Checked<'a> {
         }
         match self.input.read(&mut [0]).map_err(DiskError::io("read", self.path))? {
             0 => Ok(Footer { records, sum: self.input.sum() }),
-            _more => Err(self.damaged("there is data after its end")),
+            _more => Err(self.damaged("it has trailing data")),
         }
     }
 }
@@ -674,7 +684,7 @@ impl<'a> Checked<'a> {
 mod tests {
     use super::*;
 
-    /// A ring is one record, and has up to a million ids.
+    /// A ring is a single record with up to a million ids, so blocks can be very large.
     #[test]
     fn a_block_of_any_size_is_read_back() {
         let block = vec![7; 65 << 20];

@@ -1,4 +1,5 @@
-//! openraft's state machine: has entries [applied](super::applying), and writes and installs snapshots.
+//! The state machine for openraft: [applies](super::applying) entries, and writes and installs
+//! snapshots.
 
 use std::fs::File;
 use std::io;
@@ -22,8 +23,9 @@ use crate::version::{AppliedState, Observer, Published};
 /// The niceness of the thread that writes snapshots: it gets about a tenth of a contended core.
 const WRITING_NICE: i32 = 10;
 
-/// The niceness of the threads that load a snapshot received from the leader: they get a quarter of
-/// a contended core. Loading is more urgent than writing, since this node lags until it is done.
+/// The nice value of the threads that load a snapshot received from the leader. When such a thread
+/// competes for a CPU core, it gets a quarter of the CPU time. Loading a snapshot has a higher
+/// priority than writing one, because this node lags behind until the snapshot is loaded.
 const INSTALLING_NICE: i32 = 5;
 
 /// The maximum number of log entries that are applied as one batch. Readers see an entry only once
@@ -37,8 +39,9 @@ type RaftSnapshot = alias::SnapshotOf<TypeConfig, SnapshotFile>;
 pub struct SnapshotStore {
     dir: Arc<Path>,
     newest: Arc<Mutex<Option<SnapshotFile>>>,
-    /// The open file of the previous snapshot, which the next snapshot may overwrite (see
-    /// [`Spare`]). Its reference count shows whether it is still being sent to another node.
+    /// A handle to the previous snapshot file. The file may be reused for the next snapshot (see
+    /// [`Spare`]). The reference count of the `Arc` shows whether the file is still being sent to
+    /// another node.
     retired: Arc<Mutex<Option<Arc<File>>>>,
     measures: Arc<SnapshotMeasures>,
 }
@@ -49,7 +52,7 @@ impl SnapshotStore {
         self.newest.lock().clone()
     }
 
-    /// Measurements of the snapshots written and installed since the start.
+    /// Returns measurements of the snapshots written and installed since the node started.
     pub fn measures(&self) -> &SnapshotMeasures {
         &self.measures
     }
@@ -69,13 +72,14 @@ impl SnapshotStore {
         }
     }
 
-    /// Returns the size in bytes of the spare file: an old snapshot that is kept for the next one
-    /// to overwrite.
+    /// Returns the size of the spare file in bytes. The spare file is an old snapshot file that
+    /// will be reused for the next snapshot.
     pub fn spare_bytes(&self) -> u64 {
         Spare::bytes(&self.dir)
     }
 
-    /// Frees disk space by deleting the old snapshot that was kept for the next one to overwrite.
+    /// Frees disk space by deleting the spare file. The spare file is an old snapshot file that
+    /// would be reused for the next snapshot.
     pub fn delete_spare(&self) -> Result<(), DiskError> {
         self.retired.lock().take();
         Spare::remove(&self.dir)
@@ -116,7 +120,8 @@ impl StateMachine {
         Ok(Self::begin(dir, observer, newest))
     }
 
-    /// Creates the state machine from `newest`, the directory's newest snapshot and its loaded state.
+    /// Creates the state machine from an already loaded snapshot, which must be the newest one in
+    /// the directory.
     pub(super) fn begin(
         dir: &Path,
         observer: Arc<dyn Observer>,
@@ -145,7 +150,7 @@ impl StateMachine {
         self.snapshots.clone()
     }
 
-    /// Measurements of applying entries.
+    /// Returns the metrics that are recorded while log entries are applied.
     pub fn applying(&self) -> Arc<ApplyMeasures> {
         self.applier.measures.clone()
     }
@@ -181,7 +186,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         self.wait_until_loaded().await?;
         let mut batches = entries.ready_chunks(limit!(APPLY_BATCH_MAX));
         while let Some(batch) = batches.next().await {
-            may_stall!("the state machine stood still");
+            may_stall!("the state machine stalled");
             self.applier.apply(batch).await?;
         }
         Ok(())
@@ -214,7 +219,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let installed = world::blocking(move || snapshots.install(snapshot)).await??;
         let Applier { published, observer, .. } = self.applier.clone();
         self.loading = Some(world::thread("snapshot", INSTALLING_NICE, async move {
-            may_stall!("the loading of a received snapshot stood still");
+            may_stall!("loading a received snapshot stalled");
             let state = installed.read().inspect_err(|error| {
                 if let DiskError::OtherVersion(snapshot) = error {
                     observer.cannot_read(snapshot);
@@ -236,11 +241,11 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 }
 
-/// Writes one snapshot of an immutable version of the state, while the state machine goes on
-/// applying entries. Can be used only once.
+/// Writes one snapshot of an immutable version of the state, while the state machine continues to
+/// apply entries. Can be used only once.
 pub struct SnapshotBuilder {
-    /// The state to write. The writing thread takes it and also drops it, since dropping the last
-    /// reference may free a million records.
+    /// The state to write. It is moved to the thread that writes the snapshot, and is dropped
+    /// there. Dropping the last reference can be slow, because it may free a million records.
     state: Option<io::Result<Arc<AppliedState>>>,
     snapshots: SnapshotStore,
     observer: Arc<dyn Observer>,
@@ -257,7 +262,7 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
         let observer = self.observer.clone();
         let writing = world::thread("snapshot", WRITING_NICE, async move {
             observer.before_snapshot(state.version.revision()).await;
-            may_stall!("the writing of a snapshot stood still");
+            may_stall!("writing a snapshot stalled");
             snapshots.write(&state)
         })?;
         Ok(snapshot(writing.await??))

@@ -1,5 +1,5 @@
-//! The file `SYNCED` beside the log: the position up to which the log is known to be durable. A log
-//! that ends before this position has lost acknowledged data.
+//! The file `SYNCED` in the log's directory stores a high-water mark: the position up to which the
+//! log is known to be durable. A log that ends before this position has lost acknowledged data.
 //!
 //! The position is written after each fsync of the log, but is not synced itself, which would double
 //! the cost of a write. So it is exact after a crash of the process, and may be too low after a
@@ -14,12 +14,15 @@ use super::{DiskError, fsync_dir};
 
 const FILE: &str = "SYNCED";
 
-/// The open file. Positions count the bytes of all chunks (files) that the log has ever had.
+/// An open `SYNCED` file, which stores the position up to which the Raft log is durable. The
+/// position is a byte offset from the start of the log. It counts the bytes of all log files,
+/// including deleted ones.
 #[derive(Debug)]
 pub(super) struct Synced(File);
 
 impl Synced {
-    /// Returns the position that the file in `dir` has; 0 if it is missing or damaged.
+    /// Reads the `SYNCED` file in `dir`, and returns the byte offset up to which the log is known
+    /// to be durable. Returns 0 if the file is missing or damaged.
     pub fn read(dir: &Path) -> Result<u64, DiskError> {
         let path = dir.join(FILE);
         match std::fs::read(&path) {
@@ -42,14 +45,14 @@ impl Synced {
         Ok(Self(file))
     }
 
-    /// Records that the log is durable up to `position`. A failure leaves the earlier position,
-    /// which is still true.
+    /// Records that the log is durable up to `position`. Write errors are ignored, because the file
+    /// then keeps the previous position, and a position that is too low is safe.
     pub fn advance(&self, position: u64) {
         drop(self.0.write_all_at(encode(position).as_flattened(), 0));
     }
 }
 
-/// Returns the position and its complement, by which damage is noticed.
+/// Encodes the position followed by its bitwise complement, which serves to detect damage.
 fn encode(position: u64) -> [[u8; 8]; 2] {
     [position, !position].map(u64::to_be_bytes)
 }

@@ -3,14 +3,16 @@
 //!
 //! ```text
 //! header:   format u8 | from u64 | upto u64 | parts u32 | uncompressed length of the body u32
-//! body:     the changes, compressed in the LZ4 block format. Each as `Change::write_at_most`
-//!           writes it
+//! body:     the changes, each encoded by `Change::write_at_most`, compressed together in the
+//!           LZ4 block format
 //! checksum: XXH64 of the header and the body, u64
 //! ```
 //!
-//! A block is split into parts, each a value in sled. The block's header states the range of
-//! revisions that it covers, including revisions without changes that clients can see. So a reader
-//! can tell from the block alone that no change in this range is missing.
+//! A block is split into parts, and each part is stored as one sled value.
+//!
+//! The header states the range of revisions that the block covers. This range includes revisions
+//! that produced no client-visible change. A reader can therefore tell from the block alone that no
+//! change in the range is missing.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -22,16 +24,16 @@ use super::keys::{FORMAT, Key, Mark, Rest, Row, Unreadable};
 use roster_registry::events::Change;
 use roster_registry::names::Revision;
 
-/// The maximum encoded size of one log entry's changes, which also bounds the uncompressed size of
-/// a block. Larger changes are not stored, see [`super::GapReason::TooLarge`].
+/// The maximum encoded size of one log entry's changes. This also bounds the uncompressed size of a
+/// block. Larger changes are not stored (see [`super::GapReason::TooLarge`]).
 pub(super) const CHANGE_BYTES_MAX: usize = 64 * 1024 * 1024;
 
-/// The highest ratio that the LZ4 format can reach between a body and its compressed bytes.
+/// The highest compression ratio that the LZ4 format can reach.
 const EXPANSION_MAX: usize = 255;
 
 /// The maximum capacity that a [`Builder`]'s buffer keeps for the next block. Enough for all but
 /// unusually large blocks.
-const KEPT_BYTES: usize = 1024 * 1024;
+const RETAINED_CAPACITY_BYTES: usize = 1024 * 1024;
 
 /// A block that is being filled.
 #[derive(Debug)]
@@ -49,11 +51,11 @@ impl Builder {
         Self { from, upto: from, raw: Vec::new(), marks: BTreeSet::new(), walls: None }
     }
 
-    /// Starts the next block and reuses this one's buffer.
+    /// Resets the builder to start the next block. The existing buffer is reused.
     pub fn start_after(&mut self, from: Revision) {
         let mut raw = std::mem::take(&mut self.raw);
         raw.clear();
-        raw.shrink_to(KEPT_BYTES);
+        raw.shrink_to(RETAINED_CAPACITY_BYTES);
         *self = Self { raw, ..Self::starting_after(from) };
     }
 
@@ -71,7 +73,7 @@ impl Builder {
         self.raw.len()
     }
 
-    /// Adds the next change, given together with its encoding.
+    /// Adds the next change to the block. `encoded` is the serialized form of that change.
     pub fn push(&mut self, change: &Change, encoded: &[u8]) {
         self.raw.extend_from_slice(encoded);
         self.upto = change.at.revision;

@@ -20,8 +20,8 @@ use crate::disk::fsync_dir;
 use crate::volume::Volume;
 use roster_registry::names::Revision;
 
-/// The number of consecutive attempts to open the directory that may end in a crash or kill of the
-/// process. After that many, the directory counts as damaged and is set aside.
+/// If the process crashes or is killed this many times in a row while opening the history
+/// directory, the directory is treated as damaged and set aside.
 pub const OPENINGS_MAX: u32 = 5;
 
 /// The number of damaged directories to keep. Older ones are deleted.
@@ -32,13 +32,14 @@ pub(super) struct Contents {
     pub store: Section,
     pub rows: Vec<Row>,
     pub gap_records: Vec<(Revision, GapRecord)>,
-    /// The first revision of each block whose row is unreadable. The next [`super::History::sync`]
-    /// deletes these blocks.
+    /// The blocks whose index row is unreadable, each identified by its first revision. The next
+    /// [`super::History::sync`] deletes these blocks.
     pub lost: Vec<Revision>,
 }
 
-/// Opens the directory of the event history. A damaged one is renamed and replaced by an empty one.
-/// Adds messages for the operator to `notes`.
+/// Opens the directory that holds the event history. If the history is damaged, renames the
+/// directory and creates an empty directory in its place. Adds messages for the operator to
+/// `notes`.
 pub(super) fn open(
     volume: &dyn Volume,
     dir: &Path,
@@ -104,7 +105,10 @@ fn read(dir: &Path, store: Section, notes: &mut Vec<String>) -> Result<Contents,
     let mut gap_records = Vec::new();
     let mut lost = Vec::new();
     let mut unreadable = |what: &str, key: &[u8], why: Unreadable| {
-        notes.push(format!("{what} {key:02x?} of the history in {}: {why}", dir.display()));
+        notes.push(format!(
+            "cannot read {what} key {key:02x?} in the history in {}: {why}",
+            dir.display()
+        ));
     };
     for (key, value) in store.all(&Key::all_rows())? {
         match Row::read(&key, &value) {
@@ -138,11 +142,15 @@ fn damage_marker(dir: &Path) -> Option<String> {
         return Some(why);
     }
     let tries = tries(&sibling_path(dir, "opening"));
-    (tries >= OPENINGS_MAX).then(|| format!("{tries} attempts to open it did not finish"))
+    (tries >= OPENINGS_MAX).then(|| {
+        format!(
+            "the process crashed or was killed {tries} times in a row while opening the history"
+        )
+    })
 }
 
 fn tries(opening: &Path) -> u32 {
-    fs::read_to_string(opening).ok().and_then(|text| text.trim().parse().ok()).unwrap_or(0)
+    fs::read_to_string(opening).ok().and_then(|count| count.trim().parse().ok()).unwrap_or(0)
 }
 
 /// Renames a damaged history directory to `<directory>.damaged-<n>`, and removes the marker files

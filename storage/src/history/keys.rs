@@ -1,19 +1,20 @@
-//! The records that the history stores in sled. All are in one tree and numbers are big endian. The
-//! first byte of a key is the kind of record, so records of one kind are adjacent, in the order of
-//! revisions. On disk, each key has the number of its history before that (`section.rs`).
+//! The records that the history stores in sled. All records are in one tree, and numbers are big
+//! endian. The first byte of a key identifies the kind of record, so records of one kind are
+//! adjacent and sorted by revision. On disk, each key also has a prefix that identifies the history
+//! it belongs to (see `section.rs`).
 //!
 //! | record | key | value |
 //! |---|---|---|
-//! | a part of a block | `B`, first revision u64, part u32 | at most [`super::Sizes::value_bytes`] of the format in `block.rs` |
-//! | a block's row: its metadata, available without reading it | `R`, first revision u64 | [`Row`] |
+//! | a part of a block | `B`, first revision u64, part u32 | up to [`super::Sizes::value_bytes`] bytes of the encoded block (see `block.rs`) |
+//! | a block's metadata, which can be read without loading the block | `R`, first revision u64 | [`Row`] |
 //! | the reason for a gap | `G`, first revision u64 | [`GapRecord`] |
 //!
-//! The value of a row: format (u8), last revision (u64), number of parts (u32), size in bytes (u64),
-//! oldest and newest wall time (u64 each), number of marks (u32), the [`Mark`]s (u32 each), checksum
-//! (u64).
+//! A metadata record contains: format (u8), last revision (u64), number of parts (u32), size in
+//! bytes (u64), oldest and newest wall-clock time (u64 each), number of hashes (u32), the hashes of
+//! the app and lock names in the block (u32 each, see [`Mark`]), and checksum (u64).
 //!
-//! The value of a gap record: format (u8), last revision (u64), reason (u8), checksum (u64). Both
-//! checksums are the XXH64 of the key and the preceding fields.
+//! A gap record contains: format (u8), last revision (u64), reason (u8), and checksum (u64). In
+//! both kinds of record, the checksum is the XXH64 of the key and the preceding fields.
 
 use std::ops::RangeInclusive;
 
@@ -28,15 +29,15 @@ use roster_registry::names::{AppName, LockKey, LockKind, Revision};
 /// that it does not know.
 pub(super) const FORMAT: u8 = 1;
 
-/// The first bytes of keys. Never change them.
+/// The prefix byte of each kind of key. These values are stored on disk and must never change.
 mod kind {
     pub const PART: u8 = b'B';
     pub const GAP_RECORD: u8 = b'G';
     pub const ROW: u8 = b'R';
 }
 
-/// The sled key of a record. `first` is the first revision of the block or gap that the record
-/// belongs to.
+/// The key of a record in the sled database. Each record describes either a block of stored changes
+/// or a gap (a range of missing revisions). `first` is the first revision of that block or gap.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Key {
     Part { first: Revision, part: u32 },
@@ -74,8 +75,8 @@ impl Key {
         }
     }
 
-    /// Returns the range of sled keys that hold the data of all blocks whose first revision is in
-    /// the range `first`.
+    /// Returns the range of sled keys that store the data for a range of blocks. Each block is
+    /// identified by its first revision, and `first` is the range of these revisions.
     pub fn parts(first: RangeInclusive<Revision>) -> RangeInclusive<Vec<u8>> {
         let (start, end) = first.into_inner();
         Self::Part { first: start, part: 0 }.bytes()
@@ -91,12 +92,13 @@ impl Key {
     }
 }
 
-/// The number of different [`Mark`]s that lock names are hashed to. Changing it changes the format,
-/// since readers must compute the same marks as the writer.
+/// The number of possible hash values ([`Mark`]s) for lock names. This number is part of the
+/// on-disk format, because readers must compute the same hashes as the writer.
 const LOCK_MARKS: u32 = 512;
 
-/// A hash of the name of an app or a lock. A block's [`Row`] lists the marks of all its changes, so
-/// a reader can skip a block whose row lacks the mark that it looks for.
+/// A hash of an app or lock name. Each block's index record ([`Row`]) contains these hashes for all
+/// changes in the block. Readers use them to skip blocks that have nothing about the app or lock
+/// they are looking for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Mark(pub u32);
 
@@ -105,8 +107,10 @@ impl Mark {
         Self(XxHash64::oneshot(0, app.as_str().as_bytes()) as u32)
     }
 
-    /// Hashes a lock's name to one of only [`LOCK_MARKS`] values. A block's index row lists the
-    /// hashes of its locks and must stay small, even if one log entry releases 10,000 locks.
+    /// Hashes a lock's name to a number below [`LOCK_MARKS`].
+    ///
+    /// The index record of each history block stores the hashes of all locks in the block. Having
+    /// few possible hashes keeps that record small, even if one log entry releases 10,000 locks.
     pub fn of_lock(lock: &LockKey) -> Self {
         let seed = match lock.kind {
             LockKind::Lock => 1,
@@ -115,8 +119,9 @@ impl Mark {
         Self(XxHash64::oneshot(seed, lock.name.as_str().as_bytes()) as u32 % LOCK_MARKS)
     }
 
-    /// Returns the name hash of the app or lock that the event is about. Other events, such as those
-    /// of tokens, share one mark, since a block without marks counts as having no events.
+    /// Returns a hash of the name of the app or lock that the event is about. All other events,
+    /// such as token changes, share one fixed hash. Every event needs a hash, because a history
+    /// block with no hashes is treated as having no events.
     pub fn of_event(event: &Event) -> Self {
         let named = event.lock().map(Self::of_lock).or_else(|| event.app().map(Self::of));
         named.unwrap_or(Self(LOCK_MARKS))
@@ -127,7 +132,7 @@ impl Mark {
 /// that readers get the block's metadata without reading the block.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Row {
-    /// The revision before the first one that the block covers.
+    /// The exclusive start of the block's revision range. The block begins at revision `from + 1`.
     pub from: Revision,
     /// The last revision that the block covers.
     pub upto: Revision,
@@ -135,10 +140,13 @@ pub(super) struct Row {
     pub parts: u32,
     /// The size of the block in bytes.
     pub bytes: u64,
-    /// The lowest and highest wall time of the block's changes, 0 if there are none.
+    /// The earliest wall-clock timestamp among the block's changes, or 0 if the block has no
+    /// changes.
     pub oldest_ms: u64,
+    /// The latest wall-clock timestamp among the block's changes, or 0 if the block has no changes.
     pub newest_ms: u64,
-    /// The name hashes of the apps and locks that the block's changes affect, in ascending order.
+    /// Identifies the apps and locks that are affected by the changes in this block. Each element
+    /// is the hash of a name. The hashes are sorted in ascending order.
     pub marks: Box<[Mark]>,
 }
 
@@ -186,8 +194,8 @@ impl Row {
     }
 }
 
-/// A stored record of a gap, a range of revisions that the history lacks. The gap's first revision
-/// is in the record's key.
+/// A stored record of a gap: a range of revisions that is missing from the history. The gap's first
+/// revision is in the record's key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct GapRecord {
     /// The last missing revision.
@@ -222,7 +230,7 @@ pub(super) fn after(revision: Revision) -> Revision {
     Revision(revision.0.saturating_add(1))
 }
 
-/// The previous revision, `None` for 0.
+/// Returns the previous revision, or `None` if `revision` is 0.
 pub(super) fn before(revision: Revision) -> Option<Revision> {
     revision.0.checked_sub(1).map(Revision)
 }
@@ -262,15 +270,15 @@ pub(super) enum Unreadable {
     Checksum,
     #[error("it is cut short")]
     Short,
-    #[error("something follows its end")]
+    #[error("it has trailing bytes")]
     Long,
-    #[error("its key is of another kind")]
+    #[error("its key belongs to a different kind of record")]
     Key,
-    #[error("it covers the revisions after {from} up to {upto}")]
+    #[error("it has an unexpected revision range: after {from}, up to {upto}")]
     Range { from: Revision, upto: Revision },
-    #[error("its reason {0} is unknown")]
+    #[error("it has an unknown gap reason code: {0}")]
     Reason(u8),
-    #[error("it would be {0} bytes large")]
+    #[error("its uncompressed size of {0} bytes is implausible")]
     Size(usize),
     #[error("it cannot be decompressed: {0}")]
     Compression(#[from] lz4_flex::block::DecompressError),
@@ -278,13 +286,14 @@ pub(super) enum Unreadable {
     Change(#[from] rmp_serde::decode::Error),
     #[error("revision {0} is out of order or outside the block's range")]
     Order(Revision),
-    /// The store does not return it.
+    /// The data could not be read from the store.
     #[error("{0}")]
     Lost(String),
 }
 
 impl Unreadable {
-    /// Returns whether it is not damaged: these faults are found only behind a right checksum.
+    /// Returns whether this error means that another version of Roster wrote the data, as opposed
+    /// to the data being damaged. Such errors occur only for data whose checksum is valid.
     pub fn is_of_other_version(&self) -> bool {
         matches!(self, Self::Format(_) | Self::Change(_))
     }

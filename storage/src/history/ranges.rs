@@ -1,6 +1,8 @@
-//! An in-memory index of the revisions that the event history has on disk. The history stores
-//! consecutive changes in blocks. The index has the [`Row`] (metadata) of each block, in order, and
-//! the reasons for the gaps between the blocks.
+//! An in-memory index of the revisions that the event history has on disk.
+//!
+//! The history stores consecutive changes in blocks. The index holds each block's metadata (a
+//! [`Row`]), sorted by revision. If revisions are missing between two blocks, the index also
+//! records why they are missing.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,7 +16,7 @@ pub(super) struct Coverage {
     /// The metadata of the history's blocks (runs of consecutive changes), keyed by the revision
     /// just before each block. Blocks never overlap.
     rows: BTreeMap<Revision, Arc<Row>>,
-    /// The reasons for gaps, by the first missing revision.
+    /// The reason for each gap in the history, keyed by the gap's first revision.
     gap_records: BTreeMap<Revision, GapRecord>,
     /// The total size of all blocks in bytes, compressed.
     bytes: u64,
@@ -31,8 +33,8 @@ pub(super) enum Lookup {
 }
 
 impl Coverage {
-    /// Adds the metadata (row) of a block, or replaces the row that begins at the same revision.
-    /// Returns the new row as an error if it overlaps another one.
+    /// Adds a block's metadata (its row), replacing any row that begins at the same revision. If
+    /// the new row overlaps another row, it is not added and is returned as the error.
     pub fn insert(&mut self, row: Row) -> Result<(), Row> {
         let before = self.rows.range(..row.from).next_back();
         let next = self.rows.range(after(row.from)..).next();
@@ -58,14 +60,16 @@ impl Coverage {
         self.gap_records.insert(first, record);
     }
 
-    /// Removes the recorded reasons for the gaps that begin at these revisions.
+    /// Removes the records that explain why ranges of revisions are missing from the history.
+    /// `firsts` contains the first revision of each range.
     pub fn remove_gap_records(&mut self, firsts: &[Revision]) {
         for first in firsts {
             self.gap_records.remove(first);
         }
     }
 
-    /// Returns the first revision of each recorded gap that ends at or before `floor`.
+    /// Finds the recorded gaps (ranges of missing revisions) that end at or before the revision
+    /// `floor`. Returns the first revision of each gap.
     pub fn gap_records_before(&self, floor: Revision) -> Vec<Revision> {
         self.gap_records
             .iter()
@@ -94,7 +98,7 @@ impl Coverage {
         self.rows().next_back().map(|row| row.upto)
     }
 
-    /// Returns the block or gap that contains the revision after `revision`.
+    /// Returns the block or gap that contains `revision + 1`.
     pub fn following(&self, revision: Revision) -> Lookup {
         match self.rows.range(..=revision).next_back() {
             Some((_, row)) if row.upto > revision => Lookup::Covered(row.clone()),
@@ -108,7 +112,9 @@ impl Coverage {
         }
     }
 
-    /// Returns the block or gap that contains `revision`, for reading backwards from there.
+    /// Looks up `revision` for a backward read of the history. Returns the block of changes that
+    /// contains the revision. If the revision is not stored, returns the range of missing revisions
+    /// that ends with it.
     pub fn leading_to(&self, revision: Revision) -> Lookup {
         match self.rows.range(..revision).next_back() {
             Some((_, row)) if row.upto >= revision => Lookup::Covered(row.clone()),
@@ -117,8 +123,8 @@ impl Coverage {
         }
     }
 
-    /// Returns the ranges of revisions that the history has without a gap, oldest first. Each is a
-    /// pair of its first and last revision.
+    /// Returns the contiguous ranges of revisions stored in the history, oldest first. Each range
+    /// is an inclusive `(first, last)` pair.
     pub fn ranges(&self) -> Vec<(Revision, Revision)> {
         let mut ranges: Vec<(Revision, Revision)> = Vec::new();
         for row in self.rows() {
@@ -137,7 +143,8 @@ impl Coverage {
         between.map(|(after, upto)| self.gap(after, upto)).collect()
     }
 
-    /// Returns the gap for the revisions in `(after, upto]`, with the reason why they are missing.
+    /// Returns a [`Gap`] that describes the missing revisions in `(after, upto]`, including the
+    /// reason why they are missing.
     pub fn gap(&self, after: Revision, upto: Revision) -> Gap {
         let reason = if self.rows.first_key_value().is_some_and(|(floor, _)| upto <= *floor) {
             GapReason::BeyondRetention
@@ -158,8 +165,8 @@ impl Coverage {
         (record.upto >= revision).then_some(record)
     }
 
-    /// Returns the recorded reason for a gap between two blocks. If none was recorded, a block must
-    /// have been lost, so the reason is damage.
+    /// Returns the recorded reason for a gap between two blocks. Returns [`GapReason::Damaged`] if
+    /// no reason was recorded, because a block must then have been lost.
     fn reason_within(&self, after: Revision, upto: Revision) -> GapReason {
         let mut gap_records = self.gap_records.range(..=upto).rev();
         let found = gap_records.find(|(_, record)| record.upto > after);

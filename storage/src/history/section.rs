@@ -1,4 +1,5 @@
-//! Several histories in one database. Each has a section: the keys that begin with its number.
+//! Stores several histories in one database. Each history has its own section: the keys that are
+//! prefixed with its number.
 
 use std::ops::RangeInclusive;
 use std::sync::{Arc, OnceLock};
@@ -8,18 +9,21 @@ use parking_lot::Mutex;
 use super::HistoryError;
 use super::store::{Batch, Pairs, Store, StoreError};
 
-/// An open database, which is closed with the last of its sections.
+/// An open database that several event histories share. It is closed when the last `Section` that
+/// refers to it is dropped.
 struct Database {
     /// `None` only while the database is being dropped.
     store: Option<Box<dyn Store>>,
-    /// Held during a write: one batch, one sync (see `sled_store.rs`).
+    /// Serializes writes, so that each batch is synced to disk before the next batch is written.
+    /// See `sled_store.rs` for the reason.
     writing: Mutex<()>,
-    /// The error that has disabled the database, and so all its histories.
+    /// The error that disabled the database, if any. It also disables every history that is stored
+    /// in the database.
     failed: OnceLock<HistoryError>,
 }
 
 impl Drop for Database {
-    /// Closes sled. After an error it leaves sled open, since closing it could hang.
+    /// Closes sled, unless an error has occurred. Closing sled after an error could hang.
     fn drop(&mut self) {
         if self.failed.get().is_none()
             && let Some(store) = self.store.take()
@@ -30,14 +34,16 @@ impl Drop for Database {
     }
 }
 
-/// The records of one history. Its methods are those of [`Store`], with keys that lack the number.
+/// The part of a shared database that stores one event history. A section has the same methods as
+/// [`Store`]. It prefixes every key with `number`, which keeps its keys separate from those of
+/// other sections.
 pub(super) struct Section {
     database: Arc<Database>,
     number: u8,
 }
 
 impl Section {
-    /// Returns the sections of a store, from number 0.
+    /// Returns all sections of a store, starting with number 0.
     pub fn all_of(store: Box<dyn Store>) -> impl Iterator<Item = Self> {
         let (writing, failed) = Default::default();
         let database = Arc::new(Database { store: Some(store), writing, failed });

@@ -1,19 +1,23 @@
-//! A wrapper around sled that turns all its failures, panics included, into errors.
+//! A wrapper around the sled database that turns all its failures, including panics, into errors.
 //!
-//! - A panic inside sled is reported as damage. After a panic, sled is never called again, not even
-//!   to close it, since the call could hang.
-//! - sled's `flush` writes its buffers with sync_file_range, which does not protect against a power
-//!   failure. So each flush is followed by an fdatasync of sled's data file, through a handle of
-//!   our own. Opening the store syncs the directory entries of sled's files, and the file `conf`,
-//!   which sled writes once and never syncs.
-//! - **One batch, one sync.** sled frees a segment of its file once newer copies of the segment's
-//!   content are flushed, and then overwrites it. If the segment were reused before the newer
-//!   copies are synced, a power failure could lose both. So only one batch is written between two
-//!   syncs, and sled is not flushed until the whole batch is written. For the same reason sled's
-//!   background flusher is disabled.
-//! - A page of sled holds up to 17 values. sled would write a page larger than a quarter of a
-//!   segment to a separate file, which is never synced; [`super::Sizes`] keeps pages smaller than
-//!   that.
+//! A panic inside sled is treated as database corruption. After a panic, sled is never called
+//! again, not even to close it, because the call could hang.
+//!
+//! # Durability
+//!
+//! sled's `flush` writes its buffers with `sync_file_range`, which does not protect against a power
+//! failure. The wrapper therefore calls `fdatasync` on sled's data file after each flush, using its
+//! own file handle. When the store is opened, the wrapper syncs the directory entries of sled's
+//! files. It also syncs the file `conf`, which sled writes once and never syncs.
+//!
+//! sled divides its data file into segments. It reuses a segment as soon as newer copies of the
+//! segment's data have been flushed. If those copies are not synced yet, a power failure could lose
+//! both the old and the new data. To prevent this, the wrapper writes only one batch between two
+//! syncs, and does not flush until the whole batch is written. It also disables sled's background
+//! flusher.
+//!
+//! sled stores up to 17 values in one page. If a page is larger than a quarter of a segment, sled
+//! writes it to a separate file that is never synced. [`super::Sizes`] keeps pages below that size.
 
 use std::any::Any;
 use std::fs::File;

@@ -1,4 +1,4 @@
-//! The ordered map on disk in which a history keeps its blocks.
+//! The ordered key-value store that holds the event history on disk.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -11,7 +11,7 @@ pub enum StoreError {
     /// Data on the disk is unreadable.
     #[error("damaged: {0}")]
     Damaged(String),
-    /// Data matches its checksum, and is unreadable all the same.
+    /// Data matches its checksum but cannot be decoded, so another version must have written it.
     #[error("{0}")]
     OtherVersion(String),
     /// sled panicked and must not be called again.
@@ -24,7 +24,7 @@ pub enum StoreError {
 /// Keys and their values, in the order of the keys.
 pub type Pairs = Vec<(Vec<u8>, Vec<u8>)>;
 
-/// An open map from bytes to bytes. All methods wait for the disk.
+/// An ordered key-value store on disk. All methods may block on disk I/O.
 pub trait Store: Send + Sync {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, StoreError>;
 
@@ -40,7 +40,7 @@ pub trait Store: Send + Sync {
     /// The size of all files of the store, in bytes.
     fn bytes_on_disk(&self) -> Result<u64, StoreError>;
 
-    /// Closes the store. One that is dropped without this call may stay open.
+    /// Closes the store. If a store is dropped without this call, it may stay open.
     fn close(self: Box<Self>) -> Result<(), StoreError>;
 }
 

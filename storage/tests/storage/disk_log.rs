@@ -26,9 +26,9 @@ fn id(index: u64) -> LogId {
     LogId::new_term_index(1, index)
 }
 
-/// Returns an entry whose command is padded with `text_bytes` non-zero bytes.
-fn entry(index: u64, text_bytes: usize) -> Entry {
-    let name = "x".repeat(text_bytes).into();
+/// Returns an entry whose command is padded with `padding_bytes` non-zero bytes.
+fn entry(index: u64, padding_bytes: usize) -> Entry {
+    let name = "x".repeat(padding_bytes).into();
     let command = Command::OpenSession(OpenSession { name, ..OpenSession::default() });
     let command = EncodedCommand::new(&command).expect("it is small");
     let stamp = Stamp { cluster_ms: index, wall_ms: 2 * index };
@@ -81,7 +81,7 @@ fn flip(path: &Path, at: usize) {
     fs::write(path, bytes).expect("it is written");
 }
 
-/// Appends the remains of a write that was never acknowledged.
+/// Appends `tail` to a file, to simulate the remains of a write that was never acknowledged.
 fn leave(path: &Path, tail: &[u8]) -> u64 {
     let mut bytes = fs::read(path).expect("a file");
     let before = bytes.len() as u64;
@@ -103,8 +103,8 @@ async fn entries_dropped_from_the_cache_are_read_from_disk() {
     assert_eq!(all, (0..=200).map(|index| entry(index, 100)).collect::<Vec<_>>());
 }
 
-/// A new leader may replace uncommitted entries by those of an earlier term (figure 8 of the Raft
-/// paper). Their ids are then lower than the last id of the previous file.
+/// A new leader may replace uncommitted entries with entries from an earlier term (figure 8 of the
+/// Raft paper). Their ids are then lower than the last id in the previous file.
 #[tokio::test]
 async fn entries_that_replace_those_of_a_later_term_stay_readable() {
     const BYTES: usize = 100_000;
@@ -125,11 +125,11 @@ async fn entries_that_replace_those_of_a_later_term_stay_readable() {
 }
 
 /// Returns the bytes that these entries occupy in a log file.
-async fn encoded(indexes: std::ops::RangeInclusive<u64>, text_bytes: usize) -> Vec<u8> {
+async fn encoded(indexes: std::ops::RangeInclusive<u64>, padding_bytes: usize) -> Vec<u8> {
     let dir = written(indexes.start() - 1, LogOptions::default()).await;
     let before = fs::read(newest(dir.path())).expect("a file").len();
     let (mut log, _) = open(dir.path(), LogOptions::default()).expect("it opens");
-    append(&mut log, indexes.map(|index| entry(index, text_bytes)).collect::<Vec<_>>()).await;
+    append(&mut log, indexes.map(|index| entry(index, padding_bytes)).collect::<Vec<_>>()).await;
     drop(log);
     fs::read(newest(dir.path())).expect("a file").split_off(before)
 }
@@ -229,7 +229,7 @@ async fn a_purge_unlinks_the_chunks_it_frees() {
         thread::yield_now();
         oldest.metadata().expect("it is open").len() == 0
     };
-    assert!((0..CHECKS_MAX).any(is_freed), "its room is not freed");
+    assert!((0..CHECKS_MAX).any(is_freed), "its space is not freed");
     drop(log);
     let (mut log, _) = open(dir.path(), SMALL).expect("it opens");
     let state = log.get_log_state().await.expect("a state");
@@ -299,7 +299,7 @@ async fn a_page_of_zeros_in_the_last_batch_is_set_aside_with_the_rest() {
     assert_eq!(all.len(), 11, "what was acknowledged is there");
 }
 
-/// Returns the file with one sector of zeros, which begins at the byte `at`.
+/// Returns a copy of the file's bytes with one sector zeroed, starting at offset `at`.
 fn with_zeroed_sector(whole: &[u8], at: usize) -> Vec<u8> {
     let mut bytes = whole.to_vec();
     bytes[at..whole.len().min(at + 512)].fill(0);
@@ -307,7 +307,7 @@ fn with_zeroed_sector(whole: &[u8], at: usize) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn zeros_or_a_cut_anywhere_in_what_was_synced_are_rejected() {
+async fn zeros_or_truncation_anywhere_in_synced_data_are_rejected() {
     let dir = written(20, LogOptions::default()).await;
     let path = newest(dir.path());
     let whole = fs::read(&path).expect("a file");
@@ -321,7 +321,7 @@ async fn zeros_or_a_cut_anywhere_in_what_was_synced_are_rejected() {
 
 /// After a power failure, the log may not know how far it was synced.
 #[tokio::test]
-async fn a_log_that_loses_zeroed_records_stays_in_doubt_until_that_is_ended() {
+async fn a_log_that_loses_zeroed_records_stays_unverified_until_marked_verified() {
     let dir = written(20, LogOptions::default()).await;
     let path = newest(dir.path());
     let zeroed = with_zeroed_sector(&fs::read(&path).expect("a file"), 1024);
@@ -451,7 +451,7 @@ proptest! {
 }
 
 #[tokio::test]
-async fn an_unknown_record_with_a_right_checksum_is_neither_damage_nor_a_torn_write() {
+async fn an_unknown_record_with_a_valid_checksum_is_neither_damage_nor_a_torn_write() {
     let entry_of_new_kind = [&[0, 0, 0, 1][..], &[7; 16], &[9, 0, 0, 0, 1, 7]].concat();
     let record_of_new_type = vec![0, 0, 0, 9, 7, 7];
     let file = async |last| {
@@ -459,8 +459,8 @@ async fn an_unknown_record_with_a_right_checksum_is_neither_damage_nor_a_torn_wr
     };
     let shorter = file(2).await;
     let longer = file(3).await;
-    let repeated_entry = longer[shorter.len()..longer.len() - 8].to_vec();
-    for record in [entry_of_new_kind, record_of_new_type, repeated_entry] {
+    let duplicate_entry = longer[shorter.len()..longer.len() - 8].to_vec();
+    for record in [entry_of_new_kind, record_of_new_type, duplicate_entry] {
         let dir = written(3, LogOptions::default()).await;
         let chunk = newest(dir.path());
         let checksum = Crc32fast::hash(&record).to_be_bytes();

@@ -133,7 +133,7 @@ async fn apply(machine: &mut StateMachine, entries: Vec<Entry>) {
     machine.apply(stream::iter(items)).await.expect("they are applied");
 }
 
-/// A state machine with a membership and instances, up to log index `last`.
+/// Returns a state machine with a membership and instances, applied up to log index `last`.
 async fn filled(dir: &Path, last: u64) -> StateMachine {
     let mut machine = StateMachine::open(dir, Arc::new(())).expect("it opens");
     let mut entries = vec![membership(0), entry(1, EntryPayload::Blank)];
@@ -256,10 +256,10 @@ async fn damage_in_any_block_of_a_large_snapshot_is_rejected() {
         assert_rejected(dir.path(), &path, &bytes, &format!("byte {at} flipped"));
         assert_rejected(dir.path(), &path, &whole[..at], &format!("cut to {at}"));
     }
-    let (head, blocks) = parted(&whole);
+    let (head, blocks) = split_blocks(&whole);
     assert!(blocks.len() > 5, "several blocks");
     let records = u64::from_be_bytes(whole[whole.len() - 16..][..8].try_into().expect("eight"));
-    assert_eq!(joined(&head, &blocks, records), whole, "it is parted as it was written");
+    assert_eq!(join_blocks(&head, &blocks, records), whole, "splitting and joining is lossless");
     let wrong = |change: fn(&mut Vec<Vec<u8>>)| {
         let mut blocks = blocks.clone();
         change(&mut blocks);
@@ -277,12 +277,12 @@ async fn damage_in_any_block_of_a_large_snapshot_is_rejected() {
         (&swapped, "two blocks are swapped"),
         (&shortened, "a record ends too early"),
     ] {
-        assert_not_damaged(dir.path(), &path, &joined(&head, blocks, records), what);
+        assert_not_damaged(dir.path(), &path, &join_blocks(&head, blocks, records), what);
     }
     // Drop a block and lower the record count to match. The state hash still reveals the loss.
-    let bytes = joined(&head, &less, records - records_missing(&blocks, &less));
+    let bytes = join_blocks(&head, &less, records - records_missing(&blocks, &less));
     assert_not_damaged(dir.path(), &path, &bytes, "a block is missing and not counted");
-    fs::write(&path, joined(&head, &blocks, records)).expect("it is written");
+    fs::write(&path, join_blocks(&head, &blocks, records)).expect("it is written");
     StateMachine::open(dir.path(), Arc::new(())).expect("the whole one opens");
 }
 
@@ -325,18 +325,20 @@ async fn the_first_snapshot_of_a_restored_cluster_has_its_state_and_can_be_resto
 async fn a_backup_of_a_later_version_is_verified_but_rejected_with_both_versions() {
     let dir = tempfile::tempdir().expect("a directory");
     let path = snapshot(&mut filled(dir.path(), 5).await).await.path;
-    let (head, blocks) = parted(&fs::read(&path).expect("a file"));
-    // The header ends with the cluster's level and the writer.
-    let cluster_version =
-        head.windows(17).rposition(|it| it[..6] == *b"\xa5level" && it.ends_with(b"written_b"));
+    let (head, blocks) = split_blocks(&fs::read(&path).expect("a file"));
+    // The header ends with the cluster version and the writer.
+    let cluster_version = head
+        .windows(27)
+        .rposition(|it| it[..16] == *b"\xafcluster_version" && it.ends_with(b"written_b"));
     let fields = &head[24..cluster_version.expect("it is there")];
     let writer = rmp_serde::to_vec_named(&Binary { version: "7.1.0".into(), cluster_version: 99 });
-    let end = [b"\xa5level\x63\xaawritten_by", &writer.expect("it is encoded")[..]].concat();
+    let end =
+        [b"\xafcluster_version\x63\xaawritten_by", &writer.expect("it is encoded")[..]].concat();
     let summary = Backup::summary_of(&path).expect("it has one");
     let least = rmp_serde::to_vec_named(&summary).expect("it is encoded");
     let least = [b"\x83\xa7summary", &least[..], &end].concat();
     for (format, header, why) in [
-        (1_u32, [fields, &end].concat(), "the cluster has level 99"),
+        (1_u32, [fields, &end].concat(), "the cluster version is 99"),
         (1, least.clone(), "missing field"),
         (2, least, "it has format 2"),
     ] {
@@ -344,16 +346,18 @@ async fn a_backup_of_a_later_version_is_verified_but_rejected_with_both_versions
         let checksum = XxHash64::oneshot(0, &header);
         let numbers = [&format.to_be_bytes()[..], &length.to_be_bytes(), &checksum.to_be_bytes()];
         let head = [&head[..8], &numbers.concat(), &header].concat();
-        fs::write(&path, joined(&head, &blocks, 0)).expect("it is written");
+        fs::write(&path, join_blocks(&head, &blocks, 0)).expect("it is written");
         assert_eq!(Backup::verify(&path).expect("it is intact"), summary);
         let rejected = Backup::open(&path).expect_err("it is rejected").to_string();
-        for part in [why, "Roster 7.1.0 (level 99) wrote it", &Binary::this().to_string()] {
+        for part in
+            [why, "was written by Roster 7.1.0 (cluster version 99)", &Binary::this().to_string()]
+        {
             assert!(rejected.contains(part) && !rejected.contains("damaged"), "{rejected}");
         }
     }
 }
 
-/// The number of records in the missing block.
+/// Returns the number of records in the block that is in `all` but not in `less`.
 fn records_missing(all: &[Vec<u8>], less: &[Vec<u8>]) -> u64 {
     let missing = all.iter().find(|block| !less.contains(block)).expect("one is missing");
     let mut rest = missing.as_slice();
@@ -365,8 +369,8 @@ fn records_missing(all: &[Vec<u8>], less: &[Vec<u8>]) -> u64 {
     count
 }
 
-/// Splits a file into the part before the first block of records, and these blocks.
-fn parted(file: &[u8]) -> (Vec<u8>, Vec<Vec<u8>>) {
+/// Splits a file into its head (everything before the first block of records) and its blocks.
+fn split_blocks(file: &[u8]) -> (Vec<u8>, Vec<Vec<u8>>) {
     let block_at = |at: usize| {
         let length = u32::from_be_bytes(file[at..at + 4].try_into().expect("four")) as usize;
         at + 12..at + 12 + length
@@ -383,7 +387,7 @@ fn parted(file: &[u8]) -> (Vec<u8>, Vec<Vec<u8>>) {
 }
 
 /// Builds a file from these blocks, with valid checksums.
-fn joined(head: &[u8], blocks: &[Vec<u8>], records: u64) -> Vec<u8> {
+fn join_blocks(head: &[u8], blocks: &[Vec<u8>], records: u64) -> Vec<u8> {
     let mut file = head.to_vec();
     for block in blocks {
         file.extend((block.len() as u32).to_be_bytes());
@@ -397,7 +401,8 @@ fn joined(head: &[u8], blocks: &[Vec<u8>], records: u64) -> Vec<u8> {
     file
 }
 
-/// Checks that a file with right checksums is rejected as that of another version.
+/// Checks that a file with valid checksums is rejected as written by another version, not as
+/// damaged.
 fn assert_not_damaged(dir: &Path, path: &Path, bytes: &[u8], what: &str) {
     fs::write(path, bytes).expect("it is written");
     let error = StateMachine::open(dir, Arc::new(())).err();
@@ -439,7 +444,7 @@ async fn a_crash_before_the_old_snapshot_is_renamed_leaves_the_new_one() {
     assert_eq!(files(dir.path()), ["snapshot-00000000000000000006.roster", SPARE]);
 }
 
-/// The file of the previous snapshot, which is kept so that the next snapshot can overwrite it.
+/// The file of the previous snapshot, retained so that the next snapshot can overwrite it.
 const SPARE: &str = "snapshot.spare";
 
 fn inode(path: &Path) -> u64 {
@@ -689,7 +694,12 @@ async fn the_state_before_an_unreadable_entry_is_saved_only_on_request() {
     drop(disk);
 
     let advice = read_stopped_node(dir.path(), None).expect_err("it stops").to_string();
-    assert!(advice.contains("revision 3 is intact") && advice.contains("upgrades.md"), "{advice}");
+    assert!(
+        advice.contains("revision 3 was written by")
+            && advice.contains("is intact")
+            && advice.contains("upgrades.md"),
+        "{advice}"
+    );
     let saved = read_stopped_node(dir.path(), Some(Revision(3))).expect("it is read");
     assert_eq!((saved.revision(), saved.catalog.instance_count()), (Revision(2), 2));
 }

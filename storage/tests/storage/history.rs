@@ -1,5 +1,5 @@
 //! Tests of the event history on disk against a model. The history must return the correct changes,
-//! and report those that it lacks as gaps.
+//! and report missing changes as gaps.
 
 use std::ops::RangeInclusive;
 use std::path::Path;
@@ -75,12 +75,12 @@ fn a_small_block_grows_with_the_next_changes() {
         history.sync(0).expect("it works");
         assert_eq!(assert_right(&history, 40, 50), [(0, revision + 1)]);
     }
-    let grown = history.bytes_kept();
+    let grown = history.retained_bytes();
     drop(history);
     let at_once = open(&temp_dir.path().join("other"), UNLIMITED, Sizes::default());
     append(&at_once, 0, 40);
     at_once.sync(0).expect("it works");
-    assert_eq!(grown, at_once.bytes_kept());
+    assert_eq!(grown, at_once.retained_bytes());
 }
 
 #[test]
@@ -100,14 +100,14 @@ fn a_revision_with_20_000_events_is_read_back_completely() {
     assert_eq!(upto, Revision(11));
     let expected: Vec<Event> = large.visible().cloned().collect();
     assert_eq!(visible[0].events, expected);
-    assert!(history.bytes_kept() > 10 * Sizes::default().value_bytes as u64, "it is large");
+    assert!(history.retained_bytes() > 10 * Sizes::default().value_bytes as u64, "it is large");
     let (rest, _) = history.after(Revision(11), &interest(None), 100).expect("covered");
     assert_eq!(rest, crate::model::visible(11, 20, &interest(None)));
     let blobs = std::fs::read_dir(dir.join("blobs")).expect("it is there");
     assert_eq!(blobs.count(), 0, "nothing is in files that are not synced");
 }
 
-/// A page of events must not cost the decoding of all batches near it.
+/// Reading a page of events must not decode all the batches near it.
 #[test]
 fn a_read_ends_with_the_block_in_which_it_has_found_enough_events() {
     let temp_dir = tempfile::tempdir().expect("a directory");
@@ -136,7 +136,7 @@ fn the_oldest_blocks_are_removed_by_age_and_size_and_the_newest_stays() {
     assert!(history.has_expired_blocks(wall_ms(400)));
     history.sync(wall_ms(400)).expect("it works");
     let [(floor, 500)] = assert_right(&history, 500, 9)[..] else { panic!("one range") };
-    assert!((250..=300).contains(&floor), "a hundred revisions a second: {floor}");
+    assert!((250..=300).contains(&floor), "100 revisions per second: {floor}");
     let missing = history.after(Revision(0), &interest(None), 1);
     assert_eq!(missing, Err(gap(0, floor, GapReason::BeyondRetention)));
     history.sync(u64::MAX).expect("it works");
@@ -147,20 +147,20 @@ fn the_oldest_blocks_are_removed_by_age_and_size_and_the_newest_stays() {
     let history = open(&dir, limits, SMALL);
     append(&history, 500, 2_000);
     history.sync(0).expect("it works");
-    assert!(history.has_expired_blocks(0), "what has just come goes with the next sync");
+    assert!(history.has_expired_blocks(0), "the next sync removes the new blocks");
     history.sync(0).expect("it works");
     let [(_, 2_000)] = assert_right(&history, 2_000, 9)[..] else { panic!("one range") };
-    assert!((5_000..=10_000).contains(&history.bytes_kept()), "{}", history.bytes_kept());
+    assert!((5_000..=10_000).contains(&history.retained_bytes()), "{}", history.retained_bytes());
 }
 
-/// A large deletion in one batch would take much memory and lengthen sled's file.
+/// A large deletion in one batch would use a lot of memory and grow sled's file.
 #[test]
 fn a_lower_limit_is_reached_in_several_syncs() {
     let temp_dir = tempfile::tempdir().expect("a directory");
     let dir = temp_dir.path().join("history");
     let history = open(&dir, UNLIMITED, Sizes::default());
     let mut newest = 0;
-    while history.bytes_kept() < 2 << 20 {
+    while history.retained_bytes() < 2 << 20 {
         append(&history, newest, newest + 2_000);
         history.sync(0).expect("it works");
         newest += 2_000;
@@ -168,13 +168,12 @@ fn a_lower_limit_is_reached_in_several_syncs() {
     drop(history);
     let history = open(&dir, HistoryLimits { bytes_max: 1, ..UNLIMITED }, Sizes::default());
     history.sync(0).expect("it works");
-    assert!(history.has_expired_blocks(0), "one sync left {} bytes", history.bytes_kept());
+    assert!(history.has_expired_blocks(0), "one sync left {} bytes", history.retained_bytes());
     history.sync(0).expect("it works");
     history.sync(0).expect("it works");
-    assert!(!history.has_expired_blocks(0), "three syncs left {} bytes", history.bytes_kept());
+    assert!(!history.has_expired_blocks(0), "three syncs left {} bytes", history.retained_bytes());
 }
 
-/// sled's background thread, which would reclaim space, is off. So the writes themselves must do it.
 #[test]
 fn histories_in_one_directory_have_their_own_changes_and_limits() {
     let temp_dir = tempfile::tempdir().expect("a directory");
@@ -194,8 +193,9 @@ fn histories_in_one_directory_have_their_own_changes_and_limits() {
     assert_eq!(assert_right(&all[2], 100, 50), [(0, 100)]);
 }
 
+/// sled's background thread, which would reclaim space, is off, so the writes must reclaim it.
 #[test]
-fn the_space_of_removed_blocks_is_used_again() {
+fn the_space_of_removed_blocks_is_reused() {
     const BYTES_MAX: u64 = 200_000;
     let temp_dir = tempfile::tempdir().expect("a directory");
     let limits = HistoryLimits { bytes_max: BYTES_MAX, age_max_ms: u64::MAX };
@@ -374,7 +374,7 @@ fn pages_with_the_largest_values_stay_in_the_synced_file() {
         history.sync(0).expect("it works");
     }
     assert!(
-        history.bytes_kept() > 40 * 2 * Sizes::default().value_bytes as u64,
+        history.retained_bytes() > 40 * 2 * Sizes::default().value_bytes as u64,
         "several values each"
     );
     let blobs = std::fs::read_dir(dir.join("blobs")).expect("it is there");
@@ -559,9 +559,9 @@ proptest! {
                 // The size limit removes only the oldest changes. So all synced revisions from the
                 // oldest remaining one (`floor`) on must still be there.
                 let floor = visible.first().map_or(u64::MAX, |(from, _)| *from);
-                let kept = synced.iter().filter(|(_, upto)| *upto > floor);
-                let kept: Vec<_> = kept.map(|(from, upto)| (floor.max(*from), *upto)).collect();
-                prop_assert_eq!(visible, kept);
+                let retained = synced.iter().filter(|(_, upto)| *upto > floor);
+                let retained: Vec<_> = retained.map(|(from, upto)| (floor.max(*from), *upto)).collect();
+                prop_assert_eq!(visible, retained);
             }
         }
     }

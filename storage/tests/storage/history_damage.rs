@@ -151,7 +151,7 @@ fn a_missing_directory_is_replaced_by_an_empty_history() {
 }
 
 #[test]
-fn an_invalid_directory_is_set_aside_and_only_the_newest_are_kept() {
+fn an_invalid_directory_is_set_aside_and_only_the_newest_are_retained() {
     let (temp_dir, dir) = history_dir();
     for round in 1..=SET_ASIDE_MAX + 2 {
         fs::create_dir(&dir).expect("it is not there");
@@ -166,8 +166,8 @@ fn an_invalid_directory_is_set_aside_and_only_the_newest_are_kept() {
         fs::remove_dir_all(&dir).expect("it was there");
     }
     let aside = |n: usize| temp_dir.path().join(format!("history.damaged-{n}")).exists();
-    let kept: Vec<_> = (1..=SET_ASIDE_MAX + 2).filter(|n| aside(*n)).collect();
-    assert_eq!(kept, [SET_ASIDE_MAX + 1, SET_ASIDE_MAX + 2]);
+    let retained: Vec<_> = (1..=SET_ASIDE_MAX + 2).filter(|n| aside(*n)).collect();
+    assert_eq!(retained, [SET_ASIDE_MAX + 1, SET_ASIDE_MAX + 2]);
 }
 
 /// A history directory in an unknown format is renamed but not changed, so that the Roster version
@@ -188,7 +188,7 @@ fn a_history_with_another_format_is_rejected_and_left_alone() {
     assert_eq!(fs::read_dir(temp_dir.path()).expect("a directory").count(), 1);
 }
 
-/// Gives the block at this position another format, with a right checksum.
+/// Rewrites the block at this position with an unknown format and a valid checksum.
 fn reformat_block(dir: &Path, position: impl Fn(usize) -> usize) {
     let sled = open_sled(dir);
     let rows: Vec<_> = sled.scan_prefix(b"\0R").keys().map(|key| key.expect("a key")).collect();
@@ -205,7 +205,7 @@ fn reformat_block(dir: &Path, position: impl Fn(usize) -> usize) {
 }
 
 #[test]
-fn a_block_of_another_version_is_kept_and_rejects_the_opening_only_if_it_is_among_the_newest() {
+fn a_block_of_another_version_is_retained_and_prevents_opening_only_if_recent() {
     let (_temp_dir, dir) = history_dir();
     let (floor, newest) = filled(&dir);
     reformat_block(&dir, |_| 0);
@@ -228,9 +228,9 @@ fn try_open(dir: &Path) -> Option<HistoryError> {
     errors.find(|error| !matches!(error, Some(HistoryError::Busy { .. })))?
 }
 
-/// Only the revisions of the block are lost, and its other parts do not stay on the disk.
+/// Only the revisions in the block are lost, and the block's other parts are deleted from the disk.
 #[test]
-fn a_block_that_lacks_a_part_becomes_a_gap_and_the_next_sync_deletes_it() {
+fn a_block_with_a_missing_part_becomes_a_gap_and_the_next_sync_deletes_it() {
     let (_temp_dir, dir) = history_dir();
     let (floor, newest) = filled(&dir);
     let sled = open_sled(&dir);
@@ -289,7 +289,7 @@ proptest! {
     /// A damaged sled file can even lose changes that are written after the damage. So the test
     /// writes more changes and reopens the history, which must report any loss as a gap.
     #[test]
-    fn flipped_bytes_never_cause_a_wrong_answer_or_a_silent_loss(
+    fn flipped_bytes_never_cause_a_wrong_result_or_a_silent_loss(
         flips in vec((any::<Index>(), 1..=255_u8), 1..4)
     ) {
         let original = original();
@@ -300,7 +300,7 @@ proptest! {
     }
 
     #[test]
-    fn bytes_flipped_at_run_time_never_cause_a_wrong_answer(
+    fn bytes_flipped_at_run_time_never_cause_a_wrong_result(
         flips in vec((any::<Index>(), 1..=255_u8), 1..40)
     ) {
         let original = original();
@@ -315,7 +315,7 @@ proptest! {
     }
 
     #[test]
-    fn a_truncated_file_never_causes_a_wrong_answer_or_a_silent_loss(length: Index) {
+    fn a_truncated_file_never_causes_a_wrong_result_or_a_silent_loss(length: Index) {
         let original = original();
         let (_temp_dir, dir) = history_dir();
         copy(&original.dir, &dir);
@@ -327,25 +327,25 @@ proptest! {
 
 /// The state of a page that was written since the last sync, after a power failure.
 #[derive(Clone, Copy, Debug)]
-enum Left {
+enum PageState {
     Old,
     New,
     /// Only the first bytes of the page are new.
     Torn(usize),
 }
 
-fn left() -> impl Strategy<Value = Left> {
+fn left() -> impl Strategy<Value = PageState> {
     prop_oneof![
-        3 => Just(Left::Old),
-        3 => Just(Left::New),
-        1 => (0..8_usize).prop_map(|sectors| Left::Torn(sectors * 512)),
+        3 => Just(PageState::Old),
+        3 => Just(PageState::New),
+        1 => (0..8_usize).prop_map(|sectors| PageState::Torn(sectors * 512)),
     ]
 }
 
 const PAGE: usize = 4_096;
 
 /// Mixes the old and new pages of a file as a power failure may leave them. A hole reads as zeros.
-fn mixed(synced: &[u8], later: &[u8], left: &[Left], cut: bool) -> Vec<u8> {
+fn mixed(synced: &[u8], later: &[u8], left: &[PageState], cut: bool) -> Vec<u8> {
     let length = if cut { synced.len() } else { synced.len().max(later.len()) };
     let mut bytes = synced.to_vec();
     bytes.resize(length, 0);
@@ -353,9 +353,9 @@ fn mixed(synced: &[u8], later: &[u8], left: &[Left], cut: bool) -> Vec<u8> {
         let Some(newer) = later.get(n * PAGE..) else { break };
         let newer = &newer[..newer.len().min(page.len())];
         let new_bytes = match left[n % left.len()] {
-            Left::Old => 0,
-            Left::New => newer.len(),
-            Left::Torn(bytes) => bytes.min(newer.len()),
+            PageState::Old => 0,
+            PageState::New => newer.len(),
+            PageState::Torn(bytes) => bytes.min(newer.len()),
         };
         page[..new_bytes].copy_from_slice(&newer[..new_bytes]);
     }
@@ -364,7 +364,7 @@ fn mixed(synced: &[u8], later: &[u8], left: &[Left], cut: bool) -> Vec<u8> {
 
 #[derive(Clone, Debug)]
 struct PowerCut {
-    left: Vec<Left>,
+    left: Vec<PageState>,
     /// True if the file still has the length that it had at the last sync.
     cut: bool,
     /// The number of syncs that complete before the power fails.
@@ -417,8 +417,11 @@ fn power_cut(cut: PowerCut) -> bool {
     let mut notes = history.take_log_messages();
     if history.check_enabled().is_err() {
         // sled failed while reading: the history is disabled and reports it.
-        assert_eq!(covered(&history), [], "nothing can be read of it");
-        assert!(notes.iter().any(|note| note.contains("sets the directory aside")), "{notes:?}");
+        assert_eq!(covered(&history), [], "none of it is readable");
+        assert!(
+            notes.iter().any(|note| note.contains("will be set aside at the next start")),
+            "{notes:?}"
+        );
         drop(history);
         history = open(&other, limits, SMALL);
         notes = history.take_log_messages();
@@ -440,10 +443,11 @@ fn power_cut(cut: PowerCut) -> bool {
     was_reset
 }
 
-/// Only a mix of old and new pages can cost the history. A crash between two syncs leaves none.
+/// Only a mix of old and new pages can cause the history to be lost. A crash between two syncs
+/// leaves no such mix.
 #[test]
 fn synced_changes_survive_if_the_disk_has_all_or_nothing_of_the_next_sync() {
-    for (left, cut) in [(Left::Old, true), (Left::Old, false), (Left::New, false)] {
+    for (left, cut) in [(PageState::Old, true), (PageState::Old, false), (PageState::New, false)] {
         let cut = PowerCut { left: vec![left], cut, before: 12, step: 100, bytes_max: 20_000 };
         assert!(!power_cut(cut.clone()), "{cut:?}");
     }

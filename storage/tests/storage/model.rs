@@ -1,6 +1,6 @@
 //! The model for tests of the event history: computes a made-up change from each revision number.
 //! Also has readers that compare a stored history with these changes.
-#![allow(dead_code, reason = "each test file uses its part")]
+#![allow(dead_code, reason = "each test file uses only part of this module")]
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -69,7 +69,7 @@ fn lock_request(revision: u64) -> Event {
         since: Revision(revision),
         fencing_token: revision.is_multiple_of(4).then_some(Revision(revision)),
         last_request: revision,
-        is_repeated: false,
+        is_retried: false,
     });
     if revision.is_multiple_of(7) {
         Event::LockRequestEnded { lock, lock_request, reason: Reason::LockReleased }
@@ -91,7 +91,7 @@ fn interests() -> [EventFilter; 5] {
     ]
 }
 
-/// Incompressible text, the same for equal seeds.
+/// Returns an incompressible string that depends only on `seed` and `length`.
 fn noise(mut seed: u64, length: usize) -> String {
     let mut next = || {
         seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
@@ -103,7 +103,7 @@ fn noise(mut seed: u64, length: usize) -> String {
 /// Returns the made-up change at a revision, which depends only on the revision. `None` for
 /// revisions without any event.
 pub fn change(revision: u64) -> Option<Arc<Change>> {
-    thread_local! { // the model is asked for each change very often
+    thread_local! { // a cache: tests request the same changes many times
         static MADE: RefCell<BTreeMap<u64, Option<Arc<Change>>>> = RefCell::default();
     }
     MADE.with_borrow_mut(|made| made.entry(revision).or_insert_with(|| make(revision)).clone())
@@ -153,12 +153,12 @@ pub fn at(revision: u64) -> At {
     At { revision: Revision(revision), term: 1 + revision / 100, stamp }
 }
 
-/// The wall time: ten milliseconds per revision, with a clock that sometimes goes back.
+/// Returns the wall time of a revision: 10 ms per revision, with a clock that sometimes goes back.
 pub fn wall_ms(revision: u64) -> u64 {
     1_000_000 + revision * 10 - (revision % 11) * 15
 }
 
-/// All changes after `from` up to `upto`.
+/// Returns all changes after `from` up to `upto`.
 pub fn changes(from: u64, upto: u64) -> Vec<Arc<Change>> {
     (from + 1..=upto).filter_map(change).collect()
 }

@@ -1,6 +1,6 @@
-//! Apps with their policies, and overrides. An override is an operator's order that sets an
-//! instance to `draining` or `maintenance`. A drain ends with the incarnation that it drained.
-//! Maintenance belongs to the instance id, so it survives restarts of the instance.
+//! Commands for apps, their policies, and overrides. An operator sets an override to put an
+//! instance into the `draining` or `maintenance` state. A drain ends when the instance is removed
+//! or restarts. Maintenance is tied to the instance id, so it survives restarts.
 
 use std::sync::Arc;
 
@@ -90,8 +90,9 @@ impl Catalog {
         Ok(Removed { instances })
     }
 
-    /// Deletes an app that has been without instances for its `remove_when_empty_after_ms`. Only
-    /// apps without documents and without a ring are deleted this way.
+    /// Deletes an app that has had no instances for the time set in its
+    /// `remove_when_empty_after_ms` policy. Apps that have documents or a ring are never deleted
+    /// this way.
     pub(super) fn end_empty_app(&mut self, name: &AppName, events: &mut Vec<Event>) {
         self.forget_overrides(name);
         self.forget_self_preservation(name, &Reason::Empty, events);
@@ -153,7 +154,7 @@ impl Catalog {
         Ok(())
     }
 
-    /// Removes an override whose time has run out.
+    /// Removes an expired override.
     pub(super) fn end_override(&mut self, at: At, key: &InstanceKey, events: &mut Vec<Event>) {
         let before = self.state_of(key);
         sometimes!("an override expired");
@@ -162,7 +163,9 @@ impl Catalog {
         self.override_changed(at, key, before, "", events);
     }
 
-    /// Gives an instance whose own override has ended the drain of its host, if that has one.
+    /// Marks an instance as draining (out of service) if its whole host is being drained. Called
+    /// when the instance's override ends. An override is a state that an operator has set for a
+    /// single instance.
     fn fall_back_to_host(&mut self, key: &InstanceKey) {
         if let Some(session) = self.instance(key).map(|live| live.session) {
             self.inherit_drain(key, session);
@@ -185,8 +188,9 @@ impl Catalog {
         self.emit_state_change(at, key, before, reason, events);
     }
 
-    /// Emits an event for the changed state of an instance, if the instance is live. `reason` is
-    /// the text that an operator gave for setting it to `draining` or `maintenance`, or empty.
+    /// Emits an event for an instance's state change, if the instance is live. `reason` is the
+    /// operator's explanation for setting the instance to `draining` or `maintenance`, and may be
+    /// empty.
     pub(super) fn emit_state_change(
         &mut self,
         at: At,

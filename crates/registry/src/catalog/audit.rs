@@ -1,6 +1,10 @@
-//! Events for the commands of operators that change nothing that watchers see. Without them, the
-//! history could not show who sent such a command. Changes of documents get one beside their own
-//! events, which anybody who may register instances can push out of the history.
+//! Audit events, which record who sent an operator command.
+//!
+//! An operator command emits an audit event in two cases:
+//!
+//! - The command emits no regular event, so it would otherwise leave no record.
+//! - The command changes a document. Its regular event is not a reliable record, because any client
+//!   can push regular events out of the history by registering many instances.
 
 use smol_str::{SmolStr, ToSmolStr, format_smolstr};
 
@@ -10,7 +14,8 @@ use crate::events::Event;
 use crate::eviction::Scope;
 
 impl Catalog {
-    /// Returns the event to add if `command` succeeds; `None` if its own events are enough.
+    /// Returns the audit event to emit if `command` succeeds, or `None` if its regular events are
+    /// enough.
     pub(super) fn audit_event(&self, command: &Command) -> Option<Event> {
         let apps = |scope: &Scope| scope.app().map_or_else(|| "*".into(), ToSmolStr::to_smolstr);
         let (name, what): (SmolStr, SmolStr) = match command {
@@ -43,9 +48,10 @@ impl Catalog {
             Command::SetVoters(c) => {
                 ("cluster".into(), format_smolstr!("set the number of voters to {}", c.count))
             }
-            Command::RaiseClusterVersion(c) if c.cluster_version > self.clock.cluster_version => {
-                ("cluster".into(), format_smolstr!("raised the level to {}", c.cluster_version))
-            }
+            Command::RaiseClusterVersion(c) if c.cluster_version > self.clock.cluster_version => (
+                "cluster".into(),
+                format_smolstr!("raised the cluster version to {}", c.cluster_version),
+            ),
             _ => return None,
         };
         Some(Event::Audited { name, what })

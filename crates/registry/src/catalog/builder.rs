@@ -1,5 +1,5 @@
-//! Rebuilds a catalogue from the records of a snapshot. Records come sorted by key, and each is
-//! hashed by the thread that decoded it.
+//! Rebuilds a catalogue from the records of a snapshot. The records arrive sorted by key. The
+//! threads that decode the records also compute their hashes.
 
 use std::sync::Arc;
 
@@ -41,10 +41,10 @@ pub struct CatalogBuilder {
     hash: StateHash,
     /// Sessions added so far, in order.
     sessions: Vec<(SessionId, Session)>,
-    /// True once the session records have ended. They must be consecutive, so any further session
-    /// record is an error.
+    /// True once all session records have been read. Session records must be consecutive, so any
+    /// later session record is an error.
     has_all_sessions: bool,
-    /// The app whose record came last. The records of its instances follow it.
+    /// The app from the most recent app record. Instance records that follow belong to this app.
     app: Option<Arc<AppName>>,
     /// The instances of `app` read so far. They are inserted in bulk once the app's instance
     /// records end.
@@ -56,17 +56,18 @@ pub struct CatalogBuilder {
 
 impl CatalogBuilder {
     /// Adds the next record. Fails if the record is a duplicate, is out of order, or refers to a
-    /// record that has not been added. An instance whose session is missing is not detected here,
-    /// only by [`Catalog::verify_records`].
+    /// record that has not been added. This method does not check that an instance's session
+    /// exists; [`Catalog::verify_records`] does.
     pub fn add(&mut self, record: Record) -> Result<(), Inconsistent> {
         self.add_all(HashedRecords::new(vec![record]))
     }
 
-    /// Adds the next records, as [`Self::add`] does.
+    /// Adds a batch of records that have already been hashed. Fails in the same cases as
+    /// [`Self::add`].
     pub fn add_all(&mut self, hashed: HashedRecords) -> Result<(), Inconsistent> {
         for record in hashed.records {
             if !self.insert_record(record) {
-                let why = "a record is repeated, out of order, or refers to a missing one";
+                let why = "a record is duplicated, is out of order, or refers to a missing record";
                 return Err(Inconsistent(why.into()));
             }
         }
@@ -74,7 +75,8 @@ impl CatalogBuilder {
         Ok(())
     }
 
-    /// Adds a record. Returns false if it is repeated, out of order, or refers to a missing record.
+    /// Adds a record. Returns false if it is a duplicate, is out of order, or refers to a missing
+    /// record.
     fn insert_record(&mut self, record: Record) -> bool {
         if !matches!(record, Record::Session { .. } | Record::Instance { .. }) {
             self.finish_block();
@@ -104,7 +106,7 @@ impl CatalogBuilder {
                 catalog.apps.contains_key(&key.app) && catalog.insert_override(key, value).is_none()
             }
             Record::Ring { app, value } => {
-                let is_new = catalog.apps.get(&app).is_some_and(|known| known.ring.is_none());
+                let is_new = catalog.apps.get(&app).is_some_and(|entry| entry.ring.is_none());
                 catalog.set_ring(&app, Some(value));
                 is_new
             }
@@ -144,7 +146,7 @@ impl CatalogBuilder {
             Record::HostDrain { host, value } => {
                 catalog.set_host_drain(&host, Some(value)).is_none()
             }
-            Record::Kept { key, part, value } => {
+            Record::CachedResponse { key, part, value } => {
                 catalog.insert_cached_response(key, part, value).is_none()
             }
             Record::Token { name, value } => catalog.set_token(&name, Some(value)).is_none(),
@@ -161,8 +163,8 @@ impl CatalogBuilder {
         }
     }
 
-    /// Collects a session record. Returns false unless all session records come in one block,
-    /// sorted by id.
+    /// Adds a session record. Returns false if the record is out of order. Session records must be
+    /// consecutive and sorted by id.
     fn place_session(&mut self, id: SessionId, value: Session) -> bool {
         let is_next =
             !self.has_all_sessions && self.sessions.last().is_none_or(|(last, _)| *last < id);
@@ -172,8 +174,9 @@ impl CatalogBuilder {
         is_next
     }
 
-    /// Collects an instance record. Returns false unless the app's instance records come in one
-    /// block, sorted by id, after the records of the app and its ring.
+    /// Adds an instance record to the builder. Returns false if the record is out of order. An
+    /// app's instance records must be consecutive and sorted by id, and must follow the records of
+    /// the app and its ring.
     fn place_instance(&mut self, key: InstanceKey, value: Arc<Instance>) -> bool {
         let Some(app) = self.app.as_ref().filter(|app| ***app == key.app) else { return false };
         let is_next = match self.instances.last() {
@@ -187,8 +190,9 @@ impl CatalogBuilder {
         is_next
     }
 
-    /// Ends a block of session or instance records: notes which sessions are suspect, and inserts
-    /// the collected instances into their app.
+    /// Adds the data collected from consecutive session or instance records to the catalogue.
+    /// Builds the set of suspect sessions (expired but not evicted yet), and inserts the collected
+    /// instances into their app.
     fn finish_block(&mut self) {
         let catalog = &mut self.catalog;
         if !self.has_all_sessions && !self.sessions.is_empty() {
@@ -218,10 +222,11 @@ impl CatalogBuilder {
         let mut sessions = self.sessions.iter_mut().peekable();
         let mut held = OrdSet::new();
         for (id, app, instance) in self.held {
-            while sessions.next_if(|(known, _)| *known < id).is_some() {}
-            let session = sessions.peek_mut().filter(|(known, _)| *known == id);
-            let known = session.is_some_and(|(_, stored)| stored.set_instance(&app, &instance));
-            if !known {
+            while sessions.next_if(|(other, _)| *other < id).is_some() {}
+            let session = sessions.peek_mut().filter(|(other, _)| *other == id);
+            let is_private =
+                session.is_some_and(|(_, stored)| stored.set_instance(&app, &instance));
+            if !is_private {
                 held.insert((id, InstanceKey::new(AppName::clone(&app), instance)));
             }
         }

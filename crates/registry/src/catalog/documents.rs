@@ -1,4 +1,4 @@
-//! Documents: small JSON texts that belong to an app and are replaced as a whole.
+//! Documents: small JSON values that belong to an app and are replaced as a whole.
 
 use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
@@ -13,18 +13,18 @@ use crate::limits::{DOCUMENT_BYTES_COUNTED_MIN, DOCUMENTS_BYTES_MAX};
 use crate::names::{AppName, DocumentName, Revision};
 
 impl Catalog {
-    /// Writes a document. Writing the same value again is a change, too, with a new revision.
+    /// Writes a document. Rewriting the same value also counts as a change and gets a new revision.
     pub(super) fn put_document(
         &mut self,
         at: At,
         c: &PutDocument,
         events: &mut Vec<Event>,
     ) -> ApplyResult<Put> {
-        let known = self.apps.get(&c.app);
-        if known.is_none() && !c.create_app {
+        let existing_app = self.apps.get(&c.app);
+        if existing_app.is_none() && !c.create_app {
             return Err(Rejection::UnknownApp(c.app.clone()));
         }
-        let old = known.and_then(|app| app.documents.get(&c.name));
+        let old = existing_app.and_then(|app| app.documents.get(&c.name));
         let created = old.is_none();
         check(c.condition, old.map(|document| document.revision), || Rejection::DocumentExists {
             app: c.app.clone(),
@@ -37,12 +37,13 @@ impl Catalog {
             changed_at_ms: self.clock.wall_ms,
             token: self.touched.author.clone(),
         });
-        let taken = known.map_or(0, |app| app.document_bytes) - old.map_or(0, |old| old.counted());
-        check_documents_room(taken + document.counted())?;
+        let taken =
+            existing_app.map_or(0, |app| app.document_bytes) - old.map_or(0, |old| old.counted());
+        check_documents_size(taken + document.counted())?;
 
         // Do all checks above this line. The code below changes the state, and a rejected command
         // must leave the state unchanged.
-        if known.is_none() {
+        if existing_app.is_none() {
             self.make_app(at, &c.app, AppPolicy::default());
             let policy = AppPolicy::default();
             events.push(Event::AppPut { app: c.app.clone(), policy, created: true });
@@ -59,8 +60,8 @@ impl Catalog {
         c: &DeleteDocument,
         events: &mut Vec<Event>,
     ) -> ApplyResult<()> {
-        let known = self.known_app(&c.app)?.documents.get(&c.name);
-        let revision = known.map(|document| document.revision).ok_or_else(|| {
+        let existing = self.known_app(&c.app)?.documents.get(&c.name);
+        let revision = existing.map(|document| document.revision).ok_or_else(|| {
             Rejection::UnknownDocument { app: c.app.clone(), name: c.name.clone() }
         })?;
         check(c.condition, Some(revision), || Rejection::DocumentExists {
@@ -73,8 +74,8 @@ impl Catalog {
 
     /// Removes all documents of an app that is being deleted.
     pub(super) fn drop_documents(&mut self, at: At, app: &AppName, events: &mut Vec<Event>) {
-        let Some(known) = self.apps.get(app) else { return };
-        let names: Vec<_> = known.documents.keys().cloned().collect();
+        let Some(entry) = self.apps.get(app) else { return };
+        let names: Vec<_> = entry.documents.keys().cloned().collect();
         for name in names {
             self.drop_document(at, app, &name, &SmolStr::default(), events);
         }
@@ -103,13 +104,14 @@ impl Catalog {
     }
 }
 
-fn check_documents_room(bytes: u64) -> Result<(), Rejection> {
+fn check_documents_size(bytes: u64) -> Result<(), Rejection> {
     let limit = DOCUMENTS_BYTES_MAX;
     if bytes > limit { Err(Rejection::DocumentsTooLarge { bytes, limit }) } else { Ok(()) }
 }
 
 impl Document {
-    /// Returns the size of the document that counts towards `DOCUMENTS_BYTES_MAX`.
+    /// Returns the number of bytes that this document counts towards the `DOCUMENTS_BYTES_MAX`
+    /// limit.
     pub(super) fn counted(&self) -> u64 {
         (self.value.len() as u64).max(DOCUMENT_BYTES_COUNTED_MIN)
     }
@@ -128,9 +130,9 @@ impl App {
     /// Returns the revision of the last change to the list of documents. A client that read the
     /// list at this revision or later is up to date.
     ///
-    /// For an app that never had documents, returns a revision at or after the app's creation
-    /// instead of 0. A client may still hold the documents of a deleted app of the same name, and 0
-    /// would tell it that they are up to date.
+    /// If the app has never had documents, returns a revision at or after the app's creation
+    /// instead of 0. This matters when an app is deleted and recreated: with 0, a client would
+    /// wrongly conclude that its documents from the deleted app are up to date.
     pub fn documents_changed(&self) -> Revision {
         match self.record.documents_changed {
             Revision(0) => self.record.revision.min(self.record.members_changed),

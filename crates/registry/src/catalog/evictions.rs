@@ -1,6 +1,6 @@
-//! Commands that control evictions. They mark sessions as suspect, and set self-preservation. The
-//! leader makes these decisions, and replicates them so that the next leader and watchers know them.
-//! Operators can override self-preservation.
+//! Commands that control evictions: they mark sessions as suspect, and turn self-preservation on or
+//! off. The leader makes these decisions and replicates them, so that watchers and the next leader
+//! see them. Operators can override self-preservation.
 
 use roster_probes::sometimes;
 use smol_str::SmolStr;
@@ -26,11 +26,11 @@ impl Catalog {
         let mut changed = 0;
         let mut dropped = 0;
         for suspicion in &c.sessions {
-            let known = self.sessions.get(&suspicion.session).cloned();
-            match known.filter(|s| c.term == at.term && s.touched == suspicion.touched) {
+            let existing = self.sessions.get(&suspicion.session).cloned();
+            match existing.filter(|s| c.term == at.term && s.touched == suspicion.touched) {
                 Some(mut session) if session.suspect != suspicion.suspect => {
                     sometimes!(suspicion.suspect, "a session became suspect");
-                    sometimes!(!suspicion.suspect, "a suspect came back");
+                    sometimes!(!suspicion.suspect, "a suspect session recovered");
                     session.suspect = suspicion.suspect;
                     self.insert_session(suspicion.session, session);
                     let was = if suspicion.suspect { State::Up } else { State::Suspect };
@@ -44,9 +44,9 @@ impl Catalog {
         SessionsChanged { changed, dropped }
     }
 
-    /// Updates the shard sets and emits an event for every instance of a session that became
-    /// suspect or is no longer suspect. Emits none for instances that are out of service,
-    /// such as `draining` ones, since clients keep seeing that state.
+    /// Handles a session that became suspect or is no longer suspect: updates the shard sets, and
+    /// emits an event for each of the session's instances. Out-of-service instances, such as
+    /// `draining` ones, get no event, because their visible state does not change.
     pub(super) fn suspect_changed(
         &mut self,
         at: At,
@@ -63,12 +63,16 @@ impl Catalog {
         }
     }
 
-    /// Returns whether self-preservation may delay the eviction of a session.
+    /// Returns whether self-preservation, which slows down mass evictions, may delay the eviction
+    /// of a session.
     ///
-    /// The policies of its instances' apps decide, and "off" wins over "on". If none of them says
-    /// anything, it is off for workers of shard sets and for sessions that hold or wait for a lock
-    /// or an election. Those stop working when their heartbeats fail, so keeping them would only
-    /// keep others from taking over.
+    /// This depends on the policies of the apps that the session's instances belong to. The result
+    /// is false if any of these policies disables self-preservation. Otherwise, it is true if any
+    /// of them enables self-preservation.
+    ///
+    /// If no policy is set, the result is true except for shard set workers and for sessions that
+    /// hold or wait for a lock or an election. Such clients stop working when their heartbeats
+    /// fail, so delaying their eviction would only prevent other clients from taking over.
     pub fn may_preserve(&self, session: SessionId) -> bool {
         let mut is_on = false;
         let mut is_worker = false;
@@ -82,8 +86,9 @@ impl Catalog {
         is_on || (!is_worker && self.lock_requests_of(session).next().is_none())
     }
 
-    /// Begins, updates or ends self-preservation for all instances, those of one app, or those that
-    /// send heartbeats through one node. Ignored if the term has changed or the app is gone.
+    /// Starts, updates or ends self-preservation for a scope: all instances, one app, or the
+    /// sessions whose heartbeats arrive through one node. Does nothing if the Raft term has changed
+    /// since the command was proposed, or if the app no longer exists.
     pub(super) fn set_self_preservation(
         &mut self,
         at: At,
@@ -101,8 +106,8 @@ impl Catalog {
                     missing,
                     of,
                 };
-                let known = self.preserved_scopes.get(&c.scope).cloned().unwrap_or(fresh);
-                let self_preservation = SelfPreservation { missing, of, ..known };
+                let current = self.preserved_scopes.get(&c.scope).cloned().unwrap_or(fresh);
+                let self_preservation = SelfPreservation { missing, of, ..current };
                 if self.preserved_scopes.get(&c.scope) == Some(&self_preservation) {
                     return Effect::Unchanged;
                 }
@@ -149,8 +154,8 @@ impl Catalog {
         Ok(())
     }
 
-    /// Builds the record of an override: a manual setting by an operator, which begins now. `state`
-    /// is the value set: an instance state such as `draining`, or an eviction mode.
+    /// Builds the record of an override (a manual setting by an operator) that starts now. `state`
+    /// is the value to set: an instance state such as `draining`, or an eviction mode.
     pub(super) fn new_override<S>(
         &self,
         at: At,

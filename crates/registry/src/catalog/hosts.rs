@@ -1,6 +1,9 @@
-//! Hosts. A host is the sessions that its agents have opened, so it ends with the last of them. Only
-//! its drain is a record, and outlasts a reboot. Each instance on the host gets a copy of that as its
-//! override.
+//! Tracks hosts. A host is not stored as a record. It exists as long as an agent on the host has an
+//! open session.
+//!
+//! An operator can drain a host to take its instances out of service. The drain is stored, so that
+//! it survives a reboot of the host. It is also copied to each instance on the host, where it
+//! overrides the instance's reported state.
 
 use std::ops::Bound::{Excluded, Unbounded};
 
@@ -12,11 +15,14 @@ use crate::command::{DrainHost, OpenSession, OverrideState, Rejection, ResumeHos
 use crate::events::Event;
 use crate::names::{HostName, InstanceKey, SessionId, TokenName};
 
-/// Maximum number of a host's sessions among which a restored one is sought. Those come first.
+/// Maximum number of sessions to search on one host. The search happens when an agent tries to
+/// resume its session after the cluster was restored from a backup. The lowest ids are searched
+/// first, because they belong to the restored sessions.
 const RESTORED_AGENTS_MAX: usize = 1_000;
 
 impl Catalog {
-    /// Returns the names of the hosts that have an agent or a drain, in order, starting after `after`.
+    /// Returns the names of the hosts that run an agent or are drained (taken out of service). The
+    /// names are sorted, and start after `after`.
     pub fn hosts_after<'a>(
         &'a self,
         after: Option<&HostName>,
@@ -52,18 +58,22 @@ impl Catalog {
         self.host_drains.get(host)
     }
 
-    /// Fails unless the host has an agent or a drain.
+    /// Checks that the host exists. A host exists if an agent on it has an open session, or if an
+    /// operator has drained the host (taken it out of service).
     pub fn known_host(&self, host: &HostName) -> Result<(), Rejection> {
         let is_known = self.host_drains.contains_key(host) || self.agents_on(host).next().is_some();
         if is_known { Ok(()) } else { Err(Rejection::UnknownHost(host.clone())) }
     }
 
-    /// Returns the session that an agent goes on with instead of opening another: that of its earlier
-    /// process, or the copy that a restore has made of it, whose id no agent knows. It must have the
-    /// same name, token, host and address.
+    /// Returns the existing session that an agent should resume instead of opening a new one. The
+    /// session must have the same name, token, host and address as the request.
+    ///
+    /// Normally the agent resumes the session of its previous process. Restoring a backup gives
+    /// that session a new id, which the agent does not know. This method therefore also searches
+    /// the restored sessions.
     pub fn resumed_by(&self, c: &OpenSession, author: Option<&TokenName>) -> Option<SessionId> {
         let host = c.host.as_deref()?;
-        let is_alike = |(_, session): &(SessionId, &Session)| {
+        let is_match = |(_, session): &(SessionId, &Session)| {
             (session.name(), session.token.as_ref()) == (&c.name, author)
                 && session
                     .host()
@@ -72,11 +82,14 @@ impl Catalog {
         let earlier = c.resumes.and_then(|id| Some((id, self.session(id)?)));
         let oldest = self.agents_on(&host.name).take(RESTORED_AGENTS_MAX);
         let restored = oldest.filter(|(_, session)| session.touched == self.clock.began_after);
-        earlier.into_iter().chain(restored).find(is_alike).map(|(id, _)| id)
+        earlier.into_iter().chain(restored).find(is_match).map(|(id, _)| id)
     }
 
-    /// Instances that have an override of their own keep it. They get an event all the same, so that
-    /// the subscribers of all apps on the host have one revision to reach.
+    /// Drains (takes out of service) all instances on a host. If an operator has already overridden
+    /// the state of an individual instance, that override stays in place.
+    ///
+    /// Emits an event for every instance, even if its state does not change. This lets the clients
+    /// that watch any of the host's apps acknowledge the drain at the same revision.
     pub(super) fn drain_host(
         &mut self,
         at: At,
@@ -113,17 +126,19 @@ impl Catalog {
         Ok(())
     }
 
-    /// Gives an instance on `session` the drain of its host, unless it has an override.
+    /// Drains the instance (takes it out of service) if `session` belongs to a host that is being
+    /// drained. Does nothing if the instance already has an override (a state set by an operator).
     pub(super) fn inherit_drain(&mut self, key: &InstanceKey, session: SessionId) {
         if let Some(drain) = self.drain_of_session(session).cloned()
             && self.override_of(key).is_none()
         {
-            sometimes!("an instance got the drain of its host");
+            sometimes!("an instance inherited the drain of its host");
             self.insert_override(key.clone(), drain);
         }
     }
 
-    /// Returns whether the override of an instance is the drain of its host.
+    /// Returns whether an instance is draining (being taken out of service) because its whole host
+    /// is being drained.
     pub(super) fn has_drain_of_host(&self, key: &InstanceKey) -> bool {
         let drain = self.instance(key).and_then(|live| self.drain_of_session(live.session));
         drain.is_some() && drain == self.override_of(key)

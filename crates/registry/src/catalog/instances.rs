@@ -29,13 +29,13 @@ impl Catalog {
         c: Register,
         events: &mut Vec<Event>,
     ) -> Result<Registered, Rejection> {
-        let known = self.apps.get(&c.key.app);
-        if known.is_none() && c.create_app.is_none() {
+        let existing_app = self.apps.get(&c.key.app);
+        if existing_app.is_none() && c.create_app.is_none() {
             return Err(Rejection::UnknownApp(c.key.app.clone()));
         }
         let default_policy = AppPolicy { kind: c.create_app.unwrap_or(0), ..AppPolicy::default() };
-        let policy = known.map_or(&default_policy, |app| &app.record.policy);
-        let live = known.and_then(|app| app.instances.get(&c.key.id)).cloned();
+        let policy = existing_app.map_or(&default_policy, |app| &app.record.policy);
+        let live = existing_app.and_then(|app| app.instances.get(&c.key.id)).cloned();
         self.check_quotas_of_registration(&c, live.as_ref())?;
         // An instance restored from a backup is only a placeholder until its process registers
         // again. The process does so after its heartbeat was rejected, and sends `If-None-Match: *`
@@ -49,7 +49,7 @@ impl Catalog {
             id: c.key.id.clone(),
         })?;
         let ttl_ms = ttl_within(policy, c.ttl_ms)?;
-        // A session has a lease on the leader either for its whole life or never.
+        // A session cannot switch between persistent (no lease) and leased during its lifetime.
         let keeps_kind = |live: &Instance| {
             let is_persistent = self.session(live.session).is_some_and(Session::is_persistent);
             is_persistent == (ttl_ms == TTL_MS_PERSISTENT)
@@ -62,7 +62,7 @@ impl Catalog {
         });
         if stays.is_none() {
             live.as_ref().map_or(Ok(()), |old| may_end(at, old))?;
-            self.check_session_room(c.session, live.as_ref().map(|old| old.session))?;
+            self.check_session_capacity(c.session, live.as_ref().map(|old| old.session))?;
         }
         let shared = c.session.or(stays.map(|live| live.session));
         if let Some(id) = shared.filter(|id| self.session(*id).is_some_and(|it| !it.is_private())) {
@@ -71,8 +71,8 @@ impl Catalog {
 
         // Do all checks above this line. The code below changes the state, and a rejected command
         // must leave the state unchanged.
-        let app = known.map(|app| app.name.clone());
-        if known.is_none() {
+        let app = existing_app.map(|app| app.name.clone());
+        if existing_app.is_none() {
             self.make_app(at, &c.key.app, default_policy.clone());
             let made = c.key.app.clone();
             events.push(Event::AppPut { app: made, policy: default_policy, created: true });
@@ -80,7 +80,7 @@ impl Catalog {
         let registered = match (stays, live.as_ref()) {
             (Some(live), _) => self.renew(at, c, live, events),
             (None, Some(_)) => {
-                sometimes!(is_restored, "an instance of a backup registered again");
+                sometimes!(is_restored, "a restored instance registered again");
                 sometimes!(!is_restored, "an instance was taken over");
                 let by = at.revision.into();
                 self.end_instance(at, &c.key, &Reason::Replaced { by }, events);
@@ -91,10 +91,12 @@ impl Catalog {
         Ok(registered)
     }
 
-    /// Creates the instance as a new incarnation. The instance joins the session that the command
-    /// names, or gets its own.
+    /// Starts a new incarnation (a new registration) of the instance. The instance is attached to
+    /// the session given in the command. If the command has no session, a session is created just
+    /// for this instance.
     ///
-    /// The app must already exist. `app` is its shared name, or `None` to look the name up.
+    /// The app must already exist. If the caller already has the `Arc` that holds the app's name,
+    /// passing it as `app` saves a lookup.
     ///
     /// Emits no [`Event::SessionPut`], since [`Event::InstancePut`] already makes the leader
     /// restart the session's TTL.
@@ -137,9 +139,9 @@ impl Catalog {
         Registered { created: true, incarnation, session, ttl_ms }
     }
 
-    /// Handles a repeated registration of a live instance: updates its profile (address, metadata
-    /// and so on) and renews its session. If the session is private, which means that it was
-    /// created for this instance alone, it gets the requested TTL and passes to the author's token.
+    /// Handles the re-registration of a live instance: updates its profile (address, metadata and
+    /// so on) and renews its session. If the session is private (created for this instance alone),
+    /// also sets the requested TTL and transfers the session to the requesting token.
     fn renew(
         &mut self,
         at: At,
@@ -150,13 +152,13 @@ impl Catalog {
         let session = live.session;
         let mut ttl_ms = TTL_MS_DEFAULT;
         if let Some(mut value) = self.sessions.get(&session).cloned() {
-            if let (true, Some(named)) = (value.is_private(), c.ttl_ms) {
-                value.set_ttl_ms(named);
+            if let (true, Some(requested_ms)) = (value.is_private(), c.ttl_ms) {
+                value.set_ttl_ms(requested_ms);
             }
             let author = &self.touched.author;
             if value.is_private() && author.is_some() && value.token != *author {
                 let size = Usage::of_instance(&c.key.id, live);
-                sometimes!("an instance passed to another token");
+                sometimes!("an instance was transferred to another token");
                 let before = std::mem::replace(&mut value.token, author.clone());
                 self.charge(before.as_ref(), size, Usage::default());
                 self.charge(value.token.as_ref(), Usage::default(), size);
@@ -257,8 +259,9 @@ impl Catalog {
             .collect()
     }
 
-    /// Removes an instance, its drain and its shard. Also removes the session if it was created for this
-    /// instance alone.
+    /// Removes an instance, and clears its `draining` override if it has one. If shard sets contain
+    /// a shard that represents the instance, removes that shard too. Also removes the instance's
+    /// session if the session was created for this instance alone.
     pub(super) fn end_instance(
         &mut self,
         at: At,
@@ -302,7 +305,8 @@ impl Catalog {
         }
     }
 
-    /// Stores an instance and emits its event. The app must exist.
+    /// Stores an instance and appends an event for this change to `events`. The instance's app must
+    /// exist.
     fn store(
         &mut self,
         at: At,
@@ -330,7 +334,7 @@ impl Catalog {
         events.push(Event::InstancePut { key: key.clone(), now, ttl_ms, before, override_reason });
     }
 
-    /// Stores a session that a repeated registration or a lock request has renewed, and emits the
+    /// Stores a session that was renewed by a re-registration or a lock request, and emits the
     /// event that makes the leader restart the session's TTL.
     pub(super) fn renew_session(
         &mut self,
@@ -361,7 +365,8 @@ impl Catalog {
         }
     }
 
-    /// Returns the live instance. Fails if there is none, or if its incarnation is not `wanted`.
+    /// Returns the live instance. Fails if it does not exist, or if `wanted` specifies a different
+    /// incarnation.
     pub(super) fn live(
         &self,
         key: &InstanceKey,
@@ -384,8 +389,11 @@ impl Catalog {
         }
     }
 
-    /// Refuses to give an instance on another token's session a name for which that token has no
-    /// grant. The name would stay when the author's token is revoked.
+    /// Checks that the token that owns `session` is allowed to use an instance's app name and
+    /// aliases.
+    ///
+    /// The check applies only when a different token adds the instance to the session. Without the
+    /// check, the session's owner could keep using those names after the other token is revoked.
     fn check_names_on(
         &self,
         session: SessionId,
@@ -393,19 +401,21 @@ impl Catalog {
         aliases: &[SmolStr],
     ) -> Result<(), Rejection> {
         let author = self.touched.author.as_ref();
-        let token = self.session(session).and_then(|known| known.token.as_ref());
+        let token = self.session(session).and_then(|entry| entry.token.as_ref());
         let Some(token) = token.filter(|token| author.is_some_and(|by| by != *token)) else {
             return Ok(());
         };
-        let Some(known) = self.access.tokens.get(token) else { return Ok(()) };
+        let Some(owner) = self.access.tokens.get(token) else { return Ok(()) };
         let rejection = |_| Rejection::SessionOfOtherToken { session, token: token.clone() };
-        known.grants.require_for_instance(app, aliases).map_err(rejection)
+        owner.grants.require_for_instance(app, aliases).map_err(rejection)
     }
 
-    /// Checks that `session` exists, is not another token's, and has room for one more instance or
-    /// lock request. `losing_one` is the session of the instance that the command replaces. If the
-    /// two are the same, the session gets nothing more.
-    pub(super) fn check_session_room(
+    /// Checks that one more instance or lock request can be attached to `session`. The session must
+    /// exist and have spare capacity, and it must not belong to a different access token.
+    ///
+    /// If the command replaces an instance, pass the old instance's session as `losing_one`. No
+    /// spare capacity is needed if both sessions are the same.
+    pub(super) fn check_session_capacity(
         &self,
         session: Option<SessionId>,
         losing_one: Option<SessionId>,
@@ -418,11 +428,12 @@ impl Catalog {
         if losing_one == Some(id) {
             return Ok(());
         }
-        // What is attached ends with the session's token, so it would outlive that of the author.
+        // Attachments are removed when the session's token is revoked, not when the author's is, so
+        // they could outlive the author's token.
         if let (Some(token), Some(author)) = (&named.token, &self.touched.author)
             && token != author
         {
-            sometimes!("a token tried to add to the session of another");
+            sometimes!("a token tried to attach to another token's session");
             return Err(Rejection::SessionOfOtherToken { session: id, token: token.clone() });
         }
         let limit = limit!(SESSION_ATTACHMENTS_MAX) as u64;
@@ -434,13 +445,15 @@ impl Catalog {
     }
 }
 
-/// Refuses to remove or replace an instance in the log entry that registered it, as a later item of
-/// a batch might try. Each registration is identified by the revision of its entry (its
-/// incarnation), so two registrations of one id in one entry could not be told apart.
+/// Checks that an instance may be removed or replaced. Fails if the instance was registered by the
+/// current log entry, for example earlier in the same batch.
+///
+/// A registration is identified by the revision of its log entry. Two registrations of the same
+/// instance id in one entry would therefore be indistinguishable.
 fn may_end(at: At, live: &Instance) -> Result<(), Rejection> {
     sometimes!(
         live.incarnation == at.revision.into(),
-        "a batch tried to end an instance that it had begun"
+        "a batch tried to remove an instance that it had registered"
     );
     if live.incarnation == Incarnation::from(at.revision) {
         return Err(Rejection::StaleIncarnation { current: live.incarnation });
@@ -449,7 +462,7 @@ fn may_end(at: At, live: &Instance) -> Result<(), Rejection> {
 }
 
 /// Returns the requested TTL if the app's policy allows it, or the app's default if none was
-/// requested. An app with a longest TTL has no persistent instances.
+/// requested. An app that sets a maximum TTL does not allow persistent instances.
 fn ttl_within(policy: &AppPolicy, requested: Option<u64>) -> Result<u64, Rejection> {
     let min_ms = policy.ttl_min_ms.unwrap_or(TTL_MS_MIN);
     let max_ms = policy.ttl_max_ms.unwrap_or(TTL_MS_MAX);

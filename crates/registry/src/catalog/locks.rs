@@ -1,9 +1,9 @@
 //! Locks and elections: requests, grants and releases.
 //!
-//! A freed lock is granted to the next waiter only at the end of the log entry. Otherwise it could
-//! go to a waiter that the same entry removes, for example when several sessions are evicted
-//! together. Until then the lock is free although it has waiters, but no command sees that state,
-//! since an entry has at most one command about locks.
+//! A freed lock is not granted to the next waiter until the end of the log entry. Otherwise it
+//! could go to a waiter that the same entry removes, for example when several sessions are evicted
+//! together. So a lock can briefly be free while it has waiters. No command sees that state, since
+//! an entry contains at most one lock command.
 
 use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::sync::Arc;
@@ -31,22 +31,22 @@ impl Catalog {
             self.touched.locks.is_empty(),
             "locks freed by this entry are not granted yet"
         );
-        let known = self.lock_request_of(&c.by, &c.lock).cloned();
+        let existing = self.lock_request_of(&c.by, &c.lock).cloned();
         if let Some(waits) =
-            known.as_ref().filter(|known| known.fencing_token.is_none() && !c.waits)
+            existing.as_ref().filter(|existing| existing.fencing_token.is_none() && !c.waits)
         {
-            sometimes!("a waiter left a queue by asking without a wait");
-            // A waiter that repeats its request with `waits: false` leaves the queue.
+            sometimes!("a waiter left a queue by retrying without waiting");
+            // A waiter that sends its request again with `waits: false` leaves the queue.
             self.end_lock_request(at, &c.lock, waits, &Reason::LeftQueue, events);
             return Ok(Acquisition::GivenUp);
         }
-        let fencing_token = match &known {
-            Some(known) => self.request_again(at, c, known, events)?,
+        let fencing_token = match &existing {
+            Some(existing) => self.request_again(at, c, existing, events)?,
             None => self.request_first(at, c, events)?,
         };
         if let Some(mut session) = self.sessions.get(&c.by.session).cloned() {
             session.touched = at.revision;
-            session.attachments += u16::from(known.is_none());
+            session.attachments += u16::from(existing.is_none());
             self.renew_session(at, c.by.session, session, events);
         }
         Ok(Acquisition::queued(fencing_token))
@@ -60,7 +60,7 @@ impl Catalog {
         c: &AcquireLock,
         events: &mut Vec<Event>,
     ) -> Result<Option<Revision>, Rejection> {
-        self.check_session_room(Some(c.by.session), None)?;
+        self.check_session_capacity(Some(c.by.session), None)?;
         let lock = self.locks.get(&c.lock);
         let grace_left_ms = self.grace_left_ms();
         if let Some(left_ms) = grace_left_ms.filter(|_| !c.waits) {
@@ -86,36 +86,37 @@ impl Catalog {
             since: at.revision,
             fencing_token,
             last_request: c.request_id,
-            is_repeated: false,
+            is_retried: false,
         };
         self.lock_request_changed(at, &c.lock, Arc::new(lock_request), events);
         Ok(fencing_token)
     }
 
-    /// Handles a lock request from a client that already holds the lock or waits for it. A waiter
-    /// keeps its place in the queue, even if its earlier request then times out.
+    /// Handles a repeated lock request from a client that already holds the lock or is waiting for
+    /// it. A waiting client keeps its place in the queue. If the client's previous request times
+    /// out later, the client is not removed from the queue.
     fn request_again(
         &mut self,
         at: At,
         c: &AcquireLock,
-        known: &Arc<LockRequest>,
+        existing: &Arc<LockRequest>,
         events: &mut Vec<Event>,
     ) -> Result<Option<Revision>, Rejection> {
-        if let Some(lock) = self.locks.get(&c.lock).filter(|_| known.mode != c.mode) {
+        if let Some(lock) = self.locks.get(&c.lock).filter(|_| existing.mode != c.mode) {
             return Err(held(&c.lock, lock));
         }
         let lock_request = Arc::new(LockRequest {
             last_request: c.request_id,
-            is_repeated: true,
+            is_retried: true,
             value: c.value.clone(),
-            ..LockRequest::clone(known)
+            ..LockRequest::clone(existing)
         });
-        if lock_request.value == known.value {
+        if lock_request.value == existing.value {
             self.insert_lock_request(&c.lock, lock_request);
         } else {
             self.lock_request_changed(at, &c.lock, lock_request, events);
         }
-        Ok(known.fencing_token)
+        Ok(existing.fencing_token)
     }
 
     pub(super) fn leave_queue(
@@ -127,35 +128,37 @@ impl Catalog {
         if !self.sessions.contains_key(&c.by.session) {
             return Err(Rejection::UnknownSession(c.by.session));
         }
-        let Some(known) = self.lock_request_of(&c.by, &c.lock).cloned() else {
+        let Some(existing) = self.lock_request_of(&c.by, &c.lock).cloned() else {
             return Ok(QueueExit::NotQueued);
         };
-        let asked_again = c.last_request.is_some_and(|last| last != known.last_request);
-        // A node that withdraws a call knows only that this call has not told the token.
-        let may_be_told = asked_again || (c.last_request.is_some() && known.is_repeated);
+        let has_newer_request = c.last_request.is_some_and(|last| last != existing.last_request);
+        // A node that withdraws a request only knows that this particular request did not return
+        // the fencing token to the client. Another request may have.
+        let client_may_know_token =
+            has_newer_request || (c.last_request.is_some() && existing.is_retried);
         sometimes!(
-            c.if_acquired && may_be_told && known.fencing_token.is_some(),
-            "a withdrawal left a lock whose token may have been told"
+            c.if_acquired && client_may_know_token && existing.fencing_token.is_some(),
+            "a withdrawal kept a lock whose fencing token the client may know"
         );
         sometimes!(
-            asked_again && known.fencing_token.is_none(),
-            "a withdrawal left a waiter that had asked again"
+            has_newer_request && existing.fencing_token.is_none(),
+            "a withdrawal kept a waiter that had sent a newer request"
         );
-        let reason = match known.fencing_token {
+        let reason = match existing.fencing_token {
             Some(fencing_token) if !c.if_acquired => {
                 sometimes!("a wait for a lock ended just after the lock was granted");
-                let told = LockRequest { is_repeated: true, ..LockRequest::clone(&known) };
-                self.insert_lock_request(&c.lock, Arc::new(told));
+                let reported = LockRequest { is_retried: true, ..LockRequest::clone(&existing) };
+                self.insert_lock_request(&c.lock, Arc::new(reported));
                 return Ok(QueueExit::Holds { fencing_token });
             }
-            Some(fencing_token) if may_be_told => {
+            Some(fencing_token) if client_may_know_token => {
                 return Ok(QueueExit::Holds { fencing_token });
             }
-            None if asked_again => return Ok(QueueExit::Kept),
+            None if has_newer_request => return Ok(QueueExit::StillQueued),
             Some(_) => Reason::LockReleased,
             None => Reason::LeftQueue,
         };
-        self.end_lock_request(at, &c.lock, &known, &reason, events);
+        self.end_lock_request(at, &c.lock, &existing, &reason, events);
         Ok(QueueExit::Left)
     }
 
@@ -215,7 +218,7 @@ impl Catalog {
         Ok(broken)
     }
 
-    /// Removes the requests of a session for the locks that `ends` selects.
+    /// Removes a session's requests for every lock for which `ends` returns true.
     pub(super) fn end_lock_requests(
         &mut self,
         at: At,
@@ -254,8 +257,8 @@ impl Catalog {
         self.touched.locks.insert(lock.clone());
     }
 
-    /// Grants each lock that a log entry has freed to its next waiters. Called at the end of the
-    /// entry.
+    /// Grants freed locks to the next waiters in their queues. Called as one of the last steps in
+    /// applying a log entry, for the locks that the entry freed.
     pub(super) fn grant_freed_locks(&mut self, at: At, events: &mut Vec<Event>) {
         for key in std::mem::take(&mut self.touched.locks) {
             let Some(lock) = self.locks.get(&key) else { continue };
@@ -295,7 +298,7 @@ impl Catalog {
         Rejection::StaleLockToken { lock: key.clone(), current }
     }
 
-    // Methods that only read.
+    // Read-only methods.
 
     /// Returns a lock or an election, if it has a holder or a waiter.
     pub fn lock(&self, key: &LockKey) -> Option<&Arc<LockQueue>> {
@@ -311,7 +314,8 @@ impl Catalog {
         self.locks.range::<_, LockKey>((from, Unbounded)).map(|(key, _)| key)
     }
 
-    /// Returns all locks or all elections after `after`, in name order.
+    /// Returns either the locks or the elections, depending on `kind`, sorted by name. If `after`
+    /// is given, the list starts after that name.
     pub fn locks_after<'a>(
         &'a self,
         kind: LockKind,
@@ -327,8 +331,8 @@ impl Catalog {
             .map(|(key, lock)| (&key.name, lock))
     }
 
-    /// Returns the error for a lock that cannot be acquired now, with its holder and the number of
-    /// waiters.
+    /// Returns the error for a lock that cannot be acquired now. If the lock is held, the error
+    /// includes the holder and the number of waiters.
     pub fn lock_held(&self, key: &LockKey) -> Rejection {
         if let Some(left_ms) = self.grace_left_ms() {
             return Rejection::GracePeriod { lock: key.clone(), left_ms };
@@ -337,13 +341,15 @@ impl Catalog {
         lock.map_or_else(|| held(key, &LockQueue::default()), |lock| held(key, lock))
     }
 
-    /// Returns the request, granted or waiting, that `by` has made for a lock or an election.
+    /// Returns the given owner's request for a lock or an election, whether it has been granted or
+    /// is still waiting.
     pub fn lock_request_of(&self, by: &LockOwner, lock: &LockKey) -> Option<&Arc<LockRequest>> {
         let since = self.lock_requests.get(&(by.clone(), lock.clone()))?;
         self.locks.get(lock)?.lock_request(*since)
     }
 
-    /// Returns all requests of a session, granted or waiting, sorted by owner and lock.
+    /// Returns all lock requests attached to a session, granted or waiting, sorted by owner and
+    /// lock.
     pub fn lock_requests_of(
         &self,
         session: SessionId,

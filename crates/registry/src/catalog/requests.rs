@@ -1,4 +1,4 @@
-//! Idempotency keys: a repeated request takes effect only once (invariant S13). The first response
+//! Idempotency keys: a retried request takes effect only once (invariant S13). The first response
 //! to a request is cached, and retries get that response instead of being applied. It is cached for
 //! `IDEMPOTENCY_MS`, not counting time in which the cluster has no leader. The cached responses are
 //! part of the replicated state, so a retry may go to any node.
@@ -11,8 +11,8 @@ use crate::limits::{IDEMPOTENCY_BYTES_MAX, IDEMPOTENCY_MS};
 use crate::msgpack;
 
 impl Catalog {
-    /// Applies a request. If it was applied before, returns the first response again, with its
-    /// revision.
+    /// Applies a request unless it has been applied before. For a retry, returns the cached
+    /// response and the revision of the original request.
     pub(super) fn at_most_once(
         &mut self,
         at: At,
@@ -26,19 +26,20 @@ impl Catalog {
                 sometimes!("an idempotency key was used for another request");
                 return here(Err(Rejection::KeyReused));
             }
-            sometimes!("a repeated request got its first response");
+            sometimes!("a retried request got its cached response");
             return first.outcome.clone();
         }
         let token = self.touched.author.clone();
         let own_bytes = token.as_ref().map_or(0, |token| self.usage_of(token).response_bytes);
         if own_bytes + self.usage().response_bytes >= limit!(IDEMPOTENCY_BYTES_MAX) {
-            sometimes!("there was no room for an idempotency key");
+            sometimes!("the cache of idempotency keys was full");
             return here(Err(Rejection::TooManyKeys));
         }
         let outcome = here(decide(self));
-        // The client is told to repeat such a request once there is room.
+        // Do not cache quota rejections: the client is expected to retry once its usage has
+        // dropped.
         if matches!(outcome.result, Err(Rejection::QuotaReached { .. })) {
-            sometimes!("a rejection by a quota was not kept for its idempotency key");
+            sometimes!("a quota rejection was not cached for its idempotency key");
             return outcome;
         }
         let cached = CachedResponse {

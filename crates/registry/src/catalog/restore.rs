@@ -6,8 +6,9 @@
 //! revisions, session ids and fencing tokens that clients remember are invalid in the new cluster,
 //! which forces clients to fetch the current state (invariant S15).
 //!
-//! A client that does not reach the new cluster relies on its locks and shards until its lease
-//! ends. So the new cluster begins with a *grace period*, in which it grants none (invariant S17).
+//! A client that cannot reach the new cluster keeps relying on its locks and shards until its lease
+//! expires. The new cluster therefore starts with a *grace period*, during which it grants no locks
+//! or shards (invariant S17).
 
 use std::sync::Arc;
 
@@ -26,7 +27,7 @@ use crate::ring::Ring;
 use crate::shards::Shard;
 
 impl Catalog {
-    /// Returns the state as a backup contains it: without the key that signs session ids, which is
+    /// Returns the state to write to a backup. It omits the key that signs session ids, which is
     /// the only secret in the state.
     pub fn for_backup(&self) -> Self {
         let mut catalog = self.clone();
@@ -35,20 +36,25 @@ impl Catalog {
     }
 
     /// Returns whether an instance comes from a backup and has not registered again since the
-    /// restore. A persistent one does not count: it has no process that would.
+    /// restore. Always false for a persistent instance, which has no process that could register
+    /// again.
     pub fn is_restored(&self, instance: &Instance) -> bool {
         instance.incarnation == Incarnation::from(self.clock.began_after)
             && !self.session(instance.session).is_some_and(Session::is_persistent)
     }
 
-    /// Returns the milliseconds that the grace period after a restore still lasts, as of the last
-    /// applied command; `None` if it has ended.
+    /// Returns the remaining time of the grace period that follows a restore, in milliseconds as of
+    /// the last applied command. Returns `None` if the grace period has ended.
     pub fn grace_left_ms(&self) -> Option<u64> {
         Some(self.clock.grace_until_ms?.saturating_sub(self.clock.cluster_ms))
     }
 
-    /// Ends the grace period if its time is over, which grants all locks that have waiters. Unlike
-    /// a timer, it needs a log entry of its own: a fencing token is the revision of one grant.
+    /// Ends the grace period after a restore, if the period has elapsed. No locks are granted
+    /// during that period, so any lock with waiters is granted now.
+    ///
+    /// A lock's fencing token is the revision of the log entry that grants the lock. A lock must
+    /// never be granted twice with the same token. The grace period is therefore ended by a
+    /// dedicated log entry rather than by a timer.
     pub(super) fn end_grace_if_over(&mut self) -> Reply {
         if self.grace_left_ms() == Some(0) {
             sometimes!("a grace period ended");
@@ -69,22 +75,25 @@ impl Catalog {
 /// The parameters of a restore. Together with the backup they determine the new cluster's state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Restore {
-    /// The revision after which the new cluster begins. All restored records get this revision, and
-    /// the new session ids count up from it.
+    /// The starting revision of the new cluster. All restored records get this revision. New
+    /// revisions and session ids count up from it.
     pub began_after: Revision,
     pub session_key: SessionKey,
-    /// True if the new cluster keeps the access tokens of the backup.
+    /// True if the new cluster keeps the access tokens stored in the backup.
     pub keeps_tokens: bool,
-    /// Length of the grace period in milliseconds. `None`: the longest TTL among the backup's
-    /// workers and the sessions of its locks, but at least [`GRACE_MS_MIN`].
+    /// Length of the grace period in milliseconds. During this period after the restore, no lock,
+    /// election or shard is granted.
+    ///
+    /// Defaults to the longest TTL of any worker, lock holder or lock waiter in the backup. The
+    /// default is never shorter than [`GRACE_MS_MIN`].
     pub grace_ms: Option<u64>,
 }
 
 /// Builds the state of a new cluster from the records of a backup.
 ///
-/// Instances stay until their processes register again or their TTL expires. The restore drops
-/// the assignments of all shards, all locks and elections, sessions without instances, responses
-/// kept for idempotency keys, and active self-preservation.
+/// Restored instances remain until their processes register again or their TTL expires. The
+/// following are not restored: shard assignments, locks, elections, sessions without instances,
+/// responses cached for idempotency keys, and the state of self-preservation.
 ///
 /// Every node of the new cluster runs the restorer when it loads the first snapshot. So, like
 /// [`Catalog::apply`], it must produce the same state from the same records in all later versions,
@@ -95,11 +104,12 @@ pub struct Restorer {
     builder: CatalogBuilder,
     /// The hash of the backup's records so far.
     backup_hash: StateHash,
-    /// The backup's `Clock` record and its sessions. [`Self::finish`] adds them last, since they
-    /// must contain the number of sessions and each session's number of instances.
+    /// The backup's `Clock` record, which also stores the number of sessions. That number is known
+    /// only at the end, so the record is held back until [`Self::finish`]. The sessions are held
+    /// back too, because each one stores its number of instances.
     clock: Clock,
     sessions: Vec<(SessionId, Session)>,
-    /// The longest TTL so far of a session that holds a lock or waits for one, in milliseconds.
+    /// The longest TTL seen so far among sessions that hold or wait for a lock, in milliseconds.
     longest_lock_ttl_ms: u64,
 }
 
@@ -120,7 +130,7 @@ impl Restorer {
         self.builder.add_all(records)
     }
 
-    /// Returns the state hash of the backup, once all its records were added.
+    /// Returns the state hash of the backup. Call this after all its records have been added.
     pub fn backup_hash(&self) -> u64 {
         self.backup_hash.with_clock(&self.clock)
     }
@@ -156,8 +166,8 @@ impl Restorer {
         self.sessions.binary_search_by_key(&former, |(id, _)| *id).ok()
     }
 
-    /// Adds one to the number of instances of the session that had the id `former` in the backup.
-    /// Returns the session's new id, or `None` if the backup has no such session.
+    /// Increments a session's instance count and returns the session's new id. `former` is the id
+    /// that the session has in the backup. Returns `None` if the backup has no such session.
     fn attach(&mut self, former: SessionId) -> Option<SessionId> {
         let at = self.position(former)?;
         let attachments = &mut self.sessions[at].1.attachments;
@@ -165,8 +175,8 @@ impl Restorer {
         Some(SessionId(self.restore.began_after.0 + 1 + at as u64))
     }
 
-    /// Returns the record with the revisions, session ids and fencing tokens of the new cluster.
-    /// Returns `None` for records that are dropped, and for those that [`Self::finish`] adds later.
+    /// Rewrites a record to use the new cluster's revisions, session ids and fencing tokens.
+    /// Returns `None` if the record is not restored, or if [`Self::finish`] adds it later.
     fn renumber(&mut self, record: Record) -> Option<Record> {
         let revision = self.restore.began_after;
         Some(match record {
@@ -191,8 +201,8 @@ impl Restorer {
             }
             Record::Instance { key, mut value } => {
                 let instance = Arc::make_mut(&mut value);
-                // If the backup lacks the session, keep the old id. `Catalog::verify_records` then
-                // reports the inconsistency.
+                // If the session is missing from the backup, keep the old id.
+                // `Catalog::verify_records` then reports the inconsistency.
                 instance.session = self.attach(instance.session).unwrap_or(instance.session);
                 (instance.incarnation, instance.revision) = (revision.into(), revision);
                 Record::Instance { key, value }
@@ -236,7 +246,7 @@ impl Restorer {
                 Record::Token { name, value: Arc::new(value) }
             }
             Record::LockQueue { .. }
-            | Record::Kept { .. }
+            | Record::CachedResponse { .. }
             | Record::HashMark { .. }
             | Record::SelfPreservation { .. }
             | Record::SessionKey(_) => return None,

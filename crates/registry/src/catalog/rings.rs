@@ -1,5 +1,6 @@
-//! Commands for hash rings. An app may have one ring. The log entry that changes an instance also
-//! updates the ring, so all nodes agree on the owners of keys at each revision (invariant S11).
+//! Commands for hash rings. Each app can have at most one ring. A log entry that changes an
+//! instance also updates the ring, so all nodes agree on who owns each key at each revision
+//! (invariant S11).
 
 use std::sync::Arc;
 
@@ -60,8 +61,8 @@ impl Catalog {
         }
     }
 
-    /// Updates the ring after a change of an instance. If the ring is full, a new instance joins
-    /// once there is room: see [`Self::finish_ring_changes`].
+    /// Updates the ring after an instance has changed. If the ring is full, a new instance joins
+    /// once slots become free: see [`Self::finish_ring_changes`].
     pub(super) fn update_ring_member(&mut self, key: &InstanceKey) {
         let Some(app) = self.apps.get(&key.app) else { return };
         let Some(ring) = &app.ring else { return };
@@ -72,10 +73,10 @@ impl Catalog {
             return;
         }
         // An instance needs one slot per unit of weight, and this change frees slots. If the ring
-        // was nearly full, other instances may have been left out for lack of room.
-        // `finish_ring_changes` tries to add them at the end of the log entry.
+        // was nearly full, other instances may not have fitted on it. `finish_ring_changes` tries
+        // to add them at the end of the log entry.
         if wanted < old && held(ring) + usize::from(WEIGHT_MAX) > RING_SLOTS_MAX {
-            self.touched.rings_with_room.insert(key.app.clone());
+            self.touched.rings_with_free_slots.insert(key.app.clone());
         }
         self.change_ring(&key.app, |ring| match wanted {
             Some(weight) => ring.join(&key.id, weight) == Joined::Changed,
@@ -96,11 +97,11 @@ impl Catalog {
         }
     }
 
-    /// Completes a log entry's changes to rings. Adds instances that were waiting for room on a
-    /// full ring. Then sets the epoch (version) of each changed ring to the entry's revision, and
+    /// Completes a log entry's changes to rings. Adds instances that were waiting for free slots on
+    /// a full ring. Then sets the epoch (version) of each changed ring to the entry's revision, and
     /// emits an event for the ring.
     pub(super) fn finish_ring_changes(&mut self, at: At, events: &mut Vec<Event>) {
-        for name in std::mem::take(&mut self.touched.rings_with_room) {
+        for name in std::mem::take(&mut self.touched.rings_with_free_slots) {
             self.fill_ring(&name);
         }
         for (name, before) in std::mem::take(&mut self.touched.rings) {

@@ -48,9 +48,9 @@ impl Catalog {
         Ok(Removed { instances })
     }
 
-    /// Ends the sessions that the leader found expired, except those that a registration or lock
-    /// request has renewed since. Ends none if the leader's term has changed between the decision
-    /// and the log entry (invariants S5, S6).
+    /// Evicts the sessions that the leader found to be expired, unless a registration or lock
+    /// request has renewed them in the meantime. Evicts nothing if the Raft term has changed since
+    /// the leader made that decision (invariants S5 and S6).
     pub(super) fn evict(&mut self, at: At, c: &Evict, events: &mut Vec<Event>) -> SessionsChanged {
         let mut ended = 0;
         let mut dropped = 0;

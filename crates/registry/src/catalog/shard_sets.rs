@@ -1,7 +1,7 @@
 //! Keeps each shard set in sync with the live instances (invariants S6 and S11 in ARCHITECTURE.md).
-//! The instances of the apps that the set covers are its shards, unless it has static ones. The
-//! instances of the app `workers` in its configuration are its workers, except persistent ones.
-//! [`crate::shards`] assigns the shards to the workers.
+//! A set either has static shards, or has one shard per instance of the apps that it selects. The
+//! set's workers are the non-persistent instances of its `workers` app. [`crate::shards`] assigns
+//! the shards to the workers.
 //!
 //! [`Catalog::finish_shard_set_changes`] updates the state hash and emits the events once, at the
 //! end of each log entry.
@@ -24,17 +24,17 @@ use crate::names::{AppName, InstanceId, InstanceKey, Revision, ShardId, ShardSet
 use crate::shards::scaling;
 use crate::shards::{Changed, Shard, ShardTable, Surplus, Worker};
 
-/// Seed of the hashes of shard and worker ids, the same for all shard sets.
+/// Seed for hashing shard and worker ids. All shard sets use the same seed.
 const SEED: u64 = 0;
 
 impl Catalog {
     pub(super) fn put_shard_set(&mut self, at: At, c: &PutShardSet) -> ApplyResult<Put> {
-        let known = self.shard_sets.get(&c.set);
-        check(c.condition, known.map(|set| set.record.revision), || {
+        let existing = self.shard_sets.get(&c.set);
+        check(c.condition, existing.map(|set| set.record.revision), || {
             Rejection::ShardSetExists(c.set.clone())
         })?;
         self.known_app(&c.config.workers)?;
-        let created = known.is_none();
+        let created = existing.is_none();
         let config = Arc::new(c.config.clone());
         if created && self.shard_sets.len() >= SHARD_SETS_MAX {
             return Err(Rejection::TooManyShardSets { limit: SHARD_SETS_MAX as u64 });
@@ -122,8 +122,8 @@ impl Catalog {
         }
         let mut by_workers = BTreeMap::new();
         for set in &c.sets {
-            let Some(known) = self.shard_sets.get(set) else { continue };
-            let surplus = by_workers.entry(known.record.config.workers.clone());
+            let Some(existing) = self.shard_sets.get(set) else { continue };
+            let surplus = by_workers.entry(existing.record.config.workers.clone());
             let surplus = surplus.or_insert_with_key(|workers| self.surplus_of(workers));
             self.update_shard_table(set, |table| {
                 surplus.subtract(table);
@@ -134,7 +134,7 @@ impl Catalog {
         changed
     }
 
-    /// Returns the surplus of an app's workers in all their sets.
+    /// Returns the [`Surplus`] of an app's workers, summed over all shard sets that they work for.
     pub fn surplus_of(&self, workers: &AppName) -> Surplus {
         let mut surplus = Surplus::default();
         let sets = self.shard_sets.values().filter(|set| set.record.config.workers == *workers);
@@ -142,8 +142,12 @@ impl Catalog {
         surplus
     }
 
-    /// Adds a new instance as a shard to the sets that select it, and as a worker to the sets that
-    /// take their workers from its app.
+    /// Updates the shard sets after a new instance has registered.
+    ///
+    /// Some sets have one shard for each instance that matches their selector, for example to
+    /// divide up the work of polling the instances. Those sets get a new shard if the instance
+    /// matches. If a set uses the instance's app for its workers, the instance joins that set as a
+    /// worker.
     pub(super) fn add_to_shard_sets(&mut self, key: &InstanceKey, profile: &PackedProfile) {
         for set in self.sets_that(|config| config.covers(&key.app) && config.selects(profile)) {
             self.update_shard_table(&set, |table| table.add(&ShardId::from(key)));
@@ -151,9 +155,10 @@ impl Catalog {
         self.update_in_shard_sets(key);
     }
 
-    /// Updates the shard of an instance whose profile (address, metadata and so on) has changed. If
-    /// the metadata changed, shard sets may gain or lose the shard. If the address changed, the
-    /// worker that holds the shard is notified.
+    /// Updates the shard sets after an instance's profile (address, metadata and so on) has
+    /// changed. This affects sets that have one shard for each instance that matches their
+    /// selector. If the metadata changed, the instance may start or stop matching, so its shard is
+    /// added or removed. If the address changed, the worker that holds the shard is notified.
     pub(super) fn change_shard(
         &mut self,
         key: &InstanceKey,
@@ -196,8 +201,9 @@ impl Catalog {
         addresses.into_iter().filter(has_moved).map(|(key, _)| ShardId::from(&key)).collect()
     }
 
-    /// Updates the weight, zone and availability of an instance in the shard sets that use it as a
-    /// worker, or adds it there as a new worker.
+    /// Updates the weight, zone and availability of the worker `key`. The update applies to every
+    /// shard set that uses the instances of this app as workers. If the instance is not yet a
+    /// worker in such a set, it is added.
     pub(super) fn update_in_shard_sets(&mut self, key: &InstanceKey) {
         let sets = self.sets_that(|config| config.workers == key.app);
         if sets.is_empty() {
@@ -221,10 +227,10 @@ impl Catalog {
         let mut held = Vec::new();
         for set in self.sets_that(|config| config.covers(&key.app) && config.selects(profile)) {
             self.remember_address(key, profile);
-            let known = self.shard_sets.get(&set).and_then(|set| set.table.shard(&shard));
+            let existing = self.shard_sets.get(&set).and_then(|set| set.table.shard(&shard));
             held.push(ShardHolder {
                 set: set.clone(),
-                holder: known.and_then(|known| known.holder.clone()),
+                holder: existing.and_then(|existing| existing.holder.clone()),
             });
             self.update_shard_table(&set, |table| table.delete(&shard));
         }
@@ -235,10 +241,9 @@ impl Catalog {
         held
     }
 
-    /// Finishes the shard sets that a log entry has changed; called at the end of the entry.
-    /// Compares each changed shard with its state before the entry, and emits the events for the
-    /// difference. Also updates each set's epoch, the revision of the last change of its
-    /// assignments.
+    /// Called at the end of a log entry to process the shard sets that the entry changed. Compares
+    /// each changed shard with its previous state, and emits events for the differences. Also
+    /// updates each set's epoch, which is the revision at which its assignments last changed.
     pub(super) fn finish_shard_set_changes(
         &mut self,
         at: At,
@@ -291,8 +296,11 @@ impl Catalog {
         }
     }
 
-    /// Returns the address of a changed shard's instance, for the worker that holds the shard.
-    /// `None` if no worker holds the shard or if it is deleted.
+    /// Returns the address of the instance that a changed shard refers to.
+    ///
+    /// A shard (a unit of work) can refer to a registered instance. The shard's worker is sent this
+    /// address so that it can, for example, poll the instance. Returns `None` if the shard is
+    /// unassigned or deleted.
     fn address_of(&self, change: &Changed) -> Option<Arc<Address>> {
         change.now.as_ref().filter(|shard| shard.holder.is_some() && !shard.deleted)?;
         let instance = self.instance(&change.shard.key()?)?;
@@ -375,8 +383,8 @@ impl Catalog {
         apps: &[AppName],
         wanted: impl Fn(&InstanceKey, &Instance) -> bool,
     ) -> Vec<ShardId> {
-        let known = apps.iter().filter_map(|name| Some((name, self.apps.get(name)?)));
-        let instances = known.flat_map(|(name, app)| {
+        let existing = apps.iter().filter_map(|name| Some((name, self.apps.get(name)?)));
+        let instances = existing.flat_map(|(name, app)| {
             let key = |id: &InstanceId| InstanceKey::new(name.clone(), id.clone());
             app.instances.iter().map(move |(id, instance)| (key(id), instance))
         });
@@ -385,7 +393,7 @@ impl Catalog {
     }
 
     fn workers_in(&self, app: &AppName) -> Vec<(InstanceId, Worker)> {
-        let instances = self.apps.get(app).into_iter().flat_map(|known| &known.instances);
+        let instances = self.apps.get(app).into_iter().flat_map(|existing| &existing.instances);
         instances
             .filter_map(|(id, instance)| {
                 Some((
@@ -396,7 +404,9 @@ impl Catalog {
             .collect()
     }
 
-    /// A persistent instance is no worker, because nothing would tell that its work has stopped.
+    /// Builds the [`Worker`] that represents an instance when shards are assigned. Returns `None`
+    /// for a persistent instance. Such an instance sends no heartbeats, so the cluster could not
+    /// detect its failure.
     fn worker(&self, key: &InstanceKey, instance: &Instance) -> Option<Worker> {
         let profile = &instance.profile;
         let is_persistent = self.session(instance.session).is_some_and(Session::is_persistent);
@@ -404,12 +414,12 @@ impl Catalog {
             weight: profile.weight(),
             zone: profile.zone().into(),
             available: self.state_of(key) == State::Up,
-            // An override hides the state `suspect`, but the worker has stopped all the same.
+            // An override hides the state `suspect`, but the worker has still stopped.
             suspect: self.is_suspect(key),
         })
     }
 
-    /// Returns a table with the set's workers and without shards.
+    /// Creates a shard table that contains the set's workers but no shards yet.
     pub(super) fn new_shard_table(&self, record: &ShardSetRecord) -> ShardTable {
         let mut table = ShardTable::new(SEED, record.config.copies);
         for (id, worker) in self.workers_in(&record.config.workers) {
@@ -419,8 +429,11 @@ impl Catalog {
         table
     }
 
-    /// Completes the tables of a snapshot, which are built before the sessions tell which instances
-    /// are persistent: a restore adds the sessions last.
+    /// Removes persistent instances from the worker lists of all shard sets, since they cannot be
+    /// workers.
+    ///
+    /// Call this only after a snapshot is fully loaded. An instance's session determines whether
+    /// the instance is persistent, and the sessions are loaded last.
     pub(super) fn remove_persistent_workers(&mut self) {
         for (name, mut set) in self.shard_sets.clone() {
             let workers = BTreeMap::from_iter(self.workers_in(&set.record.config.workers));
@@ -434,8 +447,8 @@ impl Catalog {
         }
     }
 
-    /// Restores a shard from a snapshot. Returns false if the set is missing or has the shard
-    /// already.
+    /// Restores a shard from a snapshot. Returns false if the set is missing or already contains
+    /// the shard.
     pub(super) fn restore_shard(
         &mut self,
         set: &ShardSetName,
@@ -443,13 +456,15 @@ impl Catalog {
         value: Shard,
     ) -> bool {
         self.rehash_shard(set, &shard, None, Some(&value));
-        let known = self.shard_sets.get_mut(set);
-        known.is_some_and(|known| Arc::make_mut(known).table.insert_record(shard, value).is_none())
+        let existing = self.shard_sets.get_mut(set);
+        existing.is_some_and(|existing| {
+            Arc::make_mut(existing).table.insert_record(shard, value).is_none()
+        })
     }
 
     fn update_shard_table(&mut self, set: &ShardSetName, change: impl FnOnce(&mut ShardTable)) {
-        if let Some(known) = self.shard_sets.get_mut(set) {
-            change(&mut Arc::make_mut(known).table);
+        if let Some(existing) = self.shard_sets.get_mut(set) {
+            change(&mut Arc::make_mut(existing).table);
             self.touch_shard_set(set);
         }
     }
@@ -464,7 +479,8 @@ impl Catalog {
         sets.map(|(name, _)| name.clone()).collect()
     }
 
-    /// Returns the first set, by name, that uses the app's instances as workers.
+    /// Returns the name of a shard set that uses the app's instances as workers. If there are
+    /// several such sets, returns the name that sorts first.
     pub(super) fn set_with_workers(&self, app: &AppName) -> Option<&ShardSetName> {
         let mut sets = self.shard_sets.iter();
         sets.find(|(_, set)| set.record.config.workers == *app).map(|(name, _)| name)
@@ -478,14 +494,19 @@ impl Catalog {
         self.shard_sets.get(set)
     }
 
-    /// All shard sets in name order.
+    /// Returns all shard sets in name order.
     pub fn shard_sets(&self) -> impl Iterator<Item = (&ShardSetName, &Arc<ShardSet>)> {
         self.shard_sets.iter()
     }
 }
 
-/// Returns the part of a shard's record that its worker must know, as (holder, fencing token, is
-/// being revoked, has lost its address). `None` if the shard has no holder.
+/// Returns a shard's current assignment, or `None` if the shard is unassigned. The tuple contains:
+///
+/// - the worker that holds the shard,
+/// - the fencing token,
+/// - whether the shard is being revoked,
+/// - whether the shard has lost its address. A shard that was created for an instance loses the
+///   instance's address when the shard is deleted.
 fn assignment<'a>(
     id: &ShardId,
     shard: Option<&'a Shard>,
@@ -497,8 +518,9 @@ fn assignment<'a>(
     Some((shard.holder.as_ref()?, shard.fencing_token, revoking, has_lost_address))
 }
 
-/// Adds the shards whose record is unchanged but whose instance has a new address, so that their
-/// holders are notified. `changes` must be sorted by shard.
+/// Extends `changes` with the shards whose instances have a new address, so that the workers
+/// holding those shards are notified. Skips shards that are already in `changes`, which must be
+/// sorted by shard id.
 fn add_moved(changes: &mut Vec<Changed>, moved: &BTreeSet<ShardId>, table: &ShardTable) {
     let is_unchanged =
         |shard: &&ShardId| changes.binary_search_by(|change| change.shard.cmp(shard)).is_err();
@@ -512,9 +534,11 @@ fn add_moved(changes: &mut Vec<Changed>, moved: &BTreeSet<ShardId>, table: &Shar
     changes.extend(moved);
 }
 
-/// Emits the events for the workers that lose or get a changed shard. `app_before` is the app of
-/// the previous holder and `app` that of the new one. They differ only if this entry changed the
-/// app that provides the workers.
+/// Emits events for the workers that lose or gain a shard when the shard's record changes.
+///
+/// A set's workers are the instances of one app. `app_before` provided the workers before this log
+/// entry, and `app` provides them now. The two differ only if the entry switched the set to another
+/// app.
 fn emit_assignment_changes(
     set: &ShardSetName,
     (app_before, app): (&AppName, &AppName),

@@ -25,7 +25,7 @@ use crate::ring::Ring;
 use crate::shards::scaling;
 use crate::shards::{Shard, ShardTable};
 
-/// The records do not form a valid state: an instance of an unknown app, for example.
+/// The error for records that do not form a valid state, such as an instance of an unknown app.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the records contradict each other: {0}")]
 pub struct Inconsistent(pub(super) String);
@@ -64,8 +64,9 @@ impl Catalog {
         self.move_timer(empty_app_timer(&app), None, || Timer::EmptyApp(name.clone()));
     }
 
-    /// Reschedules a timer from `before` to `now`, both in [cluster time](super::Clock::cluster_ms).
-    /// `None` means that the timer is not set.
+    /// Reschedules a timer. `before` is the old deadline and `now` is the new deadline, both in
+    /// [cluster time](super::Clock::cluster_ms). A deadline of `None` means that the timer is not
+    /// set.
     fn move_timer(&mut self, before: Option<u64>, now: Option<u64>, timer: impl Fn() -> Timer) {
         if before != now {
             before.map(|when| self.due.remove(&(when, timer())));
@@ -77,8 +78,8 @@ impl Catalog {
         self.within_app(name, |app, hash, _| change_record(app, hash, change));
     }
 
-    /// Changes an app and updates the timer that deletes the app once it has been empty for too
-    /// long. Returns `None` if the app does not exist.
+    /// Calls the `change` closure on an app and returns its result, or `None` if the app does not
+    /// exist. Also updates the timer that deletes the app if it stays empty for too long.
     fn within_app<T>(
         &mut self,
         name: &AppName,
@@ -92,9 +93,9 @@ impl Catalog {
         Some(changed)
     }
 
-    /// Inserts or replaces an instance, and applies `change` to its app's record. Returns `None` if
-    /// the app does not exist. If the instance is new and its session may be shared with other
-    /// instances, call [`Self::attach_to_session`], too.
+    /// Inserts or replaces an instance, and calls the `change` closure on the app's record. Returns
+    /// `None` if the app does not exist. For a new instance that uses a shared session, the caller
+    /// must also call [`Self::attach_to_session`].
     pub(super) fn insert_instance(
         &mut self,
         key: &InstanceKey,
@@ -148,7 +149,7 @@ impl Catalog {
         Some(old)
     }
 
-    /// Inserts or replaces a document. `None` if the app does not exist.
+    /// Inserts or replaces a document. Returns `None` if the app does not exist.
     pub(super) fn insert_document(
         &mut self,
         app: &AppName,
@@ -158,20 +159,20 @@ impl Catalog {
         let token = document.token.clone();
         let size = Usage::of_document(&name, &document);
         self.remove_document(app, &name);
-        self.within_app(app, |known, hash, _| {
+        self.within_app(app, |entry, hash, _| {
             hash.add(kind::DOCUMENT, &(app, &name), &*document);
-            known.document_bytes += document.counted();
-            known.documents.insert(name, document);
+            entry.document_bytes += document.counted();
+            entry.documents.insert(name, document);
         })?;
         self.charge(token.as_ref(), Usage::default(), size);
         Some(())
     }
 
     pub(super) fn remove_document(&mut self, app: &AppName, name: &DocumentName) {
-        let removed = self.within_app(app, |known, hash, _| {
-            let old = known.documents.remove(name)?;
+        let removed = self.within_app(app, |entry, hash, _| {
+            let old = entry.documents.remove(name)?;
             hash.subtract(kind::DOCUMENT, &(app, name), &*old);
-            known.document_bytes -= old.counted();
+            entry.document_bytes -= old.counted();
             Some(old)
         });
         if let Some(old) = removed.flatten() {
@@ -182,15 +183,15 @@ impl Catalog {
     /// Sets or removes the ring of an app, which must exist.
     pub(super) fn set_ring(&mut self, app: &AppName, ring: Option<Arc<Ring>>) {
         let counted = self.touched.rings.remove(app);
-        self.within_app(app, |known, hash, _| {
-            let before = known.ring.as_deref().map(|old| counted.unwrap_or_else(|| hashed(old)));
+        self.within_app(app, |entry, hash, _| {
+            let before = entry.ring.as_deref().map(|old| counted.unwrap_or_else(|| hashed(old)));
             hash.change(kind::RING, app, before, ring.as_deref().map(hashed));
-            known.ring = ring;
+            entry.ring = ring;
         });
         self.charge_ring(app);
     }
 
-    /// Counts the present size of an app's ring for the app's token.
+    /// Counts the current size of an app's ring against the quota of the token that owns the app.
     pub(super) fn charge_ring(&mut self, name: &AppName) {
         let Some(app) = self.apps.get_mut(name).map(Arc::make_mut) else { return };
         let token = app.record.token.clone();
@@ -199,9 +200,9 @@ impl Catalog {
         self.charge(token.as_ref(), before, now);
     }
 
-    /// Changes an app's ring, if it has one. Returns true if anything changed. The state hash and
-    /// the ring's event follow later, in `finish_ring_changes`, once the whole log entry has been
-    /// applied.
+    /// Changes an app's ring, if it has one. Returns true if anything changed. Does not update the
+    /// state hash or emit an event. `finish_ring_changes` does both once the current log entry has
+    /// made all its changes.
     pub(super) fn change_ring(
         &mut self,
         name: &AppName,
@@ -217,13 +218,13 @@ impl Catalog {
         changed
     }
 
-    /// Updates the state hash for a changed ring. `before` is the ring's old hash, which the state
-    /// hash still contains.
+    /// Updates the state hash after a ring has changed, by replacing the ring's old hash (`before`)
+    /// with its new one.
     pub(super) fn rehash_ring(&mut self, app: &AppName, before: RingHash, ring: &Ring) {
         self.hash.change(kind::RING, app, Some(before), Some(hashed(ring)));
     }
 
-    /// Inserts a shard set with the shards of `table`.
+    /// Inserts a shard set and all of its shards. `table` contains the shards.
     pub(super) fn insert_shard_set(
         &mut self,
         set: ShardSetName,
@@ -258,8 +259,8 @@ impl Catalog {
         config: Arc<ShardSetConfig>,
         revision: Revision,
     ) {
-        let Some(known) = self.shard_sets.get(set) else { return };
-        let old = known.record.config.clone();
+        let Some(entry) = self.shard_sets.get(set) else { return };
+        let old = entry.record.config.clone();
         self.change_shard_set(set, |record| {
             record.config = config.clone();
             record.revision = revision;
@@ -275,8 +276,8 @@ impl Catalog {
         set: &ShardSetName,
         change: impl FnOnce(&mut ShardSetRecord),
     ) {
-        let Some(known) = self.shard_sets.get_mut(set) else { return };
-        let record = &mut Arc::make_mut(known).record;
+        let Some(entry) = self.shard_sets.get_mut(set) else { return };
+        let record = &mut Arc::make_mut(entry).record;
         let old = record.clone();
         change(record);
         let due_before = scaling_timer(&old);
@@ -374,7 +375,8 @@ impl Catalog {
         Some(old)
     }
 
-    /// Replaces the drain of a host, or removes it. Returns the previous one.
+    /// Marks a host as drained (out of service), or clears the mark if `value` is `None`. Returns
+    /// the previous value.
     pub(super) fn set_host_drain(
         &mut self,
         host: &HostName,
@@ -392,8 +394,8 @@ impl Catalog {
         old
     }
 
-    /// Stores an operator's decision to allow or suspend the evictions in `scope` (all apps or
-    /// one). Returns the decision that it replaces.
+    /// Stores an operator's decision to allow or suspend evictions, for all apps or for a single
+    /// app. Returns the previous decision for that scope.
     pub(super) fn insert_eviction_override(
         &mut self,
         scope: Scope,
@@ -481,7 +483,7 @@ impl Catalog {
         Some(old)
     }
 
-    /// Replaces a token, or removes it. Returns the previous one.
+    /// Sets or removes a token. Returns the previous token of that name.
     pub(super) fn set_token(
         &mut self,
         name: &TokenName,
@@ -578,11 +580,12 @@ impl Catalog {
             });
             std::iter::once(record).chain(lock_requests)
         });
-        let cached = self.cached_responses.iter().map(|((key, part), cached)| Record::Kept {
-            key: key.clone(),
-            part: *part,
-            value: CachedResponse::clone(cached),
-        });
+        let cached =
+            self.cached_responses.iter().map(|((key, part), cached)| Record::CachedResponse {
+                key: key.clone(),
+                part: *part,
+                value: CachedResponse::clone(cached),
+            });
         let preserved_scopes = self.preserved_scopes.iter().map(|(scope, self_preservation)| {
             Record::SelfPreservation { scope: scope.clone(), value: self_preservation.clone() }
         });
@@ -629,23 +632,23 @@ fn change_record(app: &mut App, hash: &mut StateHash, change: impl FnOnce(&mut A
     hash.change_app(&app.name, Some(&before), Some(&app.record));
 }
 
-/// The parts of a ring that enter the state hash: the revision of its last change (its epoch), and
-/// a fingerprint of everything else.
+/// The data of a hash ring that is included in the state hash. The first value is the ring's epoch
+/// (the revision of its last change). The second is a fingerprint of the rest of the ring.
 pub(super) type RingHash = (Revision, u64);
 
 fn hashed(ring: &Ring) -> RingHash {
     (ring.epoch(), ring.fingerprint())
 }
 
-/// Returns the [cluster time](super::Clock::cluster_ms) at which a shard set's recommended number of
-/// workers may fall. It falls only after fewer workers have sufficed for a whole cool-down period.
+/// Returns the [cluster time](super::Clock::cluster_ms) at which a shard set may scale down. If the
+/// load stays low until then, the recommended number of workers is reduced.
 pub(super) fn scaling_timer(record: &ShardSetRecord) -> Option<u64> {
     scaling::due_ms(record.config.scaling.as_ref()?, record.scaling.as_ref()?)
 }
 
-/// Returns the [cluster time](super::Clock::cluster_ms) at which an app is deleted for having no
-/// instances, if its policy asks for that. Returns `None` while the app has documents or a ring, or
-/// provides the workers of a shard set.
+/// Returns the [cluster time](super::Clock::cluster_ms) at which an app without instances will be
+/// deleted, if its policy enables automatic deletion. Returns `None` while the app has documents or
+/// a ring, or provides the workers of a shard set.
 pub(super) fn empty_app_timer(app: &App) -> Option<u64> {
     if !app.documents.is_empty() || app.ring.is_some() || app.worker_sets > 0 {
         return None;
@@ -655,7 +658,7 @@ pub(super) fn empty_app_timer(app: &App) -> Option<u64> {
 }
 
 impl PartialEq for Catalog {
-    /// Compares the records; the derived data follows from them.
+    /// Compares only the records, since all other data is derived from them.
     fn eq(&self, other: &Self) -> bool {
         self.records().eq(other.records())
     }

@@ -1,4 +1,4 @@
-//! Applies the commands that change access tokens, and the command that raises the cluster's level.
+//! Applies the commands that change access tokens, and the command that raises the cluster version.
 
 use std::sync::Arc;
 
@@ -14,9 +14,14 @@ use crate::limits::TOKENS_MAX;
 use crate::names::{LockKey, SessionId, TokenName};
 
 impl Catalog {
-    /// Creates a token, or replaces its grants, quotas and note. Adds the command's secret to the
-    /// token's secrets, unless it is already among them, so repeating the command is harmless.
-    /// Removes the token's instances and lock requests that the new grants do not permit.
+    /// Creates an access token, or replaces the grants (permissions), quotas and note of an
+    /// existing one.
+    ///
+    /// If the command contains a secret, the secret is added to the token. A secret that the token
+    /// already has is not added again, so retrying the command is harmless.
+    ///
+    /// Instances and lock requests that were created with the token are removed if the new grants
+    /// do not permit them.
     pub(super) fn put_token(
         &mut self,
         at: At,
@@ -25,20 +30,20 @@ impl Catalog {
     ) -> ApplyResult<Put> {
         let PutToken { name, grants, quotas, note, secret, expires_in_ms, overlap_ms, condition } =
             c;
-        let known = self.access.tokens.get(&name);
+        let existing = self.access.tokens.get(&name);
         let exists = || Rejection::TokenExists(name.clone());
-        check(condition, known.map(|token| token.revision), exists)?;
-        if known.is_none() && self.access.tokens.len() >= TOKENS_MAX {
+        check(condition, existing.map(|token| token.revision), exists)?;
+        if existing.is_none() && self.access.tokens.len() >= TOKENS_MAX {
             return Err(Rejection::TooManyTokens { limit: TOKENS_MAX as u64 });
         }
-        let created = known.is_none();
-        let has_other_grants = known.is_some_and(|known| known.grants != grants);
-        let secrets = known.map(|token| token.secrets.clone()).unwrap_or_default();
-        let restricted_at = match known {
-            Some(known) if known.grants == grants => known.restricted_at,
+        let created = existing.is_none();
+        let has_other_grants = existing.is_some_and(|existing| existing.grants != grants);
+        let secrets = existing.map(|token| token.secrets.clone()).unwrap_or_default();
+        let restricted_at = match existing {
+            Some(existing) if existing.grants == grants => existing.restricted_at,
             Some(_) | None => at.revision,
         };
-        let expired = known.and_then(|token| token.expired.clone());
+        let expired = existing.and_then(|token| token.expired.clone());
         let mut token =
             Token { grants, quotas, note, secrets, revision: at.revision, restricted_at, expired };
         match secret {
@@ -68,8 +73,9 @@ impl Catalog {
         Ok(Put { created })
     }
 
-    /// Removes from a token's sessions what `grants` do not permit. Renewing a session needs no
-    /// grant, so it could otherwise stay for ever.
+    /// Removes a token's instances and lock requests if its new permissions (`grants`) no longer
+    /// allow them. Renewing a session requires no permission, so without this step a client could
+    /// keep these instances and lock requests alive forever.
     fn end_forbidden(
         &mut self,
         at: At,
@@ -93,8 +99,8 @@ impl Catalog {
     }
 
     fn sessions_of_token(&self, name: &TokenName) -> Vec<SessionId> {
-        let own = self.sessions().filter(|(_, known)| known.token.as_ref() == Some(name));
-        own.map(|(id, _)| id).collect()
+        let owned = self.sessions().filter(|(_, session)| session.token.as_ref() == Some(name));
+        owned.map(|(id, _)| id).collect()
     }
 
     pub(super) fn delete_token(
@@ -116,20 +122,20 @@ impl Catalog {
         Ok(())
     }
 
-    /// Removes the secrets of a token that have expired. The token keeps its grants.
+    /// Removes a token's expired secrets. The token keeps its grants.
     pub(super) fn end_secrets(&mut self, name: &TokenName) {
-        let Some(known) = self.access.tokens.get(name) else { return };
-        let mut token = Token::clone(known);
+        let Some(existing) = self.access.tokens.get(name) else { return };
+        let mut token = Token::clone(existing);
         let now_ms = self.clock.cluster_ms;
         let is_valid = |secret: &Secret| secret.expires_at_ms.is_none_or(|ends| ends > now_ms);
-        if let Some(last) = known.secrets.iter().rfind(|secret| !is_valid(secret)) {
+        if let Some(last) = existing.secrets.iter().rfind(|secret| !is_valid(secret)) {
             token.expired = Some(last.clone());
         }
         token.secrets.retain(is_valid);
         self.set_token(name, Some(Arc::new(token)));
     }
 
-    /// Raises the cluster's level. Ignores a lower level.
+    /// Raises the cluster version and returns the resulting version. Never lowers it.
     pub(super) fn raise_cluster_version(&mut self, c: &RaiseClusterVersion) -> ClusterVersion {
         self.clock.cluster_version = self.clock.cluster_version.max(c.cluster_version);
         self.clock.cluster_version

@@ -1,8 +1,8 @@
-//! Counts what each token has stored, and rejects commands that would store more than its quotas
-//! allow.
+//! Tracks how much each token stores, and rejects commands that would exceed its quotas.
 //!
-//! An object counts for the token that created it, a document or an override for the one that last
-//! wrote it, and an instance or a lock request for the token of its session.
+//! An object is normally charged to the token that created it. Documents and overrides are charged
+//! to the token that last wrote them. Instances and lock requests are charged to the token that
+//! owns their session.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -25,20 +25,24 @@ use crate::names::{
 };
 use crate::quota::{Quota, Usage};
 
-/// Memory of an object without its texts, in bytes.
+/// Estimated memory of an object in bytes, excluding its strings.
 const OBJECT_BYTES: usize = 640;
 
-/// Like [`OBJECT_BYTES`], for an app or a lock request, which may be the first in maps of their own.
+/// Estimated memory usage of an app or a lock request in bytes, excluding strings. This is larger
+/// than [`OBJECT_BYTES`] because creating an app or a lock request may also allocate new maps.
 const CONTAINER_BYTES: usize = 2_048;
 
-/// Memory of a shard or a worker in one shard set or ring, and of a slot on a ring, in bytes.
+/// Estimated memory in bytes that a shard set uses for each shard and each worker. Also used for
+/// each former worker that a ring remembers.
 const SHARD_BYTES: usize = 256;
+/// Estimated memory of one ring slot, in bytes.
 const SLOT_BYTES: usize = 16;
 
 /// Number of copies of a name that the state keeps, in the record and in its indexes.
 const NAME_COPIES: usize = 3;
 
-/// The sums of all objects, without the shard sets, which are few enough to be added when needed.
+/// Running totals of usage, overall and per token. Excludes shard sets, which are few enough to be
+/// summed on demand.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Ledger {
     total: Usage,
@@ -66,7 +70,8 @@ impl Usage {
         Self::of_object(CONTAINER_BYTES + NAME_COPIES * name.as_str().len())
     }
 
-    /// The ids of the present workers are a part of their instances.
+    /// Returns the storage used by an app's hash ring. Excludes the ids of the instances that are
+    /// currently on the ring, because each id is already counted in the size of its instance.
     pub(super) fn of_ring(app: &App) -> Self {
         let bytes = app.ring.as_ref().map_or(0, |ring| {
             let (departed, id_bytes) = ring.last_holders();
@@ -80,14 +85,16 @@ impl Usage {
         Self::of_object(OBJECT_BYTES + id_bytes + instance.profile.memory_bytes())
     }
 
-    /// A private session is a part of its instance.
+    /// Returns how much quota a session uses. Returns zero for a session that was created
+    /// implicitly for a single instance, because the instance's usage already includes that
+    /// session.
     pub(super) fn of_session(session: &Session) -> Self {
         if session.is_private() {
             Self::default()
         } else {
             let host = session.host().map_or(0, |host| {
-                let texts = host.address.len() + host.version.len() + host.zone.len();
-                OBJECT_BYTES + host.name.as_str().len() + texts
+                let string_bytes = host.address.len() + host.version.len() + host.zone.len();
+                OBJECT_BYTES + host.name.as_str().len() + string_bytes
             });
             Self::of_object(OBJECT_BYTES + session.name().len() + host)
         }
@@ -103,8 +110,8 @@ impl Usage {
     }
 
     pub(super) fn of_document(name: &DocumentName, document: &Document) -> Self {
-        let texts = name.as_str().len() + document.value.len() + document.by.len();
-        Self::of_object(OBJECT_BYTES + texts)
+        let string_bytes = name.as_str().len() + document.value.len() + document.by.len();
+        Self::of_object(OBJECT_BYTES + string_bytes)
     }
 
     pub(super) fn of_override(key: &InstanceKey, value: &Override) -> Self {
@@ -132,9 +139,12 @@ struct Growth<'a> {
     adds_object: bool,
     adds_bytes: bool,
     adds_shard_set: bool,
-    /// The session for whose token the growth counts, if not for the command's author.
+    /// The session that the new data is attached to. The data counts towards the quota of the token
+    /// that owns this session. If there is no session, the data counts towards the quota of the
+    /// token that sent the command.
     session: Option<SessionId>,
-    /// The app whose ring and shard sets grow, too.
+    /// The app in which the command registers or changes an instance. This can also make the app's
+    /// hash ring and shard sets grow.
     app: Option<&'a AppName>,
 }
 
@@ -149,7 +159,7 @@ impl Growth<'_> {
 }
 
 impl Catalog {
-    /// Records that an object of `token` has changed its size from `before` to `now`.
+    /// Records that an object charged to `token` has changed in size from `before` to `now`.
     pub(super) fn charge(&mut self, token: Option<&TokenName>, before: Usage, now: Usage) {
         self.freed_bytes += before.bytes + before.response_bytes;
         if before != now {
@@ -166,25 +176,26 @@ impl Catalog {
         self.sessions.get(&session)?.token.as_ref()
     }
 
-    /// Returns what a token has stored.
+    /// Returns the storage used by a token.
     pub fn usage_of(&self, token: &TokenName) -> Usage {
         let sets = self.shard_sets.values().filter(|set| set.record.token.as_ref() == Some(token));
         let counted = self.ledger.by_token.get(token).copied().unwrap_or_default();
         sets.fold(counted, |sum, set| sum + Usage::of_shard_set(set))
     }
 
-    /// Returns what all clients together have stored.
+    /// Returns the total storage used by all clients.
     pub fn usage(&self) -> Usage {
         self.shard_sets.values().fold(self.ledger.total, |sum, set| sum + Usage::of_shard_set(set))
     }
 
-    /// Returns the bytes of all objects that were replaced or removed since this node loaded the
-    /// state. The difference between two versions is the memory that keeping the older one costs.
+    /// Returns the total size in bytes of all objects that were replaced or removed since this node
+    /// loaded the state. Subtracting the values for two versions of the catalogue gives the extra
+    /// memory needed to keep the older version alive.
     pub fn freed_bytes(&self) -> u64 {
         self.freed_bytes
     }
 
-    /// Returns whether a command by `author` would store more than is stored now.
+    /// Returns whether a command sent by `author` would increase the amount of stored data.
     pub fn would_grow(&self, command: &Command, author: Option<&TokenName>) -> bool {
         let item_grows = |item: &BatchItem| match item {
             BatchItem::Register(c) => {
@@ -198,8 +209,8 @@ impl Catalog {
         }
     }
 
-    /// Rejects a command that would store more for a token that has reached a quota. Registrations
-    /// are left to [`Self::check_quotas_of_registration`].
+    /// Rejects a command that would store more data for a token that has reached a quota.
+    /// Registrations are checked separately, by [`Self::check_quotas_of_registration`].
     pub(super) fn check_quotas(&self, command: &Command) -> Result<(), Rejection> {
         match (&self.touched.author, command) {
             (None, _) | (_, Command::Register(_)) => Ok(()),
@@ -207,7 +218,8 @@ impl Catalog {
         }
     }
 
-    /// `live` is the instance that has the id now, which the caller has looked up anyway.
+    /// Checks the quotas for a registration. `live` is the instance that is currently registered
+    /// under the same id, which the caller has already looked up.
     pub(super) fn check_quotas_of_registration(
         &self,
         c: &Register,
@@ -225,7 +237,8 @@ impl Catalog {
         let ring = app.filter(|app| app.ring.is_some());
         let other = growth.session.and_then(|id| self.token_of(id)).filter(|it| *it != author);
         for name in other.into_iter().chain([author]) {
-            // Nobody enlarges a ring for which it would have no room, whoever pays for it.
+            // A token may only enlarge a ring that would fit into its own quota, even if the ring
+            // is charged to another token.
             let of_other = ring.filter(|app| app.record.token.as_ref() != Some(name));
             let used = self.usage_of(name) + of_other.map(|app| app.ring_usage).unwrap_or_default();
             if growth.adds_shard_set {
@@ -241,9 +254,14 @@ impl Catalog {
         growth.app.map_or(Ok(()), |app| self.check_payers_of(app, ring_payer))
     }
 
-    /// Refuses to let an app grow if that enlarges a ring or a shard set whose token has no bytes
-    /// left. A token that may only read the app is left out, or it could stop the registrations of
-    /// another team.
+    /// Checks the storage quotas (in bytes) that are affected when an app grows.
+    ///
+    /// When an app grows, so do its hash ring and any shard sets that use the app. Each of these
+    /// objects is charged to the access token that owns the object. The check fails if one of those
+    /// tokens has reached its quota.
+    ///
+    /// A token is not checked if it can only read the app. Otherwise, the token's owner could block
+    /// another team's registrations.
     fn check_payers_of(&self, app: &AppName, of_ring: Option<&TokenName>) -> Result<(), Rejection> {
         let may_join = |name: &&TokenName| {
             let token = self.access.tokens.get(*name);
@@ -274,7 +292,8 @@ impl Catalog {
         }
     }
 
-    /// An object that passes from one token to another is a new one for the latter.
+    /// Returns what `command` would add to the state. An object that is transferred to another
+    /// token counts as a new object for that token.
     fn growth<'a>(&self, command: &'a Command, author: Option<&TokenName>) -> Growth<'a> {
         let replacing = |old: Option<(&Option<TokenName>, usize)>, bytes: usize| {
             let own = old.filter(|(token, _)| token.as_ref() == author);
@@ -288,9 +307,10 @@ impl Catalog {
                 Growth { session: live.map(|live| live.session), app: Some(&c.key.app), ..growth }
             }
             Command::AcquireLock(c) => {
-                let known = self.lock_request_of(&c.by, &c.lock);
-                let is_larger = known.is_some_and(|known| c.value.len() > known.value.len());
-                Growth { session: Some(c.by.session), ..Growth::of(known.is_none(), is_larger) }
+                let existing = self.lock_request_of(&c.by, &c.lock);
+                let is_larger =
+                    existing.is_some_and(|existing| c.value.len() > existing.value.len());
+                Growth { session: Some(c.by.session), ..Growth::of(existing.is_none(), is_larger) }
             }
             Command::PutDocument(c) => {
                 let old = self.document(&c.app, &c.name);
@@ -339,7 +359,7 @@ impl Catalog {
         Growth { session, app, ..Growth::of(token != self.token_of(live.session), is_larger) }
     }
 
-    /// Adds up all objects from scratch.
+    /// Recomputes how much storage each token uses, by scanning all objects in the catalog.
     pub(super) fn recomputed_ledger(&self) -> Ledger {
         let mut ledger = Ledger::default();
         let mut add = |token: Option<&TokenName>, now| ledger.change(token, Usage::default(), now);
@@ -376,8 +396,8 @@ impl Catalog {
     }
 }
 
-/// Returns whether a patch makes any part of an instance larger. Its health does not count: a full
-/// quota must not keep a broken instance in service.
+/// Returns whether a patch makes any part of an instance larger. Health changes are ignored, so
+/// that a broken instance can report itself as unhealthy even if its token has reached a quota.
 fn enlarges(patch: &Patch, live: &Instance) -> bool {
     let profile = &live.profile;
     let mut entries = patch.metadata.entries.iter();

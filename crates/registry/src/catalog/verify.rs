@@ -23,16 +23,16 @@ impl Catalog {
             "the hosts do not match the sessions".into()
         })?;
         check(self.ledger == self.recomputed_ledger(), || {
-            format!("the usage of the tokens does not match the records: {:?}", self.ledger)
+            format!("the per-token usage does not match the records: {:?}", self.ledger)
         })?;
         check(self.state_hash() == recomputed_hash(self.records()), || {
             "the state hash does not match the records".into()
         })
     }
 
-    /// Checks the references between records. A catalogue that was just loaded needs only this part
-    /// of [`Self::verify`], since loading computes the state hash and attaches each instance to its
-    /// session.
+    /// Checks the references between records. This is the only part of [`Self::verify`] that a
+    /// freshly loaded catalogue needs, because the loader has just computed the state hash and
+    /// attached each instance to its session.
     pub fn verify_records(&self) -> Result<(), Inconsistent> {
         self.verify_sessions()?;
         self.verify_apps()?;
@@ -42,8 +42,9 @@ impl Catalog {
         check(self.due == self.recomputed_timers(), || "the timers do not match the records".into())
     }
 
-    /// Checks that each session counts its instances and lock requests correctly. One pass is
-    /// enough, since sessions, their instances and their lock requests are sorted by session id.
+    /// Checks that each session's `attachments` counter equals the actual number of instances and
+    /// lock requests attached to the session. One pass is enough, because the sessions, instances
+    /// and lock requests are all sorted by session id.
     fn verify_sessions(&self) -> Result<(), Inconsistent> {
         let mut held = self.held.iter().map(|(session, _)| *session).peekable();
         let mut lock_requests = self.lock_requests.keys().map(|(by, _)| by.session).peekable();
@@ -64,8 +65,15 @@ impl Catalog {
         held: u64,
     ) -> Result<(), Inconsistent> {
         let whole = u64::from(session.attachments) == held && (!session.is_private() || held == 1);
-        check(whole, || format!("session {id} has {held} attachments: {session:?}"))?;
-        check(id.0 <= self.clock.last_session, || format!("session {id} is above the last id"))
+        check(whole, || {
+            format!(
+                "session {id} has {held} instances and lock requests, which does not match its \
+                 record: {session:?}"
+            )
+        })?;
+        check(id.0 <= self.clock.last_session, || {
+            format!("session {id} is above the last assigned id")
+        })
     }
 
     fn verify_apps(&self) -> Result<(), Inconsistent> {
@@ -80,7 +88,11 @@ impl Catalog {
             let sets = self.shard_sets.values();
             let worker_sets = sets.filter(|set| set.record.config.workers == *name).count();
             check(app.worker_sets as usize == worker_sets, || {
-                format!("app {name} works for {worker_sets} sets, not {}", app.worker_sets)
+                format!(
+                    "app {name} provides the workers for {worker_sets} shard sets, but its counter \
+                     says {}",
+                    app.worker_sets
+                )
             })?;
             live += app.instances.len();
         }
@@ -91,20 +103,29 @@ impl Catalog {
             self.sessions.values().map(|session| u64::from(session.attachments)).sum();
         let held = attachments.saturating_sub(self.lock_requests.len() as u64);
         let counts = [self.instances, held];
-        check(counts == [live as u64; 2], || format!("{live} instances counted as {counts:?}"))?;
+        check(counts == [live as u64; 2], || {
+            format!(
+                "the apps contain {live} instances, but the catalog's and the sessions' instance \
+                 counts are {counts:?}"
+            )
+        })?;
         let mut drains =
             self.overrides.iter().filter(|(_, it)| it.state == OverrideState::Draining);
         let stray = drains.find(|(key, _)| self.instance(key).is_none());
-        check(stray.is_none(), || format!("a drain without its instance: {stray:?}"))?;
+        check(stray.is_none(), || format!("a drain refers to a missing instance: {stray:?}"))?;
         let stray = self.overrides.keys().find(|key| !self.apps.contains_key(&key.app));
-        check(stray.is_none(), || format!("an override without its app: {stray:?}"))
+        check(stray.is_none(), || format!("an override refers to a missing app: {stray:?}"))
     }
 
     fn verify_instances(&self) -> Result<(), Inconsistent> {
         for (name, app) in &self.apps {
             let bytes = app.instances.iter().map(|(id, live)| Usage::of_instance(id, live).bytes);
             check(app.instance_bytes == bytes.sum::<u64>(), || {
-                format!("the instances of app {name} do not have {} bytes", app.instance_bytes)
+                format!(
+                    "the recorded size of the instances of app {name} ({} bytes) does not match \
+                     their actual size",
+                    app.instance_bytes
+                )
             })?;
             for (id, instance) in &app.instances {
                 let key = InstanceKey::new(name.clone(), id.clone());
@@ -142,9 +163,12 @@ impl Catalog {
         })
     }
 
-    /// Checks a shard set. Its workers must be the instances of the workers' app that have a TTL. It must have
-    /// exactly one shard for each instance that matches its apps and its metadata filter. Shards of
-    /// deleted instances that a worker still holds are not counted.
+    /// Checks that a shard set is consistent with the registered instances:
+    ///
+    /// - The workers are exactly the non-persistent instances of the app configured as `workers`.
+    /// - Each instance that matches the set's app list and metadata filter has exactly one shard.
+    ///
+    /// Ignores shards that were deleted but are still held by a worker.
     fn verify_shard_set(&self, name: &ShardSetName, set: &ShardSet) -> Result<(), Inconsistent> {
         let record = &set.record;
         let table = &set.table;
@@ -153,19 +177,22 @@ impl Catalog {
             format!("shard set {name} has epoch {}, not {}", table.epoch(), record.epoch)
         })?;
         check(self.apps.contains_key(&record.config.workers), || {
-            format!("shard set {name} has an unknown workers' app {}", record.config.workers)
+            format!(
+                "shard set {name} takes its workers from the unknown app {}",
+                record.config.workers
+            )
         })?;
         let workers = self.new_shard_table(record);
         check(workers.workers().eq(table.workers()), || {
-            format!("the workers of shard set {name} do not match the instances of its app")
+            format!("the workers of shard set {name} do not match the worker app's instances")
         })?;
         let live: BTreeSet<_> = self
             .apps
             .iter()
             .filter(|(app, _)| record.config.covers(app))
-            .flat_map(|(app, known)| {
+            .flat_map(|(app, entry)| {
                 let selected =
-                    known.instances.iter().filter(|(_, i)| record.config.selects(&i.profile));
+                    entry.instances.iter().filter(|(_, i)| record.config.selects(&i.profile));
                 selected.map(|(id, _)| InstanceKey::new(app.clone(), id.clone()))
             })
             .map(|key| ShardId::from(&key))
@@ -189,22 +216,22 @@ impl Catalog {
             for lock_request in lock.lock_requests() {
                 check(self.lock_request_of(&lock_request.by, key) == Some(lock_request), || {
                     format!(
-                        "{key} has {lock_request:?}, indexed as {:?}",
+                        "the queue of {key} contains {lock_request:?}, but the index contains {:?}",
                         self.lock_request_of(&lock_request.by, key)
                     )
                 })?;
                 check(self.sessions.contains_key(&lock_request.by.session), || {
-                    format!("{key} has a request of an unknown session: {lock_request:?}")
+                    format!("{key} has a request from an unknown session: {lock_request:?}")
                 })?;
                 check(
                     lock_request.since.max(lock_request.fencing_token.unwrap_or_default())
                         <= lock.revision,
-                    || format!("{key} has a revision older than {lock_request:?}"),
+                    || format!("request {lock_request:?} is newer than the last change to {key}"),
                 )?;
             }
         }
         check(self.lock_requests.len() == lock_requests, || {
-            format!("{lock_requests} lock requests, not as indexed")
+            format!("the index does not match the {lock_requests} lock requests in the queues")
         })
     }
 
@@ -216,12 +243,15 @@ impl Catalog {
             let counts =
                 app.instances.values().map(|live| (live.own_state(&suspects), 1)).collect();
             check(app.counts == counts, || {
-                format!("app {name} has {counts:?}, not {:?}", app.counts)
+                format!(
+                    "the instance counts of app {name} should be {counts:?}, but are {:?}",
+                    app.counts
+                )
             })?;
         }
         let scopes = self.preserved_scopes.keys().chain(self.eviction_overrides.keys());
         let stray = scopes.into_iter().find(|scope| !self.has_scope(scope));
-        check(stray.is_none(), || format!("self-preservation of an unknown app: {stray:?}"))
+        check(stray.is_none(), || format!("self-preservation refers to an unknown app: {stray:?}"))
     }
 
     fn recomputed_timers(&self) -> OrdSet<(u64, Timer)> {
@@ -258,10 +288,12 @@ impl Catalog {
 
 fn verify_documents(name: &AppName, app: &App) -> Result<(), Inconsistent> {
     let bytes: u64 = app.documents.values().map(|document| document.counted()).sum();
-    check(app.document_bytes == bytes, || format!("documents of {name} count {bytes} bytes"))?;
+    check(app.document_bytes == bytes, || {
+        format!("the recorded size of the documents of app {name} is wrong; expected {bytes} bytes")
+    })?;
     let newest = app.documents.values().map(|document| document.revision).max();
     check(newest.unwrap_or_default() <= app.record.documents_changed, || {
-        format!("app {name} has an outdated revision of its documents")
+        format!("app {name} has an outdated document list revision")
     })
 }
 

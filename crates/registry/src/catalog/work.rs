@@ -1,5 +1,6 @@
-//! Estimates the work of a command before it is applied. The unit is a record, such as an instance or
-//! a shard, whose change takes about 5 µs. `bench/largest.py` checks the estimates.
+//! Estimates the work of a command before it is applied. Work is measured in changed records, such
+//! as instances or shards; changing one record takes about 5 µs. `bench/largest.py` checks the
+//! estimates.
 
 use super::{Catalog, Instance, Session, Timer};
 use crate::command::{BatchItem, ClearOverride, Command, PutOverride, Register};
@@ -7,16 +8,21 @@ use crate::limits::{LARGE_WORK, TTL_MS_PERSISTENT};
 use crate::lock::{LockOwner, LockRequest};
 use crate::names::{InstanceKey, LockKey, SessionId, ShardSetName};
 
-/// What takes as long as the change of one record: bytes that are stored, bytes of a ring that are
-/// copied, slots of a ring that change their worker, and holders of a lock that are searched.
+/// Storing this many bytes costs as much as changing one record.
 const BYTES_PER_RECORD: usize = 2 * 1024;
+/// Used to estimate the work of applying a command. Copying this many bytes of a hash ring counts
+/// as changing one record.
 const RING_BYTES_PER_RECORD: usize = 4 * 1024;
+/// Used to estimate the work of applying a command. Reassigning this many slots of a hash ring
+/// counts as changing one record.
 const SLOTS_PER_RECORD: usize = 32;
+/// Used to estimate the cost of a command. Scanning this many lock holders counts as changing one
+/// record.
 const HOLDERS_PER_RECORD: usize = 64;
 
 impl Catalog {
-    /// Returns the most records that a command may change in this state. Counts only until that is
-    /// [`LARGE_WORK`] or more.
+    /// Returns an upper bound on the number of records that `command` would change in the current
+    /// state. Stops counting once the result reaches [`LARGE_WORK`].
     pub fn work_of(&self, command: &Command) -> usize {
         match command {
             Command::Register(c) => self.work_of_registration(c),
@@ -53,12 +59,13 @@ impl Catalog {
             Command::PutDocument(c) => 1 + c.value.len() / BYTES_PER_RECORD,
             Command::DeleteDocument(_) => 1,
             Command::PutApp(c) if !c.policy.metrics => 1,
-            // The others are rare.
+            // All other commands are rare, so they are simply treated as large.
             _ => LARGE_WORK,
         }
     }
 
-    /// Like [`Self::work_of`], for the timers that an entry with this cluster time fires.
+    /// Estimates how many records would change if all timers that are due at `cluster_ms` fired.
+    /// See [`Self::work_of`].
     pub fn work_of_timers(&self, cluster_ms: u64) -> usize {
         let is_due = |(when, _): &&(u64, Timer)| *when <= cluster_ms.max(self.clock.cluster_ms);
         if self.due.get_min().filter(is_due).is_none() {
@@ -71,7 +78,7 @@ impl Catalog {
 
     fn work_of_registration(&self, c: &Register) -> usize {
         let live = self.instance(&c.key);
-        let is_kept = |live: &Instance| {
+        let is_updated_in_place = |live: &Instance| {
             let is_persistent = self.session(live.session).is_some_and(Session::is_persistent);
             !c.takeover
                 && !self.is_restored(live)
@@ -84,7 +91,7 @@ impl Catalog {
         };
         let of_ring = || self.work_on_ring(&c.key, Some(c.profile.weight()));
         let own = match live {
-            Some(live) if !is_kept(live) => self.work_of_end(&c.key) + of_ring(),
+            Some(live) if !is_updated_in_place(live) => self.work_of_end(&c.key) + of_ring(),
             Some(live) if stays_on_ring(live) => self.work_of_change(&c.key),
             Some(_) | None => self.work_of_change(&c.key) + of_ring(),
         };
@@ -97,14 +104,16 @@ impl Catalog {
         1 + sum(sets.iter().map(|set| self.work_in_set(set)))
     }
 
-    /// A ring is copied when an instance joins it, leaves it or gets another `weight`.
+    /// Estimates the cost of updating the app's hash ring. The ring is copied whenever an instance
+    /// joins, leaves or gets a new weight.
     fn work_on_ring(&self, key: &InstanceKey, weight: Option<u16>) -> usize {
         let Some(ring) = self.ring(&key.app) else { return 0 };
         let slots = self.instance(key).map(|live| live.profile.weight()).max(weight).unwrap_or(0);
         ring.memory_bytes() / RING_BYTES_PER_RECORD + usize::from(slots) / SLOTS_PER_RECORD
     }
 
-    /// A worker that ends gives up all its shards.
+    /// Estimates the work of removing an instance. If it is a worker, this includes releasing all
+    /// its shards.
     fn work_of_end(&self, key: &InstanceKey) -> usize {
         let sets = self.sets_that(|config| config.workers == key.app);
         let shares = sets.iter().filter_map(|set| Some(self.shard_set(set)?.table.share(&key.id)));
@@ -112,12 +121,16 @@ impl Catalog {
         self.work_of_change(key) + self.work_on_ring(key, None) + of_shards
     }
 
-    /// Each change of a set counts the shards of its suspects.
+    /// Estimates the cost of applying one change to a shard set. The cost grows with the number of
+    /// suspect workers (expired but not evicted yet), because their shards are recounted after
+    /// every change.
     fn work_in_set(&self, set: &ShardSetName) -> usize {
         1 + self.shard_set(set).map_or(0, |set| set.table.suspect_count())
     }
 
-    /// A suspect session that is renewed changes the state of all its instances.
+    /// Estimates how many records change when a session is renewed. The result is zero unless the
+    /// session is suspect (expired, but not evicted yet). Renewing a suspect session changes the
+    /// state of all its instances.
     fn work_of_renewal(&self, session: Option<SessionId>) -> usize {
         session.filter(|it| self.suspects.contains(it)).map_or(0, |it| self.work_of_session(it))
     }
@@ -132,7 +145,10 @@ impl Catalog {
         self.lock_request_of(by, lock).map_or(1, |it| self.work_of_exit(lock, it))
     }
 
-    /// Shared waiters may get a lock together, unless it is one of them that leaves.
+    /// Estimates how many records change when a request is removed from a lock's queue.
+    ///
+    /// Removing a shared request that is still waiting unblocks no other request. For any other
+    /// request, the estimate assumes the worst case: all waiting shared requests acquire the lock.
     fn work_of_exit(&self, lock: &LockKey, leaving: &LockRequest) -> usize {
         let queue = self.lock(lock).filter(|_| !leaving.waits_to_share());
         1 + queue.map_or(0, |queue| queue.waiting_to_share())

@@ -14,8 +14,8 @@ use crate::names::Revision;
 /// limit bounds that memory.
 const READ_BYTES_MAX: u64 = 4 << 20;
 
-/// [`WatchCache::release`] shrinks the cache to `1 / RELEASED_PARTS` of its size limit. The rest is
-/// a reserve for bursts of changes, which the event history needs a moment to write.
+/// [`WatchCache::release`] shrinks the cache to `1 / RELEASED_PARTS` of its size limit. The
+/// remaining capacity absorbs bursts of changes until they have been written to the event history.
 const RELEASED_PARTS: u64 = 8;
 
 /// The limits of the [`WatchCache`], which keeps recent changes in memory. If either limit is
@@ -27,16 +27,16 @@ pub struct WatchCacheLimits {
     pub bytes_max: u64,
 }
 
-/// The error for a revision before the start of the cache: some changes after that revision are no
-/// longer in memory.
+/// The error returned when a reader asks for changes that the cache has already dropped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Compacted {
     /// The cache has all changes after this revision.
     pub floor: Revision,
 }
 
-/// The most recent changes, kept in memory for watches. Has every change after the revision
-/// [`Self::floor`] up to [`Self::newest`]. Log entries that changed nothing are not stored.
+/// An in-memory cache of the most recent changes, for watches. Contains every change after the
+/// revision [`Self::floor`] up to [`Self::newest`]. Log entries that changed nothing are not
+/// stored.
 #[derive(Debug)]
 pub struct WatchCache {
     floor: Revision,
@@ -47,7 +47,7 @@ pub struct WatchCache {
 }
 
 impl WatchCache {
-    /// Creates an empty cache that continues after `revision`.
+    /// Creates an empty cache for the changes that come after `revision`.
     pub fn starting_after(revision: Revision, limits: WatchCacheLimits) -> Self {
         Self { floor: revision, newest: revision, changes: VecDeque::new(), bytes: 0, limits }
     }
@@ -57,7 +57,8 @@ impl WatchCache {
         self.floor
     }
 
-    /// The newest revision that the cache has seen, even if that log entry changed nothing.
+    /// The revision of the newest log entry that the cache has seen, even if that entry changed
+    /// nothing.
     pub fn newest(&self) -> Revision {
         self.newest
     }
@@ -76,9 +77,9 @@ impl WatchCache {
         self.bytes
     }
 
-    /// Adds the next change. Revisions must rise.
+    /// Adds the next change. Its revision must be higher than all previous ones.
     pub fn push(&mut self, change: Arc<Change>) {
-        debug_assert!(change.at.revision > self.newest, "revisions rise");
+        debug_assert!(change.at.revision > self.newest, "revisions must increase");
         self.newest = change.at.revision;
         if change.events.is_empty() {
             return;
@@ -88,13 +89,15 @@ impl WatchCache {
         self.shrink(self.limits.bytes_max, self.newest);
     }
 
-    /// Frees memory by dropping old changes up to the revision `stored`, which readers find in the
-    /// event history on disk. Keeps an eighth of the cache's size limit.
+    /// Frees memory by dropping the oldest changes until the cache is at an eighth of its size
+    /// limit. Only drops changes up to the revision `stored`, because readers can still get those
+    /// from the event history on disk.
     pub fn release(&mut self, stored: Revision) {
         self.shrink(self.limits.bytes_max / RELEASED_PARTS, stored);
     }
 
-    /// Drops the oldest changes, but none after `upto`, while the cache is too large.
+    /// Drops the oldest changes until the cache fits its limits. Never drops a change newer than
+    /// the revision `upto`.
     fn shrink(&mut self, bytes_max: u64, upto: Revision) {
         // Keep the newest change, however large it is, since no watcher has read it yet.
         while self.changes.len() > 1
@@ -111,14 +114,14 @@ impl WatchCache {
         self.newest = self.newest.max(revision);
     }
 
-    /// Clears the cache after the state was loaded or replaced by a snapshot: the changes up to
-    /// this revision are unknown.
+    /// Clears the cache, so that it will hold only changes after `revision`. Called when the state
+    /// has been loaded from a snapshot, because the changes that led to that state are unknown.
     pub fn reset_to(&mut self, revision: Revision) {
         *self = Self::starting_after(revision, self.limits);
     }
 
-    /// Returns at most `count` changes after `revision`, oldest first. Also returns the revision up
-    /// to which no change is missing; pass it to the next call to continue.
+    /// Returns at most `count` changes after `revision`, oldest first. Also returns the revision
+    /// that the read has reached. Pass that revision to the next call to continue.
     pub fn after(
         &self,
         revision: Revision,
@@ -137,8 +140,10 @@ impl WatchCache {
         Ok((changes, upto))
     }
 
-    /// Returns at most `count` changes before `revision`, newest first. Also returns a lower bound:
-    /// the result has every change above that bound and below `revision`.
+    /// Returns up to `count` changes that are older than `revision`, newest first.
+    ///
+    /// The second return value is a lower bound. The list contains every change that is newer than
+    /// this bound and older than `revision`.
     pub fn before(&self, revision: Revision, count: usize) -> (Vec<Arc<Change>>, Revision) {
         let end = self.changes.partition_point(|change| change.at.revision < revision);
         let changes = take_limited(self.changes.range(..end).rev(), count);
@@ -150,8 +155,8 @@ impl WatchCache {
     }
 }
 
-/// Takes at most `count` changes and at most [`READ_BYTES_MAX`]. The first change is taken whatever
-/// its size.
+/// Collects changes until there are `count` of them or their total size would exceed
+/// [`READ_BYTES_MAX`]. The first change is exempt from the size limit.
 fn take_limited<'a>(
     changes: impl Iterator<Item = &'a Arc<Change>>,
     count: usize,
@@ -202,11 +207,11 @@ mod tests {
             cache.push(change(revision));
         }
         cache.push(without_events(20));
-        let (changes, upto) = cache.after(Revision(10), 2).expect("kept");
+        let (changes, upto) = cache.after(Revision(10), 2).expect("cached");
         assert_eq!((revisions(&changes), upto), (vec![12, 13], Revision(13)));
-        let (changes, upto) = cache.after(Revision(13), 2).expect("kept");
+        let (changes, upto) = cache.after(Revision(13), 2).expect("cached");
         assert_eq!((revisions(&changes), upto), (vec![17], Revision(20)));
-        let (changes, upto) = cache.after(Revision(99), 2).expect("kept");
+        let (changes, upto) = cache.after(Revision(99), 2).expect("cached");
         assert_eq!((revisions(&changes), upto), (vec![], Revision(99)));
     }
 
@@ -217,7 +222,7 @@ mod tests {
             cache.push(change(revision));
         }
         assert_eq!(cache.after(Revision(11), 9), Err(Compacted { floor: Revision(12) }));
-        assert_eq!(revisions(&cache.after(Revision(12), 9).expect("kept").0), vec![13, 14]);
+        assert_eq!(revisions(&cache.after(Revision(12), 9).expect("cached").0), vec![13, 14]);
         cache.reset_to(Revision(30));
         assert_eq!(cache.after(Revision(29), 9), Err(Compacted { floor: Revision(30) }));
         assert_eq!(cache.after(Revision(30), 9), Ok((vec![], Revision(30))));
@@ -232,7 +237,7 @@ mod tests {
         assert_eq!(cache.floor(), Revision(14));
         cache.release(Revision(20));
         assert_eq!(cache.floor(), Revision(18));
-        assert_eq!(revisions(&cache.after(Revision(18), 9).expect("kept").0), vec![19, 20]);
+        assert_eq!(revisions(&cache.after(Revision(18), 9).expect("cached").0), vec![19, 20]);
     }
 
     #[test]
@@ -247,14 +252,14 @@ mod tests {
     }
 
     #[test]
-    fn a_change_larger_than_the_cache_is_kept_until_the_next_one() {
+    fn a_change_larger_than_the_cache_is_retained_until_the_next_one() {
         let limits = WatchCacheLimits { changes_max: 100, bytes_max: 1 };
         let mut cache = WatchCache::starting_after(Revision(0), limits);
         cache.push(change(1));
-        assert_eq!(revisions(&cache.after(Revision(0), 9).expect("kept").0), vec![1]);
+        assert_eq!(revisions(&cache.after(Revision(0), 9).expect("cached").0), vec![1]);
         cache.push(change(2));
         assert_eq!(cache.after(Revision(0), 9), Err(Compacted { floor: Revision(1) }));
-        assert_eq!(revisions(&cache.after(Revision(1), 9).expect("kept").0), vec![2]);
+        assert_eq!(revisions(&cache.after(Revision(1), 9).expect("cached").0), vec![2]);
     }
 
     #[test]

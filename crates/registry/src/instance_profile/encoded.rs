@@ -1,7 +1,10 @@
 //! Serialization of a [`PackedProfile`], the compact form of an instance's address, metadata and
-//! other data. The encoding is a tuple of the profile's two packed strings and its payload, exactly
-//! as in memory, then its health, aliases and tags unless they are the default. Decoding validates the
-//! strings, and rejects extra tuple elements that a newer version of Roster may add.
+//! other data.
+//!
+//! A profile is encoded as a tuple. The first elements are the two packed strings and the payload,
+//! exactly as they are in memory. Health, aliases and tags follow, unless they have their default
+//! values. Decoding validates the strings, and rejects extra tuple elements that a newer version of
+//! Roster may add.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -15,13 +18,14 @@ use serde_bytes::{ByteBuf, Bytes};
 use super::{PackedProfile, Rare, Reader, Shape};
 use crate::health::Health;
 
-/// Number of elements in an encoded profile: the strings `shape` and `own` of a [`PackedProfile`],
-/// and its payload.
+/// Minimum number of tuple elements in an encoded [`PackedProfile`]. The required elements are a
+/// string with the fields that many instances share, a string with the per-instance fields, and the
+/// payload.
 const PARTS: usize = 3;
 
 impl Serialize for PackedProfile {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let [shape, own] = self.texts();
+        let [shape, own] = self.strings();
         let payload = Bytes::new(self.payload());
         let Health { status, detail } = self.health();
         let health = (status, detail);
@@ -48,7 +52,7 @@ impl<'de> Visitor<'de> for Parts {
     type Value = PackedProfile;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("the packed profile of an instance")
+        f.write_str("a tuple with an instance's address, metadata and payload")
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut parts: A) -> Result<PackedProfile, A::Error> {
@@ -60,7 +64,7 @@ impl<'de> Visitor<'de> for Parts {
         let aliases = parts.next_element()?.unwrap_or_default();
         let tags = parts.next_element()?.unwrap_or_default();
         if parts.next_element::<IgnoredAny>()?.is_some() {
-            return Err(A::Error::custom("a profile has more parts than are known"));
+            return Err(A::Error::custom("a profile has more elements than this binary supports"));
         }
         check(&shape.0, &own).ok_or_else(|| A::Error::custom("not a packed profile"))?;
         Ok(PackedProfile::of(
@@ -94,13 +98,13 @@ impl Visitor<'_> for ShapeSeed {
     type Value = Arc<Shape>;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("the shape of a packed profile")
+        f.write_str("a string with an instance's version, zone and metadata keys")
     }
 
     fn visit_str<E: Error>(self, text: &str) -> Result<Arc<Shape>, E> {
         SHAPES.with_borrow_mut(|shapes| {
-            if let Some(known) = shapes.iter().find(|known| *known.0 == *text) {
-                return Ok(known.clone());
+            if let Some(cached) = shapes.iter().find(|cached| *cached.0 == *text) {
+                return Ok(cached.clone());
             }
             let shape = Arc::new(Shape(text.into()));
             shapes.truncate(SHAPES_PER_THREAD - 1);
@@ -110,22 +114,25 @@ impl Visitor<'_> for ShapeSeed {
     }
 }
 
-/// Validates the two strings of a decoded [`PackedProfile`]. Returns `Some` if no field is cut off,
-/// the metadata keys are sorted and unique, each key has a value, and no bytes are left over.
+/// Validates the two encoded strings of a [`PackedProfile`]. `shape` holds the fields that many
+/// instances have in common, and `own` holds the fields that are specific to one instance.
+///
+/// Returns `Some` if no field is truncated, the metadata keys are sorted and unique, each key has a
+/// value, and there are no trailing bytes.
 fn check(shape: &str, own: &str) -> Option<()> {
     let mut shape = Reader(shape);
     let mut own = Reader(own);
-    let _version = shape.next_text()?;
-    let _zone = shape.next_text()?;
+    let _version = shape.next_string()?;
+    let _zone = shape.next_string()?;
     let _port = own.next_number()?;
     let weight = own.next_number()?;
     u16::try_from(weight).ok()?;
-    let _ip = own.next_text()?;
-    let _hostname = own.next_text()?;
+    let _ip = own.next_string()?;
+    let _hostname = own.next_string()?;
     let mut last = None;
     while !shape.is_at_end() {
-        let key = shape.next_text()?;
-        let _value = own.next_text()?;
+        let key = shape.next_string()?;
+        let _value = own.next_string()?;
         if last.is_some_and(|last| last >= key) {
             return None;
         }
@@ -167,7 +174,8 @@ mod tests {
     fn elements_that_a_later_version_appends_are_rejected() {
         let payload = Bytes::new(b"p");
         let health = ("starting", "");
-        read((SHAPE, OWN, payload, health, ["A"], ["t"], "more")).expect_err("it has a part more");
+        read((SHAPE, OWN, payload, health, ["A"], ["t"], "more"))
+            .expect_err("it has an extra element");
         let read = read((SHAPE, OWN, payload, health, ["A"], ["t"])).expect("decodes");
         assert_eq!((read.port(), read.weight(), read.ip(), read.version()), (80, 1, "i", "2"));
         assert_eq!(read.metadata().collect::<Vec<_>>(), [("a", "3"), ("b", "4")]);

@@ -1,4 +1,4 @@
-//! The form of a ring in snapshots.
+//! The format in which a hash ring is stored in snapshots.
 
 use roster_types::ring::table::VACANT;
 use serde::{Deserialize, Serialize};
@@ -9,9 +9,11 @@ use crate::names::InstanceId;
 #[derive(Serialize, Deserialize)]
 pub(super) struct State {
     ring: Description,
-    /// The ring's vacant slots, each with the worker that last held it. The slot that has been
-    /// vacant longest comes first. `None` repeats the worker before, whose id may be long and who
-    /// may have held a thousand slots.
+    /// The ring's vacant slots, starting with the slot that has been vacant longest. Each entry
+    /// contains the slot and the id of the worker that last held the slot.
+    ///
+    /// To save space, the id is `None` if it is the same as in the previous entry. Worker ids can
+    /// be long, and one worker may have held a thousand slots.
     vacant: Vec<(u32, Option<InstanceId>)>,
 }
 
@@ -46,7 +48,7 @@ impl TryFrom<State> for Ring {
     }
 }
 
-/// Checks that `listed` names exactly the vacant entries of `slots`, each once.
+/// Checks that the `listed` slots are exactly the vacant entries in `slots`, with no duplicates.
 fn check_vacant(slots: &[u32], listed: &[(u32, Option<InstanceId>)]) -> Result<(), Malformed> {
     let mut unlisted: Vec<bool> = slots.iter().map(|holder| *holder == VACANT).collect();
     let vacant = unlisted.iter().filter(|vacant| **vacant).count();

@@ -1,5 +1,6 @@
 //! The vacant slots of a ring. Keys hash to numbered slots, and a slot becomes vacant when its
-//! worker leaves. The slots are ordered by when they became vacant, and keep their last holder.
+//! worker leaves. This module records the order in which slots became vacant, and the worker that
+//! last held each slot.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -21,23 +22,26 @@ pub(super) struct VacantSlots {
     by_holder: OrdSet<(InstanceId, Age)>,
     next_age: Age,
     count: usize,
-    /// The number of different last holders, and the bytes of their ids.
+    /// The number of distinct workers that are recorded as the last holder of a vacant slot, and
+    /// the total length of their ids in bytes.
     holders: (usize, usize),
     fingerprint: u64,
 }
 
-/// Slots that one worker gave up together, in the order in which they became vacant.
+/// A group of hash ring slots that one worker vacated in a single operation. The slots are listed
+/// in the order in which they became vacant.
 #[derive(Clone, Debug)]
 struct Run {
     holder: InstanceId,
     holder_hash: u64,
     slots: Arc<[u32]>,
-    /// The part of `slots` that is still vacant; never empty in [`VacantSlots::runs`].
+    /// The range of `slots` that is still vacant. A run is removed from [`VacantSlots::runs`] when
+    /// this range becomes empty.
     vacant: Range<usize>,
 }
 
-/// A vacant slot and the hash of its last holder's id. Both are inputs to the ring's checksum
-/// (fingerprint).
+/// A vacant slot in the ring, with the hashed id of the worker that last held the slot. Both values
+/// are included in the ring's checksum.
 #[derive(Clone, Copy)]
 struct Mark {
     slot: u32,
@@ -53,8 +57,9 @@ impl VacantSlots {
         self.count == 0
     }
 
-    /// The number of different last holders, and the bytes of their ids. Unlike the number of
-    /// [`Run`]s, both are the same after a snapshot is loaded.
+    /// Counts the distinct workers that are recorded as the last holder of a vacant slot. Returns
+    /// that count and the total length of their ids in bytes. Both values stay the same when the
+    /// ring is saved to a snapshot and loaded again, whereas the number of [`Run`]s may change.
     pub fn holders(&self) -> (usize, usize) {
         self.holders
     }
@@ -63,13 +68,14 @@ impl VacantSlots {
         self.by_holder.get_next(&(holder.clone(), 0)).is_some_and(|(next, _)| next == holder)
     }
 
-    /// The vacant slots with their last holders, the longest vacant first.
+    /// Returns the vacant slots, each with the worker that last held it, in the order in which they
+    /// became vacant.
     pub fn iter(&self) -> impl Iterator<Item = (u32, &InstanceId)> {
         self.runs.values().flat_map(|run| run.rest().iter().map(|slot| (*slot, &run.holder)))
     }
 
-    /// Adds slots as the most recently vacated, in the given order. `holder_hash` is the ring's
-    /// hash of the holder's id.
+    /// Appends slots that the worker `holder` has just vacated, in the given order. `holder_hash`
+    /// is the hash of that worker's id.
     pub fn push(&mut self, holder: &InstanceId, holder_hash: u64, slots: Vec<u32>) {
         if slots.is_empty() {
             return;
@@ -91,7 +97,8 @@ impl VacantSlots {
         self.next_age += 1;
     }
 
-    /// Takes the most recently vacated slot among those whose last holder is `holder`.
+    /// Removes and returns the slot that the given worker vacated most recently, if any of its
+    /// slots are still vacant.
     pub fn take_newest_of(&mut self, holder: &InstanceId) -> Option<u32> {
         let (_, age) = self.by_holder.get_prev(&(holder.clone(), Age::MAX))?;
         let age = *age;
@@ -124,14 +131,15 @@ impl VacantSlots {
         Some(taken.slot)
     }
 
-    /// Returns the vacant slots' part of the ring's checksum: the wrapping sum of
-    /// [`fingerprint::vacant`] over all of them. Each term includes the preceding slot, so the sum
-    /// covers the order of the slots and can still be updated incrementally.
+    /// Returns the vacant slots' contribution to the ring's checksum: the wrapping sum of
+    /// [`fingerprint::vacant`] over all vacant slots. Each slot is hashed together with its
+    /// predecessor. The sum therefore depends on the order of the slots, but can still be updated
+    /// incrementally.
     pub fn fingerprint(&self) -> u64 {
         self.fingerprint
     }
 
-    /// An estimate of the memory used, in bytes, without the texts of ids.
+    /// Returns an estimate of the memory used, in bytes, excluding the id strings.
     pub fn memory_bytes(&self) -> usize {
         let run = size_of::<(Age, Run)>() + size_of::<(InstanceId, Age)>();
         // The maps' B-tree nodes are about two thirds full, hence the factor 3/2. The `Arc` around
@@ -140,8 +148,8 @@ impl VacantSlots {
         runs + self.count * size_of::<u32>()
     }
 
-    /// Stores a group of vacant slots after one slot was taken from it, or removes the group if it
-    /// is empty now.
+    /// Writes back a group of vacant slots from which the caller has just removed one slot. If the
+    /// group is now empty, deletes the group instead.
     fn keep(&mut self, age: Age, run: Run) {
         self.count -= 1;
         if run.vacant.is_empty() {

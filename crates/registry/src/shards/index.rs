@@ -1,4 +1,4 @@
-//! Indexes derived from the records of a shard set, so that no operation has to visit all of them.
+//! Indexes over a shard set's records, so that no operation has to scan all records.
 
 use imbl::{OrdMap, OrdSet};
 
@@ -12,7 +12,7 @@ pub(super) struct Index {
     by_worker: OrdMap<InstanceId, WorkerShards>,
     /// Unassigned shards.
     pub(super) unassigned: OrdSet<PlanKey>,
-    /// Deleted shards that are still held, by id.
+    /// The ids of shards that have been deleted, but that their workers have not released yet.
     pub(super) deleted: OrdSet<ShardId>,
     /// The number of shards that wait for a handover from their holder to another worker.
     pub(super) pending: usize,
@@ -21,13 +21,13 @@ pub(super) struct Index {
 /// The shards of one worker.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct WorkerShards {
-    /// Held by this worker, with no handover planned.
+    /// Shards that this worker holds and that are not planned to move.
     pub(super) retained: OrdSet<PlanKey>,
-    /// Held by this worker, to be released to another one.
+    /// Shards that this worker holds and must hand over to another worker.
     pub(super) leaving: OrdSet<PlanKey>,
-    /// Held by this worker, to be released because they are deleted.
+    /// Shards that this worker holds and must release because they have been deleted.
     pub(super) deleted: OrdSet<PlanKey>,
-    /// Held by another worker, to be handed over to this one.
+    /// Shards that another worker holds and must hand over to this worker.
     pub(super) incoming: OrdSet<PlanKey>,
 }
 
@@ -51,12 +51,13 @@ impl WorkerShards {
         }
     }
 
-    /// The number of shards that the worker holds, including deleted ones.
+    /// Returns the number of shards that the worker holds. This includes shards that have been
+    /// deleted but that the worker has not released yet.
     pub(super) fn held_count(&self) -> usize {
         self.retained.len() + self.leaving.len() + self.deleted.len()
     }
 
-    /// The number of shards that the worker holds, without deleted ones.
+    /// Returns the number of shards that the worker holds, not counting deleted shards.
     pub(super) fn load(&self) -> usize {
         self.retained.len() + self.leaving.len()
     }

@@ -7,11 +7,13 @@ use super::ranking::{Ranking, hash};
 use crate::limits::STANDBY_SEARCH_STEPS_MAX;
 use crate::names::{InstanceId, ShardId};
 
-/// A set with fewer shards per worker than this is small: its shards move to even out the loads over
-/// all sets of its workers. In a larger one, one shard makes too little difference.
+/// A shard set counts as small if it has fewer than this many shards per worker. In a small set,
+/// shards may be moved to even out the workers' total load across all sets. In a larger set, a
+/// single shard makes too little difference to justify a move.
 const SMALL_BELOW: usize = 10;
 
-/// The sort key of a shard in the order of planning: the hash of its id, then the id.
+/// The key that determines the order in which shards are assigned: the hash of the shard id, then
+/// the id itself.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct PlanKey {
     pub(super) hash: u64,
@@ -24,7 +26,8 @@ impl PlanKey {
     }
 }
 
-/// A worker that may get shards, with the shards that it will have once pending handovers are done.
+/// A worker to which shards may be assigned. Its shards are listed as if all pending handovers had
+/// completed.
 pub(super) struct Candidate<'a> {
     pub(super) id: &'a InstanceId,
     weight: u16,
@@ -34,7 +37,9 @@ pub(super) struct Candidate<'a> {
     pub(super) retained: OrdSet<PlanKey>,
     /// Shards that the worker should get, but does not hold yet.
     pub(super) incoming: OrdSet<PlanKey>,
-    /// The worker's [`Surplus`](super::Surplus) in its other sets.
+    /// The worker's rounding error in other shard sets. The value is positive if the worker has
+    /// more shards there than its exact share, and negative if it has fewer. See
+    /// [`Surplus`](super::Surplus) for the unit.
     pub(super) surplus: i64,
 }
 
@@ -62,12 +67,13 @@ pub(super) fn ranking<'a>(workers: &[Candidate<'a>]) -> Ranking<'a> {
 
 /// The difference between a new assignment of shards to workers and the previous one.
 pub(super) struct Replanned {
-    /// The shards that get another worker, or their first one.
+    /// The shards that are assigned for the first time or move to another worker.
     pub(super) placed: Vec<(PlanKey, InstanceId)>,
     /// The number of shards in `placed` that are taken from an available worker only to even out
     /// the load.
     pub(super) voluntary: usize,
-    /// The lowest `voluntary` that any equally balanced plan could achieve.
+    /// The minimum number of shards that any plan would have to move to balance the load equally
+    /// well. This is a lower bound for the `voluntary` field.
     pub(super) fewest: usize,
 }
 
@@ -85,36 +91,47 @@ pub(super) fn replan(
     let planned: usize = workers.iter().map(Candidate::planned).sum();
     let shares = shares(planned + unplaced.len(), workers);
     let unplaced_before = unplaced.len();
-    let mut room = Vec::with_capacity(workers.len());
+    let mut capacity = Vec::with_capacity(workers.len());
     for (worker, share) in workers.iter().zip(&shares.loads) {
-        room.push(share - keep(worker, *share, &mut unplaced));
+        capacity.push(share - keep(worker, *share, &mut unplaced));
     }
     let voluntary = unplaced.len() - unplaced_before;
     unplaced.sort_unstable();
-    let placed = place(workers, unplaced, room, copies);
-    Replanned { placed, voluntary, fewest: planned - shares.kept_at_most }
+    let placed = place(workers, unplaced, capacity, copies);
+    Replanned { placed, voluntary, fewest: planned - shares.retained_max }
 }
 
 /// The number of shards that each worker gets.
 struct Shares {
-    /// The number of shards of each worker, in the order of workers. The sum is the number of all
-    /// shards.
+    /// The number of shards for each worker, indexed like the worker list. The values add up to the
+    /// total number of shards.
     loads: Vec<usize>,
-    /// The maximum number of shards that any balanced plan could leave where they are. A plan is
-    /// balanced if each worker gets its exact share, rounded down or up.
-    kept_at_most: usize,
+    /// The maximum number of shards that can stay on their current workers in a balanced plan. A
+    /// plan is balanced if each worker gets its exact share, rounded down or up.
+    retained_max: usize,
 }
 
-/// Computes the number of shards for each worker. Rounds each exact share down, then hands out the
-/// remaining shards, at most one per worker. Workers that would otherwise have to give up a shard
-/// come first; ties go to the largest remainder less the surplus in other sets, then to the lowest
-/// id. In a small set, keeping a shard counts only as much as a surplus of one shard.
+/// Computes the number of shards for each worker. Rounds each worker's exact share down, then hands
+/// out the remaining shards, at most one per worker.
+///
+/// The remaining shards go to workers in this order of priority:
+///
+/// 1. Workers that would otherwise have to give up a shard.
+/// 2. Workers with the highest score.
+/// 3. Workers with the lowest id.
+///
+/// A worker's score starts as the fraction of a shard that the worker lost by rounding down. If the
+/// worker has more than its exact share in other shard sets, the excess is subtracted from the
+/// score.
+///
+/// For a small set (see [`SMALL_BELOW`]), the first rule is skipped. Instead, a worker that would
+/// have to give up a shard has its score raised by 1.
 fn shares(shards: usize, workers: &[Candidate<'_>]) -> Shares {
     let weights: u64 = workers.iter().map(|worker| u64::from(worker.weight)).sum();
     let exact = |worker: &Candidate<'_>| shards as u64 * u64::from(worker.weight);
     let mut loads: Vec<usize> =
         workers.iter().map(|worker| (exact(worker) / weights) as usize).collect();
-    let kept: usize =
+    let retained: usize =
         workers.iter().zip(&loads).map(|(worker, quota)| worker.planned().min(*quota)).sum();
 
     // The workers whose share can be rounded up, sorted below by their priority for an extra shard.
@@ -124,19 +141,20 @@ fn shares(shards: usize, workers: &[Candidate<'_>]) -> Shares {
     let saves = |n: usize| workers[n].planned() > loads[n];
     let is_small = shards < SMALL_BELOW * workers.len();
     rounded.sort_by_cached_key(|&n| {
-        let kept = if saves(n) { weights as i64 } else { 0 };
-        (is_small || !saves(n), workers[n].surplus - remainder(n) - kept, saves(n))
+        let bonus = if saves(n) { weights as i64 } else { 0 };
+        (is_small || !saves(n), workers[n].surplus - remainder(n) - bonus, saves(n))
     });
     let extra = shards - loads.iter().sum::<usize>();
     let saving = rounded.iter().filter(|n| saves(**n)).count();
     for n in rounded.into_iter().take(extra) {
         loads[n] += 1;
     }
-    Shares { loads, kept_at_most: kept + saving.min(extra) }
+    Shares { loads, retained_max: retained + saving.min(extra) }
 }
 
-/// Lets a worker keep up to `share` shards: first those that it holds, then those that it is about
-/// to get. Adds its other shards to `unplaced`, and returns the number kept.
+/// Decides which shards stay assigned to a worker, and returns how many stay. `share` is the
+/// maximum number. Shards that the worker already holds take priority over shards that it has not
+/// received yet. Shards over the limit are added to `unplaced`.
 fn keep(worker: &Candidate<'_>, share: usize, unplaced: &mut Vec<PlanKey>) -> usize {
     let retained = worker.retained.len().min(share);
     let incoming = worker.incoming.len().min(share - retained);
@@ -145,14 +163,17 @@ fn keep(worker: &Candidate<'_>, share: usize, unplaced: &mut Vec<PlanKey>) -> us
     retained + incoming
 }
 
-/// Assigns the `unplaced` shards, in order. `room` is the number of shards that each worker can
-/// still take. A shard goes to one of its standbys (workers that are prepared to take it over) if
-/// possible. The remaining shards fill up the workers in the order of their ids. If there are very
-/// many shards, standbys are searched only for the first ones, see [`STANDBY_SEARCH_STEPS_MAX`].
+/// Assigns the `unplaced` shards to workers, in order. `capacity` is the number of shards that each
+/// worker can still take.
+///
+/// If possible, a shard goes to one of its standbys (workers that are prepared to take it over).
+/// The remaining shards fill up the workers in order of worker id. The search for standbys is
+/// limited by [`STANDBY_SEARCH_STEPS_MAX`]. Once that limit is reached, shards are assigned without
+/// considering standbys.
 fn place(
     workers: &[Candidate<'_>],
     unplaced: Vec<PlanKey>,
-    mut room: Vec<usize>,
+    mut capacity: Vec<usize>,
     copies: u8,
 ) -> Vec<(PlanKey, InstanceId)> {
     let mut placed = Vec::with_capacity(unplaced.len());
@@ -166,9 +187,9 @@ fn place(
         let mut left = Vec::new();
         for key in unplaced.by_ref().take(ranked as usize) {
             let mut preferred = ranking.best(key.hash, None, None, standbys);
-            match preferred.find(|n| room[*n] > 0) {
+            match preferred.find(|n| capacity[*n] > 0) {
                 Some(n) => {
-                    room[n] -= 1;
+                    capacity[n] -= 1;
                     placed.push((key, workers[n].id.clone()));
                 }
                 None => left.push(key),
@@ -179,8 +200,10 @@ fn place(
     } else {
         unplaced
     };
-    let free =
-        workers.iter().zip(room).flat_map(|(worker, room)| std::iter::repeat_n(worker.id, room));
+    let free = workers
+        .iter()
+        .zip(capacity)
+        .flat_map(|(worker, capacity)| std::iter::repeat_n(worker.id, capacity));
     placed.extend(unplaced.into_iter().zip(free.cloned()));
     placed
 }

@@ -1,5 +1,6 @@
-//! Ranks the workers for a shard by rendezvous hashing. The best workers, spread over zones, are
-//! the shard's standbys, which prepare to take it over.
+//! Ranks the workers for a shard by rendezvous hashing. The ranking selects the shard's standbys,
+//! which are the workers that prepare to take over from the shard's owner. The highest-ranked
+//! workers are selected, preferably from different zones.
 
 use std::collections::BTreeMap;
 
@@ -10,13 +11,13 @@ pub(super) fn hash(seed: u64, id: &str) -> u64 {
     xxh64(id.as_bytes(), seed)
 }
 
-/// A worker in a ranking.
+/// The data needed to rank one worker for a shard by rendezvous hashing.
 struct Candidate {
     /// A numeric id of the worker's zone, which is faster to compare than the zone's name.
     zone: usize,
-    /// The hash of the worker's first virtual node; `tokens` has those of the others. A worker has
-    /// one virtual node per unit of weight. The first is stored inline for speed, because most
-    /// workers have weight 1.
+    /// The hash of the worker's first virtual node. A worker has one virtual node per unit of
+    /// weight. Most workers have weight 1, so this hash is stored inline for speed. The hashes of
+    /// any additional virtual nodes are stored in `tokens`.
     token: u64,
     tokens: Vec<u64>,
 }
@@ -36,7 +37,7 @@ pub(super) struct Ranking<'a> {
 }
 
 impl<'a> Ranking<'a> {
-    /// Takes the hash, weight and zone of each worker.
+    /// Creates a ranking from the hash, weight and zone of each worker.
     pub(super) fn new(workers: impl Iterator<Item = (u64, u16, &'a str)>) -> Self {
         let mut zones = BTreeMap::new();
         let candidates = workers
@@ -82,8 +83,8 @@ impl<'a> Ranking<'a> {
     }
 }
 
-/// Returns the index of the highest-scoring worker among those that `admits` accepts. The lowest
-/// index wins a tie.
+/// Returns the index of the highest-scoring worker that satisfies the `admits` predicate. The
+/// lowest index wins a tie.
 fn highest(scores: &[u64], admits: impl Fn(&usize) -> bool) -> Option<usize> {
     (0..scores.len())
         .filter(admits)

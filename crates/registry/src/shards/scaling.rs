@@ -1,13 +1,14 @@
-//! The desired number of workers of a shard set. The number rises immediately. It falls only after
-//! fewer workers have been enough, with some headroom, for a whole cool-down period, because every
-//! change of the workers moves shards.
+//! Computes the desired number of workers for a shard set. Scaling up is immediate. Scaling down is
+//! delayed, because shards have to move whenever the workers change. A set scales down only if it
+//! has had more workers than it needs for a whole cool-down period. The number that it needs
+//! includes some headroom.
 
 use std::cmp::Ordering;
 
 use serde::{Deserialize, Serialize};
 
-/// Headroom for scaling down: the remaining workers must be enough for this many percent more
-/// shards than there are. So a few new shards do not immediately trigger a scale-up again.
+/// The spare capacity that must remain after scaling down, as a percentage of the current number of
+/// shards. This margin keeps a few new shards from immediately triggering a scale-up.
 const HEADROOM_PERCENT: u64 = 10;
 
 /// An operator's settings for computing the desired number of workers of a shard set.
@@ -16,7 +17,7 @@ const HEADROOM_PERCENT: u64 = 10;
 pub struct ScalingPolicy {
     /// The number of shards that one worker can handle. 0 counts as 1.
     pub shards_per_worker: u32,
-    /// The minimum number of workers, even without shards.
+    /// The minimum number of workers. It applies even if the set has no shards.
     pub min: u32,
     /// The maximum number of workers. If it is below `min`, `min` applies.
     pub max: u32,
@@ -29,12 +30,15 @@ pub struct ScalingPolicy {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ScalingState {
     pub desired: u32,
-    /// The start of the cool-down: since this time, fewer than `desired` workers have been enough,
-    /// even with headroom. `None` if no scale-down is pending. Measured in cluster time, which
-    /// advances only while there is a leader.
+    /// The time at which the delay before scaling down started, or `None` if no scale-down is
+    /// pending. It is measured in cluster time, which advances only while there is a leader.
+    ///
+    /// This delay, the cool-down, runs as long as fewer than `desired` workers would be enough,
+    /// even with some spare capacity.
     pub lower_since_ms: Option<u64>,
-    /// The number to which `desired` falls when the cool-down ends: the most workers needed at any
-    /// time during the cool-down, including headroom. Equal to `desired` outside a cool-down.
+    /// The number of workers to scale down to when the cool-down ends. This is the peak number
+    /// needed during the cool-down, including headroom. Outside a cool-down, it equals the
+    /// `desired` field.
     pub lower_need: u32,
     /// The time at which `desired` last changed, in milliseconds of cluster time, which advances
     /// only while there is a leader.
@@ -42,7 +46,7 @@ pub struct ScalingState {
 }
 
 impl ScalingPolicy {
-    /// The number of workers needed for this many shards, kept between `min` and `max`.
+    /// Returns the number of workers needed for this many shards, clamped to `min` and `max`.
     pub fn need(&self, shards: u64) -> u32 {
         self.clamped(self.unbounded(shards))
     }
@@ -51,8 +55,7 @@ impl ScalingPolicy {
         shards.div_ceil(u64::from(self.shards_per_worker.max(1)))
     }
 
-    /// The number of workers needed for [`HEADROOM_PERCENT`] percent more than `shards`, kept
-    /// between `min` and `max`.
+    /// Like [`Self::need`], but first adds [`HEADROOM_PERCENT`] percent to the number of shards.
     fn need_with_headroom(&self, shards: u64) -> u32 {
         let per_worker = u64::from(self.shards_per_worker.max(1));
         self.clamped(shards.saturating_mul(100 + HEADROOM_PERCENT).div_ceil(per_worker * 100))
@@ -86,7 +89,8 @@ fn steady(desired: u32, changed_at_ms: u64) -> ScalingState {
     ScalingState { desired, lower_since_ms: None, lower_need: desired, changed_at_ms }
 }
 
-/// Starts or continues the cool-down while fewer workers are enough; scales down at its end.
+/// Lowers the desired number of workers after a cool-down period. The cool-down starts when fewer
+/// workers are needed than are currently desired, and is cancelled if that stops being true.
 fn scaled_down(
     policy: &ScalingPolicy,
     state: ScalingState,
@@ -109,16 +113,16 @@ fn scaled_down(
     scaled_down(policy, steady(lower_need, now_ms), shards, now_ms)
 }
 
-/// The time at which [`next`] must be called if nothing changes before. `None`: no call is needed
-/// until something changes.
+/// Returns the time at which [`next`] must be called again, even if the shard count and the policy
+/// stay the same. Returns `None` if no such call is needed.
 pub fn due_ms(policy: &ScalingPolicy, state: &ScalingState) -> Option<u64> {
     state.lower_since_ms.map(|since_ms| since_ms.saturating_add(policy.cooldown_ms))
 }
 
-/// Explains the state to an operator.
+/// Returns a human-readable explanation of the desired number of workers.
 pub fn reason(policy: &ScalingPolicy, state: &ScalingState, shards: u64, now_ms: u64) -> String {
     format!(
-        "{} at {} per worker need {}; {}",
+        "the number of workers needed for {} at {} per worker is {}; {}",
         pluralized(shards, "shard"),
         policy.shards_per_worker.max(1),
         policy.unbounded(shards),
@@ -136,7 +140,7 @@ fn explain_change(
     if let Some(since_ms) = state.lower_since_ms {
         let waited_ms = now_ms.saturating_sub(since_ms).min(policy.cooldown_ms);
         return format!(
-            "scale-down from {desired} to {} waits another {} s of the {} s cool-down",
+            "scaling down from {desired} to {} workers in {} s, when the {} s cool-down ends",
             state.lower_need,
             (policy.cooldown_ms - waited_ms).div_ceil(1000),
             policy.cooldown_ms.div_ceil(1000),
@@ -147,7 +151,7 @@ fn explain_change(
         Ordering::Equal => "within the limits".into(),
         Ordering::Less if desired == policy.min => format!("{desired} is the minimum"),
         Ordering::Less => {
-            format!("{desired} stay, since {HEADROOM_PERCENT} % more shards would need them")
+            format!("keeping {desired} workers to leave room for {HEADROOM_PERCENT} % more shards")
         }
     }
 }

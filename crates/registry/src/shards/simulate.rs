@@ -6,15 +6,16 @@ use std::collections::BTreeSet;
 use super::{Changed, Shard, ShardTable, Surplus, Worker};
 use crate::names::{InstanceId, ShardId};
 
-/// The result of a dry run: the effect of a change of workers, without applying it.
+/// The result of a dry run that shows how shards would move if the set of workers changed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Simulation {
     /// The moves, sorted by shard id.
     pub moves: Vec<Move>,
-    /// The number of shards that would be taken from available workers only to even out the load.
-    /// The shards of workers that leave do not count.
+    /// The number of shards that would move purely for load balancing. Counts shards that are taken
+    /// from available workers, but not the shards of workers that leave.
     pub voluntary: usize,
-    /// The lowest `voluntary` that any equally balanced plan could achieve.
+    /// The minimum number of load-balancing moves needed to spread the shards as evenly as the
+    /// simulated assignment does. This is a lower bound for the `voluntary` field.
     pub fewest: usize,
     /// The number of shards of each worker before and after the change, sorted by worker id.
     pub loads: Vec<LoadChange>,
@@ -39,9 +40,10 @@ pub struct LoadChange {
 }
 
 impl ShardTable {
-    /// Computes the moves of the next rebalance if the workers in `leave` left and those in `join`
-    /// joined. This includes moves that the rebalance would make anyway. Pending handovers count as
-    /// done. Listing an existing worker in `join` changes its properties.
+    /// Computes which shards the next rebalance would move after removing the workers listed in
+    /// `leave` and adding those listed in `join`. The result includes moves that the rebalance
+    /// would make anyway. Pending handovers are treated as complete. Listing an existing worker in
+    /// `join` changes its properties.
     pub fn simulate(
         &self,
         join: &[(InstanceId, Worker)],
@@ -67,8 +69,9 @@ impl ShardTable {
         }
     }
 
-    /// Returns the `count` workers to stop when scaling down: first those that are not available,
-    /// then those with the fewest shards (counting pending handovers as done), then by id.
+    /// Returns the `count` workers to stop when scaling down. Unavailable workers are chosen first,
+    /// followed by the workers with the fewest shards. Shards are counted as if all pending
+    /// handovers had completed. Ties are broken by worker id.
     pub fn victims(&self, count: usize) -> Vec<InstanceId> {
         let mut workers: Vec<(bool, usize, &InstanceId)> =
             self.workers().map(|(id, worker)| (worker.available, self.load(id), id)).collect();

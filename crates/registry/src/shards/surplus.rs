@@ -1,22 +1,34 @@
-//! What rounding gives to workers, or takes from them, in all shard sets that they share.
+//! Balances leftover shards across shard sets that have the same workers.
+//!
+//! If a set's shards do not divide evenly, some workers get one shard more than their rounded-down
+//! share. This module tracks these rounding errors across the sets, so that the leftover shards do
+//! not always go to the same workers.
 
 use std::collections::BTreeMap;
 
 use super::{ShardTable, weight};
 use crate::names::InstanceId;
 
-/// For each available worker, its planned shards minus its exact shares, summed over some sets and
-/// multiplied by the sum of the weights. The default is that of no set.
+/// Tracks how far each available worker is above or below its exact share of shards, summed over
+/// several shard sets.
+///
+/// A worker's exact share of a set may be fractional, so the worker gets slightly more or fewer
+/// shards. This rounding error is multiplied by the sum of the weights before it is stored. The
+/// error itself is `planned shards - exact share`. A default `Surplus` is empty.
 #[derive(Clone, Debug, Default)]
 pub struct Surplus(BTreeMap<InstanceId, i64>);
 
 impl Surplus {
-    /// Counts a set, unless shards are unassigned or its loads are not even: its next plan changes them anyway.
+    /// Adds one shard set to the totals. For each worker, this adds the difference between the
+    /// worker's shard count and its exact (fractional) share of the set.
+    ///
+    /// A set is skipped if it is unbalanced or has unassigned shards, because the next rebalance
+    /// will change the shard counts anyway.
     pub fn add(&mut self, table: &ShardTable) {
         self.count(table, 1);
     }
 
-    /// Undoes [`Self::add`] of a table that has not changed since.
+    /// Undoes [`Self::add`]. `table` must be in the same state as when it was passed to `add`.
     pub fn subtract(&mut self, table: &ShardTable) {
         self.count(table, -1);
     }

@@ -46,7 +46,7 @@ fn register() -> Register {
     }
 }
 
-/// Returns the MessagePack encoding of each value as escaped text, one value per line.
+/// Returns the MessagePack encoding of each value as an escaped string, one value per line.
 fn lines_of<T: serde::Serialize>(values: impl IntoIterator<Item = T>) -> String {
     let bytes = |value: T| rmp_serde::to_vec_named(&value).expect("encodes");
     let lines = values.into_iter().map(|value| bytes(value).escape_ascii().to_string());
@@ -94,15 +94,15 @@ fn a_command_with_an_unknown_format_is_rejected_with_an_explanation() {
 fn a_command_that_is_only_partly_understood_is_rejected() {
     let register = EncodedCommand::new(&Command::Register(register())).expect("small");
     let bytes = register.as_bytes().to_vec();
-    // The header of the command's map, and that of the key in it.
+    // Find the header of the command's map, and that of the instance key inside it.
     for header in [b"\x86\xa3key", b"\x82\xa3app"] {
         let at = bytes.windows(5).position(|it| it == header).expect("it is there");
         let with_field = [&bytes[..at], &[header[0] + 1], b"\xa3new\x01", &bytes[at + 1..]];
-        let error = encoded(with_field.concat()).decode().expect_err("it has a field more");
+        let error = encoded(with_field.concat()).decode().expect_err("it has an extra field");
         assert!(error.to_string().contains("unknown field `new`"), "{error}");
     }
     let error = encoded([&bytes[..], &[0xc0]].concat()).decode().expect_err("it goes on");
-    assert!(error.to_string().contains("follows its end"), "{error}");
+    assert!(error.to_string().contains("has trailing bytes"), "{error}");
 }
 
 fn encoded(bytes: Vec<u8>) -> EncodedCommand {
@@ -150,8 +150,8 @@ fn estimates_of_item_sizes_are_close_and_never_too_low() {
         for item in [BatchItem::Register(long), BatchItem::Deregister(leaves)] {
             let bytes = rmp_serde::to_vec_named(&item).expect("encodes").len();
             let estimate = item.encoded_bytes_max();
-            assert!(estimate >= bytes, "{estimate} of {bytes}, texts of {length}");
-            assert!(estimate <= bytes + 256, "{estimate} of {bytes}, texts of {length}");
+            assert!(estimate >= bytes, "{estimate} of {bytes}, strings of {length}");
+            assert!(estimate <= bytes + 256, "{estimate} of {bytes}, strings of {length}");
         }
     }
 }
@@ -190,7 +190,7 @@ fn the_bytes_of_a_document_with_its_app_and_their_hash() {
     let at = At { revision: Revision(7), term: 2, stamp };
     catalog.apply(at, Command::PutDocument(put_document()));
     insta::assert_snapshot!(lines_of(catalog.records()), @r#"
-    \x81\xa5Clock\x87\xaacluster_ms\xcd\x03\xe8\xa7wall_ms\xcf\x00\x00\x01\x8b\xcf\xe5h\x00\xaclast_session\x00\xabbegan_after\x00\xa5level\x01\xa6voters\x00\xaegrace_until_ms\xc0
+    \x81\xa5Clock\x87\xaacluster_ms\xcd\x03\xe8\xa7wall_ms\xcf\x00\x00\x01\x8b\xcf\xe5h\x00\xaclast_session\x00\xabbegan_after\x00\xafcluster_version\x01\xa6voters\x00\xaegrace_until_ms\xc0
     \x81\xa3App\x82\xa3app\xa3pay\xa5value\x85\xa6policy\x8b\xa4kind\x00\xa6ttl_ms\xc0\xaattl_min_ms\xc0\xaattl_max_ms\xc0\xbaremove_when_empty_after_ms\xc0\xa7metrics\xc2\xb1self_preservation\xc0\xaawarm_up_ms\xc0\xa9settle_ms\xc0\xaeown_zone_first\xc0\xa8failover\xc2\xa8revision\x07\xafmembers_changed\x07\xaeempty_since_ms\xcd\x03\xe8\xb1documents_changed\x07
     \x81\xa8Document\x83\xa3app\xa3pay\xa4name\xa4flow\xa5value\x84\xa5value\xab{\"qps\":1.0}\xa2by\xa3ops\xa8revision\x07\xadchanged_at_ms\xcf\x00\x00\x01\x8b\xcf\xe5h\x00
     "#);
@@ -205,7 +205,7 @@ fn the_bytes_of_records_and_their_hash() {
     let at = At { revision: Revision(7), term: 2, stamp };
     catalog.apply(at, Command::Register(command));
     insta::assert_snapshot!(lines_of(catalog.records()), @r"
-    \x81\xa5Clock\x87\xaacluster_ms\xcd\x03\xe8\xa7wall_ms\xcf\x00\x00\x01\x8b\xcf\xe5h\x00\xaclast_session\x01\xabbegan_after\x00\xa5level\x01\xa6voters\x00\xaegrace_until_ms\xc0
+    \x81\xa5Clock\x87\xaacluster_ms\xcd\x03\xe8\xa7wall_ms\xcf\x00\x00\x01\x8b\xcf\xe5h\x00\xaclast_session\x01\xabbegan_after\x00\xafcluster_version\x01\xa6voters\x00\xaegrace_until_ms\xc0
     \x81\xa7Session\x82\xa2id\x01\xa5value\x85\xa6ttl_ms\xcd\'\x10\xa4name\xa0\xa7private\xc3\xa7touched\x07\xabattachments\x01
     \x81\xa3App\x82\xa3app\xa3pay\xa5value\x85\xa6policy\x8b\xa4kind\x01\xa6ttl_ms\xc0\xaattl_min_ms\xc0\xaattl_max_ms\xc0\xbaremove_when_empty_after_ms\xc0\xa7metrics\xc2\xb1self_preservation\xc0\xaawarm_up_ms\xc0\xa9settle_ms\xc0\xaeown_zone_first\xc0\xa8failover\xc2\xa8revision\x07\xafmembers_changed\x07\xaeempty_since_ms\xc0\xb1documents_changed\x00
     \x81\xa8Instance\x82\xa3key\x82\xa3app\xa3pay\xa2id\xa3a:1\xa5value\x85\xa7profile\x93\xa9\x031.8\x02eu\x01k\xb4OH\x02\x02\x0810.0.0.1\x04host\x01v\xc4\x02\x00\xff\xa7session\x01\xabincarnation\x07\xa8revision\x07\xb0registered_at_ms\xcf\x00\x00\x01\x8b\xcf\xe5h\x00
@@ -233,8 +233,8 @@ fn put_ring() -> PutRing {
     PutRing { app: app(), seed: 7, replicas: 2, condition: Condition::Any }
 }
 
-/// A shard set that takes its shards and its workers from the same app, so that one instance is
-/// both.
+/// Returns a shard set that takes its shards and its workers from the same app, so that one
+/// instance is both a shard and a worker.
 fn put_shard_set() -> PutShardSet {
     let apps = CoveredApps::Apps([app()].into());
     let scaling = ScalingPolicy { shards_per_worker: 300, min: 1, max: 9, cooldown_ms: 60_000 };
@@ -436,7 +436,8 @@ fn lock_request(kind: LockKind, owner: &str, mode: Mode, value: &str) -> Command
 
 #[test]
 fn the_bytes_of_lock_commands() {
-    let (lock, election) = (lock(LockKind::Lock), lock(LockKind::Election));
+    let election = lock(LockKind::Election);
+    let lock = lock(LockKind::Lock);
     let fencing_token = Revision(7);
     let last_request = Some(9);
     let request = Request { key: "K".parse().expect("a key"), digest: (1, 2), part: 0 };
@@ -504,7 +505,7 @@ fn the_bytes_of_locks_and_their_hash() {
     insta::assert_snapshot!(lines_of(records), @r"
     \x81\xa9LockQueue\x82\xa4lock\x82\xa4kind\xa4Lock\xa4name\xa6backup\xa8revision\x0b
     \x81\xabLockRequest\x82\xa4lock\x82\xa4kind\xa4Lock\xa4name\xa6backup\xa5value\x86\xa2by\x82\xa7session\x03\xa5owner\xa0\xa4mode\xa6Shared\xa5value\xa0\xa5since\n\xadfencing_token\n\xaclast_request\t
-    \x81\xabLockRequest\x82\xa4lock\x82\xa4kind\xa4Lock\xa4name\xa6backup\xa5value\x87\xa2by\x82\xa7session\x03\xa5owner\xa1x\xa4mode\xa9Exclusive\xa5value\xa0\xa5since\x0b\xadfencing_token\xc0\xaclast_request\t\xabis_repeated\xc3
+    \x81\xabLockRequest\x82\xa4lock\x82\xa4kind\xa4Lock\xa4name\xa6backup\xa5value\x87\xa2by\x82\xa7session\x03\xa5owner\xa1x\xa4mode\xa9Exclusive\xa5value\xa0\xa5since\x0b\xadfencing_token\xc0\xaclast_request\t\xaais_retried\xc3
     \x81\xa9LockQueue\x82\xa4lock\x82\xa4kind\xa8Election\xa4name\xa6backup\xa8revision\x0c
     \x81\xabLockRequest\x82\xa4lock\x82\xa4kind\xa8Election\xa4name\xa6backup\xa5value\x86\xa2by\x82\xa7session\x03\xa5owner\xa0\xa4mode\xa9Exclusive\xa5value\xab10.0.0.1:80\xa5since\x0c\xadfencing_token\x0c\xaclast_request\t
     ");
@@ -525,7 +526,7 @@ fn the_bytes_of_events_of_locks() {
             since,
             fencing_token,
             last_request,
-            is_repeated: false,
+            is_retried: false,
         })
     };
     let ended = |reason| Event::LockRequestEnded {

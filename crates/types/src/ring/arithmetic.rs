@@ -1,10 +1,11 @@
-//! The hash functions of rings. Every implementation must compute exactly the same bits;
-//! `docs/reference/ring.md` lists the usual sources of differences.
+//! The hash functions used for consistent hashing. Every implementation must produce bit-identical
+//! results. `docs/reference/ring.md` lists the common reasons why results differ.
 
 use twox_hash::XxHash64;
 
-/// The increment of the random generator SplitMix64. Adding multiples of it to one hash derives a
-/// series of hashes: one per probe in a key's lookup, or one per virtual node of a worker.
+/// The increment of the SplitMix64 random number generator. The ring derives a series of hashes
+/// from a single hash by adding multiples of this constant. A key lookup needs one such hash per
+/// probe, and a worker needs one per virtual node.
 pub const GAMMA: u64 = 0x9E37_79B9_7F4A_7C15;
 
 /// XXH64 of raw bytes.
@@ -26,9 +27,11 @@ pub fn jump(hash: u64, buckets: u32) -> u32 {
     jump_consistent_hash::hash(hash, buckets as usize)
 }
 
-/// Returns the hash of one virtual node of a worker, for rendezvous hashing. Mixing it with a key's
-/// hash gives the virtual node's score for that key. A worker of weight w has w virtual nodes, and
-/// `copy` numbers them from 0. `id_hash` is XXH64 of the worker's id with the ring's seed.
+/// Returns the hash of one of a worker's virtual nodes, for rendezvous hashing. The virtual node's
+/// score for a key is computed by mixing this hash with the key's hash.
+///
+/// A worker with weight `w` has `w` virtual nodes. `copy` is the zero-based index of the virtual
+/// node. `id_hash` is the XXH64 hash of the worker's id, computed with the ring's seed.
 pub const fn token(id_hash: u64, copy: u64) -> u64 {
     mix64(id_hash.wrapping_add(GAMMA.wrapping_mul(copy)))
 }

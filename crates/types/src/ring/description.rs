@@ -28,10 +28,10 @@ pub struct Description {
     pub seed: u64,
     /// The default number of workers that hold a key.
     pub replicas: u64,
-    /// The ids and weights of the workers, by strictly ascending id.
+    /// The ids and weights of the workers, sorted by id in ascending order. The ids must be unique.
     pub workers: Vec<(SmolStr, u64)>,
-    /// The slots that keys are hashed to. Each has the index in `workers` of the worker that holds
-    /// it, or -1 if it is vacant.
+    /// The slots that keys are hashed to. Each element is the index of the slot's holder in the
+    /// `workers` list, or -1 if the slot is vacant.
     pub slots: Vec<i64>,
 }
 
@@ -39,18 +39,17 @@ pub struct Description {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Malformed {
     #[error(
-        "the ring's description has version {0}; this program reads version {VERSION}: update it"
+        "the ring's description has version {0}, but this binary reads version {VERSION}; upgrade \
+         the binary"
     )]
     Version(u64),
-    #[error("the ring is of kind {0:?}; this program computes {KIND:?} only: update it")]
+    #[error("the ring is of kind {0:?}; this binary only supports {KIND:?}; upgrade the binary")]
     Kind(SmolStr),
     #[error("the ring's {field} must be {min} to {max}, not {value}")]
     Number { field: &'static str, value: u64, min: u64, max: u64 },
-    #[error("the id of worker {index} of the ring {why}")]
+    #[error("the ring's worker {index} is invalid: its id {why}")]
     Id { index: usize, why: InvalidName },
-    #[error(
-        "worker {id:?} of the ring is out of order: ids must be unique and ascending by their bytes"
-    )]
+    #[error("worker {id:?} of the ring is out of order: ids must be unique and sorted bytewise")]
     Order { id: InstanceId },
     #[error("worker {id:?} of the ring has weight {weight}; it must be 1 to {WEIGHT_MAX}")]
     Weight { id: InstanceId, weight: u64 },
@@ -64,7 +63,7 @@ pub enum Malformed {
     Share { id: InstanceId, weight: u64, slots: u64 },
     #[error("slot {0} is listed as vacant, but it is held, does not exist, or is listed twice")]
     VacantSlot(u32),
-    #[error("{listed} of {vacant} vacant slots of the ring are listed; all must be")]
+    #[error("the ring has {vacant} vacant slots, but only {listed} are listed")]
     VacantSlots { listed: usize, vacant: usize },
 }
 

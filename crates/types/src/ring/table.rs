@@ -1,5 +1,6 @@
-//! The table that finds the owner of a key on a ring. A key is hashed to a slot (an entry of an
-//! array) and belongs to the worker that holds this slot. Nodes and clients use the same table.
+//! The lookup table that maps keys to the workers of a hash ring. The table is an array of slots.
+//! Each key is hashed to a slot, and is owned by the worker in that slot. Roster nodes and clients
+//! use the same implementation.
 
 use super::arithmetic::{GAMMA, jump, mix64, token, xxh64};
 use crate::names::InstanceId;
@@ -22,7 +23,8 @@ pub const END: u32 = u32::MAX;
 pub struct Table {
     /// The seed for the hashes of keys and ids.
     pub seed: u64,
-    /// The slots to which keys are hashed. Each has the worker that owns its keys, or [`VACANT`].
+    /// The slots that keys are hashed to. Each element is the handle of the worker that holds the
+    /// slot, or [`VACANT`].
     pub slots: Vec<Handle>,
     /// The workers, indexed by [`Handle`] and not sorted.
     pub workers: Vec<Worker>,
@@ -40,8 +42,9 @@ pub struct Worker {
     pub id_hash: u64,
     /// The number of slots that the worker holds.
     pub weight: u16,
-    /// The first slot in the linked list of this worker's slots, or [`END`] if it holds none. Only
-    /// a node's `Ring` keeps these lists, so in a [`super::View`] the value is always [`END`].
+    /// The head of the linked list of this worker's slots, or [`END`] if the worker has no slots.
+    /// Only the server maintains these lists, in its `Ring` type. In a [`super::View`], this field
+    /// is always [`END`].
     pub any_slot: u32,
 }
 
@@ -50,8 +53,8 @@ impl Table {
         Self { seed, slots: Vec::new(), workers: Vec::new(), first_tokens: Vec::new() }
     }
 
-    pub fn hash(&self, text: &[u8]) -> u64 {
-        xxh64(text, self.seed)
+    pub fn hash(&self, bytes: &[u8]) -> u64 {
+        xxh64(bytes, self.seed)
     }
 
     /// Adds a worker that holds no slot yet.
@@ -63,8 +66,8 @@ impl Table {
         handle
     }
 
-    /// Removes a worker that holds no slots. The last worker in `workers` moves to the freed index,
-    /// so the caller must update that worker's slots to its new handle.
+    /// Removes a worker that holds no slots. The last worker in `workers` is moved into its place
+    /// and takes over its handle. The caller must store that handle in the moved worker's slots.
     pub fn remove_worker(&mut self, handle: Handle) -> Worker {
         self.first_tokens.swap_remove(handle as usize);
         self.workers.swap_remove(handle as usize)
@@ -162,8 +165,9 @@ impl Table {
     }
 }
 
-/// Pushes an item, growing the capacity by a sixteenth instead of doubling it. A ring is copied
-/// with exact capacity before most changes, so doubling would leave half of each copy unused.
+/// Pushes an item, growing the capacity by a sixteenth instead of doubling it. Most changes to a
+/// ring start from a fresh clone, which has no spare capacity. Doubling would then leave half of
+/// each clone's memory unused.
 pub fn push<T>(list: &mut Vec<T>, item: T) {
     if list.len() == list.capacity() {
         list.reserve_exact(list.len() / 16 + 4);

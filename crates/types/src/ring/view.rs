@@ -6,8 +6,8 @@ use super::table::Table;
 use super::{Description, Malformed};
 use crate::names::Revision;
 
-/// An immutable copy of a ring as of one revision, its epoch. Computes the same owners as a node,
-/// without asking one.
+/// An immutable client-side copy of a ring at one revision. It computes the same key owners as a
+/// node would, without sending a request.
 #[derive(Clone, Debug)]
 pub struct View {
     group: SmolStr,
@@ -22,7 +22,8 @@ impl View {
         &self.group
     }
 
-    /// The revision of the ring's last change that this copy includes, 0 if there was none.
+    /// Returns the revision of the last change that this copy of the ring includes. Returns 0 if
+    /// the copy was made before any change.
     pub fn epoch(&self) -> Revision {
         self.epoch
     }
@@ -42,8 +43,8 @@ impl View {
         self.table.owner(key).map(|id| id.as_str())
     }
 
-    /// The `replicas` workers that hold a key, its owner first. Returns all workers if the ring has
-    /// fewer than that.
+    /// Returns the workers that hold a key, starting with the key's owner. The result has
+    /// `replicas` workers, or all workers if the ring has fewer.
     pub fn owners(&self, key: &[u8], replicas: usize) -> Vec<&str> {
         self.table.owners(key, replicas).into_iter().map(|id| id.as_str()).collect()
     }

@@ -1,4 +1,4 @@
-//! What a service of Consul has, and the record of an instance has no field for. It travels in the
+//! Fields of a Consul service that have no equivalent in an instance record. They are stored in the
 //! instance's payload, as `{"consul":{…}}`.
 
 use std::collections::BTreeMap;
@@ -9,36 +9,39 @@ use serde::{Deserialize, Serialize};
 const BEFORE: &[u8] = br#"{"consul":"#;
 const AFTER: &[u8] = b"}";
 
-/// The default has nothing that the record does not tell, and takes no payload.
+/// The Consul-specific fields of a service, which are stored in the instance's payload. If all
+/// fields have their default values, the payload is empty.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Extras {
-    /// The address of the service's host, if the service has another.
+    /// The address of the service's host, if it differs from the service's address.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub node_address: Option<String>,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub tagged_addresses: BTreeMap<String, TaggedAddress>,
-    /// `None` if both are the weight of the instance.
+    /// The service's Consul weights, or `None` if both equal the instance's weight.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub weights: Option<Weights>,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub enable_tag_override: bool,
-    /// Only a service that came by `catalog/register` has the last two.
+    /// The Consul node that the service was registered on. Like the `failing` field, this is only
+    /// set for services registered through `catalog/register`.
     #[serde(skip_serializing_if = "OutsideNode::is_empty")]
     pub node: OutsideNode,
-    /// The texts of its checks that fail, by their ids.
+    /// The output of the service's failing checks, keyed by check id.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub failing: BTreeMap<String, String>,
 }
 
-/// A node without an agent. Each of its services has a copy.
+/// An external Consul node, which has no agent. Each of its services stores a copy of this record.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct OutsideNode {
     pub id: String,
     pub meta: BTreeMap<String, String>,
     pub tagged_addresses: BTreeMap<String, String>,
-    /// The texts of the checks that fail for all its services, by their ids.
+    /// The output of the node's failing checks, keyed by check id. These checks affect all services
+    /// on the node.
     pub failing: BTreeMap<String, String>,
 }
 
@@ -48,7 +51,7 @@ impl OutsideNode {
     }
 }
 
-/// A further address of a service. It may be any text: Kratos has URLs there.
+/// An additional address of a service. It may be any string; Kratos, for example, stores URLs here.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "PascalCase")]
@@ -57,7 +60,7 @@ pub struct TaggedAddress {
     pub port: u16,
 }
 
-/// The weights of a service while its checks pass, and while one has a warning.
+/// The weights of a service when its checks are passing, and when one of them reports a warning.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "PascalCase")]
@@ -67,19 +70,21 @@ pub struct Weights {
 }
 
 impl Weights {
-    /// Returns the weight of the instance, which has a lower limit than Consul's.
+    /// Converts the Consul weights to an instance weight. Uses the `passing` weight, clamped
+    /// because Roster's range of weights is smaller than Consul's.
     pub fn of_instance(self) -> u16 {
         self.passing.clamp(1, WEIGHT_MAX)
     }
 }
 
 impl Extras {
-    /// Returns whether a payload is one with extras.
+    /// Returns whether an instance's payload contains Consul-specific service fields.
     pub fn are_in(payload: &[u8]) -> bool {
         payload.starts_with(BEFORE)
     }
 
-    /// Reads the extras in a payload; the default for any other payload.
+    /// Parses the Consul-specific fields that are stored in an instance's payload. Returns the
+    /// default value if the payload has no such fields.
     pub fn of(payload: &[u8]) -> Self {
         let json = payload.strip_prefix(BEFORE).and_then(|rest| rest.strip_suffix(AFTER));
         json.and_then(|json| serde_json::from_slice(json).ok()).unwrap_or_default()
@@ -94,10 +99,11 @@ impl Extras {
         json.map(|json| [BEFORE, &json, AFTER].concat()).unwrap_or_default()
     }
 
-    /// Returns the weights of the instance that has these extras and `weight`. If somebody has changed that
-    /// since, it counts.
+    /// Returns the weights to report to Consul clients, given the instance's current `weight`.
+    /// These are normally the Consul weights stored at registration. If none were stored, or if the
+    /// instance's weight has changed since then, `weight` is used for both `passing` and `warning`.
     pub fn weights_at(&self, weight: u16) -> Weights {
-        let given = self.weights.filter(|given| given.of_instance() == weight);
-        given.unwrap_or(Weights { passing: weight, warning: weight })
+        let stored = self.weights.filter(|stored| stored.of_instance() == weight);
+        stored.unwrap_or(Weights { passing: weight, warning: weight })
     }
 }

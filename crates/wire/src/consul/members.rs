@@ -1,4 +1,4 @@
-//! Answers in which Consul describes its agents.
+//! Consul-compatible responses that describe agents and cluster members.
 
 use std::collections::BTreeMap;
 
@@ -6,10 +6,10 @@ use serde::Serialize;
 
 use crate::host::HostLine;
 
-/// The version of Consul whose API is spoken. Clients choose their calls by it.
+/// The Consul version that Roster reports. Clients use it to decide which API calls to make.
 const VERSION: &str = "1.7.3";
 
-/// The states of a member.
+/// Consul's status codes for a gossip member.
 const ALIVE: u8 = 1;
 const FAILED: u8 = 4;
 
@@ -37,7 +37,8 @@ struct AgentConfig<'a> {
 }
 
 impl<'a> AgentSelf<'a> {
-    /// Describes the agent of a host. A node of Roster is no host, and has an empty name and address.
+    /// Creates the description of the agent on a host. When a Roster server node responds instead
+    /// of an agent, `name` and `address` are empty.
     pub fn new(name: &'a str, address: &'a str, datacenter: &'a str) -> Self {
         let config = AgentConfig {
             datacenter,
@@ -52,8 +53,8 @@ impl<'a> AgentSelf<'a> {
     }
 }
 
-/// A host as a member of Consul's gossip. Roster has none, so its port and versions are 0, but typed
-/// clients need them.
+/// A host, described as a member of Consul's gossip pool. Roster has no gossip, so the port and
+/// protocol versions are 0. They are included because statically typed clients require them.
 #[derive(Default, Serialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "PascalCase")]
@@ -62,7 +63,7 @@ pub struct MemberEntry<'a> {
     addr: &'a str,
     port: u16,
     tags: BTreeMap<&'a str, &'a str>,
-    /// 1 if it is alive, 4 if it misses its heartbeats.
+    /// 1 if the member is alive, 4 if it has stopped sending heartbeats.
     status: u8,
     protocol_min: u8,
     protocol_max: u8,

@@ -1,4 +1,4 @@
-//! Answers in the format of Consul's catalogue and health checks.
+//! Responses in the format of Consul's catalogue and health checks.
 
 use std::collections::BTreeMap;
 
@@ -16,14 +16,19 @@ use crate::instance::service_id;
 #[cfg(feature = "openapi")]
 use crate::schemas::MetadataText;
 
-/// The name of the check that stands for the maintenance of a service. Spring looks for it.
+/// The name of the check that indicates that a service is in maintenance. Spring looks for this
+/// name.
 pub const MAINTENANCE: &str = "Service Maintenance Mode";
 
 /// Converts between revisions and Consul's indexes.
 ///
-/// Lua writes numbers from 10^14 on with an exponent and loses digits, and revisions have 16 digits
-/// because they begin at the cluster's creation in microseconds. Indexes begin at a hundredth of
-/// that, so that those of a restored cluster still exceed the earlier ones.
+/// Revisions have 16 digits, because they start at the cluster's creation time in microseconds.
+/// That is too many for clients written in Lua, which prints numbers of 10^14 and above in
+/// scientific notation and loses digits.
+///
+/// Indexes are therefore made small enough for Lua. A cluster's first index is its starting
+/// revision divided by 100, and each later revision adds one. Despite the division, a cluster
+/// restored from a backup has higher indexes than the original cluster.
 #[derive(Clone, Copy)]
 pub struct Indexes {
     began_after: u64,
@@ -34,17 +39,20 @@ impl Indexes {
         Self::new(catalog.clock().began_after)
     }
 
-    /// Returns the indexes of the cluster that began after this revision.
+    /// Creates a converter between Roster revisions and Consul indexes. `began_after` is the
+    /// revision at which the cluster was created or restored.
     pub fn new(began_after: Revision) -> Self {
         Self { began_after: began_after.0 }
     }
 
-    /// Returns the index of a revision; never 0, which clients take for a missing index.
+    /// Converts a revision to a Consul index. Never returns 0, which clients treat as a missing
+    /// index.
     pub fn index(self, revision: Revision) -> u64 {
         (self.began_after / 100 + revision.0.saturating_sub(self.began_after)).max(1)
     }
 
-    /// Returns the revision of an index; `None` if the index is older than this cluster.
+    /// Converts a Consul index to a revision. Returns `None` if the index is lower than this
+    /// cluster's first index, which means that it came from an earlier cluster.
     pub fn revision(self, index: u64) -> Option<Revision> {
         index.checked_sub(self.began_after / 100)?.checked_add(self.began_after).map(Revision)
     }
@@ -54,8 +62,10 @@ impl Indexes {
 #[derive(Clone, Copy)]
 pub struct Service<'a> {
     pub member: Member<'a>,
-    /// The name of the instance's agent, and its id there. Without an agent, both are its id.
+    /// The Consul node name. This is the name of the instance's agent, or the instance id if the
+    /// instance has no agent.
     pub node: &'a str,
+    /// The service id on the instance's agent, or the instance id if the instance has no agent.
     pub id: &'a str,
     datacenter: &'a str,
     create_index: u64,
@@ -63,8 +73,9 @@ pub struct Service<'a> {
 }
 
 impl<'a> Service<'a> {
-    /// Returns `None` for an instance that nobody could call. But as in Consul, the service of an agent
-    /// needs no port.
+    /// Converts an instance to a Consul service. Returns `None` if the instance has no address, or
+    /// if a required port is missing. As in Consul, the port is optional for instances that were
+    /// registered by an agent. All other instances require a port.
     pub fn of(
         (app, id): (&'a AppName, &'a InstanceId),
         instance: &'a Instance,
@@ -123,7 +134,7 @@ impl<'a> Service<'a> {
     }
 }
 
-/// An empty object, for the settings of Consul that Roster does not have.
+/// An empty JSON object, used for Consul settings that Roster does not support.
 #[derive(Default, Serialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct Unset {}
@@ -146,19 +157,20 @@ pub fn status(member: &Member<'_>) -> &'static str {
     if member.state.is_in_service() { "passing" } else { "critical" }
 }
 
-/// An instance as a service of Consul, with the node on which it runs and its check.
+/// An instance in the format of a Consul service, with its node and its health check.
 #[derive(Serialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "PascalCase")]
 pub struct ServiceEntry<'a> {
     node: NodeEntry<'a>,
     service: ServiceDetail<'a>,
-    /// Always one check, because some clients consider an instance without checks dead.
+    /// The service's health checks. There is always exactly one, because some clients consider an
+    /// instance without checks dead.
     #[cfg_attr(feature = "openapi", schema(value_type = Vec<CheckEntry>))]
     checks: [CheckEntry<'a>; 1],
 }
 
-/// An instance as a node of Consul.
+/// A Consul node, derived from a host or an instance.
 #[derive(Default, Serialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "PascalCase")]
@@ -169,14 +181,15 @@ pub struct NodeEntry<'a> {
     #[cfg_attr(feature = "openapi", schema(value_type = String))]
     address: SmolStr,
     datacenter: &'a str,
-    /// Null if there are none: clients for Java cannot parse an object without `wan`.
+    /// The node's tagged addresses. If there are none, this is null rather than an empty object,
+    /// because Java clients fail to parse an object that has no `wan` key.
     tagged_addresses: Option<BTreeMap<String, String>>,
     meta: BTreeMap<String, String>,
     create_index: u64,
     modify_index: u64,
 }
 
-/// A node of Consul with its services, by their ids.
+/// A Consul node with its services, keyed by service id.
 #[derive(Serialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "PascalCase")]
@@ -227,7 +240,8 @@ pub struct CheckEntry<'a> {
     name: &'a str,
     status: &'a str,
     notes: &'a str,
-    /// The text of the instance's health, or else its state in Roster.
+    /// The message from the instance's health report. If there is no message, the instance's state
+    /// in Roster is used instead.
     output: &'a str,
     #[serde(rename = "ServiceID")]
     service_id: &'a str,
@@ -252,7 +266,8 @@ pub struct CatalogEntry<'a> {
     #[cfg_attr(feature = "openapi", schema(value_type = String))]
     address: SmolStr,
     datacenter: &'a str,
-    /// Null if there are none: clients for Java cannot parse an object without `wan`.
+    /// The node's tagged addresses. Null if there are none, because Java clients cannot parse an
+    /// object without `wan`.
     tagged_addresses: Option<BTreeMap<String, String>>,
     node_meta: BTreeMap<String, String>,
     service_kind: &'a str,
@@ -277,7 +292,7 @@ pub struct CatalogEntry<'a> {
 }
 
 impl<'a> NodeEntry<'a> {
-    /// Returns a host as a node that has last changed at this index.
+    /// Describes a host as a Consul node that last changed at `index`.
     pub fn of_host(host: &'a HostLine, index: u64, datacenter: &'a str) -> Self {
         Self {
             node: &host.host,
@@ -304,7 +319,8 @@ impl<'a> From<Service<'a>> for ServiceEntry<'a> {
 }
 
 impl<'a> CheckEntry<'a> {
-    /// Returns the checks of a host itself: that of its heartbeats, and one while it is drained.
+    /// Returns a host's node-level checks: one for its heartbeats, plus a maintenance check if it
+    /// is drained.
     pub fn of_host(host: &'a HostLine, index: u64) -> impl Iterator<Item = Self> {
         let check = |id, name, status| Self {
             node: &host.host,

@@ -6,8 +6,8 @@ use roster_types::names::{InstanceId, InstanceKey, ShardId};
 use crate::assignment::{HeldShard, SetShardView, WorkerLine, WorkerView};
 
 impl SetShardView {
-    /// Creates the view. `key` names the instance that the shard stands for, and `instance` is that
-    /// instance's record if it is live.
+    /// Creates the API representation of a shard. If the shard was created for an instance, `key`
+    /// identifies that instance. `instance` is the instance's record, if it is still registered.
     pub fn new(
         shard: &ShardId,
         key: Option<&InstanceKey>,

@@ -17,7 +17,8 @@ impl AlarmView {
 }
 
 impl ScopeKind {
-    /// Returns the kind of an override's scope, which is never a node.
+    /// Returns whether an eviction override applies to all apps or to one app. Overrides cannot be
+    /// scoped to a node.
     pub fn of(scope: &Scope) -> Self {
         if scope.app().is_some() { Self::App } else { Self::All }
     }

@@ -12,7 +12,7 @@ impl TokenView {
         };
         Self {
             name: name.as_str().into(),
-            grants: texts(&token.grants),
+            grants: grant_strings(&token.grants),
             quotas: token.quotas.clone(),
             usage,
             note: token.note.as_str().into(),
@@ -22,12 +22,12 @@ impl TokenView {
     }
 }
 
-fn texts(grants: &Grants) -> Vec<String> {
+fn grant_strings(grants: &Grants) -> Vec<String> {
     grants.0.iter().map(ToString::to_string).collect()
 }
 
 impl WhoamiView {
     pub fn new(name: Option<TokenName>, grants: &Grants, usage: Vec<UsageView>) -> Self {
-        Self { name: name.map(|name| name.to_string()), grants: texts(grants), usage }
+        Self { name: name.map(|name| name.to_string()), grants: grant_strings(grants), usage }
     }
 }

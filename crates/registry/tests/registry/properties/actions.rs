@@ -211,8 +211,8 @@ enum Item {
     },
 }
 
-/// The way to fill in a value that must match the state, such as a session or a fencing token: omit
-/// it, take a matching value from the state, or use one that does not match.
+/// How to fill in a value that must match the state, such as a session or a fencing token: omit it,
+/// take a matching value from the state, or use a value that does not match.
 #[derive(Clone, Copy, Debug)]
 enum Pick {
     None,
@@ -246,7 +246,7 @@ impl World {
         assert_eq!(restorer.backup_hash(), backup.state_hash());
         let catalog = added.and_then(|()| restorer.finish());
         let at = At { revision: began_after, term: 0, stamp: self.at.stamp };
-        Self { catalog: catalog.expect("the records fit each other"), at }
+        Self { catalog: catalog.expect("the records are consistent"), at }
     }
 
     /// Returns the next log entry: the action, adapted to the state. The caller applies it.
@@ -636,7 +636,7 @@ pub fn document(app: &str, name: &str) -> PutDocument {
     }
 }
 
-/// An app that is deleted after 10 s without instances.
+/// Returns a command that creates an app that is deleted after 10 s without instances.
 pub fn short_lived(app: AppName) -> PutApp {
     let policy = AppPolicy { remove_when_empty_after_ms: Some(10_000), ..AppPolicy::default() };
     PutApp { app, policy, condition: Condition::Any }
@@ -647,11 +647,11 @@ pub fn short_lived(app: AppName) -> PutApp {
 /// first open sessions, then mostly send lock commands. The rest are fully random.
 pub fn actions(most: usize) -> impl Strategy<Value = Vec<Action>> {
     let any = vec(action(kind()), 0..most);
-    let remaining = most.saturating_sub(beginning().len()).max(1);
+    let remaining = most.saturating_sub(setup_actions().len()).max(1);
     let with_workers =
         vec(action(prop_oneof![1 => kind(), 3 => kind_of_rings_and_shard_sets()]), 0..remaining);
     let with_workers =
-        with_workers.prop_map(|actions| beginning().into_iter().chain(actions).collect());
+        with_workers.prop_map(|actions| setup_actions().into_iter().chain(actions).collect());
     let sessions = || (0..4).map(|_| alone(Kind::Open { request: None }));
     let locked = vec(
         action(prop_oneof![1 => kind(), 4 => kind_of_locks()]),
@@ -674,7 +674,7 @@ fn action(kind: impl Strategy<Value = Kind>) -> impl Strategy<Value = Action> {
 
 /// Returns actions that register all instances, and give each of the two apps a ring and a shard
 /// set. In each set, one app provides the workers and the other the shards.
-fn beginning() -> Vec<Action> {
+fn setup_actions() -> Vec<Action> {
     let all_instances = APPS.iter().flat_map(|app| IDS.iter().map(move |name| (app, name)));
     let items = all_instances.map(|(app, name)| Item::Register {
         key: InstanceKey::new(app_name(app), id(name)),
@@ -733,7 +733,7 @@ fn kind() -> impl Strategy<Value = Kind> {
         2 => (app(), select(vec![0, 0, 0, 7]), 1..4_u8, condition_pick()).prop_map(
             |(app, seed, replicas, condition)| Kind::PutRing { app, seed, replicas, condition }
         ),
-        1 => ring_less(),
+        1 => delete_or_compact_ring(),
         3 => (set(), config(), condition_pick())
             .prop_map(|(set, config, condition)| Kind::PutShardSet { set, config, condition }),
         1 => (set(), condition_pick())
@@ -754,7 +754,7 @@ fn kind() -> impl Strategy<Value = Kind> {
     ]
 }
 
-/// Commands that affect rings and shard sets.
+/// Generates commands that affect rings and shard sets.
 fn kind_of_rings_and_shard_sets() -> impl Strategy<Value = Kind> {
     let registration = (key(), any::<bool>()).prop_map(|(key, takeover)| Item::Register {
         key,
@@ -792,7 +792,7 @@ fn kind_of_rings_and_shard_sets() -> impl Strategy<Value = Kind> {
     ]
 }
 
-/// Generates commands of the leader and of operators about evictions and access tokens.
+/// Generates the leader's and operators' commands for evictions and access tokens.
 fn kind_of_preserved_scopes() -> impl Strategy<Value = Kind> {
     let scope = || {
         prop_oneof![Just(Scope::All), app().prop_map(Scope::App), (1..3_u64).prop_map(Scope::Node)]
@@ -818,7 +818,7 @@ fn kind_of_preserved_scopes() -> impl Strategy<Value = Kind> {
 }
 
 /// Generates commands that change access tokens, set the number of voters, or raise the cluster
-/// level (the version of the commands and records that all nodes can read).
+/// version (the format version of commands and records that all nodes can read).
 fn token_kind() -> impl Strategy<Value = Kind> {
     let name =
         || select(vec!["ci", "ops", "anonymous"]).prop_map(|name| name.parse().expect("a name"));
@@ -835,7 +835,7 @@ fn token_kind() -> impl Strategy<Value = Kind> {
     ]
 }
 
-/// Commands that request and release locks, and end sessions.
+/// Generates commands that request and release locks, and end sessions.
 fn kind_of_locks() -> impl Strategy<Value = Kind> {
     let mode = prop_oneof![Just(Mode::Exclusive), Just(Mode::Shared)];
     let lock_request =
@@ -865,7 +865,7 @@ fn kind_of_locks() -> impl Strategy<Value = Kind> {
     ]
 }
 
-/// Two locks, and an election with the name of one of them.
+/// Generates one of two locks, or an election that has the same name as one of them.
 fn lock() -> impl Strategy<Value = LockKey> {
     use LockKind::{Election, Lock};
     select(vec![(Lock, "pay"), (Lock, " "), (Election, "pay")])
@@ -876,7 +876,7 @@ fn pick_one() -> impl Strategy<Value = Pick> {
     prop_oneof![12 => any::<u8>().prop_map(Pick::Right), 1 => Just(Pick::Wrong)]
 }
 
-fn ring_less() -> impl Strategy<Value = Kind> {
+fn delete_or_compact_ring() -> impl Strategy<Value = Kind> {
     (app(), condition_pick(), any::<bool>()).prop_map(|(app, condition, delete)| {
         if delete {
             Kind::DeleteRing { app, condition }
@@ -999,7 +999,7 @@ fn condition_pick() -> impl Strategy<Value = Pick> {
     prop_oneof![8 => Just(Pick::None), 1 => Just(Pick::Right(0)), 1 => Just(Pick::Wrong)]
 }
 
-/// Random bytes, and encoded commands that are truncated or have one byte changed.
+/// Generates random bytes, and encoded commands that are truncated or have one byte changed.
 pub fn garbage() -> impl Strategy<Value = Vec<u8>> {
     let damaged = (actions(2), any::<u16>(), any::<u8>(), any::<bool>()).prop_map(
         |(actions, at, byte, cut)| {

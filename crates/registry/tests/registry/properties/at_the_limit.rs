@@ -66,7 +66,7 @@ fn expirations_at_the_same_time_are_applied_in_bounded_pieces() {
 }
 
 #[test]
-fn answers_to_request_keys_are_kept_up_to_a_limit() {
+fn responses_to_idempotency_keys_are_retained_up_to_a_limit() {
     let open = |key: &str| {
         let request = Request { key: key.parse().expect("a key"), digest: (1, 1), part: 0 };
         let request = Some(request);
@@ -76,7 +76,7 @@ fn answers_to_request_keys_are_kept_up_to_a_limit() {
     let first = catalog.apply(at(1), open("K")).0;
     let mut builder = CatalogBuilder::default();
     for mut record in catalog.records() {
-        if let Record::Kept { value, .. } = &mut record {
+        if let Record::CachedResponse { value, .. } = &mut record {
             value.bytes = IDEMPOTENCY_BYTES_MAX;
         }
         builder.add(record).expect("fits");
@@ -106,7 +106,10 @@ fn records_that_contradict_each_other_are_rejected() {
     let mut builder = CatalogBuilder::default();
     assert!(builder.add(records[3].clone()).is_err(), "an instance without app and session");
     records.iter().for_each(|r| builder.add(r.clone()).expect("fits"));
-    assert!(builder.finish().verify().is_err(), "the session counts more than came");
+    assert!(
+        builder.finish().verify().is_err(),
+        "the session counts more instances than were added"
+    );
 }
 
 #[test]
@@ -117,7 +120,7 @@ fn a_document_record_without_its_app_or_a_duplicate_is_rejected() {
     let [clock, app, document] = records.as_slice() else { panic!("{records:?}") };
     let mut builder = CatalogBuilder::default();
     builder.add(clock.clone()).expect("fits");
-    assert!(builder.add(document.clone()).is_err(), "its app did not come yet");
+    assert!(builder.add(document.clone()).is_err(), "its app has not been added yet");
     builder.add(app.clone()).expect("fits");
     builder.add(document.clone()).expect("fits");
     assert!(builder.add(document.clone()).is_err(), "it came before");
@@ -132,8 +135,8 @@ fn the_largest_document_fits_into_a_log_entry() {
     assert!(EncodedCommand::new(&Command::PutDocument(largest)).is_ok());
 }
 
-/// A ring filled to the limit with instances of the largest weight, and two more instances for
-/// which it has no room.
+/// Returns a ring filled to the limit with instances of the largest weight, plus two more instances
+/// that do not fit.
 fn full_ring() -> (Catalog, AppName, u64) {
     let mut catalog = Catalog::default();
     let fit = (RING_SLOTS_MAX / usize::from(WEIGHT_MAX)) as u64;
@@ -155,7 +158,7 @@ fn weight_of(catalog: &Catalog, app: &AppName, n: u64) -> Option<u16> {
 }
 
 #[test]
-fn an_instance_joins_a_full_ring_when_there_is_room() {
+fn an_instance_joins_a_full_ring_when_slots_become_free() {
     let (mut catalog, app, fit) = full_ring();
     assert_eq!(weight_of(&catalog, &app, fit), Some(WEIGHT_MAX));
     assert_eq!(weight_of(&catalog, &app, fit + 1), None);
@@ -179,7 +182,7 @@ fn an_instance_joins_a_full_ring_when_there_is_room() {
 
     let lighter = Patch { weight: Some(1), ..patch(key(2)) };
     catalog.apply(at(fit + 5), Command::Patch(lighter));
-    assert_eq!(weight_of(&catalog, &app, fit + 2), None, "it is too heavy still");
+    assert_eq!(weight_of(&catalog, &app, fit + 2), None, "its weight still does not fit");
     let lighter = Patch { weight: Some(3), ..patch(key(fit + 2)) };
     catalog.apply(at(fit + 6), Command::Patch(lighter));
     assert_eq!(weight_of(&catalog, &app, fit + 2), Some(3));
@@ -226,7 +229,7 @@ fn the_number_of_shard_sets_is_limited() {
     assert_eq!((outcome.result, events), (Err(Rejection::TooManyShardSets { limit }), vec![]));
     assert!(catalog == before);
     let (outcome, _) = catalog.apply(at(limit + 3), Command::PutShardSet(shard_set("7")));
-    assert!(outcome.result.is_ok(), "those that are there can be changed: {outcome}");
+    assert!(outcome.result.is_ok(), "existing sets can be changed: {outcome}");
     assert_eq!(catalog.verify(), Ok(()));
 }
 
@@ -271,7 +274,7 @@ fn inconsistent_records_of_rings_and_shard_sets_are_rejected() {
         let has_parent =
             matches!(record, Record::Ring { .. } | Record::ShardSet { .. } | Record::Shard { .. });
         let alone = CatalogBuilder::default().add(record.clone());
-        assert!(!has_parent || alone.is_err(), "taken without what it hangs off: {record:?}");
+        assert!(!has_parent || alone.is_err(), "accepted without its parent record: {record:?}");
         let mut without = CatalogBuilder::default();
         let rest = records.iter().filter(|other| *other != record);
         let taken = rest.map(|other| without.add(other.clone())).all(|taken| taken.is_ok());
@@ -327,7 +330,7 @@ fn the_number_of_requests_for_a_lock_is_limited() {
     assert_eq!((outcome.result, events), (Err(full), vec![]));
     assert!(catalog == before);
     let (outcome, _) = catalog.apply(at(limit + 5), lock_request("data", 2, 1, Mode::Shared));
-    assert!(outcome.result.is_ok(), "who waits may ask again: {outcome}");
+    assert!(outcome.result.is_ok(), "a waiter may retry: {outcome}");
     let (outcome, _) = catalog.apply(at(limit + 6), lock_request("other", 3, 1, Mode::Shared));
     assert!(outcome.result.is_ok(), "another lock has room: {outcome}");
     assert_eq!(catalog.verify(), Ok(()));
@@ -361,7 +364,7 @@ fn a_full_session_gets_no_more_locks_and_releases_all_when_it_ends() {
     let (outcome, _) = catalog.apply(at(limit + 4), Command::Register(on_session_1(1)));
     assert_eq!(outcome.result, Err(full), "claims count like instances");
     let (outcome, _) = catalog.apply(at(limit + 5), lock_request("7", 1, 0, Mode::Exclusive));
-    assert!(outcome.result.is_ok(), "what it holds it may ask for again: {outcome}");
+    assert!(outcome.result.is_ok(), "it may request a held lock again: {outcome}");
     catalog.apply(at(limit + 6), lock_request("7", 2, 0, Mode::Exclusive));
     let close = CloseSession { session: SessionId(1) };
     let (_, events) = catalog.apply(at(limit + 7), Command::CloseSession(close));
@@ -405,7 +408,7 @@ fn inconsistent_records_of_locks_are_rejected() {
         assert!(all.add(record.clone()).is_err(), "taken twice: {record:?}");
         let alone = CatalogBuilder::default().add(record.clone());
         let has_parent = matches!(record, Record::LockRequest { .. });
-        assert!(!has_parent || alone.is_err(), "taken without what it hangs off: {record:?}");
+        assert!(!has_parent || alone.is_err(), "accepted without its parent record: {record:?}");
         let mut without = CatalogBuilder::default();
         let rest = records.iter().filter(|other| *other != record);
         let taken = rest.map(|other| without.add(other.clone())).all(|taken| taken.is_ok());

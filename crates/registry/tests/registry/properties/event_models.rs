@@ -31,7 +31,7 @@ pub fn documents_of(catalog: &Catalog) -> Documents {
         .collect()
 }
 
-pub fn follow_documents(documents: &mut Documents, events: &[Event]) {
+pub fn apply_document_events(documents: &mut Documents, events: &[Event]) {
     for event in events {
         match event {
             Event::DocumentPut { app, name, document } => {
@@ -62,7 +62,7 @@ pub struct Instances {
 }
 
 impl Instances {
-    pub fn follow(&mut self, events: &[Event]) {
+    pub fn apply_events(&mut self, events: &[Event]) {
         let mut shards_gone = Vec::new();
         let mut deleted = Vec::new();
         for event in events {
@@ -143,14 +143,14 @@ impl Instances {
 #[derive(Default)]
 pub struct Rings {
     rings: BTreeMap<AppName, Arc<Ring>>,
-    /// The revision of the last change (the epoch) of each app's ring, kept when the ring is
+    /// The revision of the last change (the epoch) of each app's ring. Retained after the ring is
     /// deleted.
     epochs: BTreeMap<AppName, Revision>,
 }
 
 impl Rings {
     /// Updates the model with the events of one log entry, `at`.
-    pub fn follow(&mut self, at: At, events: &[Event]) {
+    pub fn apply_events(&mut self, at: At, events: &[Event]) {
         for event in events {
             match event {
                 Event::RingPut { app, ring } => {
@@ -194,16 +194,16 @@ struct Task {
 #[derive(Default)]
 pub struct Work {
     tasks: BTreeMap<(ShardSetName, ShardId), Task>,
-    /// The last fencing token of each shard, kept when the assignment ends.
+    /// The last fencing token of each shard. Retained after the assignment ends.
     fencing_tokens: BTreeMap<(ShardSetName, ShardId), Revision>,
-    /// The last epoch (version) of each shard set, and its shards at that epoch. Kept when the set
-    /// is deleted.
+    /// The last epoch (version) of each shard set, and its shards at that epoch. Retained after the
+    /// set is deleted.
     assigned: BTreeMap<ShardSetName, (Revision, Vec<(ShardId, Shard)>)>,
 }
 
 impl Work {
     /// Updates the model with the events of one log entry, `at`.
-    pub fn follow(&mut self, at: At, events: &[Event]) {
+    pub fn apply_events(&mut self, at: At, events: &[Event]) {
         for event in events {
             match event {
                 Event::AssignmentPut {
@@ -292,14 +292,14 @@ impl Work {
 #[derive(Default)]
 pub struct Locks {
     lock_requests: BTreeMap<(LockKey, Revision), LockRequest>,
-    /// The highest fencing token of each lock. Kept when the lock is deleted, since a lock with the
-    /// same name may follow.
+    /// The highest fencing token of each lock. Retained after the lock is deleted, because a lock
+    /// with the same name may be created later.
     newest: BTreeMap<LockKey, Revision>,
 }
 
 impl Locks {
     /// Updates the model with the events of one log entry, `at`.
-    pub fn follow(&mut self, at: At, events: &[Event]) {
+    pub fn apply_events(&mut self, at: At, events: &[Event]) {
         for event in events {
             match event {
                 Event::LockRequestPut { lock, lock_request } => self.put(at, lock, lock_request),
@@ -307,7 +307,7 @@ impl Locks {
                     let known = self.lock_requests.remove(&(lock.clone(), lock_request.since));
                     assert_eq!(
                         known,
-                        Some(without_repeats(lock_request)),
+                        Some(without_retry_fields(lock_request)),
                         "{lock}: end of an unknown request"
                     );
                 }
@@ -319,7 +319,7 @@ impl Locks {
     /// Records a lock request. Checks that a new holder's fencing token is higher than all earlier
     /// ones; only in shared mode may it equal the latest.
     fn put(&mut self, at: At, lock: &LockKey, lock_request: &LockRequest) {
-        let reported = without_repeats(lock_request);
+        let reported = without_retry_fields(lock_request);
         let known = self.lock_requests.insert((lock.clone(), lock_request.since), reported.clone());
         assert_ne!(known.as_ref(), Some(&reported), "duplicate event for {lock}");
         let held = known.as_ref().and_then(|known| known.fencing_token);
@@ -351,7 +351,8 @@ impl Locks {
         let mut lock_requests = BTreeMap::new();
         for (key, lock) in locks_of(catalog) {
             let each: Vec<_> = lock.lock_requests().collect();
-            lock_requests.extend(each.iter().map(|c| ((key.clone(), c.since), without_repeats(c))));
+            lock_requests
+                .extend(each.iter().map(|c| ((key.clone(), c.since), without_retry_fields(c))));
             let holding =
                 each.iter().take_while(|lock_request| lock_request.fencing_token.is_some()).count();
             let (holders, waiters) = each.split_at(holding);
@@ -369,13 +370,13 @@ impl Locks {
     }
 }
 
-/// Returns a copy with `last_request` cleared for comparisons, because a repeated request changes
-/// that field without an event.
-fn without_repeats(lock_request: &LockRequest) -> LockRequest {
-    LockRequest { last_request: 0, is_repeated: false, ..lock_request.clone() }
+/// Returns a copy with `last_request` and `is_retried` cleared for comparisons, because a retried
+/// request changes these fields without an event.
+fn without_retry_fields(lock_request: &LockRequest) -> LockRequest {
+    LockRequest { last_request: 0, is_retried: false, ..lock_request.clone() }
 }
 
-/// All locks with their keys.
+/// Returns all locks with their keys.
 pub fn locks_of(catalog: &Catalog) -> impl Iterator<Item = (LockKey, &Arc<LockQueue>)> {
     [LockKind::Lock, LockKind::Election].into_iter().flat_map(move |kind| {
         let locks = catalog.locks_after(kind, None);

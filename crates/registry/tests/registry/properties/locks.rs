@@ -1,5 +1,5 @@
-//! A simple model of locks, compared with the catalogue after every entry: each lock is a list of
-//! requests in the order in which they came.
+//! A simple model of locks, compared with the catalogue after every entry. Each lock is a list of
+//! requests in arrival order.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use super::event_models::locks_of;
 
 /// The reason why a command is rejected.
 #[derive(Debug, PartialEq, Eq)]
-enum No {
+enum RejectionKind {
     UnknownSession,
     Held,
     Stale,
@@ -24,7 +24,7 @@ enum No {
     UnknownLock,
 }
 
-type Expected = Result<Reply, No>;
+type Expected = Result<Reply, RejectionKind>;
 
 #[derive(Default)]
 pub struct Model {
@@ -34,7 +34,7 @@ pub struct Model {
 impl Model {
     /// Applies a command to the model, and checks the catalogue's `outcome` and locks against it.
     /// `before` and `after` are the catalogue before and after the command.
-    pub fn follow(
+    pub fn apply_and_check(
         &mut self,
         at: At,
         command: &Command,
@@ -44,7 +44,11 @@ impl Model {
         let first_time = outcome.revision == at.revision;
         if first_time && outcome.result != Err(Rejection::KeyReused) {
             let expected = self.decide(at, command, before);
-            assert_eq!(expected, expected.as_ref().and(respond(&outcome.result)), "{command:?}");
+            assert_eq!(
+                expected,
+                expected.as_ref().and(to_expected(&outcome.result)),
+                "{command:?}"
+            );
         }
         self.queues.values_mut().for_each(|queue| {
             queue.retain(|lock_request| after.session(lock_request.by.session).is_some());
@@ -65,13 +69,17 @@ impl Model {
         assert_eq!(self.queues, known, "after {command:?}");
     }
 
-    /// Applies a lock command and returns the expected answer; `None` for other commands.
+    /// Applies a lock command and returns the expected response, or `None` for other commands.
     fn decide(&mut self, at: At, command: &Command, before: &Catalog) -> Option<Expected> {
         let exists = |session: SessionId| before.session(session).is_some();
         let shared = |session| before.session(session).is_some_and(|s| !s.is_private());
         match command {
-            Command::AcquireLock(c) if !shared(c.by.session) => Some(Err(No::UnknownSession)),
-            Command::LeaveQueue(c) if !exists(c.by.session) => Some(Err(No::UnknownSession)),
+            Command::AcquireLock(c) if !shared(c.by.session) => {
+                Some(Err(RejectionKind::UnknownSession))
+            }
+            Command::LeaveQueue(c) if !exists(c.by.session) => {
+                Some(Err(RejectionKind::UnknownSession))
+            }
             Command::AcquireLock(c) => Some(self.lock_request(at, c)),
             Command::LeaveQueue(c) => Some(self.withdraw(c)),
             Command::ReleaseLock(c) => Some(self.release(c)),
@@ -89,13 +97,13 @@ impl Model {
             queue.remove(position);
             return Ok(Reply::AcquireLock(Acquisition::GivenUp));
         }
-        if let Some(known) = queue.iter_mut().find(|lock_request| lock_request.by == c.by) {
-            if known.mode != c.mode {
-                return Err(No::Held);
+        if let Some(existing) = queue.iter_mut().find(|lock_request| lock_request.by == c.by) {
+            if existing.mode != c.mode {
+                return Err(RejectionKind::Held);
             }
-            known.value = c.value.clone();
-            (known.last_request, known.is_repeated) = (c.request_id, true);
-            return Ok(Reply::AcquireLock(Acquisition::queued(known.fencing_token)));
+            existing.value = c.value.clone();
+            (existing.last_request, existing.is_retried) = (c.request_id, true);
+            return Ok(Reply::AcquireLock(Acquisition::queued(existing.fencing_token)));
         }
         queue.push(LockRequest {
             by: c.by.clone(),
@@ -104,13 +112,13 @@ impl Model {
             since: at.revision,
             fencing_token: None,
             last_request: c.request_id,
-            is_repeated: false,
+            is_retried: false,
         });
         grant_lock(at, queue);
         let fencing_token = queue.last().and_then(|lock_request| lock_request.fencing_token);
         if fencing_token.is_none() && !c.waits {
             queue.pop();
-            return Err(No::Held);
+            return Err(RejectionKind::Held);
         }
         Ok(Reply::AcquireLock(Acquisition::queued(fencing_token)))
     }
@@ -120,15 +128,15 @@ impl Model {
         let Some(position) = queue.iter().position(|lock_request| lock_request.by == c.by) else {
             return Ok(Reply::LeaveQueue(QueueExit::NotQueued));
         };
-        let asked_again = c.last_request.is_some_and(|last| last != queue[position].last_request);
-        let is_only_call = !asked_again && !queue[position].is_repeated;
+        let was_retried = c.last_request.is_some_and(|last| last != queue[position].last_request);
+        let is_only_call = !was_retried && !queue[position].is_retried;
         let gives_back = c.if_acquired && (c.last_request.is_none() || is_only_call);
         if let Some(fencing_token) = queue[position].fencing_token.filter(|_| !gives_back) {
-            queue[position].is_repeated |= !c.if_acquired;
+            queue[position].is_retried |= !c.if_acquired;
             return Ok(Reply::LeaveQueue(QueueExit::Holds { fencing_token }));
         }
-        if asked_again {
-            return Ok(Reply::LeaveQueue(QueueExit::Kept));
+        if was_retried {
+            return Ok(Reply::LeaveQueue(QueueExit::StillQueued));
         }
         queue.remove(position);
         Ok(Reply::LeaveQueue(QueueExit::Left))
@@ -141,17 +149,17 @@ impl Model {
                 && c.by.as_ref().is_none_or(|by| *by == lock_request.by)
         };
         match queue.iter().filter(|lock_request| is_target(lock_request)).count() {
-            0 => Err(No::Stale),
+            0 => Err(RejectionKind::Stale),
             1 => {
                 queue.retain(|lock_request| !is_target(lock_request));
                 Ok(Reply::ReleaseLock(()))
             }
-            _several => Err(No::Shared),
+            _several => Err(RejectionKind::Shared),
         }
     }
 
     fn break_lock(&mut self, c: &BreakLock) -> Expected {
-        let queue = self.queues.get_mut(&c.lock).ok_or(No::UnknownLock)?;
+        let queue = self.queues.get_mut(&c.lock).ok_or(RejectionKind::UnknownLock)?;
         let is_target = |lock_request: &LockRequest| {
             lock_request.fencing_token.is_some()
                 && c.fencing_token
@@ -160,15 +168,15 @@ impl Model {
         let (broken, rest): (Vec<_>, Vec<_>) = queue.drain(..).partition(is_target);
         *queue = rest;
         if broken.is_empty() {
-            Err(No::Stale)
+            Err(RejectionKind::Stale)
         } else {
             Ok(Reply::BreakLock(broken.into_iter().map(Arc::new).collect()))
         }
     }
 }
 
-/// Grants the lock to the first request in the queue. If that is in shared mode, also grants it to
-/// the shared requests directly behind it.
+/// Grants the lock to the first request in the queue. If that request is in shared mode, also
+/// grants the lock to the shared requests directly behind it.
 fn grant_lock(at: At, queue: &mut [LockRequest]) {
     let mut all_share = true;
     for (position, lock_request) in queue.iter_mut().enumerate() {
@@ -180,14 +188,16 @@ fn grant_lock(at: At, queue: &mut [LockRequest]) {
     }
 }
 
-fn respond(result: &Result<Reply, Rejection>) -> Option<Expected> {
+fn to_expected(result: &Result<Reply, Rejection>) -> Option<Expected> {
     Some(Err(match result {
         Ok(reply) => return Some(Ok(reply.clone())),
-        Err(Rejection::UnknownSession(_)) => No::UnknownSession,
-        Err(Rejection::LockHeld { fencing_token, .. }) if *fencing_token > Revision(0) => No::Held,
-        Err(Rejection::StaleLockToken { .. }) => No::Stale,
-        Err(Rejection::TokenShared { .. }) => No::Shared,
-        Err(Rejection::UnknownLock { .. }) => No::UnknownLock,
+        Err(Rejection::UnknownSession(_)) => RejectionKind::UnknownSession,
+        Err(Rejection::LockHeld { fencing_token, .. }) if *fencing_token > Revision(0) => {
+            RejectionKind::Held
+        }
+        Err(Rejection::StaleLockToken { .. }) => RejectionKind::Stale,
+        Err(Rejection::TokenShared { .. }) => RejectionKind::Shared,
+        Err(Rejection::UnknownLock { .. }) => RejectionKind::UnknownLock,
         Err(_) => return None,
     }))
 }

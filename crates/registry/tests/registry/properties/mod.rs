@@ -7,7 +7,7 @@ mod at_the_limit;
 mod event_models;
 mod locks;
 mod quotas;
-mod told_tokens;
+mod returned_tokens;
 
 use proptest::prelude::*;
 use roster_registry::access::SessionKey;
@@ -23,7 +23,7 @@ use roster_registry::names::{InstanceKey, Revision};
 use serde_json::Value;
 
 use actions::{Action, Step, World, actions, garbage, may_release};
-use event_models::{Documents, Instances, Locks, Rings, Work, documents_of, follow_documents};
+use event_models::{Documents, Instances, Locks, Rings, Work, apply_document_events, documents_of};
 use locks::Model;
 
 /// The results of one log entry.
@@ -36,7 +36,7 @@ fn apply(catalog: &mut Catalog, step: &Step) -> Effect {
 }
 
 /// Applies all commands, and calls `check` with each entry, its events and the state after it.
-fn follow_events(actions: &[Action], mut check: impl FnMut(At, &[Event], &Catalog)) {
+fn for_each_entry(actions: &[Action], mut check: impl FnMut(At, &[Event], &Catalog)) {
     let mut world = World::default();
     for action in actions {
         let step = world.step(action);
@@ -45,14 +45,14 @@ fn follow_events(actions: &[Action], mut check: impl FnMut(At, &[Event], &Catalo
     }
 }
 
-/// The catalogue after writing its records to a snapshot and reading them back.
+/// Returns the catalogue after writing its records to a snapshot and reading them back.
 fn reopened(catalog: &Catalog) -> Catalog {
     let mut builder = CatalogBuilder::default();
     for record in catalog.records() {
         let bytes = rmp_serde::to_vec_named(&record).expect("a record encodes");
         let read: Record = rmp_serde::from_slice(&bytes).expect("a record decodes");
         assert_eq!(read, record);
-        builder.add(read).expect("the records fit each other");
+        builder.add(read).expect("the records are consistent");
     }
     builder.finish()
 }
@@ -60,7 +60,8 @@ fn reopened(catalog: &Catalog) -> Catalog {
 /// Returns the state hash without the two parts that even a rejected command changes: the clock,
 /// and the responses stored for idempotency keys.
 fn hash_without_clock(catalog: &Catalog) -> u64 {
-    let is_excluded = |record: &Record| matches!(record, Record::Clock(_) | Record::Kept { .. });
+    let is_excluded =
+        |record: &Record| matches!(record, Record::Clock(_) | Record::CachedResponse { .. });
     recomputed_hash(catalog.records().filter(|record| !is_excluded(record)))
 }
 
@@ -108,7 +109,8 @@ fn rejected(command: &Command, outcome: &Outcome) -> bool {
         Ok(Reply::Suspect(SessionsChanged { changed, .. })) => *changed == 0,
         Ok(Reply::Release(each)) => each.iter().all(Result::is_err),
         Ok(Reply::LeaveQueue(QueueExit::NotQueued)) => true,
-        // Without `if_acquired`, the response tells the token, and the lock request records that.
+        // Without `if_acquired`, the response reveals the fencing token, and the lock request
+        // records that it did.
         Ok(Reply::LeaveQueue(QueueExit::Holds { .. })) => {
             matches!(command, Command::LeaveQueue(c) if c.if_acquired)
         }
@@ -176,7 +178,7 @@ proptest! {
     /// Invariant S15: a cluster can be restored from a backup of any state, and reuses no revision,
     /// session id or fencing token of the original cluster.
     #[test]
-    fn a_cluster_that_begins_with_a_backup_has_numbers_of_its_own(
+    fn a_restored_cluster_reuses_no_revision_session_id_or_fencing_token(
         actions in actions(120),
         split in 0..120_usize,
     ) {
@@ -225,16 +227,17 @@ proptest! {
     #[test]
     fn each_incarnation_begins_once_and_ends_once_with_its_shard(actions in actions(120)) {
         let mut model = Instances::default();
-        follow_events(&actions, |_, events, catalog| {
-            model.follow(events);
+        for_each_entry(&actions, |_, events, catalog| {
+            model.apply_events(events);
             model.assert_matches(catalog);
         });
     }
 
-    /// Invariant S10. The history has fields by position, so only the last one may be left out.
+    /// Invariant S10. The history encodes fields by position, so only the last field may be
+    /// omitted.
     #[test]
     fn the_history_returns_each_event_as_it_was(actions in actions(80)) {
-        follow_events(&actions, |at, events, _| {
+        for_each_entry(&actions, |at, events, _| {
             let change = Change::new(at, events.to_vec());
             let mut bytes = Vec::new();
             change.write_at_most(usize::MAX, &mut bytes).expect("it is written");
@@ -243,17 +246,17 @@ proptest! {
         });
     }
 
-    /// The state of documents follows from the events alone.
+    /// The state of documents can be rebuilt from the events alone.
     #[test]
     fn the_documents_follow_from_the_events(actions in actions(120)) {
         let mut documents = Documents::new();
-        follow_events(&actions, |_, events, catalog| {
-            follow_documents(&mut documents, events);
+        for_each_entry(&actions, |_, events, catalog| {
+            apply_document_events(&mut documents, events);
             assert_eq!(&documents_of(catalog), &documents);
         });
     }
 
-    /// Watchers of an app's documents follow the revision `documents_changed`. That revision must
+    /// Watchers of an app's documents wait on the revision `documents_changed`. That revision must
     /// advance when the documents change or the app is created. Once the app has had a document, it
     /// must not advance for any other reason.
     #[test]
@@ -283,8 +286,8 @@ proptest! {
     #[test]
     fn the_rings_follow_from_the_events(actions in actions(120)) {
         let mut rings = Rings::default();
-        follow_events(&actions, |at, events, catalog| {
-            rings.follow(at, events);
+        for_each_entry(&actions, |at, events, catalog| {
+            rings.apply_events(at, events);
             rings.assert_matches(catalog);
         });
     }
@@ -295,8 +298,8 @@ proptest! {
     #[test]
     fn the_shard_assignments_follow_from_the_events(actions in actions(120)) {
         let mut work = Work::default();
-        follow_events(&actions, |at, events, catalog| {
-            work.follow(at, events);
+        for_each_entry(&actions, |at, events, catalog| {
+            work.apply_events(at, events);
             work.assert_matches(at, catalog);
         });
     }
@@ -306,8 +309,8 @@ proptest! {
     #[test]
     fn the_holders_and_waiters_follow_from_the_events(actions in actions(120)) {
         let mut locks = Locks::default();
-        follow_events(&actions, |at, events, catalog| {
-            locks.follow(at, events);
+        for_each_entry(&actions, |at, events, catalog| {
+            locks.apply_events(at, events);
             locks.assert_matches(catalog);
         });
     }
@@ -322,7 +325,7 @@ proptest! {
             let step = world.step(&action);
             let before = world.catalog.clone();
             let (outcome, _) = apply(&mut world.catalog, &step);
-            model.follow(step.at, &step.command, &outcome, (&before, &world.catalog));
+            model.apply_and_check(step.at, &step.command, &outcome, (&before, &world.catalog));
         }
     }
 
@@ -368,7 +371,7 @@ proptest! {
         }
     }
 
-    /// Events show work that the estimate has missed.
+    /// Counts a command's events to detect work that the estimate has missed.
     #[test]
     fn a_small_command_changes_no_more_than_was_estimated(actions in actions(120)) {
         let mut world = World::default();
@@ -433,7 +436,7 @@ proptest! {
     /// The desired number of workers rises immediately with the number of shards, stays within the
     /// policy's limits, and falls only after a cool-down or when the policy changes.
     #[test]
-    fn the_desired_workers_rise_at_once_and_fall_after_the_cool_down(actions in actions(120)) {
+    fn the_desired_workers_rise_immediately_and_fall_after_the_cool_down(actions in actions(120)) {
         let mut world = World::default();
         for action in actions {
             let step = world.step(&action);
@@ -500,8 +503,8 @@ proptest! {
                 prop_assert_eq!(events, due, "{:?}: {}", step.command, outcome);
                 let hashes = (hash_without_clock(&ticked), hash_without_clock(&world.catalog));
                 prop_assert_eq!(hashes.0, hashes.1, "{:?}: {}", step.command, outcome);
-                let kept = !replayed && step.command.request().is_some();
-                prop_assert!(kept || ticked.state_hash() == world.catalog.state_hash());
+                let stores_response = !replayed && step.command.request().is_some();
+                prop_assert!(stores_response || ticked.state_hash() == world.catalog.state_hash());
             }
         }
     }

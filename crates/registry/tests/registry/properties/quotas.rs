@@ -1,4 +1,5 @@
-//! Whatever commands tokens send, each is charged for what it stores, and stays within its quotas.
+//! Checks that for any sequence of commands, each token is charged for what it stores and stays
+//! within its quotas.
 
 use proptest::prelude::*;
 use roster_registry::access::{Author, Digest, Grants};

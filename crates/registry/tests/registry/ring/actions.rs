@@ -79,11 +79,11 @@ pub fn keys(count: usize) -> impl Iterator<Item = Vec<u8>> {
     (0..count).map(|number| format!("key-{number}").into_bytes())
 }
 
-/// The owners of some keys.
+/// Returns the owners of a fixed sample of keys.
 pub fn owners(ring: &Ring, replicas: usize) -> Vec<Vec<String>> {
-    keys(60).map(|key| texts(ring.owners(&key, replicas))).collect()
+    keys(60).map(|key| to_strings(ring.owners(&key, replicas))).collect()
 }
 
-pub fn texts(ids: Vec<&InstanceId>) -> Vec<String> {
+pub fn to_strings(ids: Vec<&InstanceId>) -> Vec<String> {
     ids.into_iter().map(ToString::to_string).collect()
 }

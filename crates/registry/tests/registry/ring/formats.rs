@@ -40,7 +40,7 @@ fn the_bytes_of_a_ring_in_a_snapshot() {
 }
 
 #[test]
-fn a_snapshot_has_the_id_of_a_departed_worker_once_however_many_slots_it_held() {
+fn a_snapshot_stores_a_departed_workers_id_once_however_many_slots_it_held() {
     let mut ring = Ring::new(5, 2);
     let long = "x".repeat(1_000);
     ring.join(&id(&long), 1_000);

@@ -8,7 +8,8 @@ use roster_registry::ring::arithmetic::xxh64;
 use roster_registry::ring::{Description, Joined, Ring, View};
 
 use super::actions::{
-    Action, IDS, actions, any_action, any_id, any_ring, apply, id, keys, owners, perform, texts,
+    Action, IDS, actions, any_action, any_id, any_ring, apply, id, keys, owners, perform,
+    to_strings,
 };
 use super::model::{self, Model};
 
@@ -57,7 +58,7 @@ fn name_of(action: &Action) -> &'static str {
     match action {
         Action::Join(name, _) | Action::Leave(name) => name,
         Action::Compact | Action::Replicas(_) => {
-            unreachable!("actions on one worker are asked for")
+            unreachable!("only actions on one worker are generated")
         }
     }
 }
@@ -87,7 +88,7 @@ proptest! {
         for key in keys(40) {
             prop_assert_eq!(ring.owner(&key).map(InstanceId::as_str), model.owner(&key));
             for replicas in [0, 1, 2, 3, 20] {
-                let owners = texts(ring.owners(&key, replicas));
+                let owners = to_strings(ring.owners(&key, replicas));
                 prop_assert_eq!(owners, model.owners(&key, replicas), "{} copies", replicas);
             }
         }
@@ -222,17 +223,17 @@ proptest! {
         ring in any_ring(),
         actions in actions(30),
     ) {
-        let mut kept = ring;
-        let bytes = rmp_serde::to_vec_named(&kept).expect("a ring encodes");
+        let mut original = ring;
+        let bytes = rmp_serde::to_vec_named(&original).expect("a ring encodes");
         let mut read: Ring = rmp_serde::from_slice(&bytes).expect("a ring decodes");
         for (index, action) in (1..).zip(&actions) {
-            prop_assert_eq!(&read, &kept);
-            prop_assert_eq!(read.fingerprint(), kept.fingerprint());
+            prop_assert_eq!(&read, &original);
+            prop_assert_eq!(read.fingerprint(), original.fingerprint());
             let one = std::slice::from_ref(action);
-            prop_assert_eq!(apply(&mut read, index, one), apply(&mut kept, index, one));
+            prop_assert_eq!(apply(&mut read, index, one), apply(&mut original, index, one));
         }
-        prop_assert_eq!(read.description("g"), kept.description("g"));
-        prop_assert_eq!(owners(&read, 3), owners(&kept, 3));
+        prop_assert_eq!(read.description("g"), original.description("g"));
+        prop_assert_eq!(owners(&read, 3), owners(&original, 3));
         check_derived(&read);
     }
 
@@ -268,8 +269,8 @@ proptest! {
     }
 }
 
-/// A worker that leaves makes its slots on the ring vacant. The order in which that happened
-/// decides which slots the next worker gets, so it is part of the ring's state.
+/// When a worker leaves, its slots on the ring become vacant. The order in which slots became
+/// vacant decides which ones the next worker gets, so it is part of the ring's state.
 #[test]
 fn rings_with_another_order_of_vacant_slots_are_different() {
     let ring = |first: &str, second: &str| {

@@ -46,14 +46,14 @@ fn each_error_says_what_is_wrong_and_where() {
     let errors: Vec<_> =
         rejections.into_iter().map(|(field, value)| rejection(field, value)).collect();
     insta::assert_snapshot!(errors.join("\n"), @r#"
-    the ring's description has version 2; this program reads version 1: update it
-    the ring is of kind "maglev"; this program computes "jump-probe-1" only: update it
+    the ring's description has version 2, but this binary reads version 1; upgrade the binary
+    the ring is of kind "maglev"; this binary only supports "jump-probe-1"; upgrade the binary
     the ring's epoch must be 0 to 9007199254740991, not 9007199254740992
     the ring's seed must be 0 to 9007199254740991, not 9007199254740992
     the ring's replicas must be 1 to 16, not 0
-    the id of worker 0 of the ring must not be empty
-    worker "a" of the ring is out of order: ids must be unique and ascending by their bytes
-    worker "a" of the ring is out of order: ids must be unique and ascending by their bytes
+    the ring's worker 0 is invalid: its id must not be empty
+    worker "a" of the ring is out of order: ids must be unique and sorted bytewise
+    worker "a" of the ring is out of order: ids must be unique and sorted bytewise
     worker "a" of the ring has weight 0; it must be 1 to 1024
     worker "b" of the ring has weight 1025; it must be 1 to 1024
     worker "b" of the ring holds 2 slots, but its weight is 1
@@ -109,9 +109,9 @@ fn an_invalid_ring_in_a_snapshot_is_rejected() {
     the ring's seed must be 0 to 9007199254740991, not 9007199254740992
     the ring's replicas must be 1 to 16, not 17
     worker "c" of the ring holds 1 slots, but its weight is 2
-    the id of worker 0 of the ring must not be empty
+    the ring's worker 0 is invalid: its id must not be empty
     slot 2 of the ring has holder 1; it must be -1 or the index of one of 1 workers
-    1 of 2 vacant slots of the ring are listed; all must be
+    the ring has 2 vacant slots, but only 1 are listed
     slot 1 is listed as vacant, but it is held, does not exist, or is listed twice
     slot 2 is listed as vacant, but it is held, does not exist, or is listed twice
     slot 3 is listed as vacant, but it is held, does not exist, or is listed twice

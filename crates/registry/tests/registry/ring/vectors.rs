@@ -130,7 +130,7 @@ fn jump_hashes_match_the_vectors() {
 
 /// Performs an operation and returns whether it changed anything.
 fn perform(ring: &mut Ring, operation: &[Value]) -> bool {
-    let text = |at: usize| operation[at].as_str().expect("a text");
+    let text = |at: usize| operation[at].as_str().expect("a string");
     match text(0) {
         "join" => {
             let weight = operation[2].as_u64().and_then(|weight| u16::try_from(weight).ok());
@@ -138,7 +138,7 @@ fn perform(ring: &mut Ring, operation: &[Value]) -> bool {
         }
         "leave" => ring.leave(&id(text(1))),
         "compact" => ring.compact(),
-        other => panic!("an operation {other} that this test does not know"),
+        other => panic!("unknown operation {other}"),
     }
 }
 

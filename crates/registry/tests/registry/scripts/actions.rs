@@ -35,12 +35,12 @@
 //! clear-eviction-override SCOPE
 //! token NAME [LEVEL=PATTERN …] [secret=1 [expires=5s] [overlap=5s]] [CONDITION]
 //! delete-token NAME [CONDITION]
-//! raise-level 1
+//! raise-version 1
 //! set-voters 5
 //! tick [+10s]                      cluster time passes (or tries to go back: -10s)
 //! wall-clock 24h                   later entries are stamped with this time since 1970
 //! term 2                           later entries are of term 2
-//! restore 100                      a new cluster begins after r100 with a backup of this one
+//! restore 100                      restore a backup into a new cluster, starting after r100
 //! show [shard-sets | locks]        the state, or only that of shard sets or of locks
 //! show preserved                   for each session, whether self-preservation is on
 //! show dates                       the wall-clock times of instances, overrides and tokens
@@ -119,10 +119,10 @@ fn add_to_batch(actions: &mut [Action], item: BatchItem) -> Result<(), String> {
         batch.items.push(item);
         return Ok(());
     }
-    Err("an item needs a batch before it".into())
+    Err("an item must follow a `batch` line".into())
 }
 
-/// A line: the verb, words, and `name=value` pairs in order.
+/// A parsed script line: the verb, plain words, and `name=value` pairs in order.
 struct Words<'a> {
     verb: &'a str,
     plain: Vec<&'a str>,
@@ -266,7 +266,7 @@ impl<'a> Words<'a> {
                 name: parsed(self.first()?)?,
                 condition: self.condition()?,
             }),
-            "raise-level" => Command::RaiseClusterVersion(RaiseClusterVersion {
+            "raise-version" => Command::RaiseClusterVersion(RaiseClusterVersion {
                 cluster_version: parsed(self.first()?)?,
             }),
             "set-voters" => Command::SetVoters(SetVoters { count: parsed(self.first()?)? }),
@@ -555,7 +555,7 @@ impl<'a> Words<'a> {
         }
     }
 
-    /// The metadata: `meta.KEY=VALUE`, or `meta.KEY` without a value.
+    /// Returns the metadata arguments: `meta.KEY=VALUE`, or `meta.KEY` without a value.
     fn metadata(&self) -> impl Iterator<Item = (SmolStr, Option<SmolStr>)> + '_ {
         let set = self.pairs.iter().map(|(name, value)| (*name, Some(SmolStr::from(*value))));
         let unset = self.plain.iter().map(|name| (*name, None));

@@ -18,9 +18,9 @@ use roster_registry::shards::Shard;
 
 /// Formats the response to a command, then the events that the command caused, one per line.
 pub fn format_result(revision: Revision, outcome: &Outcome, events: &[Event]) -> String {
-    let mut text = respond(&outcome.result);
+    let mut text = format_response(&outcome.result);
     if outcome.revision != revision {
-        let _ = write!(text, " (first answered at r{})", outcome.revision);
+        let _ = write!(text, " (first response at r{})", outcome.revision);
     }
     text.push('\n');
     let items: Vec<String> = match &outcome.result {
@@ -41,7 +41,7 @@ pub fn format_result(revision: Revision, outcome: &Outcome, events: &[Event]) ->
     text
 }
 
-fn respond(result: &Result<Reply, Rejection>) -> String {
+fn format_response(result: &Result<Reply, Rejection>) -> String {
     match result {
         Err(rejection) => format!("rejected: {rejection}"),
         Ok(
@@ -97,12 +97,16 @@ fn respond(result: &Result<Reply, Rejection>) -> String {
         Ok(Reply::LeaveQueue(QueueExit::Holds { fencing_token })) => {
             format!("holds it already token={fencing_token}")
         }
-        Ok(Reply::LeaveQueue(QueueExit::Kept)) => "requested again since, kept".into(),
+        Ok(Reply::LeaveQueue(QueueExit::StillQueued)) => {
+            "retried in the meantime, still queued".into()
+        }
         Ok(Reply::LeaveQueue(QueueExit::NotQueued)) => "not in the queue".into(),
         Ok(Reply::ReleaseLock(())) => "lock released".into(),
         Ok(Reply::BreakLock(lock_requests)) => {
-            let held: Vec<_> =
-                lock_requests.iter().map(|lock_request| lock_requested(lock_request)).collect();
+            let held: Vec<_> = lock_requests
+                .iter()
+                .map(|lock_request| format_lock_request(lock_request))
+                .collect();
             format!("lock broken, was held by {}", held.join("; "))
         }
         Ok(Reply::Batch(items)) => format!("batch of {}", items.len()),
@@ -120,13 +124,15 @@ fn respond(result: &Result<Reply, Rejection>) -> String {
         Ok(Reply::PutToken(Put { created: true })) => "token created".into(),
         Ok(Reply::PutToken(Put { created: false })) => "token changed".into(),
         Ok(Reply::DeleteToken(())) => "token deleted".into(),
-        Ok(Reply::RaiseClusterVersion(cluster_version)) => format!("level={cluster_version}"),
+        Ok(Reply::RaiseClusterVersion(cluster_version)) => {
+            format!("cluster_version={cluster_version}")
+        }
         Ok(Reply::SetVoters(())) => "number of voters set".into(),
     }
 }
 
 fn format_item(item: &Result<ItemReply, Rejection>) -> String {
-    respond(&item.clone().map(|reply| match reply {
+    format_response(&item.clone().map(|reply| match reply {
         ItemReply::Registered(registered) => Reply::Register(registered),
         ItemReply::Deregistered(incarnation) => Reply::Deregister(incarnation),
     }))
@@ -187,10 +193,10 @@ fn format_event(event: &Event) -> String {
             format!("assignment {app}/{worker} ended {shard} of {set} token={fencing_token}: {why}")
         }
         Event::LockRequestPut { lock, lock_request } => {
-            format!("{lock} requested by {}", lock_requested(lock_request))
+            format!("{lock} requested by {}", format_lock_request(lock_request))
         }
         Event::LockRequestEnded { lock, lock_request, reason } => {
-            format!("{lock} left by {}: {}", lock_requested(lock_request), why(reason))
+            format!("{lock} left by {}: {}", format_lock_request(lock_request), why(reason))
         }
         Event::AlarmPut { scope, self_preservation } => {
             format!("self-preservation of {scope:?} on {}", missing(self_preservation))
@@ -215,9 +221,9 @@ fn missing(self_preservation: &SelfPreservation) -> String {
     )
 }
 
-/// A lock request: the owner and whether it holds the lock.
-fn lock_requested(lock_request: &LockRequest) -> String {
-    let LockRequest { by, mode, value, since, fencing_token, last_request: _, is_repeated: _ } =
+/// Formats a lock request: its owner, and whether it holds the lock.
+fn format_lock_request(lock_request: &LockRequest) -> String {
+    let LockRequest { by, mode, value, since, fencing_token, last_request: _, is_retried: _ } =
         lock_request;
     let holds = fencing_token.map_or("waits".into(), |token| format!("holds token={token}"));
     let value = if value.is_empty() { "".into() } else { format!(" value={value}") };
@@ -286,8 +292,8 @@ fn format_profile(profile: &PackedProfile) -> String {
     text
 }
 
-/// The whole state: sessions, apps with their instances, documents, overrides and ring, shard sets,
-/// locks, tokens.
+/// Formats the whole state: sessions, apps (with their instances, documents, overrides and ring),
+/// shard sets, locks and tokens.
 pub fn format_catalog(catalog: &Catalog) -> String {
     let mut text = String::new();
     for (id, session) in catalog.sessions() {
@@ -333,7 +339,7 @@ pub fn format_catalog(catalog: &Catalog) -> String {
     if text.is_empty() { "= nothing\n".into() } else { text }
 }
 
-/// The state of shard sets.
+/// Formats the state of all shard sets.
 pub fn format_shard_sets(catalog: &Catalog) -> String {
     catalog.shard_sets().map(|(name, set)| format_shard_set(name, set)).collect()
 }
@@ -398,7 +404,7 @@ pub fn format_locks(catalog: &Catalog) -> String {
         .collect()
 }
 
-/// Formats self-preservation, and operators' orders to allow or suspend evictions.
+/// Formats self-preservation, and the overrides with which operators allow or suspend evictions.
 fn format_preserved_scopes(catalog: &Catalog) -> String {
     let mut text = String::new();
     for (scope, self_preservation) in catalog.preserved_scopes() {
@@ -436,7 +442,7 @@ fn format_lock(key: &LockKey, lock: &LockQueue) -> String {
         let _ = writeln!(
             text,
             "= {key} has {} last-request={}",
-            lock_requested(lock_request),
+            format_lock_request(lock_request),
             lock_request.last_request
         );
     }

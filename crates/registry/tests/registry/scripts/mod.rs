@@ -54,7 +54,7 @@ fn failure_of(file: &Path) -> Option<String> {
     Some(format!("{}:\n{}", file.display(), difference(&expected, &actual)))
 }
 
-#[expect(clippy::disallowed_methods, reason = "a switch of the test, not of the state")]
+#[expect(clippy::disallowed_methods, reason = "affects only the test, not the state")]
 fn updates() -> bool {
     std::env::var("UPDATE_SCRIPTS").is_ok_and(|value| value == "1")
 }
@@ -150,7 +150,7 @@ fn loaded(catalog: &Catalog) -> Result<Catalog, Inconsistent> {
     Ok(builder.finish())
 }
 
-/// The lines that differ, with their numbers.
+/// Returns the lines that differ, with their line numbers.
 fn difference(expected: &str, actual: &str) -> String {
     let expected: Vec<_> = expected.lines().collect();
     let actual: Vec<_> = actual.lines().collect();

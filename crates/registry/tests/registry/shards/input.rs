@@ -15,11 +15,11 @@ pub struct Input {
     /// The worker that has each shard, or will get it. Entries with unknown workers or shards are
     /// ignored.
     pub planned: BTreeMap<ShardId, InstanceId>,
-    /// The shards that are still on their way to their worker in `planned`. Rebalancing prefers to
-    /// move these.
+    /// The shards whose handover to their worker in `planned` is still pending. Rebalancing prefers
+    /// to move these shards.
     pub soft: BTreeSet<ShardId>,
     /// The number of workers per shard: the holder, and `copies - 1` standbys that prepare to take
-    /// the shard over. An unassigned shard goes to one of its standbys if that worker has room.
+    /// the shard over. An unassigned shard goes to one of its standbys if that worker has capacity.
     pub copies: u8,
     pub seed: u64,
 }
@@ -39,8 +39,9 @@ pub fn plan(input: &Input) -> BTreeMap<ShardId, InstanceId> {
         return BTreeMap::new();
     }
     let mut table = input.table();
-    // Shards in `soft` are still on their way to their planned worker, so another worker must hold
-    // them. Add one for that, unavailable so that rebalancing gives it no shards.
+    // Shards in `soft` have not been handed over to their planned worker yet, so another worker
+    // must hold them. Add such a worker, and make it unavailable so that rebalancing gives it no
+    // shards.
     let draining: InstanceId = "draining".parse().expect("a worker id");
     table.put_worker(
         &draining,

@@ -70,7 +70,7 @@ fn planned(input: &Input) -> impl Iterator<Item = (&ShardId, &InstanceId)> {
     })
 }
 
-fn kept(input: &Input, target: &Target) -> u64 {
+fn count_unmoved(input: &Input, target: &Target) -> u64 {
     planned(input).filter(|(shard, worker)| target.get(*shard) == Some(*worker)).count() as u64
 }
 
@@ -104,20 +104,20 @@ fn all_targets(input: &Input) -> Vec<Target> {
 
 /// Returns the most shards that any balanced plan can leave on their current workers, computed from
 /// the workers' loads and shares alone.
-fn kept_at_most(input: &Input) -> u64 {
+fn max_unmoved(input: &Input) -> u64 {
     let all = weights(input);
-    let mut kept = 0;
+    let mut unmoved = 0;
     let mut quotas = 0;
     let mut saving = 0;
     for worker in input.workers.keys() {
         let quota = scaled_share(input, worker) / all;
         let rest = scaled_share(input, worker) % all;
         let now = load(planned(input).map(|(_, worker)| worker), worker);
-        kept += now.min(quota);
+        unmoved += now.min(quota);
         quotas += quota;
         saving += u64::from(rest > 0 && now > quota);
     }
-    kept + saving.min(input.shards.len() as u64 - quotas)
+    unmoved + saving.min(input.shards.len() as u64 - quotas)
 }
 
 proptest! {
@@ -142,9 +142,9 @@ proptest! {
         let best = all_targets(&input)
             .iter()
             .filter(|target| is_balanced(&input, target))
-            .map(|target| kept(&input, target))
+            .map(|target| count_unmoved(&input, target))
             .max();
-        prop_assert_eq!(Some(kept(&input, &plan(&input))), best);
+        prop_assert_eq!(Some(count_unmoved(&input, &plan(&input))), best);
     }
 
     /// The plan must leave as many shards on their workers as a balanced assignment can. That
@@ -152,7 +152,7 @@ proptest! {
     #[test]
     fn as_many_shards_stay_as_the_loads_allow(input in input(300, 20)) {
         prop_assume!(!input.workers.is_empty());
-        prop_assert_eq!(kept(&input, &plan(&input)), kept_at_most(&input));
+        prop_assert_eq!(count_unmoved(&input, &plan(&input)), max_unmoved(&input));
     }
 
     #[test]
@@ -209,7 +209,7 @@ proptest! {
 }
 
 #[test]
-fn an_unassigned_shard_goes_to_its_standby_if_that_has_room() {
+fn an_unassigned_shard_goes_to_its_standby_if_the_standby_has_capacity() {
     let member = |zone: &str| Member { weight: 1, zone: zone.into() };
     let mut input = Input {
         shards: (0..40).map(shard).collect(),
@@ -223,8 +223,8 @@ fn an_unassigned_shard_goes_to_its_standby_if_that_has_room() {
     let unassigned = input.planned.iter().filter(|(_, worker)| **worker == lost);
     let preferred = unassigned
         .filter(|(shard, _)| standbys(&input, shard, None).first() == plan(&input).get(*shard));
-    // The lost worker had 10 shards. Each of the 3 remaining workers has room for only 3 or 4 of
-    // them (13 or 14 shards in all), so some shards may not fit on their standby, the worker that
-    // was prepared to take them over.
+    // The lost worker had 10 shards. Each of the 3 remaining workers has capacity for only 3 or 4
+    // of them (13 or 14 shards in all), so some shards may not fit on their standby, the worker
+    // that was prepared to take them over.
     assert!(preferred.count() >= 4);
 }

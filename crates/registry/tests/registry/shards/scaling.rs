@@ -1,4 +1,4 @@
-//! Tests of the desired number of workers: it rises at once, but falls only after a cool-down.
+//! Tests of the desired number of workers: it rises immediately, but falls only after a cool-down.
 
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -23,7 +23,7 @@ fn changes() -> impl Strategy<Value = Vec<(u64, u64)>> {
 
 /// Updates the scaling state like the registry does: at each change of the shard count, and
 /// whenever a cool-down ends in between. Calls `seen` for each update.
-fn follow(
+fn simulate(
     policy: &ScalingPolicy,
     changes: &[(u64, u64)],
     mut seen: impl FnMut(u64, u64, Option<&ScalingState>, &ScalingState) -> Result<(), TestCaseError>,
@@ -54,7 +54,7 @@ proptest! {
 
     #[test]
     fn the_desired_number_is_sufficient_and_limited(policy in some_policy(), changes in changes()) {
-        follow(&policy, &changes, |_, shards, _, state| {
+        simulate(&policy, &changes, |_, shards, _, state| {
             prop_assert!((policy.min..=policy.max).contains(&state.desired));
             prop_assert!(state.desired >= policy.need(shards));
             Ok(())
@@ -64,7 +64,7 @@ proptest! {
     #[test]
     fn the_desired_number_falls_only_after_a_cool_down(policy in some_policy(), changes in changes()) {
         let mut enough_since = 0;
-        follow(&policy, &changes, |now_ms, shards, before, after| {
+        simulate(&policy, &changes, |now_ms, shards, before, after| {
             let Some(before) = before else { return Ok(()) };
             // The number of workers needed for 10 % more shards. This is the headroom that a
             // scale-down must leave.
@@ -87,7 +87,7 @@ proptest! {
     ) {
         let mut state = next(&policy, None, base, 0);
         let desired = state.desired;
-        // A scale-down must leave room for 10 % more shards. `fewest` is the lowest shard count
+        // A scale-down must leave headroom for 10 % more shards. `fewest` is the lowest shard count
         // that reaches `base` with those 10 % added. So the desired number of workers must stay the
         // same for all counts from `fewest` to `base`.
         let fewest = (base * 10).div_ceil(11);
@@ -106,7 +106,7 @@ proptest! {
         changes in changes(),
         peek in 1..20_000_u64,
     ) {
-        follow(&policy, &changes, |now_ms, shards, _, after| {
+        simulate(&policy, &changes, |now_ms, shards, _, after| {
             let soon = now_ms + peek;
             let due = due_ms(&policy, after).unwrap_or(u64::MAX);
             let peeked = if soon < due { next(&policy, Some(after), shards, soon) } else { *after };
@@ -127,7 +127,7 @@ proptest! {
 }
 
 #[test]
-fn more_shards_need_more_workers_at_once() {
+fn more_shards_need_more_workers_immediately() {
     let state = next(&policy(), None, 1_000, 0);
     assert_eq!(state.desired, 10);
     let state = next(&policy(), Some(&state), 1_001, 5);
@@ -160,7 +160,7 @@ fn a_peak_during_the_cool_down_is_remembered() {
 }
 
 #[test]
-fn a_returning_need_cancels_the_scale_down() {
+fn returning_load_cancels_the_scale_down() {
     let state = next(&policy(), None, 1_400, 0);
     let waiting = next(&policy(), Some(&state), 1_000, 10);
     let back = next(&policy(), Some(&waiting), 1_400, 20);
@@ -168,7 +168,7 @@ fn a_returning_need_cancels_the_scale_down() {
 }
 
 #[test]
-fn new_limits_apply_at_once() {
+fn new_limits_apply_immediately() {
     let state = next(&policy(), None, 1_400, 0);
     let smaller = ScalingPolicy { max: 5, ..policy() };
     assert_eq!(next(&smaller, Some(&state), 1_400, 10).desired, 5);
@@ -183,18 +183,24 @@ fn explanations_are_readable() {
         let state = next(&policy, Some(&next(&policy, None, first, 0)), shards, 0);
         reason(&policy, &state, shards, now_ms)
     };
-    assert_eq!(explain(950, 950, 0), "950 shards at 100 per worker need 10; within the limits");
+    assert_eq!(
+        explain(950, 950, 0),
+        "the number of workers needed for 950 shards at 100 per worker is 10; within the limits"
+    );
     assert_eq!(
         explain(1_400, 1_150, 60_000),
-        "1150 shards at 100 per worker need 12; scale-down from 14 to 13 waits another 240 s of the 300 s cool-down"
+        "the number of workers needed for 1150 shards at 100 per worker is 12; scaling down from 14 to 13 workers in 240 s, when the 300 s cool-down ends"
     );
     assert_eq!(
         explain(1_400, 1_299, 0),
-        "1299 shards at 100 per worker need 13; 14 stay, since 10 % more shards would need them"
+        "the number of workers needed for 1299 shards at 100 per worker is 13; keeping 14 workers to leave room for 10 % more shards"
     );
-    assert_eq!(explain(1, 1, 0), "1 shard at 100 per worker need 1; 2 is the minimum");
+    assert_eq!(
+        explain(1, 1, 0),
+        "the number of workers needed for 1 shard at 100 per worker is 1; 2 is the minimum"
+    );
     assert_eq!(
         explain(2_900, 2_900, 0),
-        "2900 shards at 100 per worker need 29; 20 is the maximum"
+        "the number of workers needed for 2900 shards at 100 per worker is 29; 20 is the maximum"
     );
 }

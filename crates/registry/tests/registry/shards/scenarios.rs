@@ -122,11 +122,11 @@ fn a_new_worker_gets_a_pending_shard_rather_than_one_that_is_held() {
         table.rebalance(at, &Surplus::default());
     });
     assert_eq!(set.record(&moving), held("a", 1, Some("c")));
-    assert_eq!(set.table.counts().pending, 1, "nothing else is to move");
+    assert_eq!(set.table.counts().pending, 1, "no other shard moves");
 }
 
 #[test]
-fn the_death_of_the_holder_completes_a_pending_handover_at_once() {
+fn the_death_of_the_holder_completes_a_pending_handover_immediately() {
     let mut set = Set::with_a_pending_move();
     let moving = set.pending();
     set.entry(|table, at| table.remove_worker(at, &id("a")));
@@ -134,7 +134,7 @@ fn the_death_of_the_holder_completes_a_pending_handover_at_once() {
     assert_eq!(
         set.table.rebalance_due(),
         Some(RebalanceReason::WorkerLost),
-        "its other shard has nobody"
+        "its other shard has no holder"
     );
     assert_eq!(set.table.counts().unassigned, 1);
     assert!(set.rebalance());
@@ -151,7 +151,7 @@ fn the_death_of_the_next_holder_cancels_a_pending_handover() {
     assert_eq!(
         set.table.rebalance_due(),
         Some(RebalanceReason::PlanInputChanged),
-        "nothing is without a holder"
+        "every shard has a holder"
     );
     assert!(!set.rebalance());
 }
@@ -189,7 +189,7 @@ fn a_shard_deleted_during_a_handover_stays_with_its_holder_until_released() {
     assert_eq!(set.record(&moving), Shard { deleted: true, ..held("a", 1, None) });
     assert_eq!(set.table.counts().shards, 1);
     assert!(set.table.deleted().eq([&moving]));
-    assert!(set.table.of_worker(&id("a")).contains(&&moving), "it has to learn of it");
+    assert!(set.table.of_worker(&id("a")).contains(&&moving), "it must see the deletion");
     set.entry(|table, at| table.release(at, Some(&id("a")), &moving, Revision(1)))
         .expect("it is held");
     assert_eq!(set.table.shard(&moving), None);
@@ -209,11 +209,11 @@ fn a_shard_restored_during_its_deletion_keeps_its_holder() {
 #[test]
 fn a_shard_deleted_and_added_in_one_entry_changes_only_the_epoch() {
     let mut set = Set::with_a_pending_move();
-    let kept = set.table.of_worker(&id("a"))[0].clone();
+    let held_shard = set.table.of_worker(&id("a"))[0].clone();
     let at = Revision(set.at + 1);
-    let before = set.table.shard(&kept).cloned();
-    set.table.delete(&kept);
-    set.table.add(&kept);
+    let before = set.table.shard(&held_shard).cloned();
+    set.table.delete(&held_shard);
+    set.table.add(&held_shard);
     let changes = set.table.finish(at);
     let cancelled = before.is_some_and(|shard| shard.next.is_some());
     assert_eq!(changes.len(), usize::from(cancelled));
@@ -230,7 +230,7 @@ fn a_draining_worker_keeps_its_shards_until_it_releases_them() {
     assert_eq!(set.table.of_worker(&id("a")).len(), 2);
     assert_eq!(set.table.share(&id("b")).incoming, 2);
     assert_eq!(set.table.load(&id("a")), 0);
-    assert_eq!(set.table.imbalance(), 2, "`b` lacks both");
+    assert_eq!(set.table.imbalance(), 2, "`b` is two shards short");
 }
 
 #[test]

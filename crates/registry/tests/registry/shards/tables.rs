@@ -63,7 +63,7 @@ fn apply(
     table.finish(at)
 }
 
-/// The differences between two states, found by comparing all shards.
+/// Returns the differences between two states, found by comparing all shards.
 fn difference(before: &BTreeMap<ShardId, Shard>, now: &BTreeMap<ShardId, Shard>) -> Vec<Changed> {
     let mut ids: Vec<_> = before.keys().chain(now.keys()).collect();
     ids.sort();
@@ -78,7 +78,7 @@ fn difference(before: &BTreeMap<ShardId, Shard>, now: &BTreeMap<ShardId, Shard>)
         .collect()
 }
 
-/// The table after writing it to a snapshot and reading it back.
+/// Returns the table after writing it to a snapshot and reading it back.
 fn reopened(table: &ShardTable) -> ShardTable {
     let mut read = ShardTable::new(table.seed(), table.copies());
     for (id, shard) in table.shards() {
@@ -112,7 +112,7 @@ fn release_all(table: &mut ShardTable, at: Revision) {
     let pending: Vec<_> =
         table.shards().filter(leaving).map(|(id, s)| (id.clone(), s.clone())).collect();
     for (id, shard) in pending {
-        let holder = shard.holder.expect("somebody has to let it go");
+        let holder = shard.holder.expect("a shard to release has a holder");
         table.release(at, Some(&holder), &id, shard.fencing_token).expect("it is held");
     }
 }

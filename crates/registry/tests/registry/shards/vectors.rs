@@ -55,7 +55,7 @@ fn vectors() -> Vectors {
 
 /// Counts the shards whose worker in `target` differs from the one in `input.planned`. Ignores
 /// shards and workers that are missing from `input`.
-fn given_up(input: &Input, target: &BTreeMap<ShardId, InstanceId>) -> usize {
+fn count_moves(input: &Input, target: &BTreeMap<ShardId, InstanceId>) -> usize {
     let stays = |shard: &ShardId, worker: &InstanceId| target.get(shard) == Some(worker);
     let counts = |(shard, worker): &(&ShardId, &InstanceId)| {
         input.shards.contains(*shard)
@@ -81,7 +81,7 @@ fn plans_and_standbys_match_the_vectors() {
         };
         let target = plan(&input);
         assert_eq!(target, vector.expect, "plan {n}");
-        assert_eq!(given_up(&input, &target), vector.moves, "moves of plan {n}");
+        assert_eq!(count_moves(&input, &target), vector.moves, "moves of plan {n}");
         for (shard, expected) in vector.standbys {
             let standbys = standbys(&input, &shard, target.get(&shard));
             assert_eq!(standbys, expected, "standbys of {shard} in plan {n}");
@@ -90,7 +90,7 @@ fn plans_and_standbys_match_the_vectors() {
 }
 
 fn apply_op(table: &mut ShardTable, at: Revision, op: &serde_json::Value) {
-    let text = |n: usize| op[n].as_str().expect("a text");
+    let text = |n: usize| op[n].as_str().expect("a string");
     let worker = |n| text(n).parse::<InstanceId>().expect("a worker");
     let shard = |n| text(n).parse::<ShardId>().expect("a shard");
     let number = |n: usize| op[n].as_u64().expect("a number");

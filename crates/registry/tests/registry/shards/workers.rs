@@ -16,7 +16,7 @@ use super::actions::{Op, decision, some_worker, up, worker};
 enum Action {
     /// A worker starts, or the properties of a running one change.
     Start(InstanceId, Worker),
-    /// A worker stops all work for good, as when its lease expires.
+    /// A worker stops all work permanently, as it does when its lease expires.
     Die(InstanceId),
     /// The cluster removes a worker that has stopped.
     Declare(InstanceId),
@@ -92,7 +92,8 @@ impl World {
         }
     }
 
-    /// Starts a worker. The id of a stopped one can only be used after the cluster removed it.
+    /// Starts a worker. The id of a stopped worker can be reused only after the cluster has removed
+    /// that worker.
     fn start(&mut self, id: InstanceId, worker: Worker) {
         if self.running.contains_key(&id) == self.table.worker(&id).is_some() {
             self.entry(|table, _| table.put_worker(&id, worker));
@@ -108,7 +109,7 @@ impl World {
     fn learn(&mut self, id: &InstanceId, lag: usize) {
         let Some(process) = self.running.get_mut(id) else { return };
         process.seen = process.seen.max(self.versions.len().saturating_sub(1 + lag));
-        let released = process.follow(id, &self.versions[process.seen]);
+        let released = process.apply_version(id, &self.versions[process.seen]);
         if !released.is_empty() {
             self.in_flight.push(Message { from: id.clone(), released });
         }
@@ -150,7 +151,7 @@ impl World {
 
 impl Process {
     /// Applies a version of the state to a worker, and returns the shards that it releases.
-    fn follow(&mut self, id: &InstanceId, version: &ShardTable) -> Vec<(ShardId, Revision)> {
+    fn apply_version(&mut self, id: &InstanceId, version: &ShardTable) -> Vec<(ShardId, Revision)> {
         let mut active = BTreeMap::new();
         let mut released = Vec::new();
         for shard in version.of_worker(id) {

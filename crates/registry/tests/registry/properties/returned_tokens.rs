@@ -1,7 +1,9 @@
-//! Invariant S16: a fencing token that a client was told stays held until that client releases it.
+//! Invariant S16: once a fencing token has been returned to a client, it stays held until that
+//! client releases it.
 //!
-//! One owner sends three calls for a lock that somebody else holds, each to another node. The nodes
-//! may hang, so their commands reach the log in any order. The test tries all of these orders.
+//! One owner sends three calls for a lock that somebody else holds, each to a different node. The
+//! nodes may hang, so their commands can reach the log in any order. The test tries all of these
+//! orders.
 
 use roster_registry::catalog::{At, Catalog};
 use roster_registry::command::{
@@ -10,16 +12,16 @@ use roster_registry::command::{
 use roster_registry::lock::{LockOwner, Mode};
 use roster_registry::names::{LockKey, LockKind, Revision, SessionId};
 
-/// The way in which a call for the lock ends.
+/// How a call for the lock ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fate {
     /// The call does not wait: its client gets the first response.
     Tries,
-    /// The client waits until it is told a token, or until its request leaves the queue.
+    /// The client waits until it receives a token, or until its request leaves the queue.
     Listens,
-    /// The wait runs out. The node withdraws the request, and tells the client the result.
+    /// The wait times out. The node withdraws the request and returns the result to the client.
     TimesOut,
-    /// The client closes the connection. The node withdraws the request, and tells nobody.
+    /// The client closes the connection. The node withdraws the request and discards the result.
     IsAbandoned,
 }
 
@@ -28,11 +30,11 @@ const FATES: [Fate; 4] = [Fate::Tries, Fate::Listens, Fate::TimesOut, Fate::IsAb
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Step {
     /// The request of the call with this id reaches the log.
-    Ask(u64, Fate),
+    Request(u64, Fate),
     Withdraw(u64, Fate),
     /// The first holder releases the lock.
     Free,
-    /// The owner releases the token that it was told, if any.
+    /// The owner releases the token that it has received, if any.
     Release,
 }
 
@@ -43,7 +45,7 @@ struct World {
     first_token: Revision,
     /// True while a client of the owner waits for an event about its request.
     is_listening: bool,
-    told: Option<Revision>,
+    received_token: Option<Revision>,
     past: Vec<Step>,
 }
 
@@ -88,9 +90,9 @@ impl World {
 
     fn take(&mut self, step: Step) {
         self.past.push(step);
-        let mut told = None;
+        let mut received_token = None;
         match step {
-            Step::Ask(id, fate) => {
+            Step::Request(id, fate) => {
                 let reply = self.apply(acquire(owner(), id, fate != Fate::Tries));
                 self.is_listening |= fate == Fate::Listens;
                 if let (
@@ -98,7 +100,7 @@ impl World {
                     Some(Reply::AcquireLock(Acquisition::Holds { fencing_token })),
                 ) = (fate, reply)
                 {
-                    told = Some(fencing_token);
+                    received_token = Some(fencing_token);
                 }
             }
             Step::Withdraw(id, fate) => {
@@ -114,31 +116,37 @@ impl World {
                     Some(Reply::LeaveQueue(QueueExit::Holds { fencing_token })),
                 ) = (fate, reply)
                 {
-                    told = Some(fencing_token);
+                    received_token = Some(fencing_token);
                 }
             }
             Step::Free => drop(self.apply(release(self.first_token))),
-            Step::Release => drop(self.told.take().map(|token| self.apply(release(token)))),
+            Step::Release => {
+                drop(self.received_token.take().map(|token| self.apply(release(token))));
+            }
         }
         let request = self.catalog.lock_request_of(&owner(), &lock());
         let held = request.and_then(|request| request.fencing_token);
         if self.is_listening {
-            told = told.or(held);
+            received_token = received_token.or(held);
             self.is_listening = request.is_some() && held.is_none();
         }
-        self.told = self.told.or(told);
-        assert!(self.told.is_none() || self.told == held, "S16 after {:?}", self.past);
+        self.received_token = self.received_token.or(received_token);
+        assert!(
+            self.received_token.is_none() || self.received_token == held,
+            "S16 after {:?}",
+            self.past
+        );
     }
 
-    /// Takes the steps in every order in which no request is withdrawn before it is made. Returns
-    /// the number of orders that end with a token that the owner was told.
+    /// Runs the steps in every order in which no request is withdrawn before it is made. Returns
+    /// the number of orders that end with the owner having received a token.
     fn try_all_orders(&self, steps: &[Step]) -> usize {
         if steps.is_empty() {
-            return usize::from(self.told.is_some());
+            return usize::from(self.received_token.is_some());
         }
         let is_due = |step: &&Step| match **step {
-            Step::Withdraw(id, fate) => !steps.contains(&Step::Ask(id, fate)),
-            Step::Ask(..) | Step::Free | Step::Release => true,
+            Step::Withdraw(id, fate) => !steps.contains(&Step::Request(id, fate)),
+            Step::Request(..) | Step::Free | Step::Release => true,
         };
         let next = |step: &Step| {
             let mut world = self.clone();
@@ -151,14 +159,14 @@ impl World {
 }
 
 #[test]
-fn a_token_that_was_told_stays_held_in_every_order_of_requests_and_withdrawals() {
+fn a_returned_token_stays_held_in_every_order_of_requests_and_withdrawals() {
     let mut orders_with_a_token = 0;
     for (a, first) in FATES.into_iter().enumerate() {
         for (b, second) in FATES.into_iter().enumerate().skip(a) {
             for third in FATES.into_iter().skip(b) {
                 let mut steps = vec![Step::Free, Step::Release];
                 for (id, fate) in (1..).zip([first, second, third]) {
-                    steps.push(Step::Ask(id, fate));
+                    steps.push(Step::Request(id, fate));
                     if matches!(fate, Fate::TimesOut | Fate::IsAbandoned) {
                         steps.push(Step::Withdraw(id, fate));
                     }
@@ -167,5 +175,5 @@ fn a_token_that_was_told_stays_held_in_every_order_of_requests_and_withdrawals()
             }
         }
     }
-    assert!(orders_with_a_token > 1_000, "only {orders_with_a_token} orders tell a token");
+    assert!(orders_with_a_token > 1_000, "only {orders_with_a_token} orders return a token");
 }
