@@ -1,4 +1,5 @@
-//! The dashboard's files are embedded, and the compiler alone does not notice a new one.
+//! Triggers a rebuild when the dashboard's directory changes. Its files are embedded in the binary,
+//! and Cargo would not otherwise notice a new file.
 
 fn main() {
     println!("cargo::rerun-if-changed=ui");

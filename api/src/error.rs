@@ -1,4 +1,4 @@
-//! The errors that clients get. This file maps each error to its code.
+//! The errors returned to clients, and the mapping from internal errors to error codes.
 //!
 //! An [`ApiError`] first becomes a response without a body. The middleware in `conventions` then
 //! adds the body, an RFC 9457 problem document, because the body needs the request id, the leader
@@ -22,7 +22,7 @@ use roster_wire::token::PREFIX;
 
 use crate::registry::{Check, HeartbeatError, NodeRejection, SubscribeError, Unavailable};
 
-/// An error answer.
+/// An error response of the API.
 #[derive(Clone, Debug)]
 pub struct ApiError(Arc<Problem>);
 
@@ -35,7 +35,8 @@ struct Problem {
     unknown: bool,
     /// The client's address, for the log of rejected requests.
     client: Option<IpAddr>,
-    /// The rejection of the request's token, if the client gets this error in its place.
+    /// The authentication error that this `Problem` replaces in the response, if any. The
+    /// authentication error is retained so that it can be counted and logged.
     denial: Option<ApiError>,
     /// The revision at which the request was rejected. If `None`, the response reports the revision
     /// that the request read or, if it read nothing, this node's last applied revision.
@@ -43,12 +44,12 @@ struct Problem {
     /// The instance's current incarnation, for the errors `stale-incarnation` and
     /// `instance-exists`.
     incarnation: Option<Incarnation>,
-    /// The ring's current epoch, if the request named another.
+    /// The ring's current epoch, if the request specified a different one.
     epoch: Option<Revision>,
-    /// The current fencing token, if the request named another one.
+    /// The current fencing token, if the request specified a different one.
     fencing_token: Option<Revision>,
-    /// For `compacted`: the lowest revision from which the client can resume. The client has missed
-    /// changes, so it must first read the list again.
+    /// The lowest revision from which the client can resume. Only set in `compacted` errors. The
+    /// client has missed changes, so it must fetch the current state again before resuming.
     restart_from: Option<Revision>,
     failed_checks: Vec<CheckName>,
     fields: Vec<FieldError>,
@@ -79,12 +80,13 @@ impl Invalid {
     }
 }
 
-/// Minimum length of the secret in a token's text, `rst_NAME_SECRET`. A shorter one is taken for
-/// part of an ordinary name. `roster token create` makes secrets of 43 characters.
+/// Minimum length of a token secret for redaction in error messages. A string of the form
+/// `rst_NAME_SECRET` is treated as an ordinary name, and not redacted, if `SECRET` is shorter than
+/// this. `roster token create` generates secrets of 43 characters.
 const SECRET_CHARS_MIN: usize = 32;
 
-/// Hides the secrets of tokens in a message. Messages quote the names in a request, and a user may
-/// have pasted a token in place of a name.
+/// Redacts token secrets in a message. Error messages quote names from the request, and a user may
+/// have pasted a token where a name belongs.
 fn without_secrets(message: &str) -> String {
     let ends_word = |c: char| !c.is_ascii_alphanumeric() && !matches!(c, '-' | '_');
     let mut hidden = String::with_capacity(message.len());
@@ -166,7 +168,7 @@ impl ApiError {
         Self::new(Code::Forbidden, detail)
     }
 
-    /// Adds the address of the client.
+    /// Attaches the client's address, for the audit log.
     pub fn with_client(self, client: Option<IpAddr>) -> Self {
         self.with(|p| p.client = client)
     }
@@ -175,12 +177,16 @@ impl ApiError {
         self.0.client
     }
 
-    /// Marks this error as the response to a request whose token was rejected with `denial`.
+    /// Marks this error as a replacement for the authentication error `denial`. The client receives
+    /// this error. The original error is retained so that the request is still counted and logged
+    /// as denied.
     pub fn in_place_of(self, denial: Self) -> Self {
         self.with(|p| p.denial = Some(denial))
     }
 
-    /// Returns the rejection for a missing token or grant that this error is, or stands for.
+    /// Returns the 401 or 403 error if the request was denied. If `self` replaced such an error
+    /// (see [`Self::in_place_of`]), returns the replaced error. If `self` is itself a 401 or 403
+    /// error, returns `self`.
     pub fn denial(&self) -> Option<&Self> {
         let is_denial = [StatusCode::UNAUTHORIZED, StatusCode::FORBIDDEN].contains(&self.0.status);
         self.0.denial.as_ref().or(is_denial.then_some(self))
@@ -194,8 +200,8 @@ impl ApiError {
     /// error does not say whether the session exists.
     pub fn not_your_session(id: SessionId) -> Self {
         let detail = format!(
-            "there is no session {id} for this caller; it ended, or its full id is needed, which only \
-             its owner got"
+            "session {id} has ended, or its id is incomplete or wrong; use the full session id, \
+             including the secret, that was returned when the session was opened"
         );
         Self::new(Code::UnknownSession, detail)
     }
@@ -213,16 +219,21 @@ impl ApiError {
         Self::new(Code::UnknownOverride, "no override is set for this instance")
     }
 
-    /// Creates the error for a request that expects another version of a ring than the current one.
+    /// Creates the error for a request that expects a different epoch than the ring's current one.
     /// A ring's epoch is the revision of its last change.
-    pub fn stale_epoch(asked: Revision, current: Revision) -> Self {
-        let detail = format!("the ring is at epoch {current}, not {asked}; fetch it and ask again");
+    pub fn stale_epoch(requested: Revision, current: Revision) -> Self {
+        let detail = format!("the ring is at epoch {current}, not {requested}; fetch it and retry");
         Self::new(Code::StaleEpoch, detail).with(|p| p.epoch = Some(current))
     }
 
-    /// Creates the error for a heartbeat that a third party sends on behalf of the instance
-    /// `key` (`observed=true`). The instance `other` has the same address, so the sender may have
-    /// reached the wrong process. `other` is `None` if the caller may not read that instance.
+    /// Creates the error that rejects a heartbeat because two instances have the same address.
+    ///
+    /// This applies to heartbeats that a client sends on behalf of an instance after contacting it
+    /// (`observed=true`). If the address is shared, the client may have contacted the other
+    /// instance.
+    ///
+    /// `key` identifies the heartbeat's instance. `other` identifies the instance with the same
+    /// address, or is `None` if the caller is not allowed to read that instance.
     pub fn address_reused(key: &InstanceKey, other: Option<&InstanceKey>) -> Self {
         let other = match other {
             Some(other) => {
@@ -231,8 +242,8 @@ impl ApiError {
             None => "an instance of another app".to_owned(),
         };
         let detail = format!(
-            "{other} has the same address, so the process there may not be instance {:?} of app {:?}; \
-             only the instance itself can send its heartbeats now",
+            "{other} has the same address as instance {:?} of app {:?}, so an observer cannot tell \
+             which of the two it reached; the instance must send its own heartbeats",
             key.id.as_str(),
             key.app.as_str(),
         );
@@ -246,7 +257,7 @@ impl ApiError {
     /// Creates the error for a shard set that has no scaling policy.
     pub fn no_scaling(set: &ShardSetName) -> Self {
         let detail = format!(
-            "shard set \"{set}\" has no scaling; switch it on with PUT /v1/shard-sets/{{set}} and \
+            "shard set \"{set}\" has no scaling policy; set one with PUT /v1/shard-sets/{{set}} and \
              \"scaling\":{{\"shards_per_worker\":…,\"max\":…}}"
         );
         Self::new(Code::NoScaling, detail)
@@ -260,7 +271,7 @@ impl ApiError {
     }
 
     /// Creates the error for a failed subscription to the changes after `from`.
-    pub fn not_followed(why: SubscribeError, from: Revision) -> Self {
+    pub fn of_subscription(why: SubscribeError, from: Revision) -> Self {
         match why {
             SubscribeError::Unavailable(why) => Self::of_read(why),
             SubscribeError::Compacted { restart_from } => {
@@ -275,7 +286,7 @@ impl ApiError {
 
     pub fn changes_compacted(from: Revision, restart_from: Revision) -> Self {
         let detail = format!(
-            "some changes after revision {from} are no longer kept on this node; list again, or \
+            "some changes after revision {from} are no longer retained on this node; list again, or \
              watch without from= or with restart=initial-state"
         );
         Self::new(Code::Compacted, detail).with(|p| p.restart_from = Some(restart_from))
@@ -286,24 +297,27 @@ impl ApiError {
         Self::new(Code::Compacted, detail).with(|p| p.restart_from = Some(restart_from))
     }
 
-    /// Creates the error for a request whose lock owner neither holds the lock nor waits for it.
+    /// Creates the error for a client that neither holds the given lock nor is waiting for it.
     pub fn neither_holder_nor_waiter(lock: &LockKey) -> Self {
         let detail = format!("this owner neither holds {lock} nor waits for it");
         Self::new(Code::StaleToken, detail)
     }
 
-    /// Creates the error for a waiting lock request when another request from the same lock owner
-    /// has given up their place in the queue.
+    /// Creates the error for a waiting lock request that was cancelled because its owner left the
+    /// lock's queue through a separate request.
     pub fn lock_request_given_up(lock: &LockKey) -> Self {
-        let detail = format!("another request of this owner left the queue of {lock}");
+        let detail = format!(
+            "this request was cancelled because another request from the same owner removed that \
+             owner from the queue of {lock}"
+        );
         Self::new(Code::LockHeld, detail)
     }
 
-    /// Creates the error for a waiting lock request whose place in the queue was taken over by a
-    /// later request from the same lock owner.
+    /// Creates the error for a waiting lock request that was superseded: the same lock owner sent a
+    /// newer request, which took over the place in the queue.
     pub fn lock_request_taken_over(lock: &LockKey) -> Self {
         let detail = format!(
-            "a later request of this owner has taken over its place in the queue of {lock}"
+            "a newer request from the same owner has replaced this request in the queue of {lock}"
         );
         Self::new(Code::LockHeld, detail).unknown()
     }
@@ -314,20 +328,20 @@ impl ApiError {
     }
 
     pub fn backup_is_running() -> Self {
-        let detail = "this node is sending another backup; try again later, or ask another node";
+        let detail = "this node is sending another backup; try again later, or use another node";
         Self::new(Code::RateLimited, detail)
     }
 
     pub fn state_is_full(limit_bytes: u64) -> Self {
         let detail = format!(
-            "the cluster stores {} MiB, which is this node's limit; remove something, or raise \
-             --max-state-mib. `roster token list` shows who stores how much",
+            "the cluster stores {} MiB, which is this node's limit; delete some data or raise \
+             --max-state-mib. `roster token list` shows how much each token stores",
             limit_bytes >> 20
         );
         Self::new(Code::RateLimited, detail)
     }
 
-    /// The response of `/readyz` if some of its checks have failed.
+    /// Creates the error that `/readyz` returns when some of its checks have failed.
     pub fn failed(checks: &[Check]) -> Self {
         let failed = checks.iter().filter_map(|check| {
             let why = check.result.as_ref().err()?;
@@ -343,9 +357,10 @@ impl ApiError {
 
     /// Converts the state machine's rejection of a command into an error.
     ///
-    /// An instance that registers without a session gets a private one. A command that names such a
-    /// session is rejected with `unknown-session`, although the session exists. To avoid confusion,
-    /// the error's detail then names the instance, looked up in `catalog`.
+    /// A private session belongs to one instance and cannot be shared. A command that tries to
+    /// share one is rejected with `unknown-session`, which is confusing because the session exists.
+    /// In that case, this function looks up the instance in `catalog` and names it in the error
+    /// message.
     pub fn rejected(why: Rejection, catalog: &Catalog) -> Self {
         let Rejection::UnknownSession(id) = why else { return Self::from(why) };
         let private = catalog.session(id).filter(|session| session.is_private());
@@ -361,9 +376,10 @@ impl ApiError {
         }
     }
 
-    /// Extends the errors `instance-exists` and `stale-incarnation` with the address and host of
-    /// the process that holds the instance id, looked up in `catalog`. Adds nothing if the error is
-    /// about another registration of that id, for example because this node lags behind.
+    /// Adds the address and host of the currently registered process to an `instance-exists` or
+    /// `stale-incarnation` error. The process is looked up in `catalog`. Nothing is added if
+    /// `catalog` holds a different incarnation than the one in the error, for example because this
+    /// node lags behind.
     pub fn with_current_owner(self, catalog: &Catalog, key: &InstanceKey) -> Self {
         let is_due = matches!(self.code(), Code::InstanceExists | Code::StaleIncarnation);
         let Some(live) = catalog.instance(key).filter(|_| is_due) else { return self };
@@ -373,22 +389,22 @@ impl ApiError {
             None => format!("{}: {owner}", self.0.detail),
             Some(replaced_by) if replaced_by == current => format!(
                 "replaced by {owner}; do not register again. If both processes should run, give \
-                 each an id of its own"
+                 them different ids"
             ),
             Some(_) => return self,
         };
         self.with(|p| (p.incarnation, p.detail) = (Some(current), detail))
     }
 
-    /// Creates the error for the reply to another command, which is a bug in Roster. The write may
-    /// have taken effect.
+    /// Creates the error for a reply whose type does not match the command, which indicates a bug
+    /// in Roster. The write may have taken effect.
     pub(crate) fn unexpected(reply: Reply) -> Self {
         let detail = format!("unexpected response type from the leader: {reply:?}");
         Self::new(Code::Timeout, detail).with(|p| p.unknown = true)
     }
 
-    /// Converts the error of a read. A read changes nothing, so its `outcome` is always `none`,
-    /// even after a timeout.
+    /// Creates the error for a failed read. Reads change nothing, so the error's `outcome` field is
+    /// always `none`, even after a timeout.
     pub fn of_read(why: Unavailable) -> Self {
         Self::from(why).with(|p| p.unknown = false)
     }
@@ -414,7 +430,7 @@ impl ApiError {
         if self.0.unknown { error::Outcome::Unknown } else { error::Outcome::Nothing }
     }
 
-    /// Sets the revision at which the rejection was decided.
+    /// Sets the revision of the state that caused the request to be rejected.
     pub fn at(self, revision: Revision) -> Self {
         self.with(|p| p.revision = Some(revision))
     }
@@ -566,8 +582,8 @@ impl From<Rejection> for ApiError {
             }
             Rejection::StaleLockToken { current, .. }
             | Rejection::LockHeld { fencing_token: current, .. } => {
-                let known = Some(current).filter(|current| *current > Revision(0));
-                error.with(|p| p.fencing_token = known)
+                let fencing_token = Some(current).filter(|current| *current > Revision(0));
+                error.with(|p| p.fencing_token = fencing_token)
             }
             _ => error,
         }
@@ -600,9 +616,11 @@ pub fn decided<R>(outcome: Outcome<R>) -> Result<(Revision, R), ApiError> {
     }
 }
 
-/// Same as [`decided`], but gives a clearer error if the command named a private session: one that
-/// was created automatically for a single instance. `catalog` is this node's newest state, in which
-/// that instance is looked up.
+/// Returns a command's reply and revision, or converts its rejection to an error.
+///
+/// Unlike [`decided`], this function explains the rejection if the command tried to use a private
+/// session (a session that belongs to a single instance). It looks up that instance in `catalog`
+/// and names it in the error.
 pub(crate) fn decided_with_session<R>(
     outcome: Outcome<R>,
     catalog: &Catalog,

@@ -1,10 +1,14 @@
-//! The OpenAPI document, generated from the code. Operations are described in the doc comments of
-//! their handlers, schemas and query parameters on their types, other parameters in `parameters`,
-//! and errors in the table of codes in `error`.
+//! The OpenAPI document, generated from the code. Its descriptions come from these sources:
 //!
-//! With the feature `openapi`, which the tests have, a table of routes does not compile unless each
-//! handler has a description. `finish` adds the parts that all operations have in common: headers
-//! and error answers. The node serves the result from `openapi.json`, which a test keeps current.
+//! - Operations: the doc comments on the handlers.
+//! - Schemas and query parameters: the doc comments on their types.
+//! - Other parameters: the `parameters` module.
+//! - Errors: the table of error codes.
+//!
+//! With the `openapi` feature, which the tests enable, a route table does not compile unless every
+//! handler has a description. The `finish` module adds the headers and error responses that all
+//! operations have in common. The node serves the document from the file `openapi.json`. A test
+//! keeps that file up to date.
 
 mod finish;
 pub mod parameters;
@@ -33,14 +37,14 @@ use shapes::WatchLine;
         (name = "instances", description = "Register, read, search, change and deregister instances."),
         (name = "heartbeats", description = "Keep instances and sessions alive."),
         (name = "hosts", description = "The machines on which agents run."),
-        (name = "sessions", description = "Leases kept alive by heartbeats, which own instances, locks and candidacies."),
+        (name = "sessions", description = "Leases that own instances, locks and candidacies, and are renewed by heartbeats."),
         (name = "documents", description = "Small JSON documents that belong to an app."),
         (name = "rings", description = "Consistent hashing: which instances of an app own a key."),
         (name = "shard sets", description = "Assignment of shards to workers."),
         (name = "locks", description = "Exclusive and shared locks, with fencing tokens."),
         (name = "elections", description = "Leader elections among sessions, with fencing tokens."),
         (name = "events", description = "Changes and their reasons: watches, long polls, the history."),
-        (name = "tokens", description = "Names, secrets and grants of clients. Only a cluster with `--certs` asks for tokens."),
+        (name = "tokens", description = "Names, secrets and grants of clients. Only a cluster with `--certs` requires tokens."),
         (name = "cluster", description = "The cluster, its nodes, and self-preservation."),
         (name = "health", description = "Health checks and metrics."),
         (name = "dashboard", description = "Roster's dashboard."),
@@ -52,7 +56,7 @@ use shapes::WatchLine;
 )]
 struct Head;
 
-/// Returns the OpenAPI document, given its parts, such as the descriptions of all routes.
+/// Merges `parts`, such as the descriptions of all routes, into the complete OpenAPI document.
 pub fn document(parts: impl IntoIterator<Item = utoipa::openapi::OpenApi>) -> serde_json::Value {
     finish::finished(parts.into_iter().fold(Head::openapi(), |all, part| all.merge_from(part)))
 }

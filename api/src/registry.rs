@@ -22,11 +22,13 @@ use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 use tokio::sync::mpsc;
 
-use crate::subscribers::{Asked, Question};
+use crate::subscribers::{QueryOutcome, SubscriberQuery};
 
-/// A running node, as the API sees it. Every node serves every request, whether it leads or not.
-/// What is not part of [`Node`] needs a grant, so handlers reach it only after a check of their
-/// caller.
+/// The API's view of a running node. Every node serves every request, whether or not it is the
+/// leader.
+///
+/// The methods of the [`Node`] trait need no authorization. Handlers can call the methods of the
+/// other traits only after the caller's grants (permissions) have been checked.
 pub trait Registry: Node + Store + Heartbeats + Events + Administration {}
 
 impl<T: Node + Store + Heartbeats + Events + Administration> Registry for T {}
@@ -37,7 +39,7 @@ pub trait Node: Health + Monitoring + HistoryIndex + Background + 'static {}
 
 impl<T: Health + Monitoring + HistoryIndex + Background + 'static> Node for T {}
 
-/// The changes that operators make to the cluster itself.
+/// Operator actions that change the cluster itself.
 #[async_trait]
 pub trait Administration: Send + Sync {
     /// Makes a node the leader, or removes it from the cluster.
@@ -47,8 +49,9 @@ pub trait Administration: Send + Sync {
         change: NodeChange,
     ) -> Result<Result<(), NodeRejection>, Unavailable>;
 
-    /// Drains a node, or ends its drain. A drained node does not lead and reports that it is not
-    /// ready, but still votes and stores all data. A restart of the node also ends the drain.
+    /// Drains a node, or ends its drain. A drained node avoids being the leader and reports that it
+    /// is not ready, but it still votes and stores all data. Restarting the node also ends the
+    /// drain.
     async fn drain(
         &self,
         node: NodeId,
@@ -79,8 +82,8 @@ pub trait Store: Send + Sync {
     /// the leader.
     fn newest(&self) -> Arc<Version>;
 
-    /// Sends a version of the state as the pieces of a backup file.
-    /// Takes much CPU time between its awaits.
+    /// Encodes a version of the state as a backup file and sends it to `out` in chunks. The future
+    /// does CPU-intensive work between its await points.
     async fn send_backup(&self, out: mpsc::Sender<Bytes>, version: &Version) -> io::Result<()>;
 
     /// Returns the API tokens and their grants as this node last knew them, or `None` on a new node
@@ -93,54 +96,59 @@ pub trait Store: Send + Sync {
 /// Renews sessions on the leader.
 #[async_trait]
 pub trait Heartbeats: Send + Sync {
-    /// Renews the session of a heartbeat. Before renewing, the leader confirms that it still leads,
-    /// so that the session gets its full TTL from its heartbeat (invariant S4 in ARCHITECTURE.md).
+    /// Handles a heartbeat by renewing its session. The leader first confirms that it is still the
+    /// leader. This guarantees that the session lives for a full TTL after the heartbeat (invariant
+    /// S4 in ARCHITECTURE.md).
     async fn heartbeat(&self, heartbeat: Heartbeat) -> Result<Renewal, Unavailable>;
 }
 
 /// Delivers changes, as they happen or from the event history.
 #[async_trait]
 pub trait Events: Send + Sync {
-    /// Subscribes to the changes after revision `after` that have events matching `interest`. Waits
-    /// up to `max_wait` for this node to reach `after`.
-    async fn follow(
+    /// Subscribes to changes that are newer than the revision `after`. A change is delivered only
+    /// if one of its events matches the `interest` filter. If this node has not reached that
+    /// revision yet, waits up to `max_wait` for it to catch up.
+    async fn watch(
         &self,
         interest: EventFilter,
         after: Revision,
         max_wait: Duration,
     ) -> Result<Box<dyn Feed>, SubscribeError>;
 
-    /// Reads some changes from the event history that this node keeps.
+    /// Reads one page of changes from this node's event history.
     async fn query_history(&self, query: HistoryQuery) -> Result<HistoryPage, Unavailable>;
 }
 
-/// Tells which revisions this node's event history has, and when they were made.
+/// Reports which revisions this node's event history contains, and maps times to revisions.
 #[async_trait]
 pub trait HistoryIndex: Send + Sync {
-    /// Returns the revision ranges for which this node's event history is complete, as pairs of
-    /// first and last revision in ascending order. Here and in the next two methods, `kinds` are those
-    /// that the caller wants to read: administrative events have a history of their own.
+    /// Returns the revision ranges for which this node's event history is complete, as
+    /// `(first, last)` pairs in ascending order.
+    ///
+    /// Administrative events are stored in a separate history. In all methods of this trait,
+    /// `kinds` determines which history is used.
     async fn covered_ranges(&self, kinds: Kinds) -> Vec<(Revision, Revision)>;
 
-    /// Returns the revision after which to start reading to get all changes since `wall_ms`
-    /// (milliseconds since 1970). Returns 0 if the history has no change that old.
+    /// Converts the time `wall_ms` (milliseconds since 1970) to a starting revision. Reading the
+    /// history after that revision yields all changes made since `wall_ms`. Returns 0 if the
+    /// history does not go back that far.
     ///
-    /// A change may have an earlier timestamp than its predecessor, because the clocks of
-    /// successive leaders may differ by minutes. Such a change counts as being as recent as its
-    /// predecessor.
+    /// Timestamps can go backwards, because the clocks of successive leaders may differ by minutes.
+    /// A change with an earlier timestamp than its predecessor is treated as having the
+    /// predecessor's timestamp.
     async fn start_revision_for_time(&self, kinds: Kinds, wall_ms: u64) -> Revision;
 
-    /// Returns the last revision in the history whose time is before a wall-clock time, given in
-    /// milliseconds since 1970; 0 if there is none.
+    /// Returns the last revision in the history with a timestamp earlier than `wall_ms`
+    /// (milliseconds since 1970). Returns 0 if there is no such revision.
     async fn last_revision_before(&self, kinds: Kinds, wall_ms: u64) -> Revision;
 }
 
-/// The threads for work that would delay heartbeats.
+/// Runs expensive work on separate threads, so that it does not delay heartbeats.
 #[async_trait]
 pub trait Background: Send + Sync {
-    /// Runs long work on background threads of low priority and returns when it is done. Dropping
-    /// the future stops the work at its next yield. If [`Unavailable::nothing_was_done`] is true
-    /// for the error, the work was never started.
+    /// Runs a long-running task on low-priority background threads, and waits for it to finish.
+    /// Dropping the future stops the task at its next yield point. If the call fails and
+    /// [`Unavailable::nothing_was_done`] is true for the error, the task was never started.
     async fn run_in_background(
         &self,
         work: BoxFuture<'static, ()>,
@@ -148,12 +156,12 @@ pub trait Background: Send + Sync {
     ) -> Result<(), Unavailable>;
 }
 
-/// This node's own view of itself and of the leader, for health checks and the headers of answers.
+/// This node's local view of itself and of the leader, for health checks and response headers.
 pub trait Health: Send + Sync {
     /// Returns the values of the headers that every response carries. Cheap.
     fn response_header(&self) -> ResponseHeader;
 
-    /// Returns the leader, if this node knows one that has a majority.
+    /// Returns the leader, if this node knows of a leader that is backed by a majority.
     fn leader(&self) -> Option<NodeId>;
 
     /// Returns this node's own status. Works without a leader.
@@ -165,11 +173,12 @@ pub trait Health: Send + Sync {
     }
 }
 
-/// What operators and dashboards observe beyond the replicated state.
+/// Provides status information for operators and dashboards. This information is not part of the
+/// replicated state.
 #[async_trait]
 pub trait Monitoring: Send + Sync {
-    /// Asks the leader for the last heartbeat of each session. The responses are in the order of the
-    /// sessions, with `None` for those that the leader does not know.
+    /// Asks the leader for the last heartbeat of each session. The results are in the same order as
+    /// `sessions`, with `None` for sessions that the leader does not know.
     async fn last_heard(
         &self,
         sessions: Vec<SessionId>,
@@ -183,17 +192,19 @@ pub trait Monitoring: Send + Sync {
     /// leader.
     fn self_preservation_settings(&self) -> SelfPreservationSettings;
 
-    /// Returns the status of all members, after asking each with a short timeout.
+    /// Returns the status of all members, after querying each one with a short timeout.
     async fn cluster(&self) -> ClusterStatus;
 
-    /// Asks the nodes that may have subscribers about them, each with a short timeout. The result also
-    /// has the other members.
-    async fn ask_all(&self, question: Question) -> Vec<(NodeId, Asked)>;
+    /// Sends `query` to every node that may have subscribers, each with a short timeout. The result
+    /// has an entry for every member, including members that were not queried.
+    async fn ask_all(&self, query: SubscriberQuery) -> Vec<(NodeId, QueryOutcome)>;
 
-    /// Returns the time that this node has spent on applying a token's large writes since its start.
+    /// Returns the total time that this node has spent applying large writes made with `token`,
+    /// counted from the node's startup. A write is large if it could change at least `LARGE_WORK`
+    /// records.
     fn apply_time_of(&self, token: &TokenName) -> Duration;
 
-    /// Returns the recent samples of the cluster's load that this node keeps, oldest first.
+    /// Returns this node's recent samples of the cluster's load, oldest first.
     fn samples(&self) -> Vec<Sample>;
 
     /// Returns the recent changes of a shard set's desired number of workers, as recorded by this
@@ -219,13 +230,14 @@ impl Exposition {
     }
 }
 
-/// Handling of background work when too much of it is already running.
+/// What to do with new background work when the background threads are busy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum IfBusy {
-    /// Waits briefly if the queue is short, else fails with [`Unavailable::Overloaded`].
+    /// Fails with [`Unavailable::Overloaded`], unless only a few tasks are queued for the
+    /// background threads. In that case, the new task waits briefly for its turn.
     Reject,
-    /// Waits regardless of the queue's length. Meant for short work, such as that on a response
-    /// that is already being streamed and can no longer be rejected with an error status.
+    /// Waits regardless of the queue's length. Meant for short work, such as rendering the next
+    /// part of a streamed response, when it is too late to return an error status.
     Wait,
 }
 
@@ -249,10 +261,10 @@ pub enum FeedItem {
     TokensChanged,
     /// The reader was too slow; everything up to this revision was delivered. Ends the feed.
     Lagging(Revision),
-    /// The next changes are no longer kept on this node. Ends the feed.
+    /// This node no longer stores the changes that the reader needs next. This item ends the feed.
     Compacted { restart_from: Revision },
-    /// The node is shutting down, or its disk is too full for the next changes; everything up to
-    /// this revision was delivered. Ends the feed.
+    /// The feed has ended because the node is shutting down, or has too little disk space to store
+    /// more changes. All changes up to this revision were delivered.
     Stopping(Revision),
 }
 
@@ -261,11 +273,11 @@ pub enum FeedItem {
 pub enum SubscribeError {
     #[error(transparent)]
     Unavailable(#[from] Unavailable),
-    /// Some changes after the revision are no longer kept.
-    #[error("not all changes after this revision are kept on this node")]
+    /// Some changes after the requested revision are no longer retained.
+    #[error("some changes after this revision are no longer retained on this node")]
     Compacted { restart_from: Revision },
     /// The node did not reach the revision in time.
-    #[error("this node is at revision {current}, not yet at the one asked for")]
+    #[error("this node is at revision {current} and has not reached the requested revision yet")]
     Ahead { current: Revision },
 }
 
@@ -278,22 +290,24 @@ pub struct HistoryQuery {
     /// The highest revision to include.
     pub upto: Revision,
     pub newest_first: bool,
-    /// Approximate number of changes to read in one call. A read from disk also stops at about this
-    /// many events.
+    /// Approximate number of changes to read in one call. One change can contain many events, so a
+    /// read from disk also stops once it has read about `count` events.
     pub count: usize,
 }
 
 /// The changes that one [`HistoryQuery`] returned.
 #[derive(Clone, Debug)]
 pub struct HistoryPage {
-    /// Changes in the requested order, each with at least one event that matches the filter. May be
-    /// empty although there are more.
+    /// Changes in the requested order, each with at least one event that matches the filter. An
+    /// empty list does not mean that the end of the history was reached.
     pub changes: Vec<Arc<Change>>,
-    /// The revision at which the next query continues. This query has read up to and including
-    /// `reached`, or, with `newest_first`, down to but excluding `reached`.
+    /// The revision from which to continue reading. Pass it as `after` in the next query, which
+    /// excludes this revision. With `newest_first`, pass it as `upto`, which includes this
+    /// revision.
     ///
-    /// If `reached` equals the revision at which the query began, the next changes are still being
-    /// written to the history, and the caller should try again.
+    /// If the query made no progress, `reached` equals the query's starting revision. This means
+    /// that the next changes have not been written to the history yet, and the caller should try
+    /// again.
     pub reached: Revision,
 }
 
@@ -301,7 +315,7 @@ pub struct HistoryPage {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Heartbeat {
     pub target: HeartbeatTarget,
-    /// A number that the client sends, which the leader stores with the time of the heartbeat.
+    /// An opaque number from the client. The leader stores it along with the time of the heartbeat.
     pub heartbeat_version: Option<i64>,
     /// The process that sent the heartbeat, if it identifies itself. The leader uses this to detect
     /// several processes that share one instance id.
@@ -318,12 +332,13 @@ impl Heartbeat {
 /// The process that sent a heartbeat.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sender {
-    /// The process's description of itself. Heartbeats with equal descriptions count as sent by the
-    /// same process.
+    /// A string that identifies the sending process, built from details such as its hostname and
+    /// process id. Heartbeats with the same string are assumed to come from the same process.
     pub process: SmolStr,
     /// The address that the heartbeat came from, which may be that of a proxy.
     pub address: SmolStr,
-    /// The description of the process that the instance is registered with, if that is another one.
+    /// Identifies the process that registered the instance. Set only if a different process sent
+    /// this heartbeat.
     pub registered: Option<SmolStr>,
 }
 
@@ -331,15 +346,15 @@ pub struct Sender {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum HeartbeatTarget {
     Session(SessionId),
-    /// The session of an instance. If `incarnation` is given, the heartbeat is rejected unless that
-    /// is still the current one.
+    /// The session of an instance. If `incarnation` is given, the heartbeat is rejected unless it
+    /// matches the instance's current incarnation.
     Instance {
         key: InstanceKey,
         incarnation: Option<Incarnation>,
     },
-    /// The session of an instance, renewed on the instance's behalf by another process that was
-    /// able to reach it (`observed=true`). Such a heartbeat does not change the instance's
-    /// `last_heartbeat`.
+    /// The session of an instance, renewed on the instance's behalf by another process
+    /// (`observed=true`). That process has just contacted the instance and found it alive. Such a
+    /// heartbeat does not change the instance's `last_heartbeat`.
     Observed {
         key: InstanceKey,
         incarnation: Option<Incarnation>,
@@ -347,7 +362,7 @@ pub enum HeartbeatTarget {
 }
 
 impl HeartbeatTarget {
-    /// Returns the instance that the heartbeat names; `None` if it names a session.
+    /// Returns the instance that the heartbeat is for, or `None` if it targets a session directly.
     pub fn instance(&self) -> Option<&InstanceKey> {
         match self {
             Self::Instance { key, .. } | Self::Observed { key, .. } => Some(key),
@@ -377,8 +392,8 @@ impl Encoding {
 /// The leader's response to a heartbeat.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Renewal {
-    /// At least as high as the revision of any earlier response of any node (invariant S2), even if
-    /// the heartbeat was rejected.
+    /// The revision to report to the client. It is never lower than the revision in any earlier
+    /// response from any node (invariant S2), even if the heartbeat was rejected.
     pub revision: Revision,
     pub result: Result<Renewed, HeartbeatError>,
 }
@@ -404,8 +419,9 @@ pub enum HeartbeatError {
     UnknownSession(SessionId),
     #[error("replaced by incarnation {current}; do not register again")]
     StaleIncarnation { current: Incarnation },
-    /// The leader may already have proposed the session's eviction, or does not track the session's
-    /// heartbeats yet. The next heartbeat gets a definite answer.
+    /// The session is in transition. Either the leader has not started tracking its heartbeats, or
+    /// the leader may already have proposed its eviction. The next heartbeat gets a definitive
+    /// result.
     #[error("the session is being opened or closed; try again")]
     Ending,
 }
@@ -414,14 +430,16 @@ pub enum HeartbeatError {
 /// other processes send on the client's behalf (`observed=true`) do not count.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LastHeartbeat {
-    /// Time of the last heartbeat, in milliseconds since 1970 on the leader's wall clock. Until a
-    /// new leader receives a heartbeat for the session, it reports the time of its election.
+    /// Time of the last heartbeat, in milliseconds since 1970 on the leader's wall clock. If the
+    /// leader has received no heartbeat for the session since it was elected, this is the time of
+    /// the election.
     pub wall_ms: u64,
     /// Milliseconds since the last heartbeat, measured on the leader's monotonic clock.
     pub ago_ms: u64,
-    /// The number that the client sent with that heartbeat, see [`Heartbeat::heartbeat_version`].
+    /// An opaque number that the client attached to its last heartbeat. See
+    /// [`Heartbeat::heartbeat_version`].
     pub mark: Option<i64>,
-    /// True if the session is kept alive only by heartbeats that other processes send on its behalf
+    /// True if the session is renewed only by heartbeats that other processes send on its behalf
     /// (`observed=true`).
     pub is_observed: bool,
 }
@@ -440,8 +458,8 @@ pub enum Unavailable {
     /// Nothing was done, because the node is overloaded.
     #[error("overloaded: {0}")]
     Overloaded(String),
-    /// Nothing was done. The disk of this node is nearly full, or no majority of the nodes has free
-    /// disk space.
+    /// Nothing was done, because disk space is low on this node, or on so many nodes that the rest
+    /// do not form a majority.
     #[error("{0}")]
     ReadOnly(String),
     /// Nothing was done, because some nodes run a version of Roster that cannot read the command.
@@ -487,7 +505,7 @@ pub struct ResponseHeader {
 pub enum NodeChange {
     /// Makes the node the leader.
     Lead,
-    /// Removes the node for good. `shrink` allows this even if fewer than three voters remain.
+    /// Removes the node permanently. `shrink` allows this even if fewer than three voters remain.
     Remove { shrink: bool },
 }
 
@@ -512,7 +530,7 @@ pub enum NodeRejection {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Check {
     pub name: CheckName,
-    /// `Err` holds the reason.
+    /// The result of the check. If the check failed, the error string explains why.
     pub result: Result<(), String>,
 }
 
@@ -543,7 +561,7 @@ pub struct NodeStatus {
     pub cpu_seconds: f64,
     /// Resident memory of this process in bytes.
     pub memory_bytes: u64,
-    /// Human-readable progress of loading the state after a start.
+    /// A human-readable progress message, set while the node loads its state at startup.
     pub loading: Option<String>,
 }
 
@@ -556,14 +574,15 @@ impl NodeStatus {
 #[derive(Clone, Debug)]
 pub struct ClusterStatus {
     pub cluster_id: Option<String>,
-    /// The cluster's level: the newest version of the command format that it may write to its log.
-    /// See [`roster_registry::command::CLUSTER_VERSION`].
+    /// The cluster version: the newest command format that the cluster may write to its log. See
+    /// [`roster_registry::command::CLUSTER_VERSION`].
     pub cluster_version: u32,
     pub leader: Option<NodeId>,
     pub term: u64,
     pub nodes: Vec<ClusterNode>,
     pub alarms: Vec<Alarm>,
-    /// Heartbeats that the leader processed in the last second; `None` if it did not answer.
+    /// Heartbeats that the leader processed in the last second; `None` if the leader did not
+    /// respond.
     pub heartbeats_per_second: Option<u64>,
     /// The target number of Raft voters. Any further nodes are standbys.
     pub voters: usize,
@@ -590,7 +609,8 @@ pub struct ClusterNode {
     pub peer: String,
     /// True for a Raft voter; false for a standby.
     pub votes: bool,
-    /// True if the leader knows that the node stores its entries, and the node applies them.
+    /// True if the node keeps up with the leader. This means that the leader is successfully
+    /// replicating log entries to the node, and that the node is applying them.
     pub keeps_up: bool,
     pub response: Option<ClusterNodeResponse>,
 }
@@ -620,18 +640,19 @@ pub struct SelfPreservationSettings {
     /// within `window_ms`.
     pub app_threshold_percent: u64,
     pub window_ms: u64,
-    /// Number of one app's sessions that may expire within the window without starting
-    /// self-preservation, even if they exceed `app_threshold_percent`.
+    /// Number of sessions per app that can expire within `window_ms` without triggering
+    /// self-preservation, even if that is more than `app_threshold_percent` of the app.
     pub min_sessions: u64,
     /// Time within which all expired instances are evicted during self-preservation.
     pub evict_within_ms: u64,
-    /// Maximum number of evictions per second outside self-preservation.
+    /// Maximum number of evictions per second in normal operation. This rate does not apply during
+    /// self-preservation, which slows down mass evictions.
     pub rate: u64,
 }
 
 impl SelfPreservationSettings {
-    /// Returns the number of sessions across all apps that may expire within the window without
-    /// starting self-preservation, even if they exceed `threshold_percent`.
+    /// Returns how many sessions may always expire cluster-wide within `window_ms`. Up to this
+    /// number, self-preservation does not slow down evictions, regardless of `threshold_percent`.
     pub fn min_sessions_of_all(&self) -> u64 {
         self.min_sessions * 3
     }
@@ -650,7 +671,7 @@ impl Default for SelfPreservationSettings {
     }
 }
 
-/// The load of the cluster at one time.
+/// A sample of the cluster's load at one point in time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Sample {
     /// Wall clock, milliseconds since 1970.
@@ -658,11 +679,11 @@ pub struct Sample {
     /// Instances that are up.
     pub up: u64,
     pub instances: u64,
-    /// Heartbeats per second that the leader processed; `None` if the leader did not answer.
+    /// Heartbeats per second that the leader processed; `None` if the leader did not respond.
     pub heartbeats_per_second: Option<u64>,
 }
 
-/// A change of the desired number of workers of a shard set.
+/// A change in a shard set's desired number of workers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DesiredWorkers {
     /// Wall clock, milliseconds since 1970.
@@ -670,7 +691,7 @@ pub struct DesiredWorkers {
     pub desired: u32,
 }
 
-/// A problem that needs an operator.
+/// A problem that needs an operator's attention.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Alarm {
     pub code: SmolStr,

@@ -1,7 +1,7 @@
-//! Tables of routes, and the router that serves them.
+//! Route tables, and the router that serves them.
 //!
-//! A table keeps each handler as a boxed function. So axum's routing and the middleware are
-//! compiled once, and not again for each handler.
+//! A table stores each handler as a boxed function, so that axum's routing and the middleware are
+//! compiled once instead of once per handler.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -20,8 +20,8 @@ use crate::http::class::{Class, TokenReader};
 use crate::http::conventions::{self, Conventions};
 use crate::state::{Api, ApiState};
 
-/// Makes [`Routes`] of lines like `PUT "/v1/path" => handler [is_priority];`. The words in brackets
-/// are the flags of the route's [`Class`]. The method `ANY` stands for all methods.
+/// Builds [`Routes`] from lines like `PUT "/v1/path" => handler [is_priority];`. The words in
+/// brackets are the flags of the route's [`Class`]. The method `ANY` matches all methods.
 #[macro_export]
 macro_rules! routes_table {
     (@method ANY) => { None };
@@ -58,7 +58,7 @@ impl<T, H> Handler<T> for H where
 
 type BoxedHandler = dyn Fn(Request, Arc<ApiState>) -> BoxFuture<'static, Response> + Send + Sync;
 
-/// A handler, and the class of its requests.
+/// A handler, together with the flags that tell the middleware how to treat its requests.
 struct Endpoint {
     class: Class,
     handler: Box<BoxedHandler>,
@@ -72,30 +72,31 @@ impl Endpoint {
 }
 
 struct Route {
-    /// `None` for all methods.
+    /// The method to match, or `None` for all methods.
     method: Option<Method>,
     path: &'static str,
     endpoint: Endpoint,
 }
 
-/// Answers those paths without a route for which `covers` is true.
+/// A handler for paths that match no route. The predicate `covers` selects the paths that it
+/// handles.
 struct Fallback {
     covers: fn(&str) -> bool,
     endpoint: Endpoint,
 }
 
-/// A table of routes, which [`routes!`] makes.
+/// A route table, built with [`routes!`].
 #[derive(Default)]
 pub struct Routes {
     routes: Vec<Route>,
     fallbacks: Vec<Fallback>,
-    /// The routes' parts of the OpenAPI document.
+    /// Functions that generate the OpenAPI descriptions of these routes.
     #[cfg(feature = "openapi")]
     pub descriptions: Vec<fn() -> utoipa::openapi::OpenApi>,
 }
 
 impl Routes {
-    /// Adds a line of [`routes!`].
+    /// Adds a route. [`routes!`] calls this for each of its lines.
     pub fn add<T>(
         &mut self,
         method: Option<Method>,
@@ -106,7 +107,8 @@ impl Routes {
         self.routes.push(Route { method, path, endpoint: Endpoint::new(class, handler) });
     }
 
-    /// Lets `handler` reject the paths without a route for which `covers` is true.
+    /// Adds a fallback `handler`, which rejects requests that match no route. It applies only to
+    /// paths for which the predicate `covers` returns true.
     #[must_use]
     pub fn or_else<T>(mut self, covers: fn(&str) -> bool, handler: impl Handler<T>) -> Self {
         let endpoint = Endpoint::new(Class::default(), handler);
@@ -129,7 +131,7 @@ impl Routes {
         self.routes.iter().map(|route| (route.method.as_ref(), route.path))
     }
 
-    /// Returns the router that serves these routes by the conventions.
+    /// Builds the router that serves these routes through the common middleware.
     pub(crate) fn into_router(self, state: ApiState, conventions: Conventions) -> Router {
         let state = Arc::new(state);
         let conventions = Arc::new(conventions);
@@ -180,7 +182,7 @@ impl FromIterator<Self> for Routes {
     }
 }
 
-/// An endpoint of a running node.
+/// An endpoint together with the shared state and middleware needed to serve it.
 struct Served {
     endpoint: Endpoint,
     state: Arc<ApiState>,
@@ -194,14 +196,14 @@ impl Served {
     }
 }
 
-/// Answers requests for a path that no route matches. Callers without a valid token get 401, as on
+/// Handles requests for a path that no route matches. Callers without a valid token get 401, as on
 /// all other paths.
 async fn unknown_path(_: Api) -> ApiError {
     ApiError::unknown_route()
 }
 
-/// Answers 405 to a method that the path does not support. The `Api` extractor checks the token
-/// first.
+/// Responds with 405 to a method that the path does not support. The `Api` extractor checks the
+/// token first.
 async fn unknown_method(_: Api) -> ApiError {
     ApiError::method_not_allowed()
 }

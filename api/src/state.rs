@@ -1,5 +1,5 @@
-//! The state shared by all handlers, and [`Api`], the handle through which a handler acts with its
-//! caller's grants.
+//! The state shared by all handlers. Handlers access the node through [`Api`], which enforces the
+//! caller's grants (permissions).
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -19,9 +19,9 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
 
 use crate::error::{ApiError, decided};
-use crate::http::access::{Caller, GuardedRegistry, Subject};
+use crate::http::access::{GuardedRegistry, Principal, Subject};
 use crate::http::budget::Accounts;
-use crate::http::conventions::{record_makeshift, record_read};
+use crate::http::conventions::{record_read, record_stale_fallback};
 use crate::http::extract::{BodyLimit, LINEARIZABLE_READ, STALE_READ};
 use crate::http::in_flight::InFlight;
 use crate::http::in_use::InUse;
@@ -30,8 +30,8 @@ use crate::registry::{
     Check, CheckName, ClusterStatus, Consistency, Health, Registry, Unavailable,
 };
 
-/// Maximum wait for a linearizable read before falling back to a stale read. Kept short because
-/// some clients of other registries time out after a few seconds.
+/// Maximum time to wait for a linearizable read before falling back to a stale read. It is short
+/// because some clients written for other registries time out after a few seconds.
 const LEADER_WAIT: Duration = Duration::from_secs(1);
 
 /// The state shared by all requests.
@@ -41,7 +41,8 @@ pub struct ApiState {
     registry: Arc<dyn Registry>,
     pub options: ApiOptions,
     pub(crate) accounts: Accounts,
-    /// The caches of other modules, one per type. See [`Self::cache`].
+    /// A type map in which other modules store their caches. [`Self::cache`] looks up a cache by
+    /// its Rust type.
     caches: Mutex<Extensions>,
     /// A semaphore with one permit, so that the node sends only one backup at a time.
     pub backup_slot: Arc<Semaphore>,
@@ -72,24 +73,26 @@ impl ApiState {
         self.cache_with(T::default)
     }
 
-    /// Like [`Self::cache`], for a type that `make` creates. `make` must not look up a cache.
+    /// Like [`Self::cache`], but creates the cache with `make`. `make` must not look up another
+    /// cache, which would deadlock.
     pub fn cache_with<T: Send + Sync + 'static>(&self, make: impl FnOnce() -> T) -> Arc<T> {
         self.caches.lock().get_or_insert_with(|| Arc::new(make())).clone()
     }
 
-    /// Returns what health checks ask the node, for which they need no grant.
+    /// Returns the interface for querying this node's health. Health checks need no permissions to
+    /// use it.
     pub fn node(&self) -> &dyn Health {
         &*self.registry
     }
 
-    /// Checks whether the node answers stale reads. Needs no grant, since it reveals no data.
+    /// Checks whether the node can serve stale reads. Needs no grant, since it reveals no data.
     pub async fn check_stale_reads(&self) -> Check {
         let read = self.registry.read(Consistency::Stale, None).await;
         Check::new(CheckName::State, read.map(drop))
     }
 
     /// Authenticates a request and returns an [`Api`] handle with the caller's grants. Fails if the
-    /// request's token is not valid, or has too many connections or too much in flight.
+    /// request's token is not valid, or has too many connections or too many bytes in flight.
     pub fn on_behalf_of(
         self: &Arc<Self>,
         headers: &HeaderMap,
@@ -97,14 +100,15 @@ impl ApiState {
     ) -> Result<Api, ApiError> {
         let access = self.registry.access();
         let caller =
-            Caller::of(headers, extensions, &self.options, access).map_err(|rejected| {
-                // After a restart, a node does not know the newest tokens until it has caught up. The
-                // token may be valid, so answer `not-ready`, which clients retry, instead of 401.
+            Principal::of(headers, extensions, &self.options, access).map_err(|rejected| {
+                // After a restart, a node does not know the newest tokens until it has caught up.
+                // The token may be valid, so return `not-ready`, which clients retry, instead of
+                // 401.
                 let is_behind =
                     rejected.status() == StatusCode::UNAUTHORIZED && !self.registry.is_ready();
                 sometimes!(is_behind, "a node that was not ready did not know a token");
                 let why =
-                    "this node is not ready, and may not know this token yet; use another one";
+                    "this node is not ready, and may not know this token yet; use another node";
                 if is_behind { ApiError::not_ready(why).in_place_of(rejected) } else { rejected }
             })?;
         let registry = GuardedRegistry::new(self.registry.clone(), caller, &self.accounts);
@@ -119,8 +123,9 @@ impl ApiState {
     }
 }
 
-/// A handler's access to the node, limited to the caller's grants. Handlers list this extractor
-/// first, so that a request with a wrong token is rejected before anything else in it is validated.
+/// An extractor through which a handler accesses the node with the caller's permissions. Handlers
+/// list this extractor first, so that a wrong token is rejected before the rest of the request is
+/// validated.
 #[derive(Clone)]
 pub struct Api {
     pub registry: GuardedRegistry,
@@ -147,8 +152,8 @@ impl FromRequestParts<Arc<ApiState>> for Api {
 }
 
 impl Api {
-    /// Returns a version of the state, after checking that the caller may read `subject`. Also
-    /// records the version's revision for the response's `Roster-Revision` header.
+    /// Checks that the caller may read `subject`, and returns a snapshot of the replicated state.
+    /// Also records the snapshot's revision for the `Roster-Revision` response header.
     pub fn read<'a>(
         &'a self,
         subject: impl Into<Subject<'a>>,
@@ -163,14 +168,16 @@ impl Api {
         reading: ReadParams,
     ) -> Result<Arc<Version>, ApiError> {
         let version = self.registry.read(subject, reading).await?;
-        // What a handler makes of the state may be costly.
-        self.registry.budget.take_turn().await;
+        // Yield first, because the handler may do expensive work with the state.
+        self.registry.budget.yield_to_others().await;
         record_read(&version, reading.consistency);
         Ok(version)
     }
 
-    /// Returns the cluster's status for a decision that concerns all members. Fails without a leader:
-    /// a node that has just joined or returned knows none of them, or not all.
+    /// Returns the cluster's status with an up-to-date member list.
+    ///
+    /// A node that has just joined or reconnected may have an incomplete list. This method
+    /// therefore performs a linearizable read first, and fails if there is no leader.
     pub(crate) async fn current_cluster(&self) -> Result<ClusterStatus, ApiError> {
         self.registry.read(Subject::Node, LINEARIZABLE_READ).await?;
         Ok(self.registry.cluster().await)
@@ -184,8 +191,11 @@ impl Api {
         decided(self.registry.propose(command).await?)
     }
 
-    /// Waits for changes by `work`, but fails if this node is or gets out of touch with the leader: the
-    /// others may be going on without it. A caller that has asked for stale data does not mind that.
+    /// Runs `work`, a future that waits for changes.
+    ///
+    /// Fails if this node's lease from the leader is missing or expires during the wait. A node
+    /// without a lease could miss changes made by the rest of the cluster. Stale reads do not
+    /// require a lease.
     pub(crate) async fn while_lease_held<T>(
         &self,
         consistency: Consistency,
@@ -202,15 +212,16 @@ impl Api {
                 () = subscribers.wait_for_lease(false) => {}
             }
         }
-        sometimes!("a node that was out of touch refused to wait for changes");
-        let why = "this node is out of touch with the leader, so it may miss changes";
+        sometimes!("a node without a lease refused to wait for changes");
+        let why = "this node has lost contact with the leader, so it may miss changes";
         Err(ApiError::of_read(Unavailable::NoLeader(why.into())))
     }
 
     /// Tries a linearizable read, and falls back to a stale read if that fails or takes longer than
-    /// a second. Clients of other registries cannot ask for stale reads, and an old list is
-    /// more useful to them than an error. The header `Roster-Consistency` reports which kind of
-    /// read was used.
+    /// a second. The `Roster-Consistency` header reports which kind of read was used.
+    ///
+    /// This is for clients that use another registry's protocol. They cannot ask for stale reads,
+    /// and stale data is more useful to them than an error.
     pub async fn read_even_without_leader(
         &self,
         subject: Subject<'_>,
@@ -221,7 +232,7 @@ impl Api {
                 sometimes!("a client of another registry got a stale response");
                 let version = self.read(subject, STALE_READ).await?;
                 if self.registry.leader().is_none() {
-                    record_makeshift();
+                    record_stale_fallback();
                 }
                 Ok(version)
             }

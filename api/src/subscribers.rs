@@ -1,10 +1,11 @@
-//! The clients that follow the instances of apps at this node, and the revisions that they are known
-//! to have. Nothing of this is in the log. A drain asks the [`Subscribers`] of all nodes.
+//! Tracks the clients that subscribe to apps through this node, and the revision that each one is
+//! known to have received. None of this is replicated, so a drain queries the [`Subscribers`] of
+//! every node.
 //!
-//! A subscriber with an id acknowledges, but only when a drain asks it to. So a change costs its
-//! watch one store of a number, and no request.
+//! Subscribers that have an id can acknowledge changes, but do so only when a drain asks them to.
+//! Outside a drain, tracking a delivered change costs one atomic store and no extra request.
 //!
-//! ARCHITECTURE.md has the rules of the [`LEASE`].
+//! ARCHITECTURE.md describes the rules for a subscriber's [`LEASE`].
 
 mod callers;
 
@@ -13,14 +14,15 @@ use std::mem::replace;
 use std::net::IpAddr;
 use std::ops::Bound::{self, Excluded, Included};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use callers::{Callers, known_to_all};
+use callers::{Callers, confirmed_by_all};
 use parking_lot::{Mutex, MutexGuard};
 use roster_probes::limit;
 use roster_registry::access::Readable;
 use roster_registry::names::{AppName, InstanceId, NodeId, Revision, TokenName};
+use roster_util::weak_map::WeakMap;
 use roster_wire::query::LIMIT_MAX;
 use roster_wire::subscriber::{
     CALLERS_RETURN_WITHIN, CallerBody, LEASE, STALLED_AFTER, SubscriberView,
@@ -30,40 +32,53 @@ use tokio::sync::{Notify, watch};
 use tokio::task::yield_now;
 use tokio::time::Instant;
 
-/// Maximum memory of one token's subscribers without a connection, in bytes: enough for 30,000 usual
-/// ones. Further ones are forgotten at once. Those with a connection count as watches.
+/// Per-token memory limit in bytes for remembering disconnected subscribers, enough for about
+/// 30,000 of them. Beyond the limit, a subscriber is forgotten as soon as it disconnects. Connected
+/// subscribers count against the token's watch quota instead.
 const ABSENT_BYTES_MAX: usize = 16 << 20;
 
-/// Memory of a subscriber without its names, and of each app that it follows, in bytes.
+/// Estimated memory of a subscriber in bytes, excluding the names that it stores.
 const SUBSCRIBER_BYTES: usize = 384;
-const FOLLOWED_BYTES: usize = 96;
 
-/// Maximum number of subscribers in a report for a drain. It asks many times a second, and must keep
-/// the reports of all nodes in the memory that a watch may take.
+/// Estimated memory per app that a subscriber watches, in bytes, excluding the app's name.
+const WATCHED_APP_BYTES: usize = 96;
+
+/// Maximum number of lagging subscribers in one node's report.
+///
+/// A drain request takes instances out of service, and collects these reports while it waits for
+/// subscribers to catch up. The limit is low for two reasons. First, the request polls the nodes
+/// many times a second. Second, the request is charged the same quota as one watch, so all reports
+/// together must fit into the memory allowed for one watch.
 const LAGGING_MAX: usize = 32;
 
-/// Maximum number of dependencies in a report.
+/// Maximum number of app-to-app dependencies in one node's report.
 const DEPENDENCIES_MAX: usize = 10_000;
 
-/// Number of subscribers that a report looks at before other tasks of the thread get a turn.
-const VISITED_AT_ONCE: usize = 512;
+/// Number of subscribers that a scan visits before it yields to other tasks.
+const VISITS_PER_YIELD: usize = 512;
 
-/// An acknowledgement sets the settling times of the newest watches with its name, until they have this
-/// many apps.
+/// Limits the number of apps that the node processes for one acknowledgement from a subscriber.
+///
+/// A subscriber, such as an agent, can relay changes to its own clients. It then reports how long
+/// those clients need to act on a change to each app. The node stores these durations in each of
+/// the subscriber's watches, starting with the newest watch. The node counts the apps in each
+/// watch, and stops when the total reaches this limit.
 const RELAYED_APPS_MAX: usize = 4_000;
 
-/// What a subscriber that has left has acknowledged: it will never use an instance again.
+/// A sentinel revision, recorded as the acknowledgement of a subscriber that has unsubscribed. Such
+/// a subscriber no longer sends requests to any instance, so it is treated as always up to date.
 pub(crate) const LEFT: Revision = Revision(u64::MAX);
 
-/// The way in which a subscriber follows apps.
+/// The properties of a protocol that subscribers use to watch apps.
 #[derive(Clone, Copy, Debug)]
 pub struct Protocol {
     pub name: &'static str,
-    /// Time for which a subscriber without a connection is expected back.
+    /// How long a disconnected subscriber is remembered while it is expected to reconnect.
     pub expected_back_within: Duration,
-    /// Time that its clients need to act on a change, unless they acknowledge or a policy says otherwise.
+    /// How long a client is assumed to need to act on a change. Used for clients that do not
+    /// acknowledge changes. An app's policy can override this default.
     pub settles_in: Duration,
-    /// Tells whether its clients see an app.
+    /// Returns whether an app is visible to clients of this protocol.
     pub shows: fn(&AppName) -> bool,
 }
 
@@ -71,25 +86,26 @@ impl Protocol {
     pub(crate) const WATCH: Self = Self::waiting("watch", Duration::ZERO);
     pub(crate) const LONG_POLL: Self = Self::waiting("long-poll", Duration::from_secs(1));
 
-    /// Returns a protocol whose clients always have a request waiting, and see all apps.
+    /// Describes a protocol in which clients wait for changes by always keeping a watch or long
+    /// poll open. All apps are visible through this protocol.
     pub const fn waiting(name: &'static str, settles_in: Duration) -> Self {
         Self { name, expected_back_within: LEASE, settles_in, shows: |_| true }
     }
 }
 
-/// A subscriber as its request describes it.
+/// A subscriber, as described by its request.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Subscriber {
     pub address: Option<IpAddr>,
-    /// The name of its [`Protocol`].
+    /// The name of the subscriber's [`Protocol`].
     pub protocol: &'static str,
     pub token: Option<TokenName>,
-    /// The name of a subscriber that acknowledges.
+    /// The subscriber's id, if it acknowledges changes.
     pub id: Option<InstanceId>,
-    /// The app that it says it belongs to.
+    /// The app that the subscriber claims to belong to.
     pub app: Option<AppName>,
-    /// The apps that it follows; `None` for all that it may read.
-    pub follows: Option<BTreeSet<AppName>>,
+    /// The apps that the subscriber watches, or `None` for all apps that it may read.
+    pub watched_apps: Option<BTreeSet<AppName>>,
 }
 
 impl Subscriber {
@@ -100,90 +116,114 @@ impl Subscriber {
         }
     }
 
-    /// Returns its keys in [`Table::by_app`].
-    fn followed(&self) -> impl Iterator<Item = Option<AppName>> {
-        let named = self.follows.iter().flatten().cloned().map(Some);
-        named.chain(self.follows.is_none().then_some(None))
+    /// Returns the app keys under which this subscriber is indexed in [`Table::by_app`].
+    fn app_keys(&self) -> impl Iterator<Item = Option<AppName>> {
+        let named = self.watched_apps.iter().flatten().cloned().map(Some);
+        named.chain(self.watched_apps.is_none().then_some(None))
     }
 
-    fn follows_all_of(&self, other: &Self) -> bool {
-        let others = other.follows.as_ref();
-        self.follows.as_ref().is_none_or(|own| others.is_some_and(|it| it.is_subset(own)))
+    fn watches_all_of(&self, other: &Self) -> bool {
+        let others = other.watched_apps.as_ref();
+        self.watched_apps.as_ref().is_none_or(|own| others.is_some_and(|it| it.is_subset(own)))
     }
 
     fn bytes(&self) -> usize {
-        let apps = self.follows.iter().flatten().chain(&self.app);
+        let apps = self.watched_apps.iter().flatten().chain(&self.app);
         let id = self.id.as_ref().map_or(0, |id| id.as_str().len());
-        SUBSCRIBER_BYTES + id + apps.map(|app| FOLLOWED_BYTES + app.as_str().len()).sum::<usize>()
+        SUBSCRIBER_BYTES
+            + id
+            + apps.map(|app| WATCHED_APP_BYTES + app.as_str().len()).sum::<usize>()
     }
 }
 
-/// Identifies a subscriber that acknowledges, on every node. No token can speak for another one's.
+/// The cluster-wide name of a subscriber that acknowledges changes. The name includes the token's
+/// name, so that a client cannot acknowledge on behalf of subscribers that use a different token.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Name {
     pub(crate) token: Option<TokenName>,
     pub(crate) id: InstanceId,
 }
 
-/// What a subscriber is recognized by when it comes back.
+/// The key by which a subscriber is recognized when it reconnects.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Identity {
     Named(Name),
     Unnamed(Arc<Subscriber>),
 }
 
-/// What a node asks all nodes.
+/// A query about subscribers that one node sends to all nodes.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub enum Question {
-    /// The subscribers of an app, whose instances have last changed at this revision.
+pub enum SubscriberQuery {
+    /// Lists the subscribers of an app. The second field is the revision at which the app's
+    /// instances last changed.
     Subscribers(AppName, Revision),
-    /// Those that lack a revision, who are also asked to acknowledge it. Each app comes with its own
-    /// settling time. `elsewhere` lacked the revision on some node the last time, and may have moved
-    /// since. `moved` had acknowledged it on some node.
+    /// Lists the subscribers (watching clients) of `apps` that have not reached `revision`, and
+    /// asks them to acknowledge that revision. Each app is paired with a duration from its policy,
+    /// which says how long clients are given to act on a change.
+    ///
+    /// Subscribers can move between nodes, so the query includes two lists:
+    ///
+    /// - `elsewhere`: subscribers that any node reported as lagging in the previous polling round.
+    ///   The receiving node reports which of them have sent it an acknowledgement of `revision`.
+    /// - `moved`: subscribers that have already acknowledged `revision` to any node. The receiving
+    ///   node also records these acknowledgements.
     Lagging {
         apps: Vec<(AppName, Option<Duration>)>,
         revision: Revision,
         elsewhere: Vec<Name>,
         moved: Vec<Name>,
     },
-    /// The apps that follow each of these apps.
+    /// Lists which apps subscribe to which other apps. Includes only subscriptions to apps that the
+    /// caller may read.
     Dependencies(Readable),
-    /// Passes on an acknowledgement that has come to another node than its watch.
+    /// Forwards an acknowledgement to the node that serves the subscriber's watch. This is needed
+    /// when the subscriber sent the acknowledgement to a different node.
     Acknowledged(Name, Revision, Relayed),
 }
 
-/// What a subscriber says about those to whom it passes changes on.
+/// A subscriber's report about its callers, the downstream clients to which it relays changes.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Relayed {
-    /// The time that they need to act on a change, by its app.
+    /// The time that the callers need to act on a change, keyed by app.
     pub(crate) settling: BTreeMap<String, Duration>,
     pub(crate) callers: Vec<CallerBody>,
 }
 
-/// What became of a [`Question`] to one node.
+/// The outcome of sending a [`SubscriberQuery`] to one node.
 #[derive(Debug)]
-pub enum Asked {
+pub enum QueryOutcome {
     Responded(Report),
-    /// It gave no response, and may have subscribers.
+    /// The node did not respond, and may still have subscribers.
     Silent,
-    /// It has not been in touch with the leader for a lease, so its subscribers have moved.
+    /// The node has been out of contact with the leader for so long that its lease has expired. Its
+    /// subscribers (clients that watch an app) have therefore moved to other nodes.
     Lapsed,
 }
 
-/// One node's response to a [`Question`].
+/// One node's response to a [`SubscriberQuery`].
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct Report {
-    /// The node has just started, so those who followed it before may still be looking for another.
+    /// True if the node has just restarted. The report may then be incomplete, because the node's
+    /// previous subscribers may still be trying to connect to another node.
     pub(crate) is_new: bool,
     pub(crate) subscribers: Vec<Listed>,
-    /// The number of further ones, and whether any of these is not stalled.
+    /// The number of subscribers omitted from `subscribers`.
     pub(crate) omitted: usize,
+    /// True if a drain must also wait for subscribers that were omitted from this report. Stalled
+    /// subscribers, which have stopped acknowledging changes, do not count.
     pub(crate) has_more_to_wait_for: bool,
-    /// Those of `elsewhere` that have acknowledged the revision at this node.
+    /// The subscribers that have acknowledged the requested revision on this node after some node
+    /// reported them as lagging. This can happen when a subscriber moves between nodes.
+    ///
+    /// The query names the subscribers to check, in the `elsewhere` field of
+    /// [`SubscriberQuery::Lagging`].
     pub(crate) acknowledged: Vec<Name>,
-    /// The longest settling time of the app's subscribers that cannot acknowledge, if it has any.
+    /// The time to allow for subscribers that do not send acknowledgements. This is the longest
+    /// time that any of them needs to act on a change. It is `None` if all subscribers send
+    /// acknowledgements.
     pub(crate) settles_in: Option<Duration>,
-    /// The same of the clients behind those that acknowledge, which begins when these have.
+    /// The longest time that any subscriber's downstream clients need to act on a change. This time
+    /// starts once the subscribers themselves have acknowledged the change.
     pub(crate) relays_in: Option<Duration>,
     pub(crate) dependencies: Dependencies,
 }
@@ -193,14 +233,15 @@ pub struct Report {
 pub(crate) struct Listed {
     pub name: Option<Name>,
     pub view: SubscriberView,
-    pub follows_all: bool,
+    pub watches_all: bool,
 }
 
-/// The subscribers for a [`Report`]: the first `limit` that are stalled, and that are not.
+/// Collects the subscribers for a [`Report`]. Keeps up to `limit` stalled subscribers (which have
+/// stopped acknowledging changes) and up to `limit` other subscribers.
 struct Listing {
     limit: usize,
     node: NodeId,
-    /// The revision with which they are compared.
+    /// The revision against which each subscriber's lag is measured.
     changed: Revision,
     now: Instant,
     waited_for: Vec<Listed>,
@@ -215,7 +256,8 @@ impl Listing {
         Self { limit, node, changed, now, waited_for, stalled, count, has_more_to_wait_for }
     }
 
-    /// Adds a subscriber, or one of its callers.
+    /// Adds the subscriber `entry` to the listing. If `caller` is given, adds `caller` instead. A
+    /// caller is a client that receives its updates through the subscriber.
     fn add(&mut self, entry: &Entry, caller: Option<&CallerBody>) {
         let is_stalled = entry.is_stalled(self.now) || caller.is_some_and(|it| it.stalled);
         let list = if is_stalled { &mut self.stalled } else { &mut self.waited_for };
@@ -231,7 +273,7 @@ impl Listing {
         self.count += 1;
     }
 
-    /// Names the first `limit` in the report, the stalled ones last.
+    /// Writes up to `limit` subscribers into `report`, with stalled ones last.
     fn finish(self, report: &mut Report) {
         report.subscribers =
             self.waited_for.into_iter().chain(self.stalled).take(self.limit).collect();
@@ -240,10 +282,11 @@ impl Listing {
     }
 }
 
-/// The app that subscribers follow, and the one that they belong to.
+/// A dependency between apps: the app that is watched, and the app that the subscriber belongs to.
 pub(crate) type Edge = (Option<AppName>, Option<AppName>);
 
-/// The number of subscribers, by their token and their edge.
+/// Counts subscribers (clients that watch an app). The counts are grouped first by access token,
+/// and then by a pair of apps: the watched app and the subscriber's own app.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Dependencies(BTreeMap<Option<TokenName>, BTreeMap<Edge, usize>>);
 
@@ -255,14 +298,15 @@ impl Dependencies {
         }
     }
 
-    /// Returns at most [`DEPENDENCIES_MAX`] edges. Only the tokens with the most lose some.
+    /// Returns at most [`DEPENDENCIES_MAX`] edges of the dependency graph. If there are too many,
+    /// edges are dropped from the tokens that have the most, so that every token gets a fair share.
     pub fn fair_share(self) -> impl Iterator<Item = (Option<TokenName>, Edge, usize)> {
         let mut tokens = Vec::from_iter(self.0);
-        let mut room = DEPENDENCIES_MAX;
+        let mut remaining = DEPENDENCIES_MAX;
         tokens.sort_by_key(|(_, edges)| edges.len());
         (1..=tokens.len()).rev().zip(tokens).flat_map(move |(left, (token, edges))| {
-            let share = edges.len().min(room / left);
-            room -= share;
+            let share = edges.len().min(remaining / left);
+            remaining -= share;
             edges.into_iter().take(share).map(move |(edge, count)| (token.clone(), edge, count))
         })
     }
@@ -276,13 +320,15 @@ impl FromIterator<(Option<TokenName>, Edge, usize)> for Dependencies {
     }
 }
 
-/// The subscribers of one node. Clones share them.
+/// The table of one node's subscribers. Clones share the same table.
 #[derive(Clone, Debug)]
 pub struct Subscribers {
     table: Arc<Mutex<Table>>,
     holds_lease: watch::Sender<bool>,
-    /// Until then, subscribers of an earlier process of this node may be looking for another one. It
-    /// is not in the table, whose lock Raft's threads must not wait for.
+    /// The end of the grace period after a restart. Until then, clients that were watching through
+    /// this node before the restart may still be reconnecting to another node.
+    ///
+    /// This value is stored outside `table` so that the Raft threads never wait for that mutex.
     new_until: Arc<Mutex<Instant>>,
 }
 
@@ -294,9 +340,10 @@ impl Default for Subscribers {
 }
 
 impl Subscribers {
-    /// Records whether this node is in touch with the leader. While it is not, it serves only the
-    /// watches and long polls that have asked for stale data.
-    pub fn set_lease_expiry(&self, holds_lease: bool) {
+    /// Records whether this node holds a lease from the leader. The node renews the lease by
+    /// contacting the leader regularly. Without the lease, the node serves a watch or long poll
+    /// only if the client allows stale data.
+    pub fn set_holds_lease(&self, holds_lease: bool) {
         self.holds_lease.send_if_modified(|was| replace(was, holds_lease) != holds_lease);
     }
 
@@ -304,26 +351,36 @@ impl Subscribers {
         *self.holds_lease.borrow()
     }
 
-    /// Waits until this node is in touch with the leader, or until it is not.
+    /// Waits until this node acquires or loses its node lease. Resolves once [`Self::holds_lease`]
+    /// equals the argument.
     pub(crate) fn wait_for_lease(&self, holds_lease: bool) -> impl Future<Output = ()> + use<> {
         let sender = self.holds_lease.clone();
         async move { drop(sender.subscribe().wait_for(|is| *is == holds_lease).await) }
     }
 
-    /// Records that no earlier process of this node has been in touch with the leader for this long.
-    pub fn were_last_served(&self, ago: Duration) {
+    /// Shortens the grace period that follows a restart of this node. The grace period gives the
+    /// node's former subscribers (watching clients) time to connect to another node. Requests to
+    /// drain an instance wait until the period ends.
+    ///
+    /// The period counts from the node's last check-in with the leader before the restart. At least
+    /// the duration `ago` has passed since that check-in.
+    pub fn record_previous_check_in(&self, ago: Duration) {
         let mut new_until = self.new_until.lock();
         *new_until = (Instant::now() + LEASE.saturating_sub(ago)).min(*new_until);
     }
 
-    /// Returns the number of subscribers that are stalled. Looks at all of them.
+    /// Returns the number of stalled subscribers. Scans the whole table.
     pub fn stalled(&self) -> usize {
         let now = Instant::now();
         self.table().entries.values().filter(|entry| entry.is_stalled(now)).count()
     }
 
-    /// Records a subscriber until some time after the subscription is dropped. It takes the place of
-    /// an equal one that is expected back, unless that follows further apps: it may have several watches.
+    /// Adds an entry for a subscriber (a client that watches apps). The entry remains for a while
+    /// after the returned subscription is dropped, in case the subscriber reconnects.
+    ///
+    /// If the subscriber already has an entry from a disconnected watch, the old entry is replaced.
+    /// However, the old entry is kept if it covers apps that the new entry does not, because a
+    /// subscriber may run several watches.
     pub(crate) fn subscribe(
         &self,
         subscriber: Subscriber,
@@ -334,19 +391,20 @@ impl Subscribers {
         let mut entry = Entry::new(subscriber, protocol, readable, progress.clone());
         let mut table = self.table();
         let identity = entry.subscriber.identity();
-        // Only an acknowledgement replaces its callers, and it may end before it sends one.
+        // Inherit the callers of the previous watch. Only an acknowledgement updates them, and this
+        // watch may end before the subscriber sends one.
         let earlier = table.numbers_of(&identity).next();
         entry.callers = earlier.and_then(|number| table.entries[&number].callers.clone());
         let is_replaced = |number: &u64| {
             let earlier = &table.entries[number];
-            earlier.absence.is_some() && entry.subscriber.follows_all_of(&earlier.subscriber)
+            earlier.absence.is_some() && entry.subscriber.watches_all_of(&earlier.subscriber)
         };
-        // Several without a name may be equal.
+        // Several unnamed subscribers can have the same identity, so replace at most one of them.
         let count = if entry.subscriber.id.is_some() { usize::MAX } else { 1 };
         let replaced = Vec::from_iter(table.numbers_of(&identity).filter(is_replaced).take(count));
         replaced.into_iter().for_each(|number| table.remove(number));
         let number = table.insert(entry);
-        Subscription { subscribers: self.clone(), number, progress, responded: Revision(0) }
+        Subscription { subscribers: self.clone(), number, progress, response_revision: Revision(0) }
     }
 
     /// Records an acknowledgement, and returns whether its subscriber is connected to this node.
@@ -354,22 +412,23 @@ impl Subscribers {
         self.table().acknowledge(name, revision, Some(relayed))
     }
 
-    /// Answers a question, as the node `node`. Yields after each few subscribers.
-    pub async fn report(&self, node: NodeId, question: &Question) -> Report {
+    /// Executes `query` against this node's subscribers, yielding regularly. `node` is this node's
+    /// id.
+    pub async fn report(&self, node: NodeId, query: &SubscriberQuery) -> Report {
         let mut scan = Scan { subscribers: self, visited: 0 };
         let now = Instant::now();
         let mut report = Report { is_new: now < *self.new_until.lock(), ..Report::default() };
-        match question {
-            Question::Subscribers(app, changed) => {
+        match query {
+            SubscriberQuery::Subscribers(app, changed) => {
                 let mut all = Listing::new(LIMIT_MAX, node, *changed, now);
                 let visit = |_, entry: &mut Entry| {
                     all.add(entry, None);
                     entry.callers_of(app).iter().for_each(|caller| all.add(entry, Some(caller)));
                 };
-                scan.following(app, visit).await;
+                scan.subscribers_of(app, visit).await;
                 all.finish(&mut report);
             }
-            Question::Lagging { apps, revision, elsewhere, moved } => {
+            SubscriberQuery::Lagging { apps, revision, elsewhere, moved } => {
                 moved.iter().for_each(|name| _ = self.table().acknowledge(name, *revision, None));
                 let mut lagging = Listing::new(limit!(LAGGING_MAX), node, *revision, now);
                 let mut seen = BTreeSet::new();
@@ -381,37 +440,38 @@ impl Subscribers {
                         report.settles_in = report.settles_in.max(or_own(usual));
                         report.relays_in =
                             report.relays_in.max(or_own(entry.settling.get(app).copied()));
-                        let is_lagging = entry.known_of(app) < *revision;
+                        let is_lagging = entry.confirmed_for(app) < *revision;
                         if is_lagging && seen.insert(number) {
-                            entry.ask(*revision, now);
+                            entry.request_ack(*revision, now);
                             lagging.add(entry, None);
                         }
                         for caller in entry.callers_of(app) {
                             if (is_lagging || caller.stalled)
-                                && caller.known(entry.responded()) < *revision
+                                && caller.effective_revision(entry.own_confirmed()) < *revision
                             {
                                 lagging.add(entry, Some(caller));
                             }
                         }
                     };
-                    scan.following(app, visit).await;
+                    scan.subscribers_of(app, visit).await;
                 }
                 lagging.finish(&mut report);
                 let has_acknowledged = |name: &&Name| {
                     let table = self.table();
                     let identity = Identity::Named((*name).clone());
                     let mut numbers = table.numbers_of(&identity);
-                    numbers.any(|number| table.entries[&number].known() >= *revision)
+                    numbers.any(|number| table.entries[&number].confirmed() >= *revision)
                 };
                 report.acknowledged = elsewhere.iter().filter(has_acknowledged).cloned().collect();
             }
-            Question::Dependencies(readable) => {
+            SubscriberQuery::Dependencies(readable) => {
                 let mut all = Dependencies::default();
                 let visit = |(to, _): &Key, entry: &mut Entry| {
                     if to.as_ref().map_or(readable.is_all(), |app| readable.covers(app.as_str())) {
                         let Subscriber { token, app, .. } = &*entry.subscriber;
                         all.add(token.clone(), (to.clone(), app.clone()), 1);
-                        // A watch that has ended has the same callers as the one that follows it.
+                        // Skip the callers of a disconnected watch, because its successor has the
+                        // same ones.
                         let to_app = to.as_ref().filter(|_| entry.absence.is_none());
                         for caller in to_app.into_iter().flat_map(|to| entry.callers_of(to)) {
                             let from = caller.app.as_ref().and_then(|it| it.parse().ok());
@@ -422,14 +482,14 @@ impl Subscribers {
                 scan.range(Bound::Unbounded, Bound::Unbounded, visit).await;
                 report.dependencies = all.fair_share().collect();
             }
-            Question::Acknowledged(name, revision, relayed) => {
+            SubscriberQuery::Acknowledged(name, revision, relayed) => {
                 self.table().acknowledge(name, *revision, Some(relayed));
             }
         }
         report
     }
 
-    /// Returns the table, without those who did not come back in time.
+    /// Locks the table and removes the subscribers that did not reconnect in time.
     fn table(&self) -> MutexGuard<'_, Table> {
         let mut table = self.table.lock();
         let now = Instant::now();
@@ -444,16 +504,17 @@ impl Subscribers {
 /// A key of [`Table::by_app`].
 type Key = (Option<AppName>, u64);
 
-/// A walk through the table in steps, without those that have left. A subscriber that comes back
-/// meanwhile gets a later key, so it is seen at least once.
+/// An incremental scan of the subscriber table, which skips entries that have unsubscribed. A
+/// subscriber that reconnects during the scan is reinserted under a higher key, so the scan does
+/// not miss it.
 struct Scan<'a> {
     subscribers: &'a Subscribers,
-    /// The number of keys since the last yield.
+    /// The number of keys visited since the last yield.
     visited: usize,
 }
 
 impl Scan<'_> {
-    async fn following(&mut self, app: &AppName, mut visit: impl FnMut(u64, &mut Entry)) {
+    async fn subscribers_of(&mut self, app: &AppName, mut visit: impl FnMut(u64, &mut Entry)) {
         for key in [Some(app.clone()), None] {
             let from = Included((key.clone(), 0));
             let to = Included((key, u64::MAX));
@@ -478,13 +539,14 @@ impl Scan<'_> {
             yield_now().await;
         }
         self.visited += 1;
-        if self.visited >= limit!(VISITED_AT_ONCE) {
+        if self.visited >= limit!(VISITS_PER_YIELD) {
             self.visited = 0;
             yield_now().await;
         }
     }
 
-    /// Returns the last key that it has visited, if the step ends before the range does.
+    /// Visits entries in `range` until it is time to yield. Returns the last key visited, or `None`
+    /// if the range is exhausted.
     fn step(
         &mut self,
         range: (Bound<&Key>, Bound<&Key>),
@@ -492,12 +554,12 @@ impl Scan<'_> {
     ) -> Option<Key> {
         let Table { by_app, entries, .. } = &mut *self.subscribers.table();
         for key in by_app.range::<Key, _>(range) {
-            if let Some(entry) = entries.get_mut(&key.1).filter(|it| it.known() != LEFT) {
+            if let Some(entry) = entries.get_mut(&key.1).filter(|it| it.confirmed() != LEFT) {
                 visit(key, entry);
                 self.visited += entry.callers.as_ref().map_or(0, |callers| callers.count);
             }
             self.visited += 1;
-            if self.visited >= limit!(VISITED_AT_ONCE) {
+            if self.visited >= limit!(VISITS_PER_YIELD) {
                 self.visited = 0;
                 return Some(key.clone());
             }
@@ -506,41 +568,45 @@ impl Scan<'_> {
     }
 }
 
-/// A request's entry among the [`Subscribers`].
+/// A guard for a request's entry in [`Subscribers`]. Dropping it marks the subscriber as
+/// disconnected.
 pub struct Subscription {
     subscribers: Subscribers,
     number: u64,
     pub(crate) progress: Arc<Progress>,
-    responded: Revision,
+    response_revision: Revision,
 }
 
 impl Subscription {
-    /// Ends the request of a subscriber that polls, with a response as of `revision`.
-    pub fn responded(mut self, revision: Revision) {
-        self.responded = revision;
+    /// Ends a subscriber's poll request. Records that the response includes all changes up to
+    /// `revision`.
+    pub fn finish_at(mut self, revision: Revision) {
+        self.response_revision = revision;
     }
 }
 
 impl Drop for Subscription {
     fn drop(&mut self) {
-        self.subscribers.table().expect_back(self.number, self.responded);
+        self.subscribers.table().expect_back(self.number, self.response_revision);
     }
 }
 
-/// The part of an entry that its request uses without a lock.
+/// Tracks which changes have been delivered to a subscriber. The request handler can update this
+/// without locking the subscriber table.
 #[derive(Debug, Default)]
 pub(crate) struct Progress {
     reached: AtomicU64,
-    /// The highest revisions that the subscriber was asked to acknowledge, and that it has.
-    asked: AtomicU64,
+    /// The highest revision that the subscriber was asked to acknowledge.
+    requested: AtomicU64,
+    /// The highest revision that the subscriber has acknowledged.
     acknowledged: AtomicU64,
-    /// Tells a watch to ask its subscriber for an acknowledgement.
-    pub ask: Notify,
+    /// Wakes the watch so that it asks its subscriber for an acknowledgement.
+    pub ack_needed: Notify,
 }
 
 impl Progress {
-    /// Records that a watch has sent all changes up to `revision`, or that none of them changes what
-    /// a long poll's client already has.
+    /// Records that the subscriber is up to date at `revision`: either its watch has sent all
+    /// changes up to that revision, or none of them affects the result of its long poll.
     pub fn reach(&self, revision: Revision) {
         self.reached.store(revision.0, Ordering::Relaxed);
     }
@@ -549,9 +615,9 @@ impl Progress {
         Revision(self.reached.load(Ordering::Relaxed))
     }
 
-    /// Returns whether the subscriber owes an acknowledgement.
-    pub fn is_asked(&self) -> bool {
-        self.asked.load(Ordering::Relaxed) > self.acknowledged.load(Ordering::Relaxed)
+    /// Returns whether a requested acknowledgement is still outstanding.
+    pub fn is_ack_pending(&self) -> bool {
+        self.requested.load(Ordering::Relaxed) > self.acknowledged.load(Ordering::Relaxed)
     }
 }
 
@@ -561,10 +627,15 @@ struct Entry {
     protocol: Protocol,
     readable: Readable,
     progress: Arc<Progress>,
-    /// The oldest revision that a drain has found it to lack, and when. It may have got it since.
-    lacked: Option<(Revision, Instant)>,
+    /// Set when a drain (taking an instance out of service) finds that this subscriber is lagging.
+    /// Holds the oldest revision that the subscriber had not confirmed, and the time when the lag
+    /// was first noticed. The subscriber may have caught up since then.
+    missing: Option<(Revision, Instant)>,
     absence: Option<Absence>,
-    /// The part of its last [`Relayed::settling`] that is about the apps that it names.
+    /// For each app, how long the subscriber's own clients need to act on a change. The subscriber
+    /// reported these times in its last acknowledgement ([`Relayed::settling`]).
+    ///
+    /// An app is included only if the watch request names it.
     settling: BTreeMap<AppName, Duration>,
     callers: Option<Arc<Callers>>,
 }
@@ -573,8 +644,9 @@ struct Entry {
 struct Absence {
     since: Instant,
     until: Instant,
-    /// The revision of the response that ended its last request; 0 for none.
-    responded: Revision,
+    /// The revision in the last response to the subscriber, or 0 if its last request got no
+    /// response.
+    response_revision: Revision,
 }
 
 impl Entry {
@@ -590,80 +662,96 @@ impl Entry {
             protocol,
             readable,
             progress,
-            lacked: None,
+            missing: None,
             absence: None,
             settling: BTreeMap::new(),
             callers: None,
         }
     }
 
-    /// Returns the revision up to which the subscriber and its callers are known to have all changes.
-    fn known(&self) -> Revision {
+    /// Returns the revision up to which the subscriber and its downstream clients are known to have
+    /// received all changes.
+    fn confirmed(&self) -> Revision {
         if self.subscriber.id.is_some() {
             return Revision(self.progress.acknowledged.load(Ordering::Relaxed));
         }
-        self.progress.reached().max(self.absence.map(|it| it.responded).unwrap_or_default())
+        self.progress.reached().max(self.absence.map(|it| it.response_revision).unwrap_or_default())
     }
 
-    /// Returns the same for the subscriber alone.
-    fn responded(&self) -> Revision {
-        self.known().max(self.callers.as_ref().map(|it| it.revision).unwrap_or_default())
+    /// Returns the revision up to which the subscriber itself is known to have received all
+    /// changes, ignoring its downstream clients.
+    fn own_confirmed(&self) -> Revision {
+        self.confirmed().max(self.callers.as_ref().map(|it| it.revision).unwrap_or_default())
     }
 
-    /// Returns the same for one app, so that a caller which lags holds no drain of another.
-    fn known_of(&self, app: &AppName) -> Revision {
-        let of_callers = self.callers.as_ref().map(|it| known_to_all(it.revision, it.of(app)));
-        self.known().max(of_callers.unwrap_or_default())
+    /// Returns the revision up to which the subscriber and its downstream clients are known to have
+    /// received all changes. Ignores downstream clients that do not watch `app`, so that a lagging
+    /// client does not delay drains in unrelated apps.
+    fn confirmed_for(&self, app: &AppName) -> Revision {
+        let of_callers = self.callers.as_ref().map(|it| confirmed_by_all(it.revision, it.of(app)));
+        self.confirmed().max(of_callers.unwrap_or_default())
     }
 
     fn callers_of(&self, app: &AppName) -> &[CallerBody] {
         self.callers.as_ref().map_or(&[], |callers| callers.of(app))
     }
 
-    /// Only the apps of its callers wait longer for it than its protocol says.
+    /// Returns whether to keep waiting for this subscriber while draining instances of `app`.
+    ///
+    /// A disconnected subscriber is normally waited for only until its protocol's reconnect timeout
+    /// expires. If the subscriber has downstream clients that watch `app`, the wait continues past
+    /// that timeout.
     fn is_expected_for(&self, app: &AppName) -> bool {
         let within = self.protocol.expected_back_within;
         self.absence
             .is_none_or(|it| it.since.elapsed() < within || !self.callers_of(app).is_empty())
     }
 
-    /// While only its callers lack a change, it is asked again each second, and this is its last response.
-    fn lacks_since(&self) -> Option<Instant> {
-        let (revision, since) = self.lacked.filter(|(revision, _)| self.known() < *revision)?;
+    /// Returns the time at which the subscriber started lagging, or `None` if it has caught up.
+    ///
+    /// A subscriber may be up to date itself while its downstream clients still lag. In that case,
+    /// the subscriber is asked for an acknowledgement every second, and each acknowledgement resets
+    /// the returned time. This keeps a responsive subscriber from being treated as stalled.
+    fn lagging_since(&self) -> Option<Instant> {
+        let (revision, since) =
+            self.missing.filter(|(revision, _)| self.confirmed() < *revision)?;
         let response = self.callers.as_ref().filter(|it| it.revision >= revision);
-        Some(response.map_or(since, |it| it.told_at.max(since)))
+        Some(response.map_or(since, |it| it.acknowledged_at.max(since)))
     }
 
-    /// One that is away is not stalled: it is expected back, or forgotten.
+    /// Returns whether the subscriber has left a change unacknowledged for too long. A disconnected
+    /// subscriber is never stalled: it either reconnects or is forgotten.
     fn is_stalled(&self, now: Instant) -> bool {
-        self.absence.is_none() && self.lacks_since().is_some_and(|it| now >= it + STALLED_AFTER)
+        self.absence.is_none() && self.lagging_since().is_some_and(|it| now >= it + STALLED_AFTER)
     }
 
-    /// Records that it lacks `revision`, and asks for an acknowledgement once the watch has sent that.
-    fn ask(&mut self, revision: Revision, now: Instant) {
-        if self.lacks_since().is_none() {
-            self.lacked = Some((revision, now));
+    /// Marks the subscriber as lagging until it has caught up with `revision`. If that revision has
+    /// already been sent, also requests an acknowledgement from the subscriber.
+    fn request_ack(&mut self, revision: Revision, now: Instant) {
+        if self.lagging_since().is_none() {
+            self.missing = Some((revision, now));
         }
-        let Progress { asked, ask, .. } = &*self.progress;
+        let Progress { requested, ack_needed, .. } = &*self.progress;
         let reached = self.progress.reached();
-        let is_new = asked.load(Ordering::Relaxed) < revision.0;
+        let is_new = requested.load(Ordering::Relaxed) < revision.0;
         if self.subscriber.id.is_some() && reached >= revision && is_new {
-            asked.store(reached.0, Ordering::Relaxed);
-            ask.notify_one();
+            requested.store(reached.0, Ordering::Relaxed);
+            ack_needed.notify_one();
         }
     }
 
-    /// Returns the revision up to which it has all changes, as far as anything shows.
+    /// Returns the best estimate of the revision up to which the subscriber has all changes,
+    /// including changes that were sent but not acknowledged.
     fn presumed(&self) -> Revision {
-        let sent = self.responded().max(self.progress.reached());
-        match self.lacked.filter(|(revision, _)| self.responded() < *revision) {
-            Some((lacked, _)) => sent.min(Revision(lacked.0.saturating_sub(1))),
+        let sent = self.own_confirmed().max(self.progress.reached());
+        match self.missing.filter(|(revision, _)| self.own_confirmed() < *revision) {
+            Some((missing, _)) => sent.min(Revision(missing.0.saturating_sub(1))),
             None => sent,
         }
     }
 
     fn listed(&self, node: NodeId, changed: Revision, now: Instant) -> Listed {
-        let Subscriber { address, protocol, token, id, app, follows } = &*self.subscriber;
+        let Subscriber { address, protocol, token, id, app, watched_apps } = &*self.subscriber;
         let view = SubscriberView {
             app: app.as_ref().map(ToString::to_string),
             id: id.as_ref().map(ToString::to_string),
@@ -673,19 +761,22 @@ impl Entry {
             node: node.to_string(),
             connected: self.absence.is_none(),
             stalled: self.is_stalled(now),
-            revision: Some(self.responded()).filter(|known| known.0 > 0),
+            revision: Some(self.own_confirmed()).filter(|revision| revision.0 > 0),
             behind: Some(self.presumed().0)
                 .filter(|has| *has > 0)
                 .map(|has| changed.0.saturating_sub(has)),
             detail: None,
         };
         let name = id.clone().map(|id| Name { token: token.clone(), id });
-        Listed { name, view, follows_all: follows.is_none() }
+        Listed { name, view, watches_all: watched_apps.is_none() }
     }
 
-    /// Describes a caller, which is never better off than its subscriber, the entry's `own`.
+    /// Returns the status of a client that receives its updates through this subscriber, such as an
+    /// agent's xDS client. `own` is the status of the subscriber itself. If the subscriber is
+    /// disconnected or stalled, the client is also reported as disconnected or stalled.
     fn listed_caller(&self, own: Listed, caller: &CallerBody, changed: Revision) -> Listed {
-        let known = Some(caller.known(self.responded())).filter(|known| known.0 > 0);
+        let confirmed = Some(caller.effective_revision(self.own_confirmed()))
+            .filter(|confirmed| confirmed.0 > 0);
         let view = SubscriberView {
             app: caller.app.clone(),
             id: Some(caller.id.clone()),
@@ -693,9 +784,9 @@ impl Entry {
             protocol: caller.protocol.clone(),
             connected: caller.connected && own.view.connected,
             stalled: caller.stalled || own.view.stalled,
-            revision: known,
+            revision: confirmed,
             behind: match caller.revision {
-                Some(_) => known.map(|known| changed.0.saturating_sub(known.0)),
+                Some(_) => confirmed.map(|confirmed| changed.0.saturating_sub(confirmed.0)),
                 None => own.view.behind,
             },
             detail: caller.detail.clone(),
@@ -706,19 +797,22 @@ impl Entry {
     }
 }
 
-/// The entries by their numbers, with indexes.
+/// The subscriber entries, keyed by a sequence number, and their indexes.
 #[derive(Debug, Default)]
 struct Table {
     entries: BTreeMap<u64, Entry>,
     last_number: u64,
-    /// By the app that they follow; under `None`, those that follow all.
+    /// Index by watched app. Subscribers to all apps are listed under `None`.
     by_app: BTreeSet<Key>,
-    /// All that have a name, and the absent ones among the others.
+    /// Index for recognizing a subscriber when it reconnects. A subscriber that sent an id is
+    /// always in this index. Any other subscriber is in the index only while it is disconnected.
     by_identity: BTreeSet<(Identity, u64)>,
-    /// The absent ones.
+    /// Index of disconnected subscribers by the time at which they are forgotten.
     by_deadline: BTreeSet<(Instant, u64)>,
     absent_bytes: BTreeMap<Option<TokenName>, usize>,
-    caller_bytes: BTreeMap<Option<TokenName>, callers::Used>,
+    /// Memory usage in bytes for each access token. Counts the memory used to track clients that
+    /// receive their updates through a subscriber, such as an agent's xDS clients.
+    caller_bytes: WeakMap<Option<TokenName>, AtomicUsize>,
 }
 
 impl Table {
@@ -728,24 +822,24 @@ impl Table {
         let numbers = Vec::from_iter(self.numbers_of(&Identity::Named(name.clone())));
         let listed = relayed.map(|it| &it.callers[..]).unwrap_or_default();
         let callers = (!listed.is_empty() && !numbers.is_empty()).then(|| {
-            self.caller_bytes.retain(|_, used| Arc::strong_count(used) > 1);
-            Callers::new(revision, listed, self.caller_bytes.entry(name.token.clone()).or_default())
+            let used = self.caller_bytes.get_or_insert_with(name.token.clone(), Default::default);
+            Callers::new(revision, listed, &used)
         });
         let callers = callers.flatten().map(Arc::new);
-        let known = known_to_all(revision, listed);
+        let confirmed = confirmed_by_all(revision, listed);
         for number in numbers.into_iter().rev() {
             let Some(entry) = self.entries.get_mut(&number) else { continue };
             if relayed.is_some() {
                 entry.callers.clone_from(&callers);
             }
             if let Some(relayed) = relayed.filter(|_| apps < RELAYED_APPS_MAX) {
-                apps += entry.subscriber.follows.as_ref().map_or(0, BTreeSet::len);
-                let follows = entry.subscriber.follows.iter().flatten();
+                apps += entry.subscriber.watched_apps.as_ref().map_or(0, BTreeSet::len);
+                let watched_apps = entry.subscriber.watched_apps.iter().flatten();
                 let time =
                     |app: &AppName| Some((app.clone(), *relayed.settling.get(app.as_str())?));
-                entry.settling = follows.filter_map(time).collect();
+                entry.settling = watched_apps.filter_map(time).collect();
             }
-            entry.progress.acknowledged.fetch_max(known.0, Ordering::Relaxed);
+            entry.progress.acknowledged.fetch_max(confirmed.0, Ordering::Relaxed);
             is_connected |= entry.absence.is_none();
         }
         is_connected
@@ -754,7 +848,7 @@ impl Table {
     fn insert(&mut self, entry: Entry) -> u64 {
         self.last_number += 1;
         let number = self.last_number;
-        self.by_app.extend(entry.subscriber.followed().map(|app| (app, number)));
+        self.by_app.extend(entry.subscriber.app_keys().map(|app| (app, number)));
         if entry.subscriber.id.is_some() {
             self.by_identity.insert((entry.subscriber.identity(), number));
         }
@@ -762,7 +856,7 @@ impl Table {
         number
     }
 
-    fn expect_back(&mut self, number: u64, responded: Revision) {
+    fn expect_back(&mut self, number: u64, response_revision: Revision) {
         let Some(entry) = self.entries.get_mut(&number) else { return };
         let subscriber = &entry.subscriber;
         let used = self.absent_bytes.entry(subscriber.token.clone()).or_default();
@@ -775,12 +869,12 @@ impl Table {
         let until = since + if entry.callers.is_some() { CALLERS_RETURN_WITHIN } else { usual };
         self.by_identity.insert((subscriber.identity(), number));
         self.by_deadline.insert((until, number));
-        entry.absence = Some(Absence { since, until, responded });
+        entry.absence = Some(Absence { since, until, response_revision });
     }
 
     fn remove(&mut self, number: u64) {
         let Some(Entry { subscriber, absence, .. }) = self.entries.remove(&number) else { return };
-        for app in subscriber.followed() {
+        for app in subscriber.app_keys() {
             self.by_app.remove(&(app, number));
         }
         self.by_identity.remove(&(subscriber.identity(), number));

@@ -1,12 +1,12 @@
 // Calls to the API of the node that served the page, the state of the connection to it, and the caller's token.
 
-/** The base URL of the API: the parent of `/ui/`, also behind a proxy that adds a path prefix. */
+/** The base URL of the API. It is the parent of `/ui/`, so it is correct even if a proxy adds a path prefix. */
 const BASE = new URL('..', document.baseURI);
 
 /** Default timeout of a call in milliseconds. */
 const TIMEOUT = 15_000;
 
-/** Error codes of a linearizable read after which a stale read may still succeed. */
+/** Error codes that make a failed linearizable read worth retrying as a stale read. */
 const STALE_READ_CODES = ['no-leader', 'timeout', 'not-ready'];
 
 /** An error response from the node, or a failure to get any response. */
@@ -30,11 +30,11 @@ export function segment(text) {
 }
 
 /** Encodes the values in a template as path segments: `path\`v1/apps/${app}\`` */
-export function path(texts, ...values) {
-  return texts.reduce((whole, text, index) => whole + segment(values[index - 1]) + text);
+export function path(literals, ...values) {
+  return literals.reduce((whole, text, index) => whole + segment(values[index - 1]) + text);
 }
 
-/** Formats a query string. Leaves out null, false and empty values. A list repeats its key for each item. */
+/** Formats a query string, omitting null, false and empty values. An array produces one parameter per item. */
 function queryString(parameters) {
   const search = new URLSearchParams();
   for (const [key, value] of Object.entries(parameters ?? {})) {
@@ -46,19 +46,19 @@ function queryString(parameters) {
   return text ? `?${text}` : '';
 }
 
-/** The key of the token in the session storage, which the browser empties when the tab is closed. */
+/** The key under which the token is stored in `sessionStorage`, which the browser clears when the tab is closed. */
 const TOKEN_KEY = 'roster-token';
 
-/** The caller: its token, and its name and grants according to the node. */
+/** The signed-in user: their token, and the name and grants that the node reports for it. */
 export const caller = {
   token: storedToken(),
   /** The token's name; null if the node requires no token. */
   name: null,
-  /** Grants such as `read pay-*`; null until the node was asked. */
+  /** Grants such as `read pay-*`; null until they have been fetched from the node. */
   grants: null,
   /** True if the node has rejected a request because the token is missing or not valid. */
   isRejected: false,
-  /** Callback that reopens the current page. Runs when the caller's grants may have changed, and from `reopenPage`. */
+  /** Callback that reopens the page when the user's permissions may have changed. `reopenPage` also calls it. */
   onGrantsStale: () => {},
 };
 
@@ -97,13 +97,13 @@ export async function identify(signal) {
   if (!caller.grants) Object.assign(caller, await call('GET', 'v1/whoami', { signal }));
 }
 
-/** Reopens the current page, and makes it fetch the caller's grants again. */
+/** Clears the user's cached grants (permissions) and renders the current page again, which refetches them. */
 export function reopenPage() {
   caller.grants = null;
   caller.onGrantsStale();
 }
 
-/** Uses another token from now on. Fails if the node does not accept it. */
+/** Switches to another token. Throws if the node does not accept it. */
 export async function signIn(token) {
   Object.assign(caller, await call('GET', 'v1/whoami', { token }), { token, isRejected: false });
   storeToken(token);
@@ -115,23 +115,23 @@ export function signOut() {
   location.reload();
 }
 
-const LEVELS = ['read', 'join', 'operate', 'admin'];
+const ACCESS_LEVELS = ['read', 'join', 'operate', 'admin'];
 
-/** Returns whether the caller has a grant of at least `level` that covers `name`. The name `*` asks for a grant that
- *  covers all names. */
+/** Returns whether the caller has access to `name` at the given `level` or higher. If `name` is `*`, the caller needs
+ *  a grant that covers all names. */
 export function may(level, name = '*') {
   return caller.grants?.some((grant) => {
-    const [given, pattern] = grant.split(' ');
+    const [granted, pattern] = grant.split(' ');
     const covers = pattern.endsWith('*') ? name.startsWith(pattern.slice(0, -1)) : name === pattern;
-    return covers && LEVELS.indexOf(given) >= LEVELS.indexOf(level);
+    return covers && ACCESS_LEVELS.indexOf(granted) >= ACCESS_LEVELS.indexOf(level);
   });
 }
 
 /** The state of the connection to the node. Listeners are called after each change. */
 export const connection = {
-  /** The time since which the node is unreachable; null while it answers. */
+  /** The time at which the node became unreachable; null while it responds. */
   unreachableSince: null,
-  lastAnswerAt: null,
+  lastResponseAt: null,
   /** True if the last read was stale, because the node could not serve a linearizable one. */
   stale: false,
   /** True if the last read was stale because no leader is known. */
@@ -145,9 +145,9 @@ function updateConnection(change) {
   if (changed) connection.listeners.forEach((listener) => listener());
 }
 
-/** Records a response of the node, to a call or on a watch. */
+/** Records that the node has responded, either to a call or on a watch. */
 export function markReachable() {
-  connection.lastAnswerAt = new Date();
+  connection.lastResponseAt = new Date();
   if (connection.unreachableSince) updateConnection({ unreachableSince: null });
 }
 
@@ -157,16 +157,16 @@ export function markUnreachable() {
 
 const revisions = new WeakMap();
 
-const texts = new WeakMap();
+const rawBodies = new WeakMap();
 
 /** Returns the raw JSON text of a response. Unlike the parsed value, it keeps numbers exactly as they were written. */
-export function textOf(answer) {
-  return texts.get(answer);
+export function textOf(response) {
+  return rawBodies.get(response);
 }
 
-/** Returns the revision of a response, from which a watch can continue. */
-export function revisionOf(answer) {
-  return revisions.get(answer);
+/** Returns the revision of a response. A watch can start from this revision. */
+export function revisionOf(response) {
+  return revisions.get(response);
 }
 
 async function call(method, to, { body, signal, timeout = TIMEOUT, ...request } = {}) {
@@ -184,23 +184,23 @@ async function call(method, to, { body, signal, timeout = TIMEOUT, ...request } 
     text = await response.text();
   } catch (error) {
     if (signal?.aborted) throw error;
-    // The node counts as unreachable only if it has answered no other call since this one began.
-    if (!(connection.lastAnswerAt > startedAt)) markUnreachable();
-    const detail = 'this node does not answer';
+    // The node counts as unreachable only if it has not responded to any other call since this one began.
+    if (!(connection.lastResponseAt > startedAt)) markUnreachable();
+    const detail = 'this node does not respond';
     throw new ApiError({ code: 'no-response', detail, outcome: method === 'GET' ? 'none' : 'unknown' });
   }
   markReachable();
-  const answer = parseJson(text);
-  if (answer && typeof answer === 'object') {
-    revisions.set(answer, Number(response.headers.get('Roster-Revision')));
-    texts.set(answer, text);
+  const parsed = parseJson(text);
+  if (parsed && typeof parsed === 'object') {
+    revisions.set(parsed, Number(response.headers.get('Roster-Revision')));
+    rawBodies.set(parsed, text);
   }
-  if (!response.ok) throw errorOf(response, answer);
-  return answer;
+  if (!response.ok) throw errorOf(response, parsed);
+  return parsed;
 }
 
-function errorOf(response, answer) {
-  return new ApiError(answer ?? { code: 'malformed', detail: response.statusText, status: response.status });
+function errorOf(response, parsed) {
+  return new ApiError(parsed ?? { code: 'malformed', detail: response.statusText, status: response.status });
 }
 
 function parseJson(text) {
@@ -212,12 +212,15 @@ function parseJson(text) {
 }
 
 /** Reads with linearizable consistency, and falls back to a stale read if the node cannot serve that. A node without a
- *  leader takes seconds to reject, so after one fallback all reads are stale until `probe` succeeds. */
+ *  leader takes seconds to reject a read, so after one fallback all reads are stale until `probe` succeeds. */
 export function get(to, parameters, signal) {
   return read('GET', to, { parameters, signal });
 }
 
-/** Sends a dry run. It is a POST but changes nothing, so it falls back to stale data like `get`. */
+/**
+ * Sends a dry-run POST request, which changes nothing. If the node cannot serve it from up-to-date data, the request is
+ * retried as a stale read.
+ */
 export function dryRun(to, body, signal) {
   return read('POST', to, { body, signal });
 }
@@ -232,10 +235,11 @@ async function read(method, to, request) {
   }
 }
 
-/** The last linearizable read that the node could not serve. `probe` repeats it. */
+/** The last linearizable read that the node rejected. `probe()` repeats this read to check whether the node has
+ *  recovered. */
 let rejected;
 
-/** Controller that cancels linearizable reads while the cluster has no leader, so that they do not wait for one. */
+/** Aborts linearizable reads while the cluster has no leader, so that they do not wait for an election. */
 let leaderExists = new AbortController();
 
 /** Records whether the cluster has a leader, according to its status. */
@@ -247,9 +251,9 @@ export function setLeaderExists(exists) {
 async function readLinearizable(method, to, request) {
   try {
     const signal = AbortSignal.any([request.signal, leaderExists.signal].filter(Boolean));
-    const answer = await call(method, to, { ...request, signal });
+    const response = await call(method, to, { ...request, signal });
     updateConnection({ stale: false, noLeader: false });
-    return answer;
+    return response;
   } catch (error) {
     const stale = STALE_READ_CODES.includes(error.code);
     if (stale) rejected = [method, to, request];
@@ -260,13 +264,13 @@ async function readLinearizable(method, to, request) {
 }
 
 function readStale(method, to, request) {
-  // Only the leader knows the last heartbeats. Without a leader, the node would reject a stale read that asks for them.
+  // Only the leader knows the heartbeat times. Without a leader, the node would reject a stale read that asks for them.
   const parameters = { ...request.parameters, ...(connection.noLeader && { heartbeats: null }), consistency: 'stale' };
   return call(method, to, { ...request, parameters });
 }
 
-/** Checks whether the node can serve linearizable reads again, by repeating the read that it last rejected. The user may
- *  lack the permission for any other read. */
+/** Checks whether the node can serve linearizable reads again, by retrying the last read that it rejected. The same
+ *  read is reused because the user may not have permission for any other read. */
 export function probe(signal) {
   const [method, to, request] = rejected;
   return readLinearizable(method, to, { ...request, signal }).catch(() => {});

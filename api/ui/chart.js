@@ -8,29 +8,35 @@ const NARROW = 560;
 /** Maximum number of steps on the value axis. */
 const AXIS_STEPS_MAX = 5;
 
-/** Draws a line over time without axes. `points`: `{ at, value }`, oldest first; `value` is null if unknown. */
+/** Draws a small line chart without axes. `points` is an array of `{ at, value }` objects, oldest first. An unknown
+ *  `value` is null. */
 export function sparkline(points, label) {
   const [width, height] = [160, 34];
   const [from, to] = [points[0].at, points.at(-1).at];
   const top = Math.max(1, ...points.map(({ value }) => value));
   const x = (at) => (((at - from) / Math.max(1, to - from)) * width).toFixed(1);
   const y = (value) => (height - 2 - (value / top) * (height - 4)).toFixed(1);
-  const isBegin = (index) => index === 0 || points[index - 1].value === null;
-  const path = points.map(({ at, value }, index) => (value === null ? '' : `${isBegin(index) ? 'M' : 'L'}${x(at)} ${y(value)}`)).join('');
+  const startsSegment = (index) => index === 0 || points[index - 1].value === null;
+  const path = points.map(({ at, value }, index) => (value === null ? '' : `${startsSegment(index) ? 'M' : 'L'}${x(at)} ${y(value)}`)).join('');
   return svg('svg', { class: 'spark', viewBox: `0 0 ${width} ${height}`, preserveAspectRatio: 'none', role: 'img', 'aria-label': label },
     svg('path', { d: path }));
 }
 
-/** Returns the distance between two lines of the axis: 1, 2 or 5 times a power of ten. */
+/** Returns the distance between two grid lines on the value axis: 1, 2 or 5 times a power of ten. */
 function axisStep(max) {
   const power = 10 ** Math.floor(Math.log10(Math.max(1, max / AXIS_STEPS_MAX)));
   return [1, 2, 5, 10].map((factor) => factor * power).find((step) => max / step <= AXIS_STEPS_MAX);
 }
 
-/** Draws step lines over time, with axes. `series`: `{ label, kind, points: [{ at, value }] }`. */
+/** Draws a step chart with a time axis and a value axis. Each element of `series` describes one line, and has the form
+ *  `{ label, kind, points: [{ at, value }] }`. */
 export function stepChart(series, from, to, label) {
   // The labels scale with the SVG, so a narrow window gets a narrower viewBox to keep them readable.
-  const [width, height, left, bottom, top] = [window.innerWidth < NARROW ? 340 : 720, 220, 44, 24, 10];
+  const width = window.innerWidth < NARROW ? 340 : 720;
+  const height = 220;
+  const left = 44;
+  const bottom = 24;
+  const top = 10;
   const values = series.flatMap((each) => each.points.map((point) => point.value));
   const max = Math.max(2, ...values);
   const step = axisStep(max);

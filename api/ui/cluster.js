@@ -7,20 +7,21 @@ import { sleep } from './live.js';
 /** Milliseconds between two polls. */
 const POLL_EVERY = 2_000;
 
-/** Milliseconds between two checks for a new token, while polling is paused because the node rejected the caller. */
+/** How often to check for a new token, in milliseconds. Applies while polling is paused by an authentication error. */
 const RECHECK_EVERY = 200;
 
-/** Timeout of a poll in milliseconds. Only a hung node exceeds it: a node waits at most half a second for its peers. */
+/** Timeout of a status request in milliseconds. A node waits at most half a second for its peers before it responds,
+ *  so a request times out only if the node is hung. */
 const POLL_TIMEOUT = 3_000;
 
-/** Milliseconds after which the page reports a pending poll as unanswered. */
+/** Milliseconds that a poll may be pending before the page reports that the node is not responding. */
 const SLOW = 1_000;
 
-/** Maximum number of revisions for which `hashes` keeps the nodes' state hashes. */
+/** The page remembers the state hashes that the nodes report, for at most this many revisions. */
 const HASHES_MAX = 200;
 
-/** Milliseconds after which the load samples are fetched from the node again. They are fetched earlier if the newest
- *  sample is older than `GAP_MAX` milliseconds. */
+/** Interval in milliseconds at which the load samples are refetched from the node. They are refetched earlier if the
+ *  newest sample is more than `GAP_MAX` milliseconds old. */
 const SAMPLES_FOR = 10 * 60_000;
 const GAP_MAX = 10_000;
 
@@ -31,14 +32,14 @@ export const cluster = {
   self: null,
   /** The start time of the poll in flight; null between polls. */
   polledAt: null,
-  /** The load of the last day, `{ at, up, instances, heartbeats }`, oldest first: the samples fetched from the node,
-   *  followed by one sample for each poll since then. */
+  /** Samples of the cluster's load over the last 24 hours, oldest first. Each is `{ at, up, instances, heartbeats }`.
+   *  The list is fetched from the node, and each later poll appends one sample. */
   samples: [],
   listeners: new Set(),
 };
 
-/** State hashes by revision: `revision -> Map(node -> hash)`. Nodes rarely answer at the same revision, so earlier
- *  answers are compared too. */
+/** State hashes by revision: `revision -> Map(node -> hash)`. Nodes rarely report the same revision in one poll, so
+ *  hashes from earlier polls are compared too. */
 const hashes = new Map();
 
 export async function pollStatus(signal) {
@@ -54,7 +55,7 @@ export async function pollStatus(signal) {
         update(status);
       } catch {
         // The banner reports the error. Forget the node's id, so that the next poll reads it again: another node may
-        // answer at this address by then.
+        // be serving this address by then.
         cluster.polledAt = null;
         cluster.self = null;
       }
@@ -78,16 +79,16 @@ async function readSamplesIfDue(signal) {
   samplesReadAt = now;
 }
 
-/** Returns the seconds since the node's last response; null while it answers promptly. */
-export function secondsWithoutAnswer() {
-  const { unreachableSince, lastAnswerAt } = connection;
+/** Returns the number of seconds since the node last responded, or null if the node is responding normally. */
+export function secondsWithoutResponse() {
+  const { unreachableSince, lastResponseAt } = connection;
   const { polledAt } = cluster;
-  const isSlow = polledAt !== null && Date.now() - polledAt > SLOW && !(lastAnswerAt > polledAt);
+  const isSlow = polledAt !== null && Date.now() - polledAt > SLOW && !(lastResponseAt > polledAt);
   if (!unreachableSince && !isSlow) return null;
-  return Math.round((Date.now() - (lastAnswerAt ?? unreachableSince ?? polledAt)) / 1_000);
+  return Math.round((Date.now() - (lastResponseAt ?? unreachableSince ?? polledAt)) / 1_000);
 }
 
-/** Returns the nodes that vote. The others are standbys, which count towards no majority. */
+/** Returns the nodes that vote. The others are standbys, which do not count towards a majority. */
 export function voters({ nodes }) {
   return nodes.filter((node) => node.votes);
 }
@@ -108,19 +109,20 @@ function update(status) {
   cluster.samples.push({ at: Date.now(), up: counts.up, instances: STATES.reduce((sum, each) => sum + counts[each], 0), heartbeats });
   for (const node of status.nodes) {
     if (node.state_hash_at === null) continue;
-    const known = hashes.get(node.state_hash_at) ?? new Map();
-    known.set(node.id, node.state_hash);
+    const byNode = hashes.get(node.state_hash_at) ?? new Map();
+    byNode.set(node.id, node.state_hash);
     hashes.delete(node.state_hash_at);
-    hashes.set(node.state_hash_at, known);
+    hashes.set(node.state_hash_at, byNode);
   }
   while (hashes.size > HASHES_MAX) hashes.delete(hashes.keys().next().value);
   cluster.listeners.forEach((listener) => listener());
 }
 
-/** The health at the last call of `refreshHealth`, as JSON. */
+/** The cluster's health as of the last call of `refreshHealth`, serialized as JSON. */
 let lastHealth = '';
 
-/** Calls the listeners if the health has changed without a new status, because of a timeout or a rejected read. */
+/** Recomputes the cluster's health, and calls the listeners if it has changed. A timeout or a rejected read can change
+ *  the health even though no new status has arrived. */
 export function refreshHealth() {
   const current = JSON.stringify(health());
   if (current === lastHealth || !cluster.status) return;
@@ -138,28 +140,29 @@ export function onCluster(listener, signal) {
   if (cluster.status) listener();
 }
 
-/** Compares the state hashes of the nodes. Returns a revision at which they differ, or else the newest of the revisions
- *  at which the most nodes agree. Returns null if no two nodes have reported a hash at the same revision. */
+/** Compares the nodes' state hashes. Returns a revision at which the hashes differ, if there is one. Otherwise returns
+ *  the revision at which the most nodes agree, preferring the newest. Returns null if no two nodes have reported a
+ *  hash for the same revision. */
 export function compareStates() {
   let best = null;
-  for (const [revision, known] of hashes) {
-    if (known.size < 2) continue;
-    if (new Set(known.values()).size > 1) return { equal: false, revision, nodes: known.size };
-    if (!best || known.size > best.nodes || (known.size === best.nodes && revision > best.revision)) {
-      best = { equal: true, revision, nodes: known.size };
+  for (const [revision, byNode] of hashes) {
+    if (byNode.size < 2) continue;
+    if (new Set(byNode.values()).size > 1) return { equal: false, revision, nodes: byNode.size };
+    if (!best || byNode.size > best.nodes || (byNode.size === best.nodes && revision > best.revision)) {
+      best = { equal: true, revision, nodes: byNode.size };
     }
   }
   return best;
 }
 
-/** Returns the leader, or null if there is none: according to the status, or because the node has just rejected a read
- *  for this reason. */
+/** Returns the leader's id. Returns null if the cluster status has no leader, or if the node has just rejected a read
+ *  because there is no leader. */
 export function leader() {
   return connection.noLeader ? null : cluster.status?.leader ?? null;
 }
 
-/** Returns the node that served the most recent backup, with the time in its `last_backup`. Returns null if no node has
- *  served a backup since it started. */
+/** Returns the node that served the most recent backup. The node's `last_backup` field has the time. Returns null if no
+ *  node has served a backup since it started. */
 export function lastBackup() {
   const { nodes } = cluster.status;
   return nodes.filter((node) => node.last_backup).sort((one, other) => (one.last_backup < other.last_backup ? 1 : -1))[0] ?? null;
@@ -193,13 +196,13 @@ function unreachableText(nodes) {
   return `${nodes.length === 1 ? 'node' : 'nodes'} ${nodes.join(', ')} unreachable`;
 }
 
-/** Explains why there is no leader, as far as this node knows, and the consequences. */
+/** Returns a message that explains the consequences of having no leader, and the cause as far as this node knows. */
 export function noLeaderText() {
   const unreachable = unreachableNodes();
   const all = voters(cluster.status);
   const reachable = all.filter(isReachable).length;
   const cause = hasMajority(cluster.status)
-    ? `${unreachable.length > 0 ? `${unreachableText(unreachable)}; ` : ''}no leader is elected yet`
+    ? `${unreachable.length > 0 ? `${unreachableText(unreachable)}; ` : ''}no leader has been elected yet`
     : `${unreachableText(unreachable)}; ${reachable} of ${plural(all.length, 'voter')} ${reachable === 1 ? 'is' : 'are'} not a majority. Start ${Math.floor(all.length / 2) + 1 - reachable} of them`;
   // The alarm began when the node lost its leader, or when it was started without one.
   const since = cluster.status.alarms.find(({ code }) => NO_LEADER.includes(code))?.since;
@@ -207,34 +210,36 @@ export function noLeaderText() {
   return `writes fail, and ${data}. Cause: ${cause}`;
 }
 
-/** Returns the advice that is appended to the alarm about an unreachable node. Only a majority can add a node with a new
- *  disk. Without one, the alarm `no-quorum` says what to do about lost disks. */
-function startAgain() {
-  return `If it has stopped, start it again${hasMajority(cluster.status) ? '; if its disk is lost, with --replace-disk' : ' with the data that it had'}`;
+/** Returns advice on restarting an unreachable node, for use in the alarm about that node. `--replace-disk` needs a
+ *  quorum, so the advice mentions that option only if the cluster has one. Without a quorum, the `no-quorum` alarm
+ *  explains what to do about lost disks. */
+function restartAdvice() {
+  return `If it has stopped, restart it${hasMajority(cluster.status) ? ', with --replace-disk if its disk was lost' : ' with its existing data'}`;
 }
 
-/** Returns the alarms that the cluster reports, and one for each unreachable node. If there is no leader and no
- *  reported alarm says so, an alarm about that comes first. */
+/** Returns the alarms that the cluster reports, plus an alarm for each unreachable node. If there is no leader and the
+ *  cluster does not report that itself, a `no-leader` alarm is added at the front. */
 export function alarms() {
   const { alarms: reported, nodes } = cluster.status;
-  const lost = nodes.filter((node) => !isReachable(node)).map(({ id, api }) => ({ code: 'unreachable', since: null, detail: `node ${id} at ${api} does not answer. ${startAgain()}` }));
+  const lost = nodes.filter((node) => !isReachable(node)).map(({ id, api }) => ({ code: 'unreachable', since: null, detail: `node ${id} at ${api} does not respond. ${restartAdvice()}` }));
   const isKnown = leader() || reported.some(({ code }) => NO_LEADER.includes(code));
   return [...(isKnown ? [] : [{ code: 'no-leader', since: null, detail: noLeaderText() }]), ...reported, ...lost];
 }
 
-/** Alarms about a missing leader, which the banner shows. */
+/** Codes of the alarms about a missing leader. The banner shows these alarms. */
 export const NO_LEADER = ['no-leader', 'no-quorum'];
 
-/** Alarms that report an outage: nothing can be written, or nobody works on some shards. */
+/** Maps the code of each outage alarm to the text that is shown as the cluster's health. An outage means that writes
+ *  are rejected or that some shards have no worker. */
 const OUTAGES = { 'read-only': 'Read-only', 'no-workers': 'No workers' };
 
 /** Returns the cluster's health as a short `text`, a severity (`level`) and a `reason`. */
 export function health() {
   const { status } = cluster;
-  if (connection.unreachableSince) return { text: 'Unreachable', level: 'bad', reason: 'this node does not answer' };
+  if (connection.unreachableSince) return { text: 'Unreachable', level: 'bad', reason: 'this node does not respond' };
   if (caller.isRejected) return { text: 'Unknown', level: 'none', reason: 'this page has no valid token' };
   if (!status) return { text: 'Unknown', level: 'none', reason: 'no response yet' };
-  if (secondsWithoutAnswer() !== null) return { text: 'No response', level: 'warn', reason: 'this node has not answered for over a second' };
+  if (secondsWithoutResponse() !== null) return { text: 'No response', level: 'warn', reason: 'this node has not responded for over a second' };
   if (!leader()) return { text: 'No leader', level: 'bad', reason: noLeaderText() };
   const states = compareStates();
   if (states && !states.equal) {

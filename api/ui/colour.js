@@ -9,7 +9,7 @@ const HUES = 24;
 /** Number of colours: each hue in two shades. */
 const COLOURS = 2 * HUES;
 
-/** FNV-1a over the characters. */
+/** Returns the 32-bit FNV-1a hash of a string's code points. */
 function hash(text) {
   let value = 0x811c9dc5;
   for (const character of text) {
@@ -18,8 +18,8 @@ function hash(text) {
   return value;
 }
 
-/** Gives each name a hue (degrees), a shade (0 or 1) and a label (A, B, … Z, AA, …). The hash of the name selects its
- *  colour; if that or a similar one is taken, the name gets the next free one. */
+/** Gives each name a hue (degrees), a shade (0 or 1) and a label (A, B, … Z, AA, …). The colour is chosen by hashing
+ *  the name. If another name already has the same or a similar colour, the next free colour is used. */
 export function palette(names) {
   const taken = [];
   const colours = new Map();
@@ -44,7 +44,7 @@ function freeColour(preferred, taken) {
   return preferred;
 }
 
-/** Returns the distance of two colours' hues, in steps around the colour wheel. */
+/** Returns the distance between two colours' hues, in steps around the colour wheel. */
 function distance(one, other) {
   const steps = Math.abs((one % HUES) - (other % HUES));
   return Math.min(steps, HUES - steps);
@@ -60,7 +60,7 @@ export function colourVars(colour) {
   return { '--hue': colour.hue, '--shade': colour.shade };
 }
 
-/** Shows the colour and label of an instance; grey if it has none. */
+/** Returns a swatch with an instance's colour and label. The swatch is grey if the instance has no colour. */
 export function swatch(colour) {
   return el('span', { class: 'swatch', vars: colour ? colourVars(colour) : {}, 'aria-hidden': 'true' }, colour?.label ?? '');
 }

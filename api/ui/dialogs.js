@@ -1,12 +1,12 @@
-// Dialogs for changes by operators. Each first shows which keys and shards would move, asks for a reason, and reports
-// errors. They use the same calls as the command line.
+// Confirmation dialogs for operator actions. A dialog previews which keys and shards would move, asks for a reason, and
+// reports errors. The dialogs use the same API calls as the command line.
 
 import { caller, dryRun, get, getFile, may, path, post, put, remove, signIn } from './api.js';
 import { button, el, escaped, fill, name, number, percent, plural } from './dom.js';
 
-/** Shows a dialog, and resolves to whether the change was made. Each of `fields` is passed to `input`. `preview()`
- *  returns DOM nodes that describe the effects. `run(values, signal)` makes the change; closing the dialog aborts
- *  `signal`. The user needs `grant` to submit. */
+/** Shows a dialog, and resolves to whether the change was made. Each entry of `fields` describes a form field (see
+ *  `input`). `preview()` returns DOM nodes that describe the effects. `run(values, signal)` makes the change, and
+ *  closing the dialog aborts `signal`. `grant` is the permission that the user needs to submit the form. */
 export function confirm({ title, subject, text, preview, fields, verb, danger, run, grant, cancel = 'Cancel' }) {
   return new Promise((resolve) => {
     const focusedBefore = document.activeElement;
@@ -58,8 +58,8 @@ export function confirm({ title, subject, text, preview, fields, verb, danger, r
   });
 }
 
-/** Creates a form field with its label: a `select` with `chosen` preselected if `options` is given, and otherwise an
- *  `input` with the remaining attributes. */
+/** Creates a labelled form field. If `options` is given, the field is a `select` with the value `chosen` preselected.
+ *  Otherwise it is an `input` with the remaining attributes. */
 function input({ id, label, hint, required, options, chosen, ...attributes }) {
   const box = options
     ? el('select', { id: `field-${id}` }, options.map(([value, text]) => el('option', { value, selected: value === chosen }, text)))
@@ -76,22 +76,23 @@ export function askForToken() {
   const isStale = caller.isRejected && caller.token;
   return confirm({
     title: 'Sign in',
-    text: [isStale ? 'The token of this page was revoked or has expired. ' : '', 'A token says who you are and what you may do. An administrator creates one with ', el('code', null, "roster token create NAME --grant 'read *'"), '.'],
+    text: [isStale ? 'The token that this page uses was revoked or has expired. ' : '', 'A token identifies you and determines what you may do. An administrator creates one with ', el('code', null, "roster token create NAME --grant 'read *'"), '.'],
     fields: [{
-      id: 'token', label: 'Token', required: true, type: 'password', pattern: String.raw`\s*rst_[\w\-]+\s*`, title: 'A text that begins with rst_',
-      hint: 'Kept until you sign out or close this tab.',
+      id: 'token', label: 'Token', required: true, type: 'password', pattern: String.raw`\s*rst_[\w\-]+\s*`, title: 'A string that starts with rst_',
+      hint: 'Stored until you sign out or close this tab.',
     }],
     verb: 'Sign in',
     run: ({ token }) => signIn(token),
   });
 }
 
-/** Names the grant that the caller lacks. */
+/** Returns text that tells the user which permission is required, such as `only with the grant "operate pay"`. */
 export function onlyWith(level, covered = '*') {
   return `only with the grant "${level} ${escaped(covered)}"`;
 }
 
-/** Creates a button for a change. If the user lacks the grant, the button is disabled and its tooltip says why. */
+/** Creates a button for an action that requires a permission. If the user does not have that permission, the button is
+ *  disabled and its tooltip says why. */
 export function changeButton([level, covered], text, onClick, props) {
   return button(text, onClick, may(level, covered) ? props : { ...props, disabled: true, title: `${text}: ${onlyWith(level, covered)}` });
 }
@@ -129,7 +130,7 @@ async function movesWithout(instances) {
     const share = ring.workers.reduce((sum, worker) => sum + (leave.includes(worker.id) ? worker.share_before : 0), 0);
     const others = ring.workers.filter((worker) => worker.weight_after > 0).length;
     lines.push(others === 0
-      ? el('b', null, `Ring: nobody would own ${percent(share)} of the keys, because no other worker is in service.`)
+      ? el('b', null, `Ring: ${percent(share)} of the keys would have no owner, because no other worker is in service.`)
       : `Ring: ${percent(share)} of the keys go to ${plural(others, 'other worker')}; ${percent(ring.moved / ring.keys)} of all keys move.`);
   }
   if (!may('read')) return [...lines, `Shard sets: shown ${onlyWith('read')}.`];
@@ -138,7 +139,7 @@ async function movesWithout(instances) {
     const plan = await nullOn(['invalid-leave', 'unknown-instance'], dryRun(path`v1/shard-sets/${set.set}/plan`, { leave }));
     if (plan) {
       const moves = plan.moves.length + (plan.moves_omitted ?? 0);
-      lines.push(['Shard set ', name(set.set), ': ', hasNoTaker(plan)
+      lines.push(['Shard set ', name(set.set), ': ', leavesShardUnassigned(plan)
         ? el('b', null, `${plural(moves, 'shard')} would have no worker, because no other one is in service.`)
         : `${plural(moves, 'shard')} would move to other workers.`]);
     }
@@ -147,14 +148,14 @@ async function movesWithout(instances) {
 }
 
 /** Returns whether the simulated shard moves in `plan` leave at least one shard without a worker. */
-export function hasNoTaker(plan) {
+export function leavesShardUnassigned(plan) {
   return plan.moves.some((move) => move.to === null);
 }
 
-/** Returns the response, or null for errors with these codes. */
-async function nullOn(codes, answer) {
+/** Awaits a request and returns its response, or null if it fails with one of `codes`. */
+async function nullOn(codes, request) {
   try {
-    return await answer;
+    return await request;
   } catch (error) {
     if (codes.includes(error.code)) return null;
     throw error;
@@ -167,8 +168,8 @@ function list(lines, emptyText) {
 
 const NO_MOVES = 'No keys and no shards are affected, so nothing moves.';
 
-/** Applies `change` to each instance in turn, until `signal` is aborted. If a change fails, the error message says how
- *  many instances were already changed. */
+/** Applies `change` to the instances one at a time, until `signal` is aborted. If a change fails, the error message
+ *  says how many instances were already changed. */
 async function changeEach(instances, signal, change) {
   for (const [index, instance] of instances.entries()) {
     if (signal.aborted) return;
@@ -187,9 +188,9 @@ function these(instances) {
 }
 
 /** Sets overrides that take instances out of service; they stay registered. */
-function putOverrides(instances, { state, ...texts }) {
+function putOverrides(instances, { state, ...dialogOptions }) {
   return confirm({
-    ...texts,
+    ...dialogOptions,
     subject: subjectOf(instances),
     preview: async () => list(await movesWithout(instances), NO_MOVES),
     fields: [REASON, EXPIRES],
@@ -201,7 +202,7 @@ function drain(instances) {
   return putOverrides(instances, {
     state: 'draining',
     title: `Drain ${these(instances)}`,
-    text: 'A draining instance stays registered, and is back in service when it restarts. It leaves its ring at once. Its shards are revoked, and each moves as soon as the instance has released it.',
+    text: 'A draining instance stays registered, and returns to service when it restarts. It leaves its ring immediately. Its shards are revoked, and each moves as soon as the instance has released it.',
     verb: 'Drain',
   });
 }
@@ -220,7 +221,7 @@ function resume(instances) {
   return confirm({
     title: `Put ${these(overridden)} back into service`,
     subject: subjectOf(overridden),
-    text: 'Draining and maintenance are overrides. Without its override, an instance is back in service at once.',
+    text: 'Draining and maintenance are overrides. When its override is removed, an instance returns to service immediately.',
     fields: [],
     verb: 'Resume',
     run: (_, signal) => changeEach(overridden, signal, (instance) => nullOn(['unknown-override'], remove(`${instancePath(instance)}/override`))),
@@ -231,7 +232,7 @@ function removeInstances(instances) {
   return confirm({
     title: `Remove ${these(instances)}`,
     subject: subjectOf(instances),
-    text: 'An instance and its shard are deleted in one revision. If the process still runs, its next heartbeat fails and it may register again. To keep it out of service, use drain or maintenance instead.',
+    text: 'An instance and its shard are deleted in one revision. If the process is still running, its next heartbeat fails and it may register again. To keep it out of service, use drain or maintenance instead.',
     preview: async () => list([...await movesWithout(instances), ...await sharedSession(instances)], 'Only the registrations and their shards are deleted.'),
     fields: [REASON],
     verb: 'Remove',
@@ -240,7 +241,8 @@ function removeInstances(instances) {
   });
 }
 
-/** Returns a note for the preview if the single instance to be removed shares its session with other instances. */
+/** Returns a note for the removal dialog if the instance shares its session with other instances. There is no note when
+ *  several instances are being removed. */
 async function sharedSession(instances) {
   if (instances.length > 1) return [];
   const session = await nullOn(['unknown-session'], get(path`v1/sessions/${instances[0].session}`));
@@ -271,13 +273,13 @@ export function actions(instances, onChange) {
 /** Creates a button that opens a menu with the actions for an instance. */
 export function actionMenu(instance, onChange) {
   // Tables replace a cell only if its HTML has changed. The `data-` attributes change the HTML when the instance
-  // registers anew or changes its state, so that the menu never acts on old data.
+  // re-registers or changes its state, so that the menu never acts on stale data.
   return menuButton(['operate', instance.app], shortId(instance), choices([instance]).map(([text, dialog, explanation]) => ({
     text, explanation, danger: dialog === removeInstances, run: async () => { if (await dialog([instance])) onChange(); },
   })), { 'data-incarnation': instance.incarnation, 'data-state': instance.state });
 }
 
-/** Creates a button that opens a menu of changes, for which the caller needs `grant`. */
+/** Creates an "Actions" button that opens a menu. The button is disabled unless the user has the permission `grant`. */
 function menuButton(grant, subject, items, props) {
   return changeButton(grant, 'Actions', (event) => openMenu(event.currentTarget, items), { 'aria-label': `Actions for ${subject}`, 'aria-haspopup': 'menu', ...props });
 }
@@ -308,7 +310,7 @@ function shortId({ id }) {
   return id.length > 60 ? `${id.slice(0, 60)}…` : id;
 }
 
-/** The modes of an override of self-preservation, and what they do. */
+/** Labels for the modes of a self-preservation override. */
 export const EVICTIONS = { suspend: 'Evict nobody', allow: 'Evict at the normal rate' };
 
 /** Overrides self-preservation for one app, or for all if `app` is null. */
@@ -316,7 +318,7 @@ export function overrideEvictions(app) {
   return confirm({
     title: app === null ? 'Override self-preservation for all apps' : 'Override self-preservation for this app',
     subject: app === null ? null : [name(app)],
-    text: 'Self-preservation slows evictions down when many instances expire at once. An override sets the rate instead, until it ends.',
+    text: 'Self-preservation slows evictions down when many instances expire at once. While an override is in effect, it determines the eviction rate instead.',
     fields: [
       { id: 'mode', label: 'Expired instances', options: Object.entries(EVICTIONS) },
       REASON,
@@ -340,11 +342,11 @@ export function clearEvictionOverride(override) {
   });
 }
 
-/** Saves a backup as a download of the browser, under the name that `roster backup` would give it. */
+/** Downloads a backup, under the file name that `roster backup` would use. */
 export function downloadBackup() {
   return confirm({
     title: 'Download a backup',
-    text: ['A backup has no secrets, but all names, addresses, documents and grants. ', el('code', null, 'roster backup check FILE'), ' verifies it, and ', el('code', null, 'roster serve --restore FILE'), ' restores it.'],
+    text: ['A backup contains no secrets, but does contain all names, addresses, documents and grants. ', el('code', null, 'roster backup check FILE'), ' verifies it, and ', el('code', null, 'roster serve --restore FILE'), ' restores it.'],
     fields: [],
     verb: 'Download',
     run: async (_, signal) => {
@@ -357,18 +359,18 @@ export function downloadBackup() {
   });
 }
 
-/** Raises the level of the cluster, which is the version of the commands and records that its nodes may use. */
+/** Raises the cluster version, which determines the command and record formats that the nodes may use. */
 export function upgradeCluster() {
   return confirm({
     title: 'Upgrade the cluster',
-    text: 'All nodes run a version with features that the cluster does not use yet. The upgrade turns them on. Afterwards, no node can go back to an older version.',
+    text: 'All nodes run a version with features that the cluster does not use yet. The upgrade enables them. Afterwards, nodes cannot be downgraded to an older version.',
     fields: [],
     verb: 'Upgrade',
     run: () => post('v1/cluster/upgrade'),
   });
 }
 
-/** Sets how many nodes vote; `count` is the present setting. */
+/** Opens a dialog for changing the number of voting nodes. `count` is the current number. */
 export function changeVoters(count) {
   // The dialog offers only odd numbers. `count` may be even, because all nodes of a new cluster vote; the dialog then
   // preselects the next odd number.
@@ -378,13 +380,13 @@ export function changeVoters(count) {
     text: 'A majority of the voters elects the leader and stores each write. The other nodes are standbys: they have all data, serve requests, and take the place of lost voters.',
     fields: [{ id: 'count', label: 'Voters', options, chosen: String(Math.min(7, count | 1)) }],
     verb: 'Change',
-    // The API requires consent (`shrink`) for a single voter. The text of this choice names the risk, so selecting it
-    // is the consent.
+    // The API requires explicit consent (`shrink`) to go down to a single voter. The label of that option states the
+    // risk, so selecting the option counts as consent.
     run: (values) => put(`v1/cluster/voters?shrink=${values.count === '1'}`, { count: Number(values.count) }),
   });
 }
 
-const REJECTED_AT_RISK = 'This is rejected if the cluster could stop; only the command line can force it.';
+const REJECTED_AT_RISK = 'This is rejected if it could make the cluster unavailable; only the command line can force it.';
 
 /** Returns the actions that are possible for a node in its current state, with an explanation of each. */
 function nodeChoices(node) {
@@ -392,21 +394,21 @@ function nodeChoices(node) {
   return [
     node.drained && {
       text: 'Resume', explanation: 'Ends its maintenance', title: `Resume node ${node.id}`,
-      consequences: 'The node may lead again and is ready, so that load balancers use it again.',
+      consequences: 'The node can become the leader again and reports that it is ready, so that load balancers use it again.',
       run: () => post(`${to}/resume`),
     },
     !node.drained && {
       text: 'Drain', explanation: 'For maintenance: it does not lead and is not ready', title: `Drain node ${node.id}`,
-      consequences: `The node hands its leadership over and is not ready, so that load balancers leave it. It still stores all data, and a voter still votes. A restart ends this. ${REJECTED_AT_RISK}`,
+      consequences: `The node transfers its leadership and reports that it is not ready, so that load balancers stop using it. It still stores all data, and a voter still votes. A restart ends the drain. ${REJECTED_AT_RISK}`,
       run: () => post(`${to}/drain`),
     },
     node.role === 'follower' && !node.drained && {
       text: 'Lead', explanation: 'Makes it the leader', title: `Make node ${node.id} the leader`,
-      consequences: 'The present leader hands over to this node. Writes pause for a moment.',
+      consequences: 'The current leader transfers its leadership to this node. Writes pause briefly.',
       run: () => post(`${to}/lead`),
     },
     {
-      text: 'Remove', explanation: 'Takes it out of the cluster for good', title: `Remove node ${node.id}`, danger: true,
+      text: 'Remove', explanation: 'Removes it from the cluster permanently', title: `Remove node ${node.id}`, danger: true,
       consequences: `The node stops, and can only return with an empty data directory. If it votes, a standby takes its place. ${REJECTED_AT_RISK}`,
       run: () => remove(to),
     },
@@ -428,7 +430,7 @@ export function forceRelease(set, shard) {
   return confirm({
     title: 'Release this shard for its holder',
     subject: [name(shard.shard), ', held by ', name(shard.holder)],
-    text: `The shard is assigned to its next worker at once. The holder may still be working on it; only the fencing token (now ${shard.fencing_token}) distinguishes the old holder from the new one.`,
+    text: `The shard is assigned to its next worker immediately. The holder may still be working on it; only the fencing token (now ${shard.fencing_token}) distinguishes the old holder from the new one.`,
     fields: [],
     verb: 'Force release',
     danger: true,

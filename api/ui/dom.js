@@ -21,7 +21,7 @@ function build(node, props, children) {
       node.listeners = value;
       for (const event of Object.keys(value)) node.addEventListener(event, (occurred) => node.listeners[event](occurred));
     } else if (name === 'vars') {
-      // Sets custom properties of CSS from a script, because the content security policy forbids style attributes.
+      // Set the CSS custom properties through the DOM, because the content security policy forbids style attributes.
       for (const [key, to] of Object.entries(value)) node.style.setProperty(key, String(to));
     } else if (name === 'value' || name === 'checked') {
       node[name] = value;
@@ -33,7 +33,7 @@ function build(node, props, children) {
   return node;
 }
 
-/** Appends nodes and texts. Lists are flattened, null and false are left out. */
+/** Appends DOM nodes and strings to `node`. Arrays are flattened; null, undefined and false are skipped. */
 export function append(node, children) {
   for (const child of children.flat(Infinity)) {
     if (child === null || child === undefined || child === false) continue;
@@ -100,7 +100,7 @@ export function escaped(text) {
 }
 
 /** Shows untrusted text, such as a name that a client registered. Invisible characters are marked, and right-to-left
- *  text does not affect the text around it. The style sheet cuts long texts; the tooltip has the whole text. */
+ *  text does not affect the text around it. The style sheet truncates long text; the tooltip shows all of it. */
 export function name(text, { class: kind, ...props } = {}) {
   const whole = String(text);
   const parts = [];
@@ -124,12 +124,12 @@ export function link(to, ...children) {
   return el('a', { href: to }, children);
 }
 
-/** Returns the address of a page: `route('apps', app)`. */
+/** Builds the URL fragment for a page. For example, `route('apps', 'web')` returns `#/apps/web`. */
 export function route(...parts) {
   return `#/${parts.map(encodeURIComponent).join('/')}`;
 }
 
-/** Shows a shard, as a link to its instance unless it is a static one. */
+/** Shows a shard's name. If the shard was created for an instance, the name links to that instance's page. */
 export function shardLink(shard) {
   const [app, ...id] = shard.split('/');
   return id.length === 0 ? name(shard) : link(route('apps', app.replaceAll('%2F', '/').replaceAll('%25', '%'), id.join('/')), name(shard));
@@ -183,8 +183,8 @@ export function time(moment) {
   return el('time', { datetime: moment, title: moment }, clock(moment));
 }
 
-/** Shows the approximate time since a moment, or 0 if the browser's clock is behind and puts the moment in the
- *  future. */
+/** Shows the approximate time that has passed since a timestamp. Shows 0 if the timestamp is in the future because the
+ *  browser's clock is behind. */
 export function ago(moment) {
   if (!moment) return el('span', { class: 'quiet' }, '–');
   const seconds = Math.max(0, (Date.now() - new Date(moment).getTime()) / 1000);
@@ -207,21 +207,21 @@ export function state(value) {
   return el('span', { class: `state state-${STATES.includes(value) ? value : 'other'}` }, escaped(value));
 }
 
-/** Shows the number of instances that are up, and that of each other state which any instance has. */
+/** Shows the number of instances in each state. States without instances are omitted, except for `up`. */
 export function stateCounts(counts) {
   const states = STATES.filter((each) => each === 'up' || counts[each] > 0);
   return el('ul', { class: 'counts' }, states.map((each) => el('li', null, state(each), ' ', el('b', null, number(counts[each])))));
 }
 
-/** Shows the text of a health that does not pass, a line for each check. Agents send `NAME: TEXT; NAME: TEXT`. */
+/** Shows an instance's failing health checks, one per line. Agents report them as `NAME: TEXT; NAME: TEXT`. */
 export function failingChecks(health) {
   if (!health?.detail || health.status === 'healthy') return null;
   return el('ul', { class: 'checks' }, health.detail.split('; ').map((check) => el('li', null, name(check, { class: 'sentence' }))));
 }
 
 /** Shows a value with its caption and an optional note. */
-export function figure(caption, value, note) {
-  return el('div', { class: 'figure' }, [
+export function stat(caption, value, note) {
+  return el('div', { class: 'stat' }, [
     el('dt', null, caption),
     el('dd', null, value, note ? el('small', null, note) : null),
   ]);
@@ -233,7 +233,7 @@ export function card(title, side, ...children) {
   return el('section', { class: 'card' }, head, children);
 }
 
-/** Shows a text in place of missing content. */
+/** Shows a placeholder message where there is no content. */
 export function empty(...text) {
   return el('p', { class: 'empty' }, text);
 }

@@ -1,4 +1,4 @@
-// Events as table rows, with links.
+// Renders events as table rows, with links to the objects that changed.
 
 import { addressOf, el, escaped, link, name, number, plural, route, shardLink, showRevision, time } from './dom.js';
 
@@ -31,7 +31,7 @@ function objectName(event) {
   }
 }
 
-/** Labels of events, by the kind of object: `[label of a put, label of a delete]`. */
+/** Maps each kind of object to two labels: the first for `put` events and the second for `delete` events. */
 const CHANGES = {
   instance: ['changed', 'left'],
   shard: ['created', 'deleted'],
@@ -60,7 +60,7 @@ function change(event) {
   ];
 }
 
-/** Shows the most useful fields of the object. */
+/** Shows the most useful fields of the object that an event describes, such as an instance or a hash ring. */
 function details(event) {
   const parts = [event.detail ? name(event.detail, { class: 'sentence' }) : null];
   const value = event.value ?? {};
@@ -94,22 +94,22 @@ function details(event) {
   return parts.filter(Boolean).flatMap((part, index) => (index > 0 ? [' ', part] : [part]));
 }
 
-/** Explains why a newly registered instance starts in `maintenance`: an operator set that state (an override) for its id
- *  earlier. Maintenance outlives instances, and applies to the next one with the same id. */
+/** Explains why a newly registered instance starts in `maintenance`: an operator put an earlier instance with the same
+ *  id into maintenance. That override outlives the instance, and applies to the next instance with this id. */
 function earlierOverride({ revision, incarnation, value, detail }) {
-  // If the event has a `detail`, that text already names the instance's state, so this note is not needed.
+  // If the event has a `detail`, the detail already names the instance's state, so this note is not needed.
   if (revision !== incarnation || detail || value.state !== 'maintenance' || value.health?.status === value.state) return null;
   return [el('b', { class: 'reason reason-operator' }, value.state), ' because of an earlier override'];
 }
 
-/** Says when and why an instance left, from its `delete` event. */
+/** Describes when and why an instance was removed, based on its `delete` event. */
 export function removalText({ reason, time: at, detail }) {
   const silence = /^no heartbeat for (.+)/.exec(detail)?.[1];
   return [`${reason} at `, time(at), silence ? `, last heartbeat ${silence} before` : [': ', name(detail, { class: 'sentence' })]];
 }
 
-/** Returns who requested a change: the token's name or, in a cluster without tokens, the author stored in a
- *  document. */
+/** Returns who requested a change. This is the name of the token that was used. In a cluster without tokens, it is the
+ *  author stored in the changed document. */
 export function authorOf({ by, kind, value }) {
   return by ?? (kind === 'document' ? value?.by : null) ?? null;
 }
@@ -128,10 +128,10 @@ export const INSTANCE_EVENT_COLUMNS = [TIME, CHANGE, DETAILS, BY, REVISION];
 /** Merges newer events (oldest first) with older ones (newest first). Returns at most `limit`, newest first, without
  *  duplicates. */
 export function merge(newer, older, limit) {
-  const known = new Set();
+  const seen = new Set();
   const all = [...newer].reverse().concat(older);
   return all.filter((event) => {
     const key = eventKey(event);
-    return known.has(key) ? false : known.add(key);
+    return seen.has(key) ? false : seen.add(key);
   }).slice(0, limit);
 }

@@ -1,19 +1,21 @@
-// Finds hosts with problems, and the troubles of apps that these explain. A lost host with 200 services is one problem.
+// Finds hosts with problems, and the app problems that they cause. A lost host with 200 services counts as one problem.
 
 import { get } from './api.js';
 import { number, plural } from './dom.js';
 import { RECENT, UNSTABLE_MIN, hostInId } from './problems.js';
 
-/** Maximum number of hosts in one answer. */
+/** Maximum number of hosts in one response. */
 const HOSTS_MAX = 10_000;
 
-/** Maximum number of suspect and draining instances that are traced to their hosts. */
+/** Maximum number of suspect or draining instances to read. The dashboard reads them to find the instances that are
+ *  affected by a suspect or draining host. */
 const TRACED_MAX = 10_000;
 
-/** Instances that expire within this many milliseconds are lost together. Each agent of a host has its own TTL. */
+/** The time window, in milliseconds, for grouping a host's expired instances into a single host failure. The instances
+ *  may not all expire at once, because a host can run several agents with different TTLs. */
 const TOGETHER = 60_000;
 
-/** Milliseconds for which a lost host counts as a problem if it has left an app without any instance. */
+/** How long to keep reporting a host failure that left an app with no instances up, in milliseconds. */
 const EMPTIED_FOR = 24 * 3_600_000;
 
 /** Reads all hosts. */
@@ -21,24 +23,26 @@ export async function readHosts(signal) {
   let hosts = [];
   let cursor = null;
   do {
-    const answer = await get('v1/hosts', { limit: HOSTS_MAX, cursor }, signal);
-    hosts = hosts.concat(answer.hosts);
-    cursor = answer.next_cursor;
+    const response = await get('v1/hosts', { limit: HOSTS_MAX, cursor }, signal);
+    hosts = hosts.concat(response.hosts);
+    cursor = response.next_cursor;
   } while (cursor);
   return hosts;
 }
 
-/** Returns the milliseconds for which a page keeps a list of hosts: one for each, so that a long list is read rarely. */
-export function keptFor(hosts) {
+/** Returns how long to cache the host list, in milliseconds. The time equals the number of hosts, so a longer list is
+ *  fetched less often. */
+export function cacheTtl(hosts) {
   return hosts.length;
 }
 
-/** Returns the host of an instance; null if no agent has registered it. */
+/** Returns the name of the host that runs an instance, or null if the instance was not registered by a host's agent. */
 export function hostOf({ id, hostname }) {
   return hostname && id.endsWith(`@${hostname}`) ? hostname : null;
 }
 
-/** Reads the instances that a suspect or drained host may have put into their state. */
+/** Fetches the instances that may be affected by the state of their host. If any host is suspect (expired but not yet
+ *  evicted), fetches the suspect instances. If any host is drained, fetches the draining instances. */
 async function readAffected(hosts, apps, signal) {
   const states = [
     hosts.some(({ state, counts }) => state === 'suspect' && counts.suspect > 0) && 'suspect',
@@ -47,44 +51,49 @@ async function readAffected(hosts, apps, signal) {
   let instances = [];
   let cursor;
   while (states.length > 0 && cursor !== null && instances.length < TRACED_MAX) {
-    const answer = await get('v1/instances', { filter: `state in (${states})`, limit: TRACED_MAX - instances.length, cursor }, signal);
-    instances = instances.concat(answer.instances);
-    cursor = answer.next_cursor ?? null;
+    const response = await get('v1/instances', { filter: `state in (${states})`, limit: TRACED_MAX - instances.length, cursor }, signal);
+    instances = instances.concat(response.instances);
+    cursor = response.next_cursor ?? null;
   }
   return instances;
 }
 
-/** Tracks the hosts. No event is about a host, so their list is polled, and a loss is known from its instances. */
-export class HostTroubles {
+/** Tracks host problems. The API sends no events for hosts, so this class polls the host list. It infers that a host
+ *  was lost when the host's instances expire. */
+export class HostProblems {
   hosts = [];
   affected = [];
   readAt = 0;
 
-  /** Has the hosts read again at once if one of these events may come from a change of a host. */
+  /** Invalidates the cached host list if any of `events` suggests that a host's state has changed. */
   add(events) {
-    const isNews = ({ id, reason, value }) => hostInId(id) && (['expired', 'operator'].includes(reason) || value?.state === 'suspect');
-    if (events.some(isNews)) this.readAt = 0;
+    const mayAffectHost = ({ id, reason, value }) => hostInId(id) && (['expired', 'operator'].includes(reason) || value?.state === 'suspect');
+    if (events.some(mayAffectHost)) this.readAt = 0;
   }
 
   async read(apps, signal) {
-    if (Date.now() - this.readAt >= keptFor(this.hosts)) {
+    if (Date.now() - this.readAt >= cacheTtl(this.hosts)) {
       this.readAt = Date.now();
       this.hosts = await readHosts(signal);
     }
     this.affected = await readAffected(this.hosts, apps, signal);
   }
 
-  /** Returns `problems`, the worst first, each with `host`, `problem` (a text), `severity` as for apps, `since`, and
-   *  `down`, the names of its apps in which no instance is up. Also returns `explained`, the instances whose trouble is
-   *  that of their host: `app -> [{ id, state }]`, where an expired one has no state. */
+  /** Assesses all hosts, and returns `{ problems, explained }`.
+   *
+   *  `problems` is sorted worst first. Each entry has `host`, `problem` (a description), `severity` (as for apps),
+   *  `since` and `down` (the host's apps that have no instance up).
+   *
+   *  `explained` lists the instances whose problem is caused by their host, as `app -> [{ id, state }]`. Expired
+   *  instances have no `state`. */
   assess(apps, changes) {
-    const lines = new Map(this.hosts.map((line) => [line.host, line]));
+    const byName = new Map(this.hosts.map((line) => [line.host, line]));
     const down = new Set(apps.filter(({ counts }) => counts.up === 0).map(({ app }) => app));
     const expired = Map.groupBy(apps.flatMap((app) => changes.expiries(app)), ({ id }) => hostInId(id));
     const affected = Map.groupBy(this.affected, hostOf);
     const noted = this.hosts.filter((line) => line.is_ambiguous || line.state === 'suspect').map(({ host }) => host);
     const hosts = [...new Set([...noted, ...expired.keys(), ...affected.keys()])].filter(Boolean);
-    const all = hosts.map((host) => ({ host, ...assessHost(lines.get(host), expired.get(host) ?? [], affected.get(host) ?? [], down) }));
+    const all = hosts.map((host) => ({ host, ...assessHost(byName.get(host), expired.get(host) ?? [], affected.get(host) ?? [], down) }));
     return {
       problems: all.filter(({ problem }) => problem).sort((one, other) => other.severity - one.severity || other.down.length - one.down.length || (one.host < other.host ? -1 : 1)),
       explained: Map.groupBy(all.flatMap(({ explained }) => explained), ({ app }) => app),
@@ -92,13 +101,13 @@ export class HostTroubles {
   }
 }
 
-/** `line` is the host in the list of hosts, if it is there. */
+/** Assesses one host. `line` is its entry in the host list, or undefined if it is not listed. */
 function assessHost(line, expired, affected, downApps) {
   const lostAt = expired.reduce((last, { at }) => Math.max(last, at), 0);
   const together = expired.filter(({ at }) => lostAt - at < TOGETHER);
   const isGone = (!line || line.state === 'absent') && !together.some(({ isBack }) => isBack);
-  // A single instance is one problem as it is, and any client may have `@` in its id. What has not returned with its
-  // host is a problem of its app.
+  // A single expired instance is not attributed to its host: it is only one problem anyway, and any client may put `@`
+  // in its id. If the host has come back but an instance has not, that is a problem of the instance's app.
   const lost = together.length > 1 ? together.filter(({ isBack }) => isBack || isGone) : [];
   const missing = lost.filter(({ isBack }) => !isBack);
   const isSuspect = line?.state === 'suspect';

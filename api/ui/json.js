@@ -6,7 +6,7 @@ const TOKEN = /"(?:[^"\\]|\\.)*"|[[\]{},:]|[^\s"[\]{},:]+/g;
 const begins = (token) => token === '{' || token === '[';
 const ends = (token) => token === '}' || token === ']';
 
-/** Indents a JSON text, and changes nothing but whitespace. */
+/** Pretty-prints JSON source, changing only whitespace. */
 export function indent(json) {
   let text = '';
   let line = '\n';
@@ -22,34 +22,35 @@ export function indent(json) {
   return text;
 }
 
-/** Splits the text of an object or an array into the texts of its members. */
+/** Splits the JSON source of an object or array into the sources of its members. */
 export function members(json) {
-  const texts = [];
+  const sources = [];
   let depth = 0;
   let begin = 1;
   for (const { 0: token, index } of json.matchAll(TOKEN)) {
     if (begins(token)) depth += 1;
     if (ends(token)) depth -= 1;
     if (depth > 0 && (depth > 1 || token !== ',')) continue;
-    if (index > begin) texts.push(json.slice(begin, index));
+    if (index > begin) sources.push(json.slice(begin, index));
     begin = index + 1;
   }
-  return texts;
+  return sources;
 }
 
-/** Returns the text of an object's member. */
+/** Returns the JSON source of the value of `key` in an object. */
 export function member(json, key) {
-  const begin = `"${key}":`;
-  return members(json).find((text) => text.startsWith(begin)).slice(begin.length);
+  const prefix = `"${key}":`;
+  return members(json).find((text) => text.startsWith(prefix)).slice(prefix.length);
 }
 
-/** Maximum number of cells in the table with which `compare` finds the fewest changes. For larger texts, there is no
- *  table, and `compare` may return more changes than necessary. */
+/** Maximum number of cells in the longest-common-subsequence table that `compare` uses to find a minimal diff. For
+ *  larger inputs the table is skipped, and the diff may not be minimal. */
 const TABLE_MAX = 4_000_000;
 
 const linesOf = (text) => (text === '' ? [] : text.split('\n'));
 
-/** Compares two texts by line. Returns a list of `[sign, line]`, with `-`, `+` or a space as the sign. */
+/** Computes a line-by-line diff of two strings. Returns a list of `[sign, line]`, where `sign` is `-`, `+` or a
+ *  space. */
 export function compare(older, newer) {
   const [all, others] = [linesOf(older), linesOf(newer)];
   let begin = 0;

@@ -11,7 +11,7 @@ import { ApiError, markReachable, markUnreachable, reopenPage, send } from './ap
  *  every 10 seconds. */
 const SILENCE_MAX = 25_000;
 
-/** Maximum pause in milliseconds that `throttled` adds after a slow run. */
+/** Maximum pause in milliseconds that `throttled` adds after a slow call of its callback. */
 const PAUSE_MAX = 3_000;
 
 /** Initial and maximum backoff in milliseconds between two attempts to open a watch. The backoff doubles each time. */
@@ -22,7 +22,7 @@ const RETRY_MAX = 5_000;
  *  number of connections to one server. */
 const HIDDEN_MAX = 30_000;
 
-/** Once more than this many events are parsed, they are delivered without waiting for the rest of the chunk. */
+/** Once more than this many events are parsed, they are delivered without waiting for the rest of the network chunk. */
 const BATCH_SIZE = 2_000;
 
 const HEADERS = { Accept: 'application/x-ndjson' };
@@ -50,7 +50,7 @@ export async function initialState(filter, signal) {
     return { events: events.slice(1, end), revision: events[0].revision };
   } catch (error) {
     if (signal.aborted || error instanceof ApiError) throw error;
-    throw new ApiError({ code: 'no-response', detail: 'this node does not answer' });
+    throw new ApiError({ code: 'no-response', detail: 'this node does not respond' });
   } finally {
     stop.abort();
   }
@@ -69,7 +69,7 @@ export async function watch(filter, from, { signal, onEvents, onCompacted }) {
   };
   while (!signal.aborted) {
     await waitUntilVisible(signal);
-    // The page has no other node to turn to, and says itself when this one lacks a leader.
+    // Watch with stale consistency: the page cannot fail over to another node, and reports a missing leader separately.
     const end = await readStream({ ...filter, from: position, consistency: 'stale' }, signal, deliver);
     if (signal.aborted) return;
     // A 403 before any progress means that the caller may read this data but not watch it. Give up on the watch; the
@@ -89,7 +89,7 @@ export async function watch(filter, from, { signal, onEvents, onCompacted }) {
   }
 }
 
-/** Reads one connection to its end, and returns the reason for the end. */
+/** Reads one watch connection until it closes, and returns the reason why it closed. */
 async function readStream(parameters, signal, deliver) {
   const stop = new AbortController();
   const either = AbortSignal.any([signal, stop.signal]);
@@ -131,8 +131,8 @@ class EventParser {
     this.deliver = deliver;
     this.rest = '';
     this.events = [];
-    /** The reason for the end of the watch, such as `compacted`: the name of the last line that was not a `put`,
-     *  `delete` or `bookmark`. */
+    /** The reason why the watch ended, such as `compacted`. It is taken from the `event` field of the last message
+     *  that was not a `put`, `delete` or `bookmark`. */
     this.end = null;
   }
 
@@ -187,9 +187,11 @@ export function sleep(milliseconds, signal) {
   });
 }
 
-/** Returns a function that requests a run of `callback`. Runs never overlap, and requests during a run cause one more.
- *  The pause after a run is `pause` milliseconds, or twice the duration of the run (at most `PAUSE_MAX`) if that is
- *  longer: a page that searches a hundred thousand instances must not keep its node busy. */
+/** Returns a throttled version of `callback`. Runs of `callback` never overlap. If the returned function is called
+ *  during a run, `callback` runs once more afterwards, no matter how many calls were made.
+ *
+ *  Each run is followed by a pause of `pause` milliseconds. After a slow run, the pause grows to twice the run's
+ *  duration, up to `PAUSE_MAX`. This stops a page that searches 100,000 instances from keeping the node busy. */
 export function throttled(callback, pause, signal) {
   let requested = false;
   let running = false;
@@ -213,8 +215,9 @@ export function throttled(callback, pause, signal) {
   };
 }
 
-/** Wraps `read`, so that the page is reopened when `read` fails with `code`, which means that the page's object was
- *  deleted. The reopened page says that the object does not exist, and waits for it to reappear. */
+/** Wraps the function `read` to detect that the displayed object was deleted. `code` is the error code that indicates
+ *  a deletion. If `read` fails with that code, the page is rendered again. The page then shows that the object was
+ *  deleted, and waits for it to reappear. */
 export function untilDeleted(code, read, signal) {
   return () => read().catch((error) => {
     if (error.code === code && !signal.aborted) reopenPage();

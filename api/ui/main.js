@@ -1,7 +1,7 @@
 // The frame around the pages: routing, the header, the banner and keyboard shortcuts.
 
 import { caller, connection, identify, probe, signOut } from './api.js';
-import { cluster, health, leader, noLeaderText, onCluster, pollStatus, refreshHealth, secondsWithoutAnswer } from './cluster.js';
+import { cluster, health, leader, noLeaderText, onCluster, pollStatus, refreshHealth, secondsWithoutResponse } from './cluster.js';
 import { askForToken } from './dialogs.js';
 import { button, clock, el, escaped, fill, fillIfChanged, link, name, number, route } from './dom.js';
 import { every, sleep, throttled } from './live.js';
@@ -63,7 +63,7 @@ const byId = (id) => document.getElementById(id);
 const main = byId('main');
 const forever = new AbortController().signal;
 
-/** Ends all requests and timers of the current page. */
+/** Aborts all requests and timers of the current page. */
 let currentPage = new AbortController();
 
 /** Parses the address after `#/` into its parts and its query. */
@@ -90,7 +90,7 @@ async function showPage() {
   showNav(section);
   if (caller.isRejected) {
     document.title = 'Sign in · Roster';
-    fill(main, el('h1', null, 'Sign in'), el('p', null, 'This cluster answers only to callers with a token.'), button('Enter a token', signIn));
+    fill(main, el('h1', null, 'Sign in'), el('p', null, 'This cluster requires a token.'), button('Enter a token', signIn));
     signIn();
     return;
   }
@@ -142,7 +142,7 @@ function errorMessage(error) {
     button('Try again', showPage));
 }
 
-/** Shows which grant the caller lacks, and those that it has, with links to the apps that they name. */
+/** Shows which grant the caller is missing, and lists the caller's grants. A grant for one app links to that app. */
 function missingGrant(error) {
   const grants = caller.grants.map((grant) => {
     const [level, covered] = grant.split(' ');
@@ -175,7 +175,7 @@ function showNav(current) {
 function showHealth() {
   const { text, level, reason } = health();
   const { status } = cluster;
-  const isSilent = secondsWithoutAnswer() !== null;
+  const isSilent = secondsWithoutResponse() !== null;
   const state = [text, level, reason, leader(), status?.term, cluster.self, isSilent];
   fillIfChanged(byId('health'), state, () => [
     el('a', { class: `health health-${level}`, href: '#/cluster', title: escaped(reason) }, text),
@@ -184,7 +184,7 @@ function showHealth() {
     status && !isSilent ? el('span', { class: 'quiet wide-only' }, leaderText()) : null,
   ]);
   const since = document.querySelector('#health .since');
-  if (since) since.textContent = `for ${secondsWithoutAnswer()} s`;
+  if (since) since.textContent = `for ${secondsWithoutResponse()} s`;
 }
 
 function leaderText() {
@@ -194,14 +194,14 @@ function leaderText() {
 
 function showBanner() {
   const banner = byId('banner');
-  const { unreachableSince, lastAnswerAt, stale } = connection;
+  const { unreachableSince, lastResponseAt, stale } = connection;
   const { status } = cluster;
   const hasNoLeader = status !== null && !leader();
   banner.hidden = !unreachableSince && !stale && !hasNoLeader;
   const nodes = status?.nodes.map(({ id, api }) => ({ id, api })) ?? [];
   fillIfChanged(banner, [unreachableSince, stale, hasNoLeader && noLeaderText(), nodes, location.hash], () => {
     if (unreachableSince) {
-      const data = lastAnswerAt ? `The data shown is from ${clock(lastAnswerAt)}.` : 'There was no response yet.';
+      const data = lastResponseAt ? `The data shown is from ${clock(lastResponseAt)}.` : 'There was no response yet.';
       return [el('b', null, 'Connection lost'), `, retrying. ${data}`, linksToOtherNodes(nodes)];
     }
     if (hasNoLeader) return [el('b', null, 'No leader'), `: ${noLeaderText()}.`];
@@ -215,7 +215,8 @@ function linksToOtherNodes(nodes) {
   return links.length > 0 ? [' Open this page on ', links.flatMap((link, index) => (index > 0 ? [', ', link] : [link])), '.'] : null;
 }
 
-/** Links to this page on another node. Returns null if that node served this page, or if its address is invalid. */
+/** Creates a link that opens the current page on another node. Returns null if the browser is already using that node,
+ *  or if the node's address is invalid. */
 function linkToNode(id, api) {
   let base;
   try {
@@ -243,7 +244,7 @@ function applyTheme(theme) {
   else document.documentElement.dataset.theme = theme;
   const toggle = byId('theme');
   fill(toggle, `Theme: ${theme}`);
-  toggle.title = 'Switches between the theme of the system, light and dark';
+  toggle.title = 'Switches between the system, light and dark themes';
 }
 
 function nextTheme() {

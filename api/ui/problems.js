@@ -1,25 +1,25 @@
-// Finds apps with problems: none of their instances is up, some are suspect, or some expired recently.
+// Finds apps with problems: apps that have no instance up, have suspect instances, or have recently expired instances.
 
 import { get, revisionOf } from './api.js';
 import { STATES, escaped, number } from './dom.js';
 
-/** Milliseconds for which an expired instance counts as a problem of its app. */
+/** How long an app is shown as having a problem after one of its instances has expired, in milliseconds. */
 export const RECENT = 10 * 60_000;
 
 /** Maximum number of events read when a page opens. */
 const EVENTS_MAX = 5_000;
 
-/** An instance is unstable if it expired at least this many times in a row, each less than ten minutes apart. */
+/** An instance is unstable if it has expired at least this many times, with less than ten minutes between expiries. */
 export const UNSTABLE_MIN = 3;
 
-/** Maximum number of apps in one answer. */
+/** Maximum number of apps in one response. */
 const APPS_MAX = 10_000;
 
 export function total(counts) {
   return STATES.reduce((sum, each) => sum + counts[each], 0);
 }
 
-/** Returns the host in an id of the form `ID@HOST`, or null. The event of a deletion has no other hint at it. */
+/** Returns the host in an id of the form `ID@HOST`, or null. A `delete` event does not otherwise identify the host. */
 export function hostInId(id) {
   return /.@([^@]+)$/s.exec(id)?.[1] ?? null;
 }
@@ -29,15 +29,15 @@ export async function readApps(signal) {
   let apps = [];
   let cursor = null;
   do {
-    const answer = await get('v1/apps', { limit: APPS_MAX, cursor }, signal);
-    apps = apps.concat(answer.apps);
-    cursor = answer.next_cursor;
+    const response = await get('v1/apps', { limit: APPS_MAX, cursor }, signal);
+    apps = apps.concat(response.apps);
+    cursor = response.next_cursor;
   } while (cursor);
   return apps;
 }
 
-/** Reads the newest instance events that match `filter` (parameters of `/v1/events`), at most `limit`. Returns them
- *  with the revision after which a watch has to continue. */
+/** Reads up to `limit` of the newest instance events that match `filter` (parameters of `/v1/events`). Returns the
+ *  events and the revision of the read. A watch that starts after that revision receives all later events. */
 export async function readInstanceEvents(filter, limit, signal) {
   let events = [];
   let revision;
@@ -45,15 +45,15 @@ export async function readInstanceEvents(filter, limit, signal) {
   // A page can be short or empty although more follow, because the node searches for only a second per request.
   do {
     const parameters = { ...filter, kind: 'instance', limit: limit - events.length, cursor };
-    const answer = await get('v1/events', parameters, signal);
-    revision ??= revisionOf(answer);
-    events = events.concat(answer.events);
-    cursor = answer.next_cursor;
+    const response = await get('v1/events', parameters, signal);
+    revision ??= revisionOf(response);
+    events = events.concat(response.events);
+    cursor = response.next_cursor;
   } while (cursor && events.length < limit);
   return { events, revision };
 }
 
-/** Maximum number of apps whose last event one call of `readLastEvents` fetches. */
+/** Maximum number of apps for which one call of `readLastEvents` fetches the latest event. */
 const EMPTY_MAX = 20;
 
 /** Tracks the instance events of the last ten minutes, to find the apps whose instances have expired. */
@@ -62,11 +62,12 @@ export class RecentChanges {
   lastEvents = new Map();
 
   /** Expired instances: `app -> Map(id -> { at, isBack, times })`. `at` is the time of the last expiry, in milliseconds
-   *  since 1970. `isBack` is true if the instance has registered again since then. `times` counts its expiries in a row
-   *  that were less than ten minutes apart. */
+   *  since 1970. `isBack` is true if the instance has registered again since then. `times` counts how often the
+   *  instance has expired. The count restarts after ten minutes without an expiry. */
   lost = new Map();
 
-  /** Reads the instance events of the last ten minutes. Returns the revision after which a watch has to continue. */
+  /** Reads the instance events of the last ten minutes. Returns the revision of the read, so that a watch can resume
+   *  from there. */
   async read(signal) {
     const since = new Date(Date.now() - RECENT).toISOString();
     const { events, revision } = await readInstanceEvents({ since }, EVENTS_MAX, signal);
@@ -91,7 +92,7 @@ export class RecentChanges {
     }
   }
 
-  /** Reads the last event of each app in which no instance is up, if it is not known from the recent changes. */
+  /** Reads the latest event of each app in which no instance is `up`. Skips apps that are already in `lastEvents`. */
   async readLastEvents(apps, signal) {
     const unknown = apps.filter(({ app, counts }) => counts.up === 0 && !this.lastEvents.has(app));
     await Promise.all(unknown.slice(0, EMPTY_MAX).map(async ({ app }) => {
@@ -108,28 +109,35 @@ export class RecentChanges {
     }));
   }
 
-  /** Returns the instances of an app that expired in the last ten minutes, with the fields of `lost`, `app` and `id`. */
+  /** Returns an app's instances that expired in the last ten minutes, each as `{ app, id, at, isBack, times }`. */
   recent(app) {
     return [...this.lost.get(app) ?? []].map(([id, each]) => ({ app, id, ...each })).filter(({ at }) => Date.now() - at < RECENT);
   }
 
-  /** Like `recent`, but the expiry that has left the app empty counts however old it is. */
+  /** Returns an app's recently expired instances, like `recent`. If the app is empty because its last instance expired,
+   *  that instance is included no matter how long ago it expired. */
   expiries({ app, counts }) {
-    const [recent, last] = [this.recent(app), this.lastEvents.get(app)];
+    const recent = this.recent(app);
+    const last = this.lastEvents.get(app);
     const isStale = recent.length === 0 && total(counts) === 0 && last?.reason === 'expired';
     return isStale ? [{ app, id: last.id, at: Date.parse(last.time), isBack: false, times: 1 }] : recent;
   }
 
-  /** Returns the app with these fields added: `all`, the number of its instances; `changedAt`, if known; `lost`, the
-   *  number of instances that expired in the last ten minutes; `problem`, a text or null; `severity`, from 0 (no
-   *  problem) to 4. The instances in `explained` do not count, because their hosts have the problem. */
+  /** Checks an app for problems. `explained` lists the instances to ignore, because their problems are attributed to
+   *  their hosts. Returns a copy of `app` with these additional fields:
+   *  - `all`: the number of instances
+   *  - `changedAt`: the time of the last change, if known
+   *  - `lost`: the number of instances that expired in the last ten minutes
+   *  - `problem`: a description of the problem, or null
+   *  - `severity`: from 0 (no problem) to 4 */
   assess(app, explained = []) {
     const last = this.lastEvents.get(app.app);
     const withHost = new Set(explained.filter(({ state }) => !state).map(({ id }) => id));
     const own = Object.fromEntries(STATES.map((each) => [each, Math.max(0, app.counts[each] - explained.filter(({ state }) => state === each).length)]));
     const recent = this.recent(app.app).filter(({ id }) => !withHost.has(id));
     const unstable = recent.filter(({ times }) => times >= UNSTABLE_MIN).sort((one, other) => other.times - one.times)[0];
-    const [lost, back] = [recent.length, recent.filter(({ isBack }) => isBack).length];
+    const lost = recent.length;
+    const back = recent.filter(({ isBack }) => isBack).length;
     const all = total(app.counts);
     // An empty app counts as down only if its last instance expired. If that instance was deregistered, the app is
     // probably no longer in use.

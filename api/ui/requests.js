@@ -1,5 +1,5 @@
-// The holders and waiters of locks and elections, kept up to date by a watch. Each is called a request, and belongs to
-// a session.
+// Tracks the holders and waiters of locks and elections with a watch. Both holders and waiters are called requests.
+// Each request belongs to a session.
 
 import { get, may, path } from './api.js';
 import { link, name, route, showRevision } from './dom.js';
@@ -11,12 +11,14 @@ const SHOW_EVERY = 500;
 /** Maximum number of rows in a table of requests. */
 export const ROWS_MAX = 100;
 
-/** Maximum number of API answers that `describer` caches. Each has a session's name or a lock request's start time. */
-const KNOWN_MAX = 5_000;
+/** Maximum number of API responses in the cache of the `describer` function. The cache is used to look up session
+ *  names and the start times of lock requests. */
+const CACHE_MAX = 5_000;
 
-/** Watches the lock and election requests that match `filter` (parameters of `/v1/watch`). Calls `show` with all
- *  current requests, initially and after changes. The requests for one lock are in queue order. */
-export async function followRequests(filter, signal, show) {
+/** Watches requests to acquire a lock or join an election. `filter` holds the query parameters for `/v1/watch`.
+ *  Calls `show` with all current requests once at the start, and again whenever they change. The requests for one
+ *  lock are in queue order. */
+export async function watchRequests(filter, signal, show) {
   const requests = new Map();
   const apply = (events) => {
     for (const { event, kind, id, revision, value } of events) {
@@ -38,15 +40,18 @@ export async function followRequests(filter, signal, show) {
   watch(filter, from, { signal, onEvents: (events) => { apply(events); refresh(); }, onCompacted: read });
 }
 
-/** Returns a function that adds two fields to each lock request, then calls `show`. The fields are `sessionName` and
- *  `since`, the time at which the request began to hold or wait. Each field costs one API call per request, so callers
- *  pass at most `ROWS_MAX` requests. */
+/** Returns a function that looks up details for a list of lock requests, and then calls `show`.
+ *
+ *  The function sets two fields on each request: `sessionName` and `since`. For a holder, `since` is the time when it
+ *  acquired the lock. For a waiter, `since` is the time when it started waiting.
+ *
+ *  Each field takes one API call per request, so pass at most `ROWS_MAX` requests. */
 export function describer(signal, show) {
-  const known = new Map();
+  const cache = new Map();
   const once = (key, read) => {
-    if (known.size > KNOWN_MAX) known.clear();
-    if (!known.has(key)) known.set(key, read().catch(() => null));
-    return known.get(key);
+    if (cache.size > CACHE_MAX) cache.clear();
+    if (!cache.has(key)) cache.set(key, read().catch(() => null));
+    return cache.get(key);
   };
   const describe = async (request) => {
     const { kind, name: id, session } = request;

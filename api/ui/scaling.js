@@ -1,47 +1,47 @@
-// Charts the desired and the actual number of workers of a shard set over time. The node reports past desired numbers.
-// Past actual numbers are computed here from the workers' events.
+// Charts a shard set's desired and actual worker counts over time. The node reports the past desired counts. The past
+// actual counts are computed here from the workers' events.
 
 import { get, path } from './api.js';
 import { stepChart } from './chart.js';
-import { card, el, empty, figure, fillIfChanged, grouped, name, number, plural } from './dom.js';
+import { card, el, empty, fillIfChanged, grouped, name, number, plural, stat } from './dom.js';
 import { every, throttled } from './live.js';
 
 /** Milliseconds between two polls. */
 const READ_EVERY = 2_000;
-/** Maximum number of worker counts kept for the chart. */
+/** Maximum number of data points in the chart that shows the number of workers. */
 const SAMPLES_MAX = 500;
 
 /** Longest and shortest time span of the chart in milliseconds. */
 const SPAN_MAX = 15 * 60_000;
 const SPAN_MIN = 60_000;
 
-/** Number of past events of the workers that are read to chart their number. */
+/** Number of past worker events to read for charting the worker count. */
 const EVENTS = 500;
 
-/** Creates a card with the number of workers of a shard set. */
+/** Creates a card that shows a shard set's worker count. */
 export async function scalingCard({ set, workers, scaling }, signal) {
   if (!scaling) {
     return card('Scaling', null, empty('This shard set has no scaling policy. ', el('code', null, 'roster shards create'), ' sets one with ', el('code', null, '--shards-per-worker'), '.'));
   }
-  const figuresBox = el('div');
+  const statsBox = el('div');
   const chart = el('div');
   const { events } = await get('v1/events', { app: workers, kind: 'instance', limit: EVENTS }, signal);
   let current = null;
   const read = async () => {
-    const answer = await get(path`v1/shard-sets/${set}/scaling`, null, signal);
-    current ??= workerCounts(answer.current, events);
-    current.push({ at: Date.now(), value: answer.current });
+    const response = await get(path`v1/shard-sets/${set}/scaling`, null, signal);
+    current ??= workerCounts(response.current, events);
+    current.push({ at: Date.now(), value: response.current });
     if (current.length > SAMPLES_MAX) current.shift();
-    fillIfChanged(figuresBox, answer, () => showScaling(answer));
-    chart.replaceChildren(draw(answer, current));
+    fillIfChanged(statsBox, response, () => showScaling(response));
+    chart.replaceChildren(draw(response, current));
   };
   await read();
   every(READ_EVERY, throttled(read, 1_000, signal), signal);
-  return card('Scaling', null, el('div', { class: 'columns' }, figuresBox, chart));
+  return card('Scaling', null, el('div', { class: 'columns' }, statsBox, chart));
 }
 
-/** Returns the number of workers that were up after each event, oldest first. `current` is the number now; `events` are
- *  the workers' events, newest first. */
+/** Returns how many workers were up after each event, in chronological order. `current` is the number of workers that
+ *  are up now. `events` must list the workers' events from newest to oldest. */
 function workerCounts(current, events) {
   const states = new Map();
   const oldestFirst = [...events].reverse();
@@ -85,11 +85,11 @@ function since(from, points) {
 function showScaling({ desired, current, min, max, reason, victims }) {
   const missing = desired - current;
   return [
-    el('dl', { class: 'figures large' },
-      figure('Desired', number(desired)),
-      figure('Current', number(current), missing === 0 ? 'as desired' : missing > 0 ? `${number(missing)} too few` : `${number(-missing)} too many`),
-      figure('Min', number(min)),
-      figure('Max', number(max))),
+    el('dl', { class: 'stats large' },
+      stat('Desired', number(desired)),
+      stat('Current', number(current), missing === 0 ? 'as desired' : missing > 0 ? `${number(missing)} too few` : `${number(-missing)} too many`),
+      stat('Min', number(min)),
+      stat('Max', number(max))),
     el('p', null, grouped(reason), '.'),
     victims.length > 0 ? el('div', null, el('p', null, `${plural(victims.length, 'worker')} to stop first:`), el('ul', { class: 'chips' }, victims.map((id) => el('li', null, name(id))))) : null,
   ];

@@ -5,10 +5,11 @@ import { button, el, empty, fill, number } from './dom.js';
 /** Number of rows on a page. */
 const PAGE_SIZE = 100;
 
-/** Creates a table that only replaces changed rows and cells, so that the focus is kept and changes are highlighted.
- *  `columns`: `{ head, cell(row), kind, quiet }`. Cells of `quiet` columns change often, so they are not highlighted.
- *  Cells of the kind `minor` are left out in narrow windows. `key(row)` identifies a row. For `onSort` see
- *  `sortedTable`. */
+/** Creates a table that updates only the rows and cells that have changed. This preserves the keyboard focus and
+ *  allows changes to be highlighted. `key(row)` returns a row's unique key. See `sortedTable` for `onSort`.
+ *
+ *  Each entry in `columns` has the form `{ head, cell(row), kind, quiet }`. Set `quiet` to turn off highlighting for a
+ *  column that changes often. Set `kind` to `'minor'` to hide the column when the browser window is narrow. */
 export function rowTable({ caption, columns, key, emptyText, onSort }) {
   const body = el('tbody');
   const heads = columns.map((column) => el('th', { scope: 'col', class: column.kind },
@@ -20,10 +21,10 @@ export function rowTable({ caption, columns, key, emptyText, onSort }) {
   ]);
   const emptyNote = empty(emptyText);
   const node = el('div', { class: 'scroll', tabindex: '0', role: 'region', 'aria-label': caption }, table, emptyNote);
-  /** Elements of the rows by key. */
+  /** Maps the key of each displayed row to its DOM element. */
   let shown = new Map();
 
-  /** Shows these rows. New ones are highlighted if this is an update. */
+  /** Shows the given rows. If `isUpdate` is set, new rows are highlighted. */
   function show(rows, isUpdate = true) {
     const highlighted = isUpdate && shown.size > 0;
     const restoreFocus = rememberFocus();
@@ -65,8 +66,8 @@ export function rowTable({ caption, columns, key, emptyText, onSort }) {
     return element;
   }
 
-  /** Returns a function that focuses the same link or button again after its cell was replaced; null if the focus is
-   *  elsewhere. */
+  /** Remembers which link or button in the table has the focus. Returns a function that restores the focus after the
+   *  cell has been replaced. Returns null if the focus is not in a row of this table. */
   function rememberFocus() {
     const element = document.activeElement?.closest?.('tr');
     if (!element || !body.contains(element)) return null;
@@ -79,7 +80,7 @@ export function rowTable({ caption, columns, key, emptyText, onSort }) {
 }
 
 /** Creates a table with pages and sortable columns, for rows that are all in memory. A column's `sort(row)` returns the
- *  sort key, a number or a text. A click on the column's header sorts by that key, a second click reverses the order,
+ *  sort key, a number or a string. A click on the column's header sorts by that key, a second click reverses the order,
  *  and a third restores the original order. */
 export function sortedTable({ columns, ...options }) {
   const table = rowTable({ columns, ...options, onSort: sortBy });
@@ -90,8 +91,9 @@ export function sortedTable({ columns, ...options }) {
   const pager = el('nav', { class: 'pager', 'aria-label': `Pages of ${options.caption}` }, previous, next, position);
   let rows = [];
   let page = 0;
-  /** The column by which the rows are sorted, and 1 or -1 as the direction. */
-  let [by, direction] = [null, 1];
+  /** The column by which the rows are sorted. `direction` is 1 for ascending order and -1 for descending order. */
+  let by = null;
+  let direction = 1;
 
   function sortBy(column) {
     // The first click sorts numbers in descending order, and text in ascending order.
@@ -129,7 +131,7 @@ export function sortedTable({ columns, ...options }) {
 
   return {
     node: el('div', { class: 'paged' }, table.node, pager),
-    /** Shows these rows. Goes to the first page unless they are an update of the list that is shown. */
+    /** Shows the given rows. Returns to the first page, unless the rows are an update of the list already shown. */
     show(all, isUpdate = true) {
       rows = all;
       if (!isUpdate) page = 0;

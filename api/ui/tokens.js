@@ -1,4 +1,4 @@
-// The tokens of the cluster, with dialogs to create and to revoke one.
+// The table of the cluster's tokens, with dialogs to create and revoke them.
 
 import { caller, get, path, put, remove } from './api.js';
 import { confirm } from './dialogs.js';
@@ -6,8 +6,8 @@ import { button, el, escaped, name, time } from './dom.js';
 import { rowTable } from './table.js';
 
 /** Returns one line for each of a token's secrets; a rotated token can have several. */
-function lines(secrets, text) {
-  return secrets.map((secret) => el('div', null, text(secret)));
+function lines(secrets, render) {
+  return secrets.map((secret) => el('div', null, render(secret)));
 }
 
 /** Creates a table of tokens. `onChange` is called after a change. */
@@ -34,7 +34,7 @@ function revokeToken(token) {
   return confirm({
     title: 'Revoke this token',
     subject: name(token.name),
-    text: 'Its requests are rejected and its watches end at once. Instances that it has registered expire unless they get another token.',
+    text: 'Its requests are rejected and its watches end immediately. Instances that it has registered expire unless they get another token.',
     preview: async () => {
       const { tokens } = await get('v1/tokens');
       // Find the usable admin tokens: those with an unexpired secret, and the token `anonymous`, which applies to
@@ -44,7 +44,7 @@ function revokeToken(token) {
         el('li', null, 'Lost grants: ', token.grants.map(escaped).join(', ') || 'none'),
         token.name === caller.name ? el('li', null, el('b', null, 'This page uses the token, and will ask for another one.')) : null,
         admins.length === 1 && admins[0].name === token.name
-          ? el('li', null, el('b', null, 'No other token may manage tokens. Afterwards, that is only possible on a node itself, over its admin socket.'))
+          ? el('li', null, el('b', null, 'No other token may manage tokens. Afterwards, tokens can only be managed through the admin socket of a node.'))
           : null);
     },
     fields: [],
@@ -54,7 +54,7 @@ function revokeToken(token) {
   });
 }
 
-/** Generates a token in the browser, and sends the cluster only its SHA-256. */
+/** Generates a token in the browser. Only the token's SHA-256 hash is sent to the cluster. */
 export async function createToken() {
   let text;
   const created = await confirm({
@@ -62,7 +62,7 @@ export async function createToken() {
     text: 'The token is shown once, in the next step. The cluster stores only its SHA-256.',
     fields: [
       { id: 'name', label: 'Name', required: true, pattern: '[a-z0-9\\-]{1,40}', title: 'Up to 40 lower-case letters, digits and hyphens', hint: 'Recorded with every change that is made with the token.' },
-      { id: 'grants', label: 'Grants', required: true, hint: 'Separated by commas: read, join, operate or admin, and a name, the beginning of names, or *. Example: join pay-*, read *' },
+      { id: 'grants', label: 'Grants', required: true, hint: 'Separated by commas: read, join, operate or admin, and a name, a name prefix followed by *, or just *. Example: join pay-*, read *' },
       { id: 'expires', label: 'Expires after', hint: 'A duration such as 12h or 90d. Without it, the token is valid until it is revoked.' },
       { id: 'note', label: 'Note', hint: 'For other administrators.' },
     ],
@@ -94,8 +94,8 @@ export async function createToken() {
   return true;
 }
 
-/** Creates a button for `createToken`, or a hint if that cannot work: it needs SHA-256, which browsers offer only to
- *  pages from HTTPS or localhost. */
+/** Creates a button that calls `createToken`. That function needs SHA-256, which browsers only provide to pages served
+ *  over HTTPS or from localhost. On other pages, returns a hint instead of the button. */
 export function createButton(onChange) {
   if (!crypto.subtle) {
     return el('p', { class: 'quiet' }, 'This page can create tokens only over HTTPS or on localhost. ', el('code', null, 'roster token create'), ' works everywhere.');

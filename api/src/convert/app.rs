@@ -1,4 +1,4 @@
-//! Policies of apps.
+//! Validation of app policies.
 
 use roster_registry::command::AppPolicy;
 use roster_registry::limits::{SETTLE_MS_MAX, TTL_MS_MAX, TTL_MS_MIN, WARM_UP_MS_MAX};
@@ -22,15 +22,15 @@ pub(crate) fn policy(body: PolicyBody) -> Result<AppPolicy, Invalid> {
         failover: body.failover.unwrap_or_default(),
     };
     if policy.settle_ms > Some(SETTLE_MS_MAX) {
-        return Err(Invalid::new("settle", "must not be over 10m"));
+        return Err(Invalid::new("settle", "must not exceed 10m"));
     }
     if policy.warm_up_ms > Some(WARM_UP_MS_MAX) {
-        return Err(Invalid::new("warm_up", "must not be over 1h"));
+        return Err(Invalid::new("warm_up", "must not exceed 1h"));
     }
     let min = policy.ttl_min_ms.unwrap_or(TTL_MS_MIN);
     let max = policy.ttl_max_ms.unwrap_or(TTL_MS_MAX);
     if min > max {
-        return Err(Invalid::new("ttl_min", "must not be over ttl_max"));
+        return Err(Invalid::new("ttl_min", "must not exceed ttl_max"));
     }
     if policy.ttl_ms.is_some_and(|ttl| !(min..=max).contains(&ttl)) {
         return Err(Invalid::new("ttl", "must be between ttl_min and ttl_max"));

@@ -1,4 +1,4 @@
-//! The results of releasing shards.
+//! Builds the per-shard results in the response to a shard release.
 
 use roster_registry::command::Rejection;
 use roster_registry::names::ShardId;

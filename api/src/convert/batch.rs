@@ -20,7 +20,7 @@ use crate::error::{ApiError, Invalid};
 use crate::http::access::SessionIds;
 use crate::http::extract::{Content, item_from_json};
 
-/// The first [`BATCH_ITEMS_MAX`] items of a list, and the number of the others.
+/// A deserialized list that stores at most [`BATCH_ITEMS_MAX`] items and only counts the rest.
 #[derive(Debug)]
 struct Items<T>(Vec<T>, usize);
 
@@ -52,14 +52,15 @@ impl<T> Items<T> {
     fn all(self) -> Result<impl Iterator<Item = T>, ApiError> {
         let count = self.0.len() + self.1;
         if count > BATCH_ITEMS_MAX {
-            let detail = format!("{count} items are over the limit of {BATCH_ITEMS_MAX}");
+            let detail = format!("the batch has {count} items; the limit is {BATCH_ITEMS_MAX}");
             return Err(ApiError::too_large(detail));
         }
         Ok(self.0.into_iter())
     }
 }
 
-/// Parses the items of a batch, in order. Each invalid one becomes an error.
+/// Parses the items of a batch, in order. An invalid item yields an error in its position and does
+/// not affect the other items.
 pub(crate) fn items(
     content: &Content,
     session_ids: SessionIds,
@@ -93,7 +94,7 @@ fn into_item(body: ItemBody, session_ids: SessionIds) -> Result<BatchItem, ApiEr
             }))
         }
         Op::Register if body.incarnation.is_some() => {
-            let why = "is assigned by the registration; leave it out";
+            let why = "is assigned by Roster when the instance is registered; omit this field";
             Err(Invalid::new("incarnation", why).into())
         }
         Op::Register => {

@@ -1,4 +1,4 @@
-//! The status of the cluster and its nodes.
+//! Builds the responses that describe the status of the cluster and its nodes.
 
 use roster_registry::catalog::Catalog;
 use roster_wire::cluster::{AlarmView, ClusterView, MemberView, NodeView, SampleView};
@@ -29,8 +29,8 @@ impl From<NodeStatus> for NodeView {
     }
 }
 
-/// Creates the view. `catalog` is `None` until this node has loaded its state, and all counts
-/// are then zero.
+/// Builds the response to `GET /v1/cluster`. If this node has not loaded its state yet, `catalog`
+/// is `None` and all counts are zero.
 pub(crate) fn cluster_view(
     cluster: ClusterStatus,
     catalog: Option<&Catalog>,
@@ -40,9 +40,9 @@ pub(crate) fn cluster_view(
     let preserved_scopes = catalog.into_iter().flat_map(self_preservation::alarms);
     let responses = cluster.nodes.iter().filter_map(|node| node.response.as_ref());
     let commit = responses.map(|response| response.commit).max().unwrap_or(0);
-    let levels =
+    let cluster_versions =
         cluster.nodes.iter().map(|node| node.response.as_ref().map_or(0, |a| a.cluster_version));
-    let lowest = levels.min().unwrap_or(0);
+    let lowest = cluster_versions.min().unwrap_or(0);
     let view = |node: &ClusterNode| member_view(node, commit, cluster.may_stop(node.id));
     let nodes = cluster.nodes.iter().map(view).collect();
     let alarms = cluster.alarms.into_iter().chain(without_workers).chain(preserved_scopes);
@@ -63,18 +63,19 @@ pub(crate) fn cluster_view(
     }
 }
 
-/// Returns an alarm during the grace period after a restore.
+/// Returns an alarm if the cluster is in the grace period that follows a restore from a backup.
 fn grace_period_alarm(catalog: &Catalog) -> Option<Alarm> {
     let detail = format!(
-        "the cluster was restored from a backup, and grants no lock, election or shard for at most \
-         {} s more, so that the holders of the earlier cluster stop first. This ends by itself",
+        "the cluster was restored from a backup and will not grant locks, elections or shards for \
+         up to another {} s. This delay gives clients that still hold them in the old cluster time \
+         to stop. No action is needed",
         catalog.grace_left_ms()?.div_ceil(1_000)
     );
-    // A cluster's revisions begin at the time of its creation in microseconds.
+    // A cluster's revisions start at its creation time in microseconds.
     Some(Alarm::new("grace-period", catalog.clock().began_after.0 / 1_000, detail))
 }
 
-/// Removes all texts that contain names of apps, for callers who may not read all apps.
+/// Removes all details that may contain app names, for callers who may not read all apps.
 pub(crate) fn hide_names(view: &mut ClusterView) {
     view.self_preservation = None;
     for alarm in &mut view.alarms {

@@ -1,4 +1,4 @@
-//! Documents: JSON values written by clients.
+//! Validation of documents, the JSON values that clients store in an app.
 
 use roster_registry::limits::{DOCUMENT_BYTES_MAX, DOCUMENT_DEPTH_MAX};
 use serde_json::Value;
@@ -6,13 +6,14 @@ use serde_json::Value;
 use crate::error::{ApiError, Invalid};
 use crate::http::extract::Content;
 
-/// The body of a `PUT`: a JSON value that common parsers accept. Lists and watch streams embed
-/// whole documents, so a single document that a client's parser rejects would make the entire
-/// response unreadable for that client.
+/// The request body that writes a document. It must be JSON that common parsers accept.
+///
+/// Documents are embedded in list responses and watch streams. If a client's parser rejected one
+/// document, the client could not read the rest of the response either.
 pub(crate) struct DocumentBody(String);
 
 impl DocumentBody {
-    /// Parses the body of a request: any JSON value.
+    /// Parses a request body, which may be any JSON value.
     pub fn of(content: &Content) -> Result<Self, ApiError> {
         content.expect_json()?;
         if content.bytes.len() > DOCUMENT_BYTES_MAX {
@@ -37,7 +38,7 @@ impl DocumentBody {
     }
 
     /// Returns the document without whitespace between tokens, and thus on a single line.
-    pub fn into_text(self) -> String {
+    pub fn into_string(self) -> String {
         self.0
     }
 }
@@ -45,7 +46,7 @@ impl DocumentBody {
 /// Removes whitespace between tokens.
 fn without_whitespace(json: &str) -> String {
     let mut strings = Strings::default();
-    json.chars().filter(|c| strings.take_in(*c) || !matches!(c, ' ' | '\t' | '\n' | '\r')).collect()
+    json.chars().filter(|c| strings.advance(*c) || !matches!(c, ' ' | '\t' | '\n' | '\r')).collect()
 }
 
 /// Returns the maximum nesting of arrays and objects.
@@ -53,7 +54,7 @@ fn depth(json: &str) -> usize {
     let mut strings = Strings::default();
     let mut depth = 0_usize;
     let mut deepest = 0;
-    for c in json.chars().filter(|c| !strings.take_in(*c)) {
+    for c in json.chars().filter(|c| !strings.advance(*c)) {
         match c {
             '[' | '{' => depth += 1,
             ']' | '}' => depth = depth.saturating_sub(1),
@@ -64,7 +65,7 @@ fn depth(json: &str) -> usize {
     deepest
 }
 
-/// Tracks which characters of a JSON text belong to strings.
+/// Tracks which characters of a JSON document are inside string literals.
 #[derive(Default)]
 struct Strings {
     inside: bool,
@@ -74,7 +75,7 @@ struct Strings {
 impl Strings {
     /// Returns true if the next character belongs to a string. The closing quote counts as part of
     /// the string, the opening one does not.
-    fn take_in(&mut self, next: char) -> bool {
+    fn advance(&mut self, next: char) -> bool {
         let inside = self.inside;
         if next == '"' && !self.escaped {
             self.inside = !inside;
@@ -91,12 +92,14 @@ mod tests {
     use super::*;
 
     fn stored(json: &str) -> String {
-        DocumentBody::read(json.as_bytes()).unwrap_or_else(|e| panic!("{json}: {e:?}")).into_text()
+        DocumentBody::read(json.as_bytes())
+            .unwrap_or_else(|e| panic!("{json}: {e:?}"))
+            .into_string()
     }
 
     #[test]
     fn only_whitespace_between_tokens_is_removed() {
-        for (sent, kept) in [
+        for (sent, compact) in [
             (" { \"b\" : 1.0 ,\r\n\t\"a\" : [ 1E2 , -0 ] } ", "{\"b\":1.0,\"a\":[1E2,-0]}"),
             ("\" a\\\" \\\\\" ", "\" a\\\" \\\\\""),
             ("{\"a\": 1, \"a\": 2}", "{\"a\":1,\"a\":2}"),
@@ -104,7 +107,7 @@ mod tests {
             ("\"\\u000a \u{2028}é\"", "\"\\u000a \u{2028}é\""),
             ("\nnull\n", "null"),
         ] {
-            assert_eq!(stored(sent), kept);
+            assert_eq!(stored(sent), compact);
         }
     }
 
@@ -152,14 +155,15 @@ mod tests {
     }
 
     proptest! {
-        /// However the input is formatted, the stored text equals serde_json's compact encoding.
+        /// However the input is formatted, the stored document equals serde_json's compact
+        /// encoding.
         #[test]
         fn a_document_keeps_its_value_and_fits_on_one_line(value in any_json()) {
             let pretty = serde_json::to_string_pretty(&value).expect("encodes");
-            let kept = stored(&pretty);
-            prop_assert_eq!(&kept, &serde_json::to_string(&value).expect("encodes"));
-            prop_assert!(!kept.contains(['\n', '\r']));
-            prop_assert_eq!(&stored(&kept), &kept);
+            let compact = stored(&pretty);
+            prop_assert_eq!(&compact, &serde_json::to_string(&value).expect("encodes"));
+            prop_assert!(!compact.contains(['\n', '\r']));
+            prop_assert_eq!(&stored(&compact), &compact);
         }
     }
 }

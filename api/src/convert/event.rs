@@ -1,5 +1,5 @@
-//! Events in watches and in the history, and the markers with which a watch reports its progress or
-//! its end.
+//! Renders events for watches and for the event history. Also renders markers, the lines in a watch
+//! stream that report progress or the end of the stream.
 
 use std::borrow::Cow;
 
@@ -25,9 +25,11 @@ use serde::Serialize;
 use serde_json::value::{RawValue, to_raw_value};
 
 /// Renders an event, or returns `None` if it is an internal event that clients never see.
-/// `wall_ms` is the time of the change, or `None` in a watch's initial state. A single
-/// `InstancePut` stands for the change of both an instance and its shard, and `kind` selects
-/// which of the two to render.
+///
+/// `wall_ms` is the time of the change, or `None` in a watch's initial state.
+///
+/// An `InstancePut` event can be rendered as an instance event or as a shard event. `kind` selects
+/// which of the two is returned.
 fn event_view(
     revision: Revision,
     wall_ms: Option<u64>,
@@ -146,7 +148,7 @@ fn explain_state(state: State, was: Option<State>, override_reason: &str) -> Opt
     Some(format!("{}{was_suffix}{override_reason}", state.as_str()))
 }
 
-/// Returns an instance's health if an event has changed it.
+/// Returns the instance's new health if it differs from `before`.
 fn changed_health<'a>(
     now: &'a InstanceState,
     before: Option<&InstanceState>,
@@ -155,7 +157,9 @@ fn changed_health<'a>(
     Some(now.instance.profile.health()).filter(|health| *health != was)
 }
 
-/// Like [`explain_state`], for a change of health. An override may hide it, so that `state` stays.
+/// Returns an explanation of a change in an instance's health. `was` is the instance's previous
+/// state. It is `None` if the health change did not affect the state, for example because an
+/// operator has overridden the state.
 fn explain_health(health: &Health, state: State, was: Option<State>) -> String {
     let change = match was {
         Some(was) => format!("{}, was {}", state.as_str(), was.as_str()),
@@ -173,7 +177,7 @@ fn json(line: &impl Serialize) -> Bytes {
     serde_json::to_vec(line).unwrap_or_default().into()
 }
 
-/// Returns the reason why something ended or was deleted; `None` for other events.
+/// Returns the reason from an event that ends or deletes an object, or `None` for other events.
 fn reason(event: &Event) -> Option<&Reason> {
     match event {
         Event::AppDeleted { reason, .. }
@@ -190,8 +194,8 @@ fn reason(event: &Event) -> Option<&Reason> {
     }
 }
 
-/// Returns the one-word reason that clients see in an event. Only deletions, changes of health and
-/// an operator's changes to an instance's state have one.
+/// Returns the one-word reason that clients see in an event. An event has a reason only if it is a
+/// deletion, a health change, or a state change made by an operator.
 pub(crate) fn reason_code(notification: Notification<'_>) -> Option<&'static str> {
     reason_code_of(notification.event, notification.kind())
 }
@@ -224,8 +228,8 @@ fn id(event: &Event, kind: Kind) -> Option<Cow<'_, str>> {
     }
 }
 
-/// An event that passed a watcher's filter: its position among the events of its log entry, and how
-/// it matched.
+/// An event that passed a watcher's filter. Stores the event's index within its log entry, and how
+/// the event matched.
 #[derive(Clone, Copy)]
 pub(crate) struct MatchedEvent {
     pub position: NotificationPosition,
@@ -240,7 +244,7 @@ pub(crate) enum Matching {
     Before,
 }
 
-/// Renders one of the events of a change.
+/// Renders a single event from a change (the events of one log entry).
 fn view_in(change: &Change, notification: Notification<'_>) -> Option<EventView> {
     let revision = change.at.revision;
     let wall_ms = Some(change.at.stamp.wall_ms);
@@ -249,7 +253,7 @@ fn view_in(change: &Change, notification: Notification<'_>) -> Option<EventView>
     Some(EventView { by, ..view })
 }
 
-/// The format of a watch's stream.
+/// The wire format of a watch stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Format {
     /// Server-Sent Events.
@@ -299,8 +303,10 @@ impl Frames {
         }
     }
 
-    /// Writes an event that follows the initial state. Only a revision's last event gets an SSE id,
-    /// so a client cannot resume in the middle of a revision. The other events get `"more":true`.
+    /// Writes an event that follows the initial state.
+    ///
+    /// One revision can have several events. Only the last of them gets an SSE id, so that a client
+    /// cannot resume in the middle of a revision. The earlier events get `"more":true`.
     pub fn event(&mut self, change: &Change, matched: &MatchedEvent, last: bool) {
         let Some(notification) = change.notification_at(matched.position) else { return };
         let id = if last { Id::Set(change.at.revision) } else { Id::Keep };
@@ -341,16 +347,18 @@ impl Frames {
     }
 }
 
-/// The effect of a line on the `Last-Event-ID` that an `EventSource` sends when it reconnects.
+/// Specifies whether a message in a watch stream sets, keeps or clears the client's last event id.
+/// An `EventSource` sends that id in the `Last-Event-ID` header when it reconnects.
 #[derive(Clone, Copy)]
 enum Id {
     Set(Revision),
     Keep,
-    /// Clears the id, so that the client gets the initial state again.
+    /// Clears the SSE event id. If the client reconnects, it then has no position to resume from
+    /// and receives the initial state again.
     Reset,
 }
 
-/// A line of a watch that reports its progress or the reason for its end.
+/// A marker: a line in a watch stream that reports progress, or the reason why the stream ends.
 pub(crate) enum Mark {
     InitialStateBegin(Revision),
     InitialStateEnd(Revision),
@@ -376,9 +384,11 @@ impl Mark {
         }
     }
 
-    /// Returns the effect of this marker on the SSE id, the revision from which a client resumes.
-    /// The id is cleared while the initial state is incomplete, because a client that resumed from
-    /// a revision would never get the rest of that state.
+    /// Returns how this marker changes the SSE id, which is the revision from which a client
+    /// resumes.
+    ///
+    /// The id is cleared while the initial state is being sent. Otherwise a client that reconnected
+    /// would resume from a revision and never get the rest of the initial state.
     fn id(&self) -> Id {
         match self {
             Self::InitialStateEnd(at) | Self::Bookmark(at) | Self::Lagging(at) | Self::Bye(at) => {
@@ -396,22 +406,23 @@ impl Mark {
             | Self::Bookmark(at)
             | Self::AckRequest(at) => (Some(at), None, None),
             Self::Lagging(at) => {
-                let detail = "this watch was read too slowly and is closed; resume with \
-                              from=<restart_from>";
+                let detail = "this watch was closed because the client read events too slowly; resume \
+                              with from=<restart_from>";
                 (Some(at), Some(at), Some(detail))
             }
             Self::Bye(at) => {
-                let detail = "this node is shutting down, has a full disk or is cut off; resume on another one";
+                let detail = "this node is shutting down, has a full disk or cannot reach the \
+                              leader; resume on another node";
                 (Some(at), None, Some(detail))
             }
             Self::Compacted { restart_from } => {
-                let detail = "the next changes are no longer kept on this node; list again, or \
-                              watch without from=, and continue from there";
+                let detail = "this node no longer retains the changes that this watch needs; list \
+                              again and watch from the list's revision, or watch without from=";
                 (None, Some(restart_from), Some(detail))
             }
             Self::Forbidden => {
-                let detail = "the token was revoked or lost the grant for this watch; resume with \
-                              another one after the last revision that you got";
+                let detail = "the token was revoked or lost the grant for this watch; use another \
+                              token to resume after the last revision that you received";
                 (None, None, Some(detail))
             }
         };
@@ -430,12 +441,12 @@ pub(crate) struct HistoryView {
 }
 
 impl HistoryView {
-    /// Returns the number of events so far.
+    /// Returns the number of events added so far.
     pub fn len(&self) -> usize {
         self.events.len()
     }
 
-    /// Returns the size of the events so far.
+    /// Returns the encoded size in bytes of the events added so far.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
@@ -448,8 +459,8 @@ impl HistoryView {
         }
     }
 
-    /// Returns the complete JSON body. `covered` lists the ranges of revisions for which this
-    /// node's history has every change, and `first` is the cluster's first revision.
+    /// Returns the complete JSON body. `covered` holds the revision ranges for which this node's
+    /// event history is complete. `first` is the revision at which the cluster was created.
     pub fn body(
         self,
         next_cursor: Option<String>,
@@ -471,7 +482,7 @@ pub(crate) fn changed(notification: Notification<'_>) -> Option<Changed> {
     Some(Changed { kind: kind.as_str().into(), app, id: id(event, kind)?.into() })
 }
 
-/// Returns the memory that an object takes in a set, in bytes.
+/// Returns the memory in bytes that a [`Changed`] entry uses when stored in a set.
 pub(crate) fn changed_bytes(object: &Changed) -> usize {
     2 * size_of::<Changed>() + object.app.as_ref().map_or(0, String::len) + object.id.len()
 }

@@ -1,4 +1,4 @@
-//! Registrations, patches and overrides of instances.
+//! Converts instance registrations, patches and overrides into commands.
 
 use std::collections::BTreeMap;
 
@@ -26,7 +26,7 @@ use crate::error::{ApiError, Invalid};
 use crate::http::access::SessionIds;
 use crate::registry::LastHeartbeat;
 
-/// Options of a registration that are not fields of the instance itself.
+/// Options of a registration request that are not fields of the instance itself.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RegisterHow {
     pub create_app: bool,
@@ -71,11 +71,11 @@ fn packed(body: &InstanceBody) -> Result<PackedProfile, Invalid> {
     let tags = body.tags.as_deref().unwrap_or_default();
     tags_within(tags)?;
     Ok(PackedProfile::from(Fields {
-        ip: address(text(&body.ip))?,
+        ip: address(or_empty(&body.ip))?,
         port: body.port.unwrap_or_default().0.into(),
-        hostname: within_short_text("hostname", text(&body.hostname))?,
-        version: within_short_text("version", text(&body.version))?,
-        zone: within_short_text("zone", text(&body.zone))?,
+        hostname: within_short_text("hostname", or_empty(&body.hostname))?,
+        version: within_short_text("version", or_empty(&body.version))?,
+        zone: within_short_text("zone", or_empty(&body.zone))?,
         weight: weight(body.weight)?,
         metadata: metadata.iter(),
         aliases: &[],
@@ -95,8 +95,8 @@ pub(crate) fn health(body: HealthBody) -> Result<Health, Invalid> {
     Ok(health)
 }
 
-fn text(text: &Option<SmolStr>) -> &str {
-    text.as_deref().unwrap_or_default()
+fn or_empty(field: &Option<SmolStr>) -> &str {
+    field.as_deref().unwrap_or_default()
 }
 
 fn tags_within(tags: &[SmolStr]) -> Result<(), Invalid> {
@@ -187,8 +187,8 @@ pub(crate) fn expires_in(text: &str) -> Result<u64, Invalid> {
     if ms == 0 { Err(wrong()) } else { Ok(ms) }
 }
 
-/// Adds the time of the instance's last heartbeat, and `observed`: whether it stays registered only
-/// because other processes send heartbeats on its behalf.
+/// Adds the fields `last_heartbeat` and `observed` to an instance view. `observed` is true if the
+/// instance stays registered only because other processes send heartbeats on its behalf.
 pub(crate) fn with_last_heartbeat(view: InstanceView, last: Option<LastHeartbeat>) -> InstanceView {
     InstanceView {
         last_heartbeat: Some(last.map(|last| Moment(last.wall_ms))),

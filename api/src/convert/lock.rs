@@ -1,4 +1,4 @@
-//! Requests for locks and elections.
+//! Converts lock and election requests into commands.
 
 use std::time::Duration;
 
@@ -34,8 +34,8 @@ pub(crate) fn acquire_request(
     Ok(AcquireRequest { command, wait })
 }
 
-/// Returns a random id for a lock request. The command that cancels the request after a timeout or
-/// disconnect names this id, so that it cannot cancel a later request of the same owner.
+/// Returns a random id for a lock request. After a timeout or disconnect, the request is cancelled
+/// by this id. This keeps the cancellation from affecting a later request by the same lock owner.
 fn request_id() -> u64 {
     fastrand::u64(1..)
 }
@@ -74,15 +74,16 @@ pub(crate) fn resign(
     release(ReleaseBody { fencing_token, session, owner: None }, lock, request, session_ids)
 }
 
-/// The command that a release or a resignation becomes.
+/// The command that releases a lock or resigns from an election. The holder is identified either by
+/// its fencing token, or by its session and owner name.
 pub(crate) enum Releasing {
     Token(ReleaseLock),
     Owner(LeaveQueue),
 }
 
-/// Returns the command for this request. With a fencing token, the command releases the lock.
-/// Without one, it removes the request of `session` and `owner` from the lock's queue, whether
-/// that request holds the lock or waits for it.
+/// Builds the command for a release request. If the request has a fencing token, the command
+/// releases the lock held under that token. Otherwise it removes the holder or waiter that the
+/// `session` and `owner` fields identify.
 pub(crate) fn release(
     body: ReleaseBody,
     lock: LockKey,
@@ -93,7 +94,7 @@ pub(crate) fn release(
     if let Some(fencing_token) = body.fencing_token.map(|Integer(token)| Revision(token)) {
         return Ok(Releasing::Token(ReleaseLock { lock, fencing_token, by, request }));
     }
-    let missing = "is missing: give it, or the session that releases";
+    let missing = "is missing; specify either fencing_token or session";
     let by = by.ok_or_else(|| Invalid::new("fencing_token", missing))?;
     Ok(Releasing::Owner(LeaveQueue { lock, by, last_request: None, if_acquired: true, request }))
 }

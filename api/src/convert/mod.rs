@@ -1,6 +1,7 @@
-//! Conversions between the messages of `roster_wire` and the node, one file per resource. Requests
-//! are validated and become commands, and what the node reports becomes answers. A response that
-//! needs nothing but the replicated state has its constructor in `roster_wire`.
+//! Conversions between the messages in `roster_wire` and the node's types, one file per resource.
+//! Requests are validated and converted into commands, and the node's results are converted into
+//! responses. Responses that depend only on the replicated state have their constructors in
+//! `roster_wire` instead.
 
 pub(crate) mod app;
 pub(crate) mod assignment;

@@ -1,4 +1,4 @@
-//! Rings and the owners of keys.
+//! Validates ring requests, and builds the response to a simulated ring change.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,7 +21,8 @@ use crate::error::{ApiError, Invalid};
 /// Larger requests fail with `too-large`.
 pub(crate) const SIMULATED_MAX: usize = 10_000;
 
-/// Maximum number of moved keys that a dry run of a ring change lists. The rest are only counted.
+/// Maximum number of moved keys listed in the result of a simulated ring change. Any further moved
+/// keys are counted but not listed.
 const MOVES_MAX: usize = 1_000;
 
 pub(crate) fn put_ring(
@@ -45,41 +46,42 @@ pub(crate) fn replicas(number: u64) -> Result<u8, Invalid> {
         .ok_or_else(|| Invalid::new("replicas", format!("must be 1 to {RING_REPLICAS_MAX}")))
 }
 
-/// Returns a copy of the ring on which the workers in `leave` have left and then those in
-/// `join` have joined.
+/// Returns a copy of the ring with the simulated change applied. The workers in `body.leave` are
+/// removed first, and then the workers in `body.join` are added.
 pub(crate) fn ring_after(body: &SimulateBody, ring: &Ring) -> Result<Ring, ApiError> {
     let leave = body.leave.as_deref().unwrap_or_default();
     let join = body.join.as_deref().unwrap_or_default();
     let named = leave.len() + join.len();
     if named > SIMULATED_MAX {
-        let detail = format!("{named} workers are over the limit of {SIMULATED_MAX}");
+        let detail = format!("the request lists {named} workers; the limit is {SIMULATED_MAX}");
         return Err(ApiError::too_large(detail));
     }
     let mut after = ring.clone();
     for id in leave {
         if !after.leave(id) {
-            let why = format!("names {id:?}, which is not on the ring or is listed twice");
+            let why = format!("contains {id:?}, which is not on the ring or is listed twice");
             return Err(Invalid::new("leave", why).into());
         }
     }
     for Joiner { id, weight: named } in join {
         if after.join(id, weight(*named)?) == Joined::Full {
-            let why = format!("names {id:?}, for which the ring has not enough slots");
+            let why =
+                format!("contains {id:?}, whose weight would exceed the ring's total weight limit");
             return Err(Invalid::new("join", why).into());
         }
     }
     Ok(after)
 }
 
-/// One side of a simulation (before or after the change): the ring, and the owners of the examined
-/// keys on it.
+/// The ring either before or after a simulated change, together with the owner of each examined
+/// key.
 pub(crate) struct Side<'a> {
     pub ring: &'a Ring,
     pub owners: Vec<OwnersOfKey>,
 }
 
 impl Side<'_> {
-    /// Returns the owner of each key, or `None` for each if the ring is empty.
+    /// Returns the owner of each key. If the ring is empty, every item is `None`.
     fn owners(&self) -> impl Iterator<Item = Option<&str>> {
         self.owners.iter().map(|of_key| of_key.owners.first().map(InstanceId::as_str))
     }
@@ -98,8 +100,9 @@ impl Side<'_> {
     }
 }
 
-/// Compares the owners before and after the change. Individual moves are listed only if
-/// `listed` is true, which means that the client supplied the keys.
+/// Builds the response to a simulated ring change by comparing each key's owner before and after
+/// the change. The moved keys are listed only if `listed` is true, which means that the client
+/// supplied the keys.
 pub(crate) fn simulated_view(
     keys: &Keys,
     listed: bool,
@@ -126,8 +129,8 @@ pub(crate) fn simulated_view(
     }
 }
 
-/// Returns the shares of all workers that are on the ring before or after the change, in the order
-/// of their ids.
+/// Returns each worker's weight and share of the keys before and after a simulated ring change,
+/// sorted by worker id. Includes the workers that join or leave.
 fn worker_shares(keys: usize, before: &Side<'_>, after: &Side<'_>) -> Vec<WorkerShare> {
     let weights = (before.weights(), after.weights());
     let owned = (before.owned(), after.owned());
@@ -149,7 +152,7 @@ fn worker_shares(keys: usize, before: &Side<'_>, after: &Side<'_>) -> Vec<Worker
 /// Checks the number of keys and the length of each.
 pub(crate) fn keys_within_limits(keys: &Keys) -> Result<(), ApiError> {
     if keys.len() > RING_KEYS_MAX {
-        let detail = format!("{} keys are over the limit of {RING_KEYS_MAX}", keys.len());
+        let detail = format!("the request has {} keys; the limit is {RING_KEYS_MAX}", keys.len());
         return Err(ApiError::too_large(detail));
     }
     keys.iter().try_for_each(key_within_limit).map_err(ApiError::from)

@@ -1,4 +1,4 @@
-//! Checks of the values in requests.
+//! Validation of individual values in requests.
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -125,18 +125,18 @@ pub(crate) fn within_short_text<'a>(
 /// Maximum length of a host name.
 const HOST_BYTES_MAX: usize = 253;
 
-/// Returns whether a text is `0.0.0.0` or `::`, in any spelling. Servers listen on these addresses,
-/// but a client that connects to one reaches its own machine.
+/// Returns whether a string is the wildcard address `0.0.0.0` or `::`, in any notation. Servers
+/// listen on these addresses, but a client that connects to one reaches its own machine.
 pub fn is_wildcard(text: &str) -> bool {
     let ip = text.split_once('%').map_or(text, |(ip, _)| ip);
     ip.parse::<IpAddr>().is_ok_and(|ip| ip.to_canonical().is_unspecified())
 }
 
-/// Checks the address of an instance: an IP address, a host name, or nothing.
+/// Validates an instance's address, which must be an IP address, a host name, or empty.
 pub fn address(text: &str) -> Result<&str, Invalid> {
     if is_wildcard(text) {
-        let why = "stands for all interfaces of a server; give the address at which others reach \
-                   the instance";
+        let why = "is a wildcard address, which stands for all interfaces; specify the address at \
+                   which clients can reach the instance";
         return Err(Invalid::new("ip", why));
     }
     let is_ip = match text.split_once('%') {
@@ -151,13 +151,13 @@ pub fn address(text: &str) -> Result<&str, Invalid> {
     Err(Invalid::new("ip", why))
 }
 
-/// Returns whether a text is a host name. Underscores are accepted, since container runtimes use
-/// them in names of services.
+/// Returns whether a string is a valid host name. Underscores are accepted because container
+/// runtimes use them in service names.
 fn is_host_name(text: &str) -> bool {
     let is_label = |label: &str| {
-        let known = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
+        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
         (1..=63).contains(&label.len())
-            && label.bytes().all(known)
+            && label.bytes().all(is_allowed)
             && !label.starts_with('-')
             && !label.ends_with('-')
     };
@@ -165,7 +165,7 @@ fn is_host_name(text: &str) -> bool {
     let last = text.rsplit('.').next().unwrap_or_default();
     text.len() <= HOST_BYTES_MAX
         && text.split('.').all(is_label)
-        // A text whose last label is a number, such as `10.0.0.256`, is a mistyped IP address and
+        // A name whose last label is a number, such as `10.0.0.256`, is a mistyped IP address and
         // not a host name.
         && !last.bytes().all(|byte| byte.is_ascii_digit())
 }

@@ -1,4 +1,6 @@
-//! Self-preservation: its state, alarms and overrides.
+//! Conversions for self-preservation, the mode that slows down evictions while many instances
+//! expire at once. Builds its status response and alarms, and validates operators' requests to
+//! override it.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -21,13 +23,17 @@ use super::scalar::reason;
 use crate::error::Invalid;
 use crate::registry::{Alarm, SelfPreservationSettings};
 
-/// Maximum length of the lists of overrides and of scopes (apps, nodes, or all) in
-/// self-preservation. Further entries are only counted. The limit is needed because after a large
-/// outage, every app may be in self-preservation.
+/// Maximum number of entries in each list of the self-preservation status. Further entries are
+/// counted but not listed.
+///
+/// Self-preservation slows down mass evictions. Its status lists the affected scopes (such as apps
+/// or nodes) and the eviction overrides that operators have set. After a large outage, every app
+/// may be affected, so the lists need a limit.
 const SHOWN_MAX: usize = 100;
 
-/// Returns the [`SHOWN_MAX`] scopes (apps, nodes, or all) in self-preservation that have the most
-/// expired instances, and the number of scopes left out.
+/// Returns the scopes (such as apps or nodes) in which self-preservation is slowing down evictions.
+/// The scopes with the most expired instances come first. Returns at most [`SHOWN_MAX`] scopes,
+/// along with the number of scopes left out.
 fn worst(catalog: &Catalog) -> (Vec<(&Scope, &SelfPreservation)>, usize) {
     let mut preserved_scopes: Vec<_> = catalog.preserved_scopes().collect();
     let more = preserved_scopes.len().saturating_sub(SHOWN_MAX);
@@ -115,8 +121,9 @@ impl From<SelfPreservationSettings> for SettingsView {
     }
 }
 
-/// Returns a cluster alarm for each scope (an app, a node, or all) that is in self-preservation. If
-/// there are too many, the last alarm says how many are left out.
+/// Returns a cluster alarm for each scope (an app, a node, or the whole cluster) that is in
+/// self-preservation. If there are too many scopes to list, the last alarm says how many were left
+/// out.
 pub(crate) fn alarms(catalog: &Catalog) -> Vec<Alarm> {
     let (worst, more) = worst(catalog);
     let held = SuspendedScopes::by_operators(catalog);
@@ -126,8 +133,9 @@ pub(crate) fn alarms(catalog: &Catalog) -> Vec<Alarm> {
         let since_ms =
             catalog.preserved_scopes().map(|(_, on)| on.since_ms).min().unwrap_or_default();
         let detail = format!(
-            "{more} more apps or nodes with fewer expired instances are in self-preservation (`roster \
-             app list` shows which apps have suspect instances)"
+            "{more} other apps or nodes are also in self-preservation, which slows down mass \
+             evictions. Only those with the most expired instances have their own alarm. `roster \
+             app list` shows which apps have suspect instances"
         );
         alarms.push(Alarm::new(SELF_PRESERVATION, since_ms, detail));
     }
@@ -154,11 +162,11 @@ fn alarm(
     };
     let then = if is_suspended {
         format!(
-            "The override `suspend` keeps them registered as suspect until it expires or is cleared; \
-             `{command} show` lists the overrides"
+            "An operator has suspended evictions with an override. The instances stay registered as \
+             suspect until the override expires or is cleared. `{command} show` lists the overrides"
         )
     } else if suspects == 0 {
-        "All of them are back or evicted, and this alarm ends by itself soon".to_owned()
+        "All of them have recovered or been evicted, so this alarm will clear soon".to_owned()
     } else {
         format!(
             "The network may have failed, so they stay registered as suspect and are evicted slowly: \
@@ -193,12 +201,12 @@ fn scope_of(kind: ScopeKind, app: Option<SmolStr>) -> Result<Scope, Invalid> {
     match (kind, app) {
         (ScopeKind::All, None) => Ok(Scope::All),
         (ScopeKind::All, Some(_)) => {
-            Err(Invalid::new("app", "is only possible with scope app, not with scope all"))
+            Err(Invalid::new("app", "must be omitted when scope is \"all\""))
         }
         (ScopeKind::App, Some(app)) => {
             let app = AppName::new(app).map_err(|e| Invalid::new("app", e.to_string()))?;
             Ok(Scope::App(app))
         }
-        (ScopeKind::App, None) => Err(Invalid::new("app", "is missing; scope app needs one")),
+        (ScopeKind::App, None) => Err(Invalid::new("app", "is required when scope is \"app\"")),
     }
 }

@@ -1,4 +1,4 @@
-//! Requests to open a session.
+//! Converts an API request into the command that opens a session.
 
 use roster_registry::catalog::Host;
 use roster_registry::command::OpenSession;
@@ -9,7 +9,10 @@ use roster_wire::session::SessionBody;
 use super::scalar::{short_text, ttl};
 use crate::error::Invalid;
 
-/// `resumes` is the session that the body names, if the caller may use it.
+/// Builds the command that opens a session.
+///
+/// If the request asks to resume an earlier session and the caller may use that session, pass its
+/// id as `resumes`. Otherwise pass `None`.
 pub(crate) fn open_session(
     body: SessionBody,
     resumes: Option<SessionId>,

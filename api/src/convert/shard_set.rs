@@ -1,4 +1,5 @@
-//! Shard sets: configuration, distribution of the shards, and the desired number of workers.
+//! Validates shard set configurations. Also builds the alarms and scaling recommendations for shard
+//! sets.
 
 use std::collections::BTreeSet;
 
@@ -19,8 +20,8 @@ use super::scalar::{metadata_within, short_text, weight};
 use crate::error::{ApiError, Invalid};
 use crate::registry::{Alarm, DesiredWorkers};
 
-/// Default cooldown: the desired number of workers drops only after fewer workers would have
-/// sufficed for this long.
+/// Default scale-down cooldown. Demand must stay low for this long before the desired number of
+/// workers is reduced.
 const COOLDOWN: Millis = Millis(5 * 60 * 1000);
 
 pub(crate) fn put_shard_set(
@@ -29,15 +30,16 @@ pub(crate) fn put_shard_set(
     condition: Condition,
 ) -> Result<PutShardSet, Invalid> {
     let metadata = body.metadata.unwrap_or_default();
-    let texts = metadata.iter();
-    metadata_within(texts.map(|(k, v)| (k.as_str(), v.as_deref().unwrap_or_default())))?;
+    let entries = metadata.iter();
+    metadata_within(entries.map(|(k, v)| (k.as_str(), v.as_deref().unwrap_or_default())))?;
     let (apps, shards) = match (body.apps.filter(|it| !it.is_empty()), body.shards) {
         (apps, None) => (covered(apps.unwrap_or_default())?, None),
         (None, Some(shards)) if metadata.is_empty() => {
             (CoveredApps::Apps(BTreeSet::new()), Some(static_shards(shards)?))
         }
         (_, Some(_)) => {
-            let why = "cannot be combined with apps or metadata, which make shards of instances";
+            let why =
+                "cannot be combined with apps or metadata, which derive shards from instances";
             return Err(Invalid::new("shards", why));
         }
     };
@@ -57,11 +59,11 @@ fn covered(apps: Vec<SmolStr>) -> Result<CoveredApps, Invalid> {
     let all = apps.iter().any(|app| app == ALL);
     match apps.len() {
         0 => invalid(
-            "must not be empty; use [\"*\"] for all apps but the workers' own, or give shards"
+            "must not be empty; use [\"*\"] for all apps except the workers' app, or specify shards"
                 .into(),
         ),
         1 if all => Ok(CoveredApps::All),
-        _ if all => invalid("has \"*\" besides other names; use it alone, for all apps".into()),
+        _ if all => invalid("must not combine \"*\" (all apps) with other app names".into()),
         count if count > SHARD_SET_APPS_MAX => {
             invalid(format!("names {count} apps; the limit is {SHARD_SET_APPS_MAX}"))
         }
@@ -74,7 +76,7 @@ fn covered(apps: Vec<SmolStr>) -> Result<CoveredApps, Invalid> {
 
 fn static_shards(shards: Shards) -> Result<StaticShards, Invalid> {
     let invalid = |why: String| Err(Invalid::new("shards", why));
-    let too_many = |count| invalid(format!("are {count}; the limit is {STATIC_SHARDS_MAX}"));
+    let too_many = |count| invalid(format!("has {count} items; the limit is {STATIC_SHARDS_MAX}"));
     let names = match shards {
         Shards::Count(Integer(count)) if count > STATIC_SHARDS_MAX => {
             return too_many(count as usize);
@@ -87,13 +89,13 @@ fn static_shards(shards: Shards) -> Result<StaticShards, Invalid> {
     };
     let mut ids = BTreeSet::new();
     for name in names {
-        // The rules for the id of an instance are those of all names.
+        // Shard names follow the same rules as all other names, which `InstanceId` checks.
         let id = InstanceId::new(name.clone()).and_then(|_| ShardId::new(name.clone()));
         if !ids.insert(id.map_err(Invalid::name("shards"))?) {
             return invalid(format!("has {name:?} twice"));
         }
         if name.contains('/') {
-            return invalid(format!("has {name:?}; only the shards of instances have a /"));
+            return invalid(format!("contains {name:?}; static shard names must not contain a /"));
         }
     }
     Ok(StaticShards::Names(ids))
@@ -111,19 +113,19 @@ fn scaling_policy(body: ScalingBody) -> Result<ScalingPolicy, Invalid> {
     let policy = ScalingPolicy {
         shards_per_worker: body.shards_per_worker.ok_or(invalid("needs shards_per_worker"))?.0,
         min: body.min.unwrap_or(Integer(1)).0,
-        max: body.max.ok_or(invalid("needs max, the maximum number of workers"))?.0,
+        max: body.max.ok_or(invalid("must include max, the maximum number of workers"))?.0,
         cooldown_ms: body.cooldown.unwrap_or(COOLDOWN).0,
     };
     if policy.shards_per_worker == 0 {
-        return Err(invalid("needs a shards_per_worker of 1 or more"));
+        return Err(invalid("must set shards_per_worker to at least 1"));
     }
     if policy.max == 0 || policy.min > policy.max {
-        return Err(invalid("needs a max of 1 or more, and not below min"));
+        return Err(invalid("must set max to at least 1 and no less than min"));
     }
     Ok(policy)
 }
 
-/// Returns an alarm for each set with shards that nobody works on.
+/// Returns an alarm for each shard set that has shards without a live worker.
 pub(crate) fn alarms(catalog: &Catalog) -> impl Iterator<Item = Alarm> {
     catalog.shard_sets().filter_map(|(name, set)| {
         let since_ms = set.record.without_workers_since_ms?;
@@ -139,18 +141,19 @@ pub(crate) fn alarms(catalog: &Catalog) -> impl Iterator<Item = Alarm> {
         }
         if suspect > 0 {
             causes.push(format!(
-                "(suspect: {suspect}), because their holders send no heartbeats, but are not evicted \
-                 yet. If those are really gone, run `roster cluster evictions allow --app {workers}`"
+                "(suspect: {suspect}), because their holders have stopped sending heartbeats but are not \
+                 evicted yet. If they are really gone, run `roster cluster evictions allow --app \
+                 {workers}`"
             ));
         }
-        let causes = causes.iter().map(|why| format!("shards of shard set {name} {why}"));
-        let causes = causes.reduce(|first, second| format!("{first}. Nor on {second}"))?;
-        Some(Alarm::new("no-workers", since_ms, format!("nobody works on {causes}")))
+        let causes = causes.iter().map(|why| format!("shard set {name} has unprocessed shards {why}"));
+        let causes = causes.reduce(|first, second| format!("{first}. In addition, {second}"))?;
+        Some(Alarm::new("no-workers", since_ms, format!("workers are missing: {causes}")))
     })
 }
 
-/// Creates the view. `now_ms` is the cluster time, a clock that advances only while there is a
-/// leader. It is not the wall-clock time.
+/// Builds the response that reports a shard set's desired number of workers. `now_ms` is cluster
+/// time rather than wall-clock time. The cluster's clock advances only while there is a leader.
 pub(crate) fn scaling_view(
     table: &ShardTable,
     policy: &ScalingPolicy,
@@ -192,11 +195,11 @@ pub(crate) fn simulate(
     let leave = body.leave.unwrap_or_default();
     let named = join.len() + leave.len();
     if named > SIMULATED_MAX {
-        let detail = format!("{named} workers are over the limit of {SIMULATED_MAX}");
+        let detail = format!("the request lists {named} workers; the limit is {SIMULATED_MAX}");
         return Err(ApiError::too_large(detail));
     }
     if let Some(id) = leave.iter().find(|id| table.worker(id).is_none()) {
-        let why = format!("names {id:?}, which is not a worker of the set");
+        let why = format!("contains {id:?}, which is not a worker of the set");
         return Err(Invalid::new("leave", why).into());
     }
     let join = join.into_iter().map(worker);

@@ -1,4 +1,4 @@
-//! Tokens and their grants.
+//! Validates requests that create or update tokens, and reports each token's quota usage.
 
 use roster_registry::access::{Digest, Grants, LOCAL};
 use roster_registry::command::{Condition, PutToken};
@@ -19,7 +19,7 @@ pub(crate) fn put_token(
     condition: Condition,
 ) -> Result<PutToken, Invalid> {
     if name.as_str() == LOCAL {
-        let why = "cannot be local, which stands for callers through the admin socket";
+        let why = "must not be \"local\"; that name is reserved for callers on the admin socket";
         return Err(Invalid::new("name", why));
     }
     if body.grants.len() > GRANTS_MAX {
@@ -30,13 +30,13 @@ pub(crate) fn put_token(
     let grants = grants.map_err(|why| Invalid::new("grants", format!("is not valid: {why}")))?;
     let secret = body.sha256.as_deref().map(digest).transpose()?;
     if name.is_anonymous() && secret.is_some() {
-        let why = "cannot be set for anonymous, which holds the grants of callers without a \
-                   token";
+        let why = "cannot be set for the token \"anonymous\", which only defines what \
+                   unauthenticated callers may do";
         return Err(Invalid::new("sha256", why));
     }
     let of_secret = [("expires", body.expires.is_some()), ("overlap", body.overlap.is_some())];
     if let Some((field, _)) = of_secret.iter().find(|(_, is_given)| *is_given && secret.is_none()) {
-        return Err(Invalid::new(*field, "is only for a new secret; give its sha256, too"));
+        return Err(Invalid::new(*field, "applies only to a new secret; specify sha256 as well"));
     }
     Ok(PutToken {
         name,
@@ -55,7 +55,7 @@ pub(crate) fn put_token(
     })
 }
 
-/// Parses 64 hexadecimal digits.
+/// Parses a SHA-256 digest from 64 hexadecimal digits.
 fn digest(text: &str) -> Result<Digest, Invalid> {
     let wrong = || Invalid::new("sha256", "must be 64 hexadecimal digits");
     let mut digest = [0; 32];
@@ -69,7 +69,9 @@ fn digest(text: &str) -> Result<Digest, Invalid> {
     Ok(Digest(digest))
 }
 
-/// Returns all quotas of the token that has this `budget` and has `stored` this much.
+/// Returns a token's current usage and limit for each quota. `budget` tracks the resources that the
+/// token uses on this node. `stored` counts the token's objects, bytes and shard sets in the
+/// replicated state.
 pub(crate) fn usage(budget: &Budget, stored: Usage) -> Vec<UsageView> {
     let used = |quota| match quota {
         Quota::Objects => stored.objects,

@@ -1,7 +1,7 @@
 //! Authentication and authorization of requests.
 //!
-//! Handlers reach the state only through a [`GuardedRegistry`], which checks the caller's grants
-//! for every command and read that it passes to the node. So no route can forget the check.
+//! Handlers access the state only through a [`GuardedRegistry`], which checks the caller's grants
+//! for every command and read that it passes to the node. This way no route can forget the check.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -49,10 +49,13 @@ use crate::registry::{
 /// (`same-origin`) or to another site.
 const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 
-/// The sender of a request. `access` holds the cluster's tokens as of the last check of the
-/// sender's grants. A running watch repeats that check only when the tokens have changed.
+/// The authenticated sender of a request.
+///
+/// The `access` field holds the cluster's access tokens as they were when the sender's permissions
+/// were last checked. As long as no token changes, a running watch can skip further permission
+/// checks.
 #[derive(Clone, Debug)]
-pub(crate) struct Caller {
+pub(crate) struct Principal {
     identity: Identity,
     address: Option<IpAddr>,
     access: Arc<Access>,
@@ -60,12 +63,12 @@ pub(crate) struct Caller {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Identity {
-    /// A caller who may do everything, because the node does not require tokens.
+    /// A caller with full access, because the node does not require tokens.
     Anybody,
     /// A process that connected through the admin socket.
     Local,
-    /// A caller without a token, on a node that requires one. Has the grants of the token
-    /// `anonymous`.
+    /// A caller without a token, on a node that requires tokens. The caller gets the grants of the
+    /// special token named `anonymous`.
     Anonymous,
     Token {
         name: TokenName,
@@ -84,26 +87,27 @@ impl Identity {
             return Ok(Self::Local);
         }
         if options.authentication != Authentication::Off
-            && let Some(text) = token_text(headers, extensions)
+            && let Some(text) = token_string(headers, extensions)
         {
-            return Self::of_text(&text).ok_or_else(wrong_token);
+            return Self::of_token(&text).ok_or_else(wrong_token);
         }
         let needs_token = options.authentication == Authentication::Required;
-        // With TLS, the browser checks the name itself.
+        // With TLS, the browser verifies the host name against the certificate.
         let is_tls = connection_kind(extensions) == Some(ConnectionKind::Tls);
         let host_names = options.host_names.as_deref().filter(|_| !(needs_token && is_tls));
         reject_foreign_pages(headers, extensions, host_names)?;
         Ok(if needs_token { Self::Anonymous } else { Self::Anybody })
     }
 
-    /// Returns the identity that a token's text, `rst_<name>_<secret>`, claims.
-    fn of_text(text: &str) -> Option<Self> {
+    /// Parses a token string, `rst_<name>_<secret>`, into the identity that it claims.
+    fn of_token(text: &str) -> Option<Self> {
         let (name, _) = text.strip_prefix(PREFIX)?.split_once('_')?;
         Some(Self::Token { name: name.parse().ok()?, digest: digest(text) })
     }
 
-    /// Looks up this identity's token in `access`, and fails if it is unknown or its secret is
-    /// wrong or has expired. Returns `None` if the identity may do everything without a token.
+    /// Looks up this identity's token in `access`. Fails if the token is unknown, or if the
+    /// presented secret is wrong or has expired. Returns `None` if the identity has full access
+    /// without a token.
     fn token<'a>(&self, access: &'a Access) -> Result<Option<&'a Token>, ApiError> {
         match self {
             Self::Anybody | Self::Local => Ok(None),
@@ -111,13 +115,13 @@ impl Identity {
                 let (_, token) = access.tokens.iter().find(|(name, _)| name.is_anonymous()).ok_or_else(|| {
                     ApiError::unauthenticated(
                         "this cluster needs a token: send Authorization: Bearer rst_…, or see `roster \
-                         token create` on how to get one",
+                         token create` for how to get one",
                     )
                 })?;
                 Ok(Some(token))
             }
-            // The comparison need not take constant time. Its duration may tell an attacker how
-            // many bytes of the two digests agree, but nothing about the secret.
+            // The comparison does not need to be constant-time. Its duration may reveal how many
+            // bytes of the two digests match, but nothing about the secret.
             Self::Token { name, digest } => {
                 let is_valid = |secret: &Secret| {
                     secret.digest == *digest
@@ -127,13 +131,13 @@ impl Identity {
                 if token.secrets.iter().any(is_valid) {
                     return Ok(Some(token));
                 }
-                let mut known = token.secrets.iter().chain(&token.expired);
-                if !known.any(|secret| secret.digest == *digest) {
+                let mut secrets = token.secrets.iter().chain(&token.expired);
+                if !secrets.any(|secret| secret.digest == *digest) {
                     return Err(wrong_token());
                 }
                 Err(ApiError::unauthenticated(format!(
-                    "this secret of token \"{name}\" has expired; use its newer one, or make one \
-                     with `roster token rotate {name}`"
+                    "this secret of token \"{name}\" has expired; use the token's newer secret, or \
+                     create one with `roster token rotate {name}`"
                 )))
             }
         }
@@ -144,10 +148,10 @@ fn connection_kind(extensions: &Extensions) -> Option<ConnectionKind> {
     extensions.get::<ClientConnection>().map(|connection| connection.kind)
 }
 
-/// Returns the text of a request's token, or `None` if the request has no token. If the
-/// `Authorization` header cannot be parsed, the text is empty, so that the request is rejected like
-/// one with a wrong token.
-fn token_text<'a>(headers: &'a HeaderMap, extensions: &Extensions) -> Option<Cow<'a, str>> {
+/// Returns the token that a request presents, or `None` if it has none. If the `Authorization`
+/// header cannot be parsed, returns an empty string, so that the request is rejected like one with
+/// an invalid token.
+fn token_string<'a>(headers: &'a HeaderMap, extensions: &Extensions) -> Option<Cow<'a, str>> {
     if let Some(text) = Class::of(extensions).token.and_then(|token| token(headers)) {
         return Some(text.into());
     }
@@ -156,49 +160,50 @@ fn token_text<'a>(headers: &'a HeaderMap, extensions: &Extensions) -> Option<Cow
     Some(if scheme.eq_ignore_ascii_case("bearer") { token.trim() } else { "" }.into())
 }
 
-/// Rejects a request without a token if a browser sent it for a page of another site (cross-site
-/// request forgery). Browsers reveal the page's site in `Sec-Fetch-Site`, `Origin` or `Referer`,
-/// which other clients do not send. If the node knows its `host_names`, `Host` must also be one of
-/// them, `localhost` or an IP address, to prevent DNS rebinding.
+/// Protects against cross-site request forgery: rejects a request that has no token and was sent by
+/// a web page from another site. Browsers reveal the page's site in `Sec-Fetch-Site`, `Origin` or
+/// `Referer`. Other clients do not send these headers.
+///
+/// Also protects against DNS rebinding if `host_names` is set. The `Host` header must then be one
+/// of those names, `localhost` or an IP address.
 fn reject_foreign_pages(
     headers: &HeaderMap,
     extensions: &Extensions,
     host_names: Option<&[String]>,
 ) -> Result<(), ApiError> {
     // Most requests have so few headers that a linear search is faster than a hash lookup.
-    let text =
-        |name: HeaderName| headers.iter().find(|(known, _)| **known == name)?.1.to_str().ok();
-    let host = text(HOST).unwrap_or_default();
+    let header = |name: HeaderName| headers.iter().find(|(key, _)| **key == name)?.1.to_str().ok();
+    let host = header(HOST).unwrap_or_default();
     let is_other = |page: &str| {
         let rest = page.split_once("//").map(|(_, rest)| rest);
         rest.and_then(|rest| rest.split('/').next()) != Some(host)
     };
     let class = || Class::of(extensions);
-    let is_browser = || text(USER_AGENT).is_some_and(|agent| agent.starts_with("Mozilla/"));
-    let is_foreign = match text(SEC_FETCH_SITE) {
-        // Browsers say this of a page that the user asked for, but also of one that they prefetch.
+    let is_browser = || header(USER_AGENT).is_some_and(|agent| agent.starts_with("Mozilla/"));
+    let is_foreign = match header(SEC_FETCH_SITE) {
+        // Browsers send `none` when the user navigates to a page, but also when they prefetch it.
         Some("none") => class().writes_on_get,
         Some(site) => ["cross-site", "same-site"].contains(&site),
         // Over plain HTTP, browsers omit `Sec-Fetch-Site`, so check the other headers.
-        None => match [ORIGIN, REFERER].map(text) {
-            // A page can have both left out of a `GET`, whose response it cannot read. That does harm
-            // only where a `GET` changes something.
+        None => match [ORIGIN, REFERER].map(header) {
+            // A page can suppress both headers on a `GET`, though it cannot read the response. This
+            // is only harmful on routes where a `GET` changes the state.
             [None, None] => is_browser() && class().writes_on_get,
             pages => pages.into_iter().flatten().any(is_other),
         },
     };
     if is_foreign {
-        let why = "cross-site requests need a token. If this one came through a proxy, let the proxy \
-                   preserve the Host header";
+        let why = "cross-site requests need a token. If this request came through a proxy, configure \
+                   the proxy to preserve the Host header";
         return Err(ApiError::forbidden(why));
     }
-    // Unlike browsers, the clients of such routes send no `Accept`.
+    // Routes with `takes_any_host` are used by clients that, unlike browsers, send no `Accept`.
     let is_exempt = || class().takes_any_host && !headers.contains_key(ACCEPT) && !is_browser();
     if host_names.is_some_and(|names| !is_of_this_node(host, names)) && !is_exempt() {
         let why = format!(
             "this node does not serve clients under the name {host:?}; use localhost or an IP \
-             address, or add the name to --host-names. If a proxy sent this request, let the proxy \
-             set the Host header to one of these"
+             address, or add the name to --host-names. If a proxy sent this request, configure it \
+             to set the Host header to one of these"
         );
         return Err(ApiError::forbidden(why));
     }
@@ -226,12 +231,12 @@ fn wrong_token() -> ApiError {
     ApiError::unauthenticated("this token is not valid: it was revoked, has expired or is misspelt")
 }
 
-/// Returns the SHA-256 of a token's text.
+/// Returns the SHA-256 digest of a token string.
 fn digest(text: &str) -> Digest {
     Digest(Sha256::digest(text.as_bytes()).into())
 }
 
-impl Caller {
+impl Principal {
     /// Authenticates a request by its headers, or by the socket on which it arrived.
     pub fn of(
         headers: &HeaderMap,
@@ -284,8 +289,9 @@ impl Caller {
         }
     }
 
-    /// Runs `check` on the grants that the caller's token has in `access`.
-    /// Fails if the token was revoked or `check` reports a missing grant.
+    /// Looks up the caller's token in `access`, a snapshot of the cluster's tokens, and runs
+    /// `check` on the token's grants. Fails if the token was revoked or `check` reports a missing
+    /// grant.
     fn check_grants<T>(
         &self,
         access: &Access,
@@ -304,15 +310,15 @@ impl Caller {
     }
 }
 
-/// The objects that a read request accesses. They determine the grant that the caller needs: by
-/// default a `read` grant that covers the name of each app, shard set or lock.
+/// The objects that a read request accesses, which determine the grant that the caller needs.
+/// Unless noted otherwise, the caller needs a `read` grant for each app, shard set or lock that is
+/// accessed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Subject<'a> {
     Name(&'a str),
     /// All apps, shard sets and locks. Reading them needs the grant `read *`.
     Everything,
-    /// Those apps, shard sets and locks that the caller may read, see
-    /// [`GuardedRegistry::readable`].
+    /// The apps, shard sets and locks that the caller may read. See [`GuardedRegistry::readable`].
     Readable(&'a Readable),
     /// The status of the node or of the cluster, which every caller may read.
     Node,
@@ -361,8 +367,8 @@ impl Subject<'_> {
     }
 }
 
-/// Checks that a caller with these grants may see all events that match the filter. A filter by
-/// session needs no grant, since [`SessionIds`] has already checked that the caller may use the
+/// Checks that a caller with these grants may see all events that match the filter. Filtering by
+/// session needs no grant, because [`SessionIds`] has already checked that the caller may use the
 /// session.
 fn authorize_events(filter: &EventFilter, grants: &Grants) -> Result<(), Missing> {
     if filter.session.is_some() {
@@ -393,7 +399,7 @@ fn authorize_events(filter: &EventFilter, grants: &Grants) -> Result<(), Missing
 #[derive(Clone)]
 pub struct GuardedRegistry {
     registry: Arc<dyn Registry>,
-    caller: Caller,
+    caller: Principal,
     pub budget: Budget,
 }
 
@@ -406,7 +412,7 @@ impl Deref for GuardedRegistry {
 }
 
 impl GuardedRegistry {
-    pub(crate) fn new(registry: Arc<dyn Registry>, caller: Caller, accounts: &Accounts) -> Self {
+    pub(crate) fn new(registry: Arc<dyn Registry>, caller: Principal, accounts: &Accounts) -> Self {
         let budget = match caller.name() {
             None => accounts.of_anybody(),
             Some(name) => match caller.access.tokens.get(&name) {
@@ -417,13 +423,13 @@ impl GuardedRegistry {
         Self { registry, caller, budget }
     }
 
-    /// Returns whether both were made for the same token and secret.
+    /// Returns whether `self` and `other` were authenticated with the same token and secret.
     pub fn has_same_caller(&self, other: &Self) -> bool {
         self.caller.identity == other.caller.identity
     }
 
-    /// Returns the name under which the caller's changes are recorded in the history; `None` if the
-    /// node asks for no token.
+    /// Returns the name under which the caller's changes are recorded in the history, or `None` for
+    /// an unauthenticated caller on a node that does not require tokens.
     pub fn caller_name(&self) -> Option<TokenName> {
         self.caller.name()
     }
@@ -433,7 +439,7 @@ impl GuardedRegistry {
         self.caller.address
     }
 
-    /// Returns the newest tokens that this node knows.
+    /// Returns this node's latest snapshot of the cluster's tokens.
     fn access(&self) -> Arc<Access> {
         self.registry.access().unwrap_or_else(|| self.caller.access.clone())
     }
@@ -446,36 +452,38 @@ impl GuardedRegistry {
         self.caller.check_grants(&self.access(), check)
     }
 
-    /// Checks that the caller still has the grants that it had among the tokens `earlier`.
+    /// Checks that the caller's current grants are the same as in `earlier`, an older snapshot of
+    /// the cluster's tokens.
     pub(crate) fn require_same_grants(&self, earlier: &Access) -> Result<(), ApiError> {
         let had = self.caller.check_grants(earlier, |grants| Ok(grants.clone()))?;
         let are_same = self.check_grants(|grants| Ok(*grants == had))?;
-        let why = "the token's grants have changed while the request waited; ask again";
+        let why = "the token's grants changed while the request was waiting; try again";
         if are_same { Ok(()) } else { Err(ApiError::overloaded(why)) }
     }
 
-    /// Returns the names that the caller may read, for a list of all apps, shard sets or locks.
-    /// Fails if it may read none.
+    /// Returns the names that the caller may read, for filtering a list of all apps, shard sets or
+    /// locks. Fails if the caller may not read anything.
     pub fn readable(&self) -> Result<Readable, ApiError> {
         self.check_grants(Grants::readable)
     }
 
-    /// Narrows a filter for all apps or all locks to those that the caller may read.
+    /// Restricts an event filter to the apps and locks that the caller may read. Only a filter that
+    /// matches all apps or all locks is changed.
     pub fn narrowed(&self, filter: EventFilter) -> Result<EventFilter, ApiError> {
         let is_for_all = (filter.kinds.has_app_scoped() && filter.apps.is_none())
             || (filter.kinds.intersects(Kinds::locks()) && filter.locks.is_none());
         Ok(if is_for_all { EventFilter { readable: self.readable()?, ..filter } } else { filter })
     }
 
-    /// Creates the error for a grant that is missing for an item of a batch.
+    /// Creates the `forbidden` error for this caller. `missing` describes the required grant.
     pub fn forbidden(&self, missing: &dyn fmt::Display) -> ApiError {
         self.caller.forbidden(missing)
     }
 
-    /// Returns whether the caller's token still permits a running watch with this filter. The
-    /// grants are checked again only if a token of the cluster has changed, so the call is usually
-    /// cheap.
-    pub fn may_still_follow(&mut self, filter: &EventFilter) -> bool {
+    /// Returns whether the caller's token still permits a running watch with this filter. The call
+    /// is usually cheap, because the token's grants are checked again only after some token has
+    /// changed.
+    pub fn may_still_watch(&mut self, filter: &EventFilter) -> bool {
         let access = self.access();
         if !Arc::ptr_eq(&access, &self.caller.access) {
             let checked =
@@ -489,15 +497,16 @@ impl GuardedRegistry {
         self.caller.identity.token(&self.caller.access).is_ok()
     }
 
-    /// Returns the validator of session ids for requests that renew or close a session, or add
-    /// something to a session.
+    /// Returns the session id validator for write requests. These requests renew or close a
+    /// session, or attach an object such as an instance or a lock to it.
     pub(crate) fn session_ids(&self) -> SessionIds {
         self.session_ids_from(Level::Operate)
     }
 
-    /// Returns the validator of session ids. A caller who has at least the access `level` on all
-    /// names (a grant such as `operate *`) may identify a session by its number alone. Any other
-    /// caller needs the full id, which includes a secret code.
+    /// Returns the validator for the session ids that this caller sends.
+    ///
+    /// A session id consists of a number and a secret. Callers normally have to send both parts. A
+    /// caller may omit the secret if it has the access level `level` or higher for all names.
     pub(crate) fn session_ids_from(&self, level: Level) -> SessionIds {
         let access = self.access();
         let is_trusted = self.caller.identity.token(&access).is_ok_and(|token| {
@@ -518,7 +527,8 @@ impl GuardedRegistry {
     }
 
     async fn propose_any(&self, command: Command) -> Result<Outcome, ApiError> {
-        // Whoever may close a session by its number alone has not had to show its secret.
+        // A caller that may close any session by its number has not had to present the session's
+        // secret, so the command must be authorized by the grant instead.
         let is_by_grant =
             matches!(command, Command::CloseSession(_)) && self.session_ids().is_trusted;
         let authorize = |grants: &Grants| {
@@ -549,8 +559,8 @@ impl GuardedRegistry {
         Ok(self.registry.propose(command, author).await?)
     }
 
-    /// Checks the caller's grants with `check`, and returns the author of the command for the log
-    /// entry.
+    /// Runs `check` on the caller's grants. Returns the caller's token name, which the log entry
+    /// records as the command's author.
     fn author(
         &self,
         check: impl FnOnce(&Grants) -> Result<(), Missing>,
@@ -563,8 +573,8 @@ impl GuardedRegistry {
         }))
     }
 
-    /// See [`crate::registry::Administration::change_node`]. The audit line comes first, because
-    /// the change goes on if the client closes its connection.
+    /// See [`crate::registry::Administration::change_node`]. The audit line is logged first,
+    /// because the change continues even if the client disconnects.
     pub async fn change_node(&self, node: NodeId, change: NodeChange) -> Result<(), ApiError> {
         self.check_grants(|grants| grants.require_for_all(Level::Admin))?;
         self.log_audit(&match change {
@@ -574,8 +584,8 @@ impl GuardedRegistry {
         Ok(self.registry.change_node(node, change).await??)
     }
 
-    /// See [`crate::registry::Administration::drain`]. The audit line comes first, as in
-    /// [`Self::change_node`].
+    /// See [`crate::registry::Administration::drain`]. The request is written to the audit log
+    /// before it is executed, because execution continues even if the client disconnects.
     pub async fn drain(&self, node: NodeId, is_drained: bool) -> Result<(), ApiError> {
         self.check_grants(|grants| grants.require_for_all(Level::Admin))?;
         let verb = if is_drained { "drain" } else { "resume" };
@@ -583,8 +593,8 @@ impl GuardedRegistry {
         Ok(self.registry.drain(node, is_drained).await??)
     }
 
-    /// Removes a waiter that an earlier request of the caller put into the queue of a lock, even if
-    /// the caller's token was revoked since.
+    /// Removes a waiter from a lock's queue, to clean up after an earlier request by the same
+    /// caller. This works even if the caller's token has been revoked in the meantime.
     pub async fn clean_up(&self, leave: LeaveQueue) -> Result<Outcome<QueueExit>, ApiError> {
         let command = leave.into();
         let seat = self.budget.write_seat(&*self.registry, &command).await?;
@@ -608,7 +618,7 @@ impl GuardedRegistry {
         self.registry.last_heard(sessions).await
     }
 
-    /// Checks that the caller may read a subject.
+    /// Checks that the caller has permission to read the objects that `subject` describes.
     pub fn authorize(&self, subject: Subject<'_>) -> Result<(), ApiError> {
         self.check_grants(|grants| subject.authorize(grants))
     }
@@ -639,25 +649,26 @@ impl GuardedRegistry {
             self.caller.check_grants(newest, |grants| subject.authorize(grants))?;
         }
         if subject == Subject::Backup {
-            self.log_audit("read the whole state, for a backup");
+            self.log_audit("read the entire cluster state for a backup");
         }
         Ok(version)
     }
 
-    /// Returns this node's newest version of the state without any check. Use it only for objects
-    /// for which an earlier command or read has checked the caller's grants.
+    /// Returns this node's newest version of the state without checking the caller's permissions.
+    /// Use it to look up an object only if an earlier command or read has already checked that the
+    /// caller may access the object.
     pub fn newest(&self) -> Arc<Version> {
         self.registry.newest()
     }
 
-    /// See [`crate::registry::Store::send_backup`]. The caller must have got `version` by reading
-    /// [`Subject::Backup`].
+    /// See [`crate::registry::Store::send_backup`]. `version` must come from a read that was
+    /// authorized for [`Subject::Backup`].
     pub async fn send_backup(&self, out: mpsc::Sender<Bytes>, version: &Version) -> io::Result<()> {
         self.registry.send_backup(out, version).await
     }
 
-    /// See [`crate::registry::Events::follow`].
-    pub async fn follow(
+    /// See [`crate::registry::Events::watch`].
+    pub async fn watch(
         &self,
         filter: EventFilter,
         after: Revision,
@@ -665,8 +676,8 @@ impl GuardedRegistry {
     ) -> Result<Result<Box<dyn Feed>, SubscribeError>, ApiError> {
         self.check_grants(|grants| authorize_events(&filter, grants))?;
         let claims = WatchClaims::new(&self.budget, &filter)?;
-        let feed = self.registry.follow(filter.clone(), after, max_wait).await;
-        // Check again: the token may have changed while `follow` waited, and the feed does not
+        let feed = self.registry.watch(filter.clone(), after, max_wait).await;
+        // Check again: the token may have changed while `watch` waited, and the feed does not
         // report a token change from before the subscription.
         self.check_grants(|grants| authorize_events(&filter, grants))?;
         Ok(feed.map(|feed| claims.attach(feed)))
@@ -678,8 +689,8 @@ impl GuardedRegistry {
         self.registry.query_history(query).await.map_err(ApiError::of_read)
     }
 
-    /// See [`crate::registry::Heartbeats::heartbeat`]. A session id in the heartbeat must have
-    /// passed `SessionIds::read`.
+    /// See [`crate::registry::Heartbeats::heartbeat`]. If the heartbeat contains a session id,
+    /// validate the id with `SessionIds::read` first.
     pub async fn heartbeat(&self, heartbeat: Heartbeat) -> Result<Renewal, ApiError> {
         self.check_grants(|grants| {
             let instance = heartbeat.target.instance();
@@ -689,27 +700,30 @@ impl GuardedRegistry {
     }
 }
 
-/// Validates and formats session ids for one caller. The client that opens a session gets the full
-/// id: the session's number and a secret code. Other clients see only the number, which is not
-/// enough to use the session unless they have a grant such as `operate *`, which covers all names.
+/// Validates and formats session ids for one caller.
+///
+/// A full session id consists of the session number and a secret code. Only the client that opens
+/// the session gets the full id. Other clients see just the number, and cannot use the session
+/// unless they have a wildcard grant such as `operate *`.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SessionIds {
     /// The key from which the secret part of each session id is computed. `None` while this
     /// node has no state.
     key: Option<SessionKey>,
-    /// True if the caller may use any session by its number alone, without the secret part of its
-    /// id.
+    /// True if the caller may use any session without knowing the session's secret code. A full
+    /// session id consists of a number and that code.
     is_trusted: bool,
 }
 
-/// A session id as a client sent it.
+/// An unverified session id from a client. A full id consists of the session number and a secret
+/// code, which proves that the client may use the session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct GivenSession {
+struct UnverifiedSessionId {
     id: SessionId,
     code: Option<u64>,
 }
 
-impl fmt::Display for GivenSession {
+impl fmt::Display for UnverifiedSessionId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.code {
             Some(code) => write!(f, "{}.{code:016x}", self.id),
@@ -718,7 +732,7 @@ impl fmt::Display for GivenSession {
     }
 }
 
-impl FromStr for GivenSession {
+impl FromStr for UnverifiedSessionId {
     type Err = roster_registry::names::InvalidName;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
@@ -740,28 +754,30 @@ impl FromStr for GivenSession {
 
 impl SessionIds {
     /// Returns the session's number if the caller may use the session.
-    fn check(&self, given: GivenSession) -> Option<SessionId> {
-        let is_right = match given.code {
+    fn check(&self, session_id: UnverifiedSessionId) -> Option<SessionId> {
+        let is_right = match session_id.code {
             // `code` is the secret part of the id. A node without a key, such as one that has no
             // state yet, cannot verify it. It accepts only callers who may use any session.
-            Some(code) => self.key.map_or(self.is_trusted, |key| key.sign(given.id) == code),
+            Some(code) => self.key.map_or(self.is_trusted, |key| key.sign(session_id.id) == code),
             None => self.is_trusted,
         };
-        is_right.then_some(given.id)
+        is_right.then_some(session_id.id)
     }
 
-    /// Parses a session id and checks that the caller may use the session. An id with a wrong
-    /// secret code gets the error `unknown-session`, since it may come from an earlier cluster,
-    /// which computed its codes with another key.
+    /// Parses a session id and checks that the caller may use the session.
+    ///
+    /// The id contains a secret code, which is computed with the cluster's key. A wrong code is
+    /// reported as `unknown-session`, because the id may come from an earlier cluster that had a
+    /// different key.
     pub(crate) fn read(&self, text: &str) -> Result<SessionId, ApiError> {
-        let given = text.parse().map_err(Invalid::name("session"))?;
-        self.check(given).ok_or_else(|| ApiError::not_your_session(given.id))
+        let session_id = text.parse().map_err(Invalid::name("session"))?;
+        self.check(session_id).ok_or_else(|| ApiError::not_your_session(session_id.id))
     }
 
     /// Returns the session's id including its secret code. Only the session's owner may see it.
     pub(crate) fn full(&self, session: SessionId) -> SmolStr {
         let code = self.key.map(|key| key.sign(session));
-        GivenSession { id: session, code }.to_smolstr()
+        UnverifiedSessionId { id: session, code }.to_smolstr()
     }
 }
 
@@ -776,14 +792,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_without_state_leaves_the_code_of_a_session_to_the_leader_if_it_is_open() {
-        let given: GivenSession = "7.00000000000000ff".parse().expect("an id");
+    fn a_node_without_a_key_accepts_session_codes_only_from_trusted_callers() {
+        let session_id: UnverifiedSessionId = "7.00000000000000ff".parse().expect("an id");
         for (key, is_trusted, is_accepted) in [
             (None, true, true),
             (None, false, false),
             (Some(SessionKey::new([1; 16])), true, false),
         ] {
-            let checked = SessionIds { key, is_trusted }.check(given);
+            let checked = SessionIds { key, is_trusted }.check(session_id);
             assert_eq!(checked.is_some(), is_accepted, "{key:?} {is_trusted}");
         }
     }

@@ -1,9 +1,10 @@
-//! What the requests of each token hold on this node, and the limits for it. Their costly work counts
-//! against its allowance, see [`Work`].
+//! Tracks the resources that each token's requests hold on this node, and enforces the token's
+//! quotas. Expensive operations, such as searches, have separate limits (see [`Work`]).
 //!
-//! A request makes a `Claim` for whatever it holds for longer than a moment. A claim is rejected if
-//! the token, or the node as a whole, has reached its limit. So the last claim may exceed a limit,
-//! and no request is too large to pass alone.
+//! A request makes a `Claim` for every resource that it holds for more than a moment. A claim is
+//! rejected only if the token, or the node as a whole, has already reached its limit. The size of
+//! the new claim is not considered, so usage can overshoot the limit by one claim. This lets even a
+//! very large request succeed when it runs alone.
 
 mod allowance;
 
@@ -21,33 +22,38 @@ use roster_registry::limits::{
 };
 use roster_registry::names::TokenName;
 use roster_registry::quota::Quota;
+use roster_util::weak_map::WeakMap;
 
 use self::allowance::Allowance;
 pub use self::allowance::Work;
 use crate::error::ApiError;
 use crate::http::options::NodeLimits;
-use crate::http::weak_map::WeakMap;
 
-/// By default, a token may use one in this many parts of what the node has.
+/// Divisor for the default quotas: a token may use `1 / PARTS` of each of the node's limits.
 const PARTS: u64 = 4;
 
-/// Bytes that the heartbeats and deregistrations of all tokens together may have in flight.
+/// Limit on the in-flight bytes of priority requests, such as heartbeats and deregistrations,
+/// across all tokens.
 const PRIORITY_BYTES_MAX: u64 = 64 << 20;
 
-/// Bytes of each kind that a token may have in flight even if others have filled the node.
+/// Number of in-flight bytes that a token can always use, even if other tokens have exhausted the
+/// node's limit. Ordinary requests and priority requests each have a reserve of this size.
 const RESERVED_BYTES: u64 = 64 << 10;
 
-/// Bytes that the responses to requests without an account may have in flight.
+/// Limit on the in-flight bytes of responses that cannot be charged to a caller, such as
+/// authentication errors.
 const REJECTIONS_BYTES_MAX: u64 = 16 << 20;
 
-/// Something that requests hold on a node.
+/// A limited resource that requests hold on a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Resource {
     Connections,
     Watches,
-    /// Bytes of requests and answers.
+    /// In-flight bytes of requests and responses that do not have priority.
     Traffic,
-    /// Bytes of heartbeats and deregistrations, which no quota and no other request may keep out.
+    /// In-flight bytes of priority requests, such as heartbeats and deregistrations. These bytes
+    /// are counted separately, so that priority requests still succeed when ordinary traffic has
+    /// used up the quota.
     Priority,
 }
 
@@ -61,41 +67,49 @@ impl Gauges {
     }
 }
 
-/// The use of one token on this node.
+/// The resource usage of one token on this node.
 struct Account {
     own: Gauges,
     of_node: Arc<Gauges>,
     limits: NodeLimits,
-    /// The claims for memory that several requests hold together, by its address.
+    /// Memory reservations for buffers that are shared by several requests. The key is the buffer's
+    /// address.
     shared: WeakMap<u64, Claim>,
     allowance: Allowance,
 }
 
 impl Account {
-    fn new(of_node: Arc<Gauges>, limits: NodeLimits) -> Arc<Self> {
-        Arc::new(Self {
+    fn new(of_node: Arc<Gauges>, limits: NodeLimits) -> Self {
+        Self {
             own: Gauges::default(),
             of_node,
             limits,
             shared: WeakMap::default(),
             allowance: Allowance::default(),
-        })
+        }
     }
 }
 
-/// The accounts of all callers of this node.
+/// Tracks how much of this node's resources each caller uses.
 pub(crate) struct Accounts {
+    /// The account of each token, retained between requests. Entries for deleted tokens accumulate,
+    /// so the map is cleared when it grows beyond [`TOKENS_MAX`].
     of_tokens: RwLock<HashMap<TokenName, Arc<Account>>>,
-    /// For callers of an open node.
+    /// The accounts that are in use by requests in flight. After `of_tokens` is cleared, a token's
+    /// account is taken from this map if it is still here. This ensures that a token never has two
+    /// accounts.
+    in_use: WeakMap<TokenName, Account>,
+    /// Tracks the resource usage of unauthenticated callers, if the node does not require tokens.
     of_anybody: Arc<Account>,
-    /// For the admin socket, which other callers cannot fill.
+    /// The account for the admin socket. It has its own limits, which other callers cannot exhaust.
     of_socket: Arc<Account>,
 }
 
 impl Accounts {
     pub fn new(limits: NodeLimits) -> Self {
-        let [of_anybody, of_socket] = [(); 2].map(|()| Account::new(Arc::default(), limits));
-        Self { of_tokens: RwLock::default(), of_anybody, of_socket }
+        let of_anybody = Arc::new(Account::new(Arc::default(), limits));
+        let of_socket = Arc::new(Account::new(Arc::default(), limits));
+        Self { of_tokens: RwLock::default(), in_use: WeakMap::default(), of_anybody, of_socket }
     }
 
     pub fn of_anybody(&self) -> Budget {
@@ -107,27 +121,30 @@ impl Accounts {
     }
 
     pub fn of_token(&self, name: &TokenName, token: &Arc<Token>) -> Budget {
-        let known = self.of_tokens.read().get(name).cloned();
-        let account = known.unwrap_or_else(|| {
+        let existing = self.of_tokens.read().get(name).cloned();
+        let account = existing.unwrap_or_else(|| {
             let mut accounts = self.of_tokens.write();
             if accounts.len() > TOKENS_MAX {
-                accounts.retain(|_, account| Arc::strong_count(account) > 1);
+                accounts.clear();
             }
             let new = || Account::new(self.of_anybody.of_node.clone(), self.of_anybody.limits);
-            accounts.entry(name.clone()).or_insert_with(new).clone()
+            let account = self.in_use.get_or_insert_with(name.clone(), new);
+            accounts.insert(name.clone(), account.clone());
+            account
         });
         Budget { account, token: Some((name.clone(), token.clone())) }
     }
 }
 
-/// A caller's account, with the quotas that its token had when the request began.
+/// A caller's resource usage and quotas. The quotas are those that the caller's token had when the
+/// request began.
 #[derive(Clone)]
 pub struct Budget {
     account: Arc<Account>,
     token: Option<(TokenName, Arc<Token>)>,
 }
 
-/// An amount of a resource that is in use until the claim is dropped.
+/// A guard that reserves an amount of a resource. Dropping the guard releases that amount.
 pub(crate) struct Claim {
     account: Arc<Account>,
     resource: Resource,
@@ -143,13 +160,14 @@ impl Drop for Claim {
 }
 
 impl Budget {
-    /// Creates the budget for the responses to requests that need no token, or were rejected.
+    /// Creates the shared budget for responses that cannot be charged to a token. These are the
+    /// responses to rejected requests, and to requests that need no token.
     pub fn for_rejections() -> Self {
         let limits = NodeLimits { bytes_in_flight: REJECTIONS_BYTES_MAX, ..NodeLimits::default() };
-        Self { account: Account::new(Arc::default(), limits), token: None }
+        Self { account: Arc::new(Account::new(Arc::default(), limits)), token: None }
     }
 
-    /// Returns the token's limit; `None` if there is none.
+    /// Returns the token's limit for `quota`, or `None` if it is unlimited.
     pub fn quota(&self, quota: Quota) -> Option<u64> {
         let limits = &self.account.limits;
         let default = match quota {
@@ -164,14 +182,16 @@ impl Budget {
         self.token.as_ref()?.1.quota(quota, default)
     }
 
-    /// Returns how much of a resource the token uses now.
+    /// Returns how much of a resource the token currently uses.
     pub(crate) fn used(&self, resource: Resource) -> u64 {
         self.account.own.of(resource).load(Ordering::Relaxed)
     }
 
-    /// Fails if the token or the node has reached its limit for `resource`. `wanted` matters only on
-    /// a full node, which still has [`RESERVED_BYTES`] for each token.
-    pub(crate) fn check_room(&self, resource: Resource, wanted: usize) -> Result<(), ApiError> {
+    /// Fails if the token or the node has reached its limit for `resource`.
+    ///
+    /// Each token has a small reserve. If the node is at its limit, the check still passes as long
+    /// as the token's usage plus the `wanted` amount is at most [`RESERVED_BYTES`].
+    pub(crate) fn check_capacity(&self, resource: Resource, wanted: usize) -> Result<(), ApiError> {
         self.check_quota(resource)?;
         if self.token.is_some() && self.used(resource) + wanted as u64 <= RESERVED_BYTES {
             return Ok(());
@@ -181,7 +201,7 @@ impl Budget {
             Resource::Priority if of_node >= PRIORITY_BYTES_MAX => Err(too_many_heartbeats()),
             Resource::Traffic if of_node >= self.account.limits.bytes_in_flight => {
                 Err(ApiError::overloaded(
-                    "the requests and answers on their way have reached this node's limit \
+                    "in-flight requests and responses have reached this node's limit \
                      (--max-in-flight-mib); try another node, or try again later",
                 ))
             }
@@ -206,7 +226,8 @@ impl Budget {
         }
     }
 
-    /// Rejects a command that would store more although the state has reached the node's limit.
+    /// Rejects a command that would grow the state if the state has already reached this node's
+    /// size limit.
     pub fn check_state(&self, catalog: &Catalog, command: &Command) -> Result<(), ApiError> {
         let limit = self.limits().state_bytes;
         if catalog.usage().bytes >= limit && catalog.would_grow(command, self.token_name()) {
@@ -225,9 +246,9 @@ impl Budget {
         }
     }
 
-    /// Claims an amount, unless the token or the node has reached its limit.
+    /// Claims `amount` of a resource. Fails if the token or the node has reached its limit.
     pub(crate) fn claim(&self, resource: Resource, amount: usize) -> Result<Claim, ApiError> {
-        self.check_room(resource, amount)?;
+        self.check_capacity(resource, amount)?;
         Ok(self.claim_anyway(resource, amount))
     }
 
@@ -239,10 +260,10 @@ impl Budget {
         Claim { account: self.account.clone(), resource, amount }
     }
 
-    /// Claims bytes that count only once, however many of the token's requests hold them. `key`
-    /// identifies them.
+    /// Counts a buffer of size `bytes` against the access token's quota. Several requests with this
+    /// token may share the buffer, but it is counted only once. `key` identifies the buffer.
     pub(crate) fn claim_shared(&self, resource: Resource, key: u64, bytes: usize) -> Arc<Claim> {
-        self.account.shared.get_or_make(key, || self.claim_anyway(resource, bytes))
+        self.account.shared.get_or_insert_with(key, || self.claim_anyway(resource, bytes))
     }
 
     fn allowance(&self) -> &Allowance {
@@ -259,5 +280,5 @@ impl Budget {
 }
 
 fn too_many_heartbeats() -> ApiError {
-    ApiError::overloaded("too many heartbeats are on their way at once; try another node")
+    ApiError::overloaded("too many heartbeats are in flight; try another node")
 }

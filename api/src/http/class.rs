@@ -1,31 +1,34 @@
-//! The class of a route: all that the middleware knows of it.
+//! Per-route properties that the middleware needs to know.
 
 use http::{Extensions, HeaderMap};
 
-/// Returns the text of the token in a request's headers, if they have one in a way of their own.
+/// A function that extracts the token from a request's headers, for protocols that do not use
+/// `Authorization: Bearer`.
 pub type TokenReader = fn(&HeaderMap) -> Option<String>;
 
-/// The ways in which a route's requests differ from ordinary ones. The route declares them in its
-/// table, and the middleware puts them into the request's extensions.
+/// The properties of a route that affect how the middleware treats its requests. They are declared
+/// in the route table, and the middleware stores them in each request's extensions.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Class {
-    /// The request keeps something alive or gives it up, or shows what is wrong. It passes whatever
-    /// the quotas say.
+    /// The request has priority and is admitted even if the token has exhausted its quotas. This
+    /// applies to heartbeats, to requests that free resources (such as deregistrations and lock
+    /// releases), and to requests needed for troubleshooting.
     pub is_priority: bool,
-    /// The route gets far more requests than most, so their log lines have the request id only at
-    /// debug level.
+    /// The route has a high request rate. Its request ids are logged only if debug logging is
+    /// enabled.
     pub is_frequent: bool,
-    /// The request is a health check. It needs no token, and its 5xx answers are not logged as
+    /// The request is a health check. It needs no token, and its 5xx responses are not logged as
     /// failures.
     pub is_health_check: bool,
-    /// The request changes nothing, although its method is `POST`.
+    /// The request is read-only even though its method is `POST`.
     pub only_reads: bool,
-    /// Even a `GET` changes the state.
+    /// The route changes the state even on a `GET`.
     pub writes_on_get: bool,
-    /// The route's clients send a name from a reverse DNS lookup as `Host`, even when they were
-    /// given an IP address. Only browsers must use one of the node's names.
+    /// Skips the check of the `Host` header, unless the client is a browser. Some clients need this
+    /// because they look up the server's IP address in reverse DNS and send the resulting name as
+    /// `Host`.
     pub takes_any_host: bool,
-    /// Finds the token of clients that cannot send it as `Authorization: Bearer`.
+    /// Extracts the token for clients that cannot send it as `Authorization: Bearer`.
     pub token: Option<TokenReader>,
 }
 

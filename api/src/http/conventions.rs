@@ -31,7 +31,8 @@ use crate::http::retry_after::RetryAfter;
 use crate::http::traffic::{AccessIssue, CountedRequest, RequestOutcome, Traffic};
 use crate::registry::{Consistency, Health, Unavailable};
 
-/// Maximum length of a client's own request id, which is echoed if it is printable.
+/// Maximum length in bytes of a client-supplied request id. The node generates its own id if the
+/// client's id is longer or is not printable.
 const REQUEST_ID_BYTES_MAX: usize = 128;
 
 /// The version of the state that a request has read.
@@ -39,30 +40,31 @@ const REQUEST_ID_BYTES_MAX: usize = 128;
 struct StateRead {
     revision: Revision,
     consistency: Consistency,
-    /// True if it is stale only because this node knows no leader.
-    is_makeshift: bool,
+    /// True if the read fell back to stale data because this node knows no leader.
+    is_fallback: bool,
 }
 
 tokio::task_local! {
-    /// The version of the state that the current request read most recently. Every response, even a
-    /// 404, reports this revision and not the node's newest one. Otherwise a client that starts a
-    /// watch at the reported revision would miss the entries that the node applied between the read
-    /// and the response.
+    /// The revision of the state that the current request read most recently.
+    ///
+    /// Every response, even a 404, reports this revision, because the client may start a watch from
+    /// there. If the response reported the node's newest revision instead, the watch would miss any
+    /// changes applied between the read and the response.
     static STATE_READ: Cell<Option<StateRead>>;
 }
 
-/// Records the revision of the state that the current request reads, and the consistency of the
-/// read. Both become headers of the response or error, unless the handler sets others.
+/// Records the revision and the consistency of the current request's read. Both are sent as
+/// response headers, including on errors, unless the handler sets these headers itself.
 pub(crate) fn record_read(version: &Version, consistency: Consistency) {
-    let state_read = StateRead { revision: version.revision(), consistency, is_makeshift: false };
+    let state_read = StateRead { revision: version.revision(), consistency, is_fallback: false };
     // `try_with` fails if a watch reads the state after its response headers were sent. That is
     // harmless, since the revision is only needed for those headers.
     let _ = STATE_READ.try_with(|read| read.set(Some(state_read)));
 }
 
-/// Records that the request got stale data because this node knows no leader.
-pub(crate) fn record_makeshift() {
-    let mark = |read| StateRead { is_makeshift: true, ..read };
+/// Records that the current request fell back to stale data because this node knows no leader.
+pub(crate) fn record_stale_fallback() {
+    let mark = |read| StateRead { is_fallback: true, ..read };
     let _ = STATE_READ.try_with(|read| read.set(read.get().map(mark)));
 }
 
@@ -96,7 +98,8 @@ impl Conventions {
     }
 }
 
-/// Serves a request by the conventions that hold for all routes.
+/// Runs `handler` inside the middleware that all routes share, which adds the common headers and
+/// error bodies, and counts and logs the request.
 pub(crate) async fn apply(
     conventions: &Conventions,
     class: Class,
@@ -126,7 +129,8 @@ pub(crate) async fn apply(
     response
 }
 
-/// Prepares a request to a node that requires no tokens, where any request keeps its connection open.
+/// Accepts a request on a node that does not require tokens. Marks the request's connection as in
+/// use, so that the server does not close it as an unused connection.
 fn accept_without_token(request: &mut Request) {
     if let Some(in_use) = request.extensions().get::<InUse>() {
         in_use.set();
@@ -153,10 +157,11 @@ fn span(class: Class, request_id: &HeaderValue) -> Span {
     }
 }
 
-/// The `tracing` target of per-request log lines, by which `--log` can select them.
+/// The `tracing` target for the access log. Use it with `--log` to select per-request log lines.
 const ACCESS: &str = "roster::access";
 
-/// Counts and logs a response, adds the common headers, and writes the body of an error.
+/// Finishes a response: records it in the metrics and the log, and adds the common headers. If the
+/// response is an error, also renders its body.
 fn finish(
     response: &mut Response,
     request_id: &HeaderValue,
@@ -175,10 +180,11 @@ fn finish(
     if let Some(StateRead { consistency, .. }) = state_read {
         headers.insert(CONSISTENCY, HeaderValue::from_static(consistency.as_str()));
     }
-    // A reader that knows one name for all nodes chooses among them only when it connects.
-    let lacks_leader = |error: &ApiError| *error.code() == Code::NoLeader;
-    let is_rejected_read = error.as_ref().is_some_and(lacks_leader) && counted.method() == "GET";
-    if is_rejected_read || state_read.is_some_and(|read| read.is_makeshift) {
+    // Close the connection if this node has no leader. A client that reaches all nodes through one
+    // name picks a node only when it connects, so this lets it try another.
+    let is_no_leader = |error: &ApiError| *error.code() == Code::NoLeader;
+    let is_rejected_read = error.as_ref().is_some_and(is_no_leader) && counted.method() == "GET";
+    if is_rejected_read || state_read.is_some_and(|read| read.is_fallback) {
         headers.insert(CONNECTION, HeaderValue::from_static("close"));
     }
     headers.insert(NODE, conventions.node.clone());
@@ -192,7 +198,7 @@ fn finish(
         status = response.status().as_u16(),
         seconds = took.as_secs_f64(),
         revision = revision.0,
-        "request answered"
+        "request completed"
     );
     let Some(error) = error else { return };
     let headers = response.headers_mut();
@@ -218,8 +224,9 @@ fn finish(
     *response.body_mut() = Body::from(body);
 }
 
-/// Counts and logs a request that was rejected for a missing token or grant. The middleware does so
-/// for errors. A handler must do it if it rejects only some items of a batch.
+/// Counts and logs a request that was denied because of a missing token or grant. The middleware
+/// calls this for error responses. A handler must call it directly if it denies only some items of
+/// a batch.
 pub(crate) fn record_denial(
     traffic: &Traffic,
     denial: &ApiError,
@@ -241,8 +248,8 @@ pub(crate) fn too_many_connections(
     retry_after: &RetryAfter,
 ) -> Vec<u8> {
     let why = format!(
-        "{limit} connections are open to this node, its limit (--max-connections); try another node or \
-         try again later"
+        "this node has reached its limit of {limit} open connections (--max-connections); try \
+         another node or try again later"
     );
     let error = ApiError::from(Unavailable::Overloaded(why));
     let status = error.status();

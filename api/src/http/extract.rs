@@ -1,5 +1,5 @@
-//! Extractors for the parts of a request: names in the path, conditions and bodies. Invalid values
-//! become an error with status 4xx that names the field.
+//! Extractors for a request's path parameters, conditional headers and body. An invalid value
+//! results in a 4xx error that names the field.
 
 use std::convert::Infallible;
 use std::net::IpAddr;
@@ -33,41 +33,41 @@ use crate::error::{ApiError, Code, Invalid};
 use crate::http::in_flight::InFlight;
 use crate::registry::{Consistency, Encoding};
 
-/// `{app}` of the path.
+/// Extracts the `{app}` path parameter.
 pub struct App(pub AppName);
 
-/// `{app}` and `{id}` of the path.
+/// Extracts the `{app}` and `{id}` path parameters, which identify an instance.
 pub struct Key(pub InstanceKey);
 
-/// `{id}` of the path: an instance of any app, or a subscriber.
+/// Extracts the `{id}` path parameter: an instance id (without an app) or a subscriber id.
 pub struct Id(pub InstanceId);
 
-/// `{app}` and `{name}` of the path.
+/// Extracts the `{app}` and `{name}` path parameters, which identify a document.
 #[derive(Clone)]
 pub(crate) struct DocumentKey {
     pub app: AppName,
     pub name: DocumentName,
 }
 
-/// `{session}` of the path, not parsed yet; `SessionIds` parses and checks it.
+/// Extracts the raw `{session}` path parameter. Use `SessionIds` to parse and verify it.
 pub(crate) struct Session(pub SmolStr);
 
-/// `{host}` of the path.
+/// Extracts the `{host}` path parameter.
 pub struct Host(pub HostName);
 
-/// `{set}` of the path.
+/// Extracts the `{set}` path parameter, the name of a shard set.
 pub(crate) struct Set(pub ShardSetName);
 
-/// `{name}` of the path: the name of a lock or an election.
+/// Extracts the `{name}` path parameter as the name of a lock or an election.
 pub(crate) struct Lock(pub LockName);
 
-/// `{name}` of the path: the name of a token.
+/// Extracts the `{name}` path parameter as the name of a token.
 pub(crate) struct Token(pub TokenName);
 
-/// `{node}` of the path: the id of a node.
+/// Extracts the `{node}` path parameter, the id of a node.
 pub(crate) struct NodeNumber(pub NodeId);
 
-/// `{set}` and `{id}` of the path: a worker of a shard set.
+/// Extracts the `{set}` and `{id}` path parameters, which identify a worker of a shard set.
 pub(crate) struct SetWorker {
     pub set: ShardSetName,
     pub worker: InstanceId,
@@ -103,7 +103,7 @@ from_path! {
     Set(set) = Self(ShardSetName::new(set).map_err(Invalid::name("set"))?);
     Lock(name) = Self(LockName::new(name).map_err(Invalid::name("name"))?);
     Token(name) = Self(TokenName::new(name).map_err(Invalid::name("name"))?);
-    NodeNumber(node) = Self(node.parse().map_err(|_| Invalid::new("node", "is not a node id, a number"))?);
+    NodeNumber(node) = Self(node.parse().map_err(|_| Invalid::new("node", "must be a numeric node id"))?);
     SetWorker(set, worker) = Self {
         set: ShardSetName::new(set).map_err(Invalid::name("set"))?,
         worker: InstanceId::new(worker).map_err(Invalid::name("id"))?,
@@ -119,8 +119,8 @@ fn bad_path(rejection: PathRejection) -> ApiError {
     Invalid::new("path", rejection.body_text()).into()
 }
 
-/// The connection by which a request reached the node. The server adds it to the request's
-/// extensions, so that the event history can name the client's address as the author of a change.
+/// The connection on which a request arrived. The server adds it to the request's extensions, so
+/// that the event history can record the client's address as the author of a change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClientConnection {
     /// The client's address.
@@ -128,7 +128,7 @@ pub struct ClientConnection {
     pub kind: ConnectionKind,
 }
 
-/// The kind of a connection.
+/// The transport of a client connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ConnectionKind {
     /// Over TCP without TLS, on a port that also accepts TLS.
@@ -160,11 +160,11 @@ impl<S: Send + Sync> FromRequestParts<S> for Origin {
 pub const LINEARIZABLE_READ: ReadParams =
     ReadParams { consistency: Consistency::Linearizable, min_revision: None };
 
-/// Options for a stale read, which answers from this node's memory without asking the leader.
+/// Options for a stale read, which is served from this node's memory without asking the leader.
 pub const STALE_READ: ReadParams =
     ReadParams { consistency: Consistency::Stale, min_revision: None };
 
-/// The condition of a write: `If-None-Match: *` or `If-Match: "r<revision>"`.
+/// Extracts the precondition of a write: `If-None-Match: *` or `If-Match: "r<revision>"`.
 pub(crate) struct When(pub Condition);
 
 impl<S: Send + Sync> FromRequestParts<S> for When {
@@ -178,7 +178,9 @@ impl<S: Send + Sync> FromRequestParts<S> for When {
 fn condition(headers: &HeaderMap) -> Result<Condition, Invalid> {
     match (headers.get(IF_NONE_MATCH), headers.get(IF_MATCH)) {
         (None, None) => Ok(Condition::Any),
-        (Some(_), Some(_)) => Err(Invalid::new("if-match", "and If-None-Match exclude each other")),
+        (Some(_), Some(_)) => {
+            Err(Invalid::new("if-match", "cannot be combined with If-None-Match"))
+        }
         (Some(star), None) if star == "*" => Ok(Condition::Absent),
         (Some(_), None) => Err(Invalid::new("if-none-match", "can only be *")),
         (None, Some(tag)) => tag
@@ -216,8 +218,8 @@ impl<S: Send + Sync> FromRequestParts<S> for Encoding {
     }
 }
 
-/// Chooses the encoding of the response: the one that `Accept` names, or else the encoding of the
-/// request's body.
+/// Chooses the encoding of the response from the `Accept` header. Falls back to the encoding of the
+/// request body.
 fn encoding(headers: &HeaderMap) -> Encoding {
     let accepts = |wanted: fn(&str) -> bool| {
         let values = headers.get_all(ACCEPT).iter().filter_map(|value| value.to_str().ok());
@@ -242,8 +244,8 @@ pub struct Content {
 enum Kind {
     Json,
     Msgpack,
-    /// `application/x-www-form-urlencoded`. `curl -d` also sends JSON with this content type, so
-    /// operations that do not expect a form parse such a body as JSON.
+    /// `application/x-www-form-urlencoded`. `curl -d` also sends JSON with this content type. The
+    /// body is therefore parsed as JSON unless the operation expects a form.
     Form,
     Other,
 }
@@ -272,10 +274,10 @@ where
     }
 }
 
-/// Time limit for receiving a request body, since unfinished bodies take memory.
+/// Timeout for receiving a request body. It limits how long an incomplete body can hold memory.
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Size in bytes from which parsing a body takes long enough to delay heartbeats.
+/// Bodies of at least this many bytes take long enough to parse that they could delay heartbeats.
 const COSTLY_BODY_BYTES: usize = 16 * 1024;
 
 async fn read(
@@ -286,7 +288,7 @@ async fn read(
     if body.is_end_stream() {
         return Ok(Bytes::new());
     }
-    let make_room = |bytes: &mut Vec<u8>, more: usize| {
+    let reserve = |bytes: &mut Vec<u8>, more: usize| {
         let needed = bytes.len().saturating_add(more);
         if needed > limit {
             return Err(ApiError::too_large(format!(
@@ -301,12 +303,12 @@ async fn read(
         Ok(())
     };
     let mut bytes = Vec::new();
-    make_room(&mut bytes, body.size_hint().lower().try_into().unwrap_or(usize::MAX))?;
+    reserve(&mut bytes, body.size_hint().lower().try_into().unwrap_or(usize::MAX))?;
     let receive = async {
         while let Some(frame) = body.frame().await {
-            let cut = |e| ApiError::malformed(format!("the body did not arrive completely: {e}"));
+            let cut = |e| ApiError::malformed(format!("the body is incomplete: {e}"));
             let data = frame.map_err(cut)?.into_data().unwrap_or_default();
-            make_room(&mut bytes, data.len())?;
+            reserve(&mut bytes, data.len())?;
             bytes.extend_from_slice(&data);
         }
         Ok(())
@@ -316,7 +318,7 @@ async fn read(
         Err(ApiError::malformed(format!("the body did not arrive within {seconds} s")))
     })?;
     if let Some(in_flight) = in_flight.filter(|_| bytes.len() >= COSTLY_BODY_BYTES) {
-        in_flight.take_turn().await;
+        in_flight.yield_to_others().await;
     }
     Ok(bytes.into())
 }
@@ -331,8 +333,8 @@ fn kind_of(headers: &HeaderMap) -> Kind {
     } else if media_type.eq_ignore_ascii_case("application/x-www-form-urlencoded") {
         Kind::Form
     } else if media_type.eq_ignore_ascii_case("text/plain") && !headers.contains_key(ORIGIN) {
-        // JavaScript's `fetch` gives this type to every string. A page of any site may send it
-        // without asking the server first, but its browser then adds `Origin`.
+        // JavaScript's `fetch` uses this content type for all string bodies. Any web page may send
+        // it without a CORS preflight, but the browser then adds `Origin`.
         Kind::Json
     } else {
         Kind::Other
@@ -344,7 +346,7 @@ fn is_msgpack_array(bytes: &[u8]) -> bool {
     matches!(bytes.first(), Some(0x90..=0x9f | 0xdc | 0xdd))
 }
 
-/// A media type without its parameters.
+/// Returns a media type without its parameters.
 fn media_type(value: &str) -> &str {
     value.split(';').next().unwrap_or_default().trim()
 }
@@ -365,7 +367,8 @@ impl Content {
         self.bytes.is_empty()
     }
 
-    /// Fails if the body is over a limit that is lower than that for all bodies.
+    /// Fails if the body is larger than `limit`, for routes with a lower limit than the global one.
+    /// `advice` is appended to the error message.
     pub fn limit_to(&self, limit: usize, advice: &str) -> Result<(), ApiError> {
         match self.bytes.len() {
             length if length <= limit => Ok(()),
@@ -375,8 +378,8 @@ impl Content {
         }
     }
 
-    /// Counts the response to a write as in flight before the write is made, since it cannot be
-    /// rejected afterwards.
+    /// Reserves `bytes` of the caller's in-flight quota for the response. Call this before
+    /// proposing a write, because the request cannot be rejected once the write has taken effect.
     pub fn reserve_response(&self, bytes: usize) -> Result<(), ApiError> {
         self.in_flight.as_ref().map_or(Ok(()), |in_flight| in_flight.grow(bytes))
     }
@@ -390,7 +393,7 @@ impl Content {
         }
     }
 
-    /// Returns the undecoded pairs of a form, or nothing for other content types.
+    /// Returns the raw body if it is a URL-encoded form, or an empty slice for other content types.
     pub fn form(&self) -> &[u8] {
         if self.kind == Kind::Form { &self.bytes } else { b"" }
     }
@@ -412,7 +415,7 @@ impl Content {
         self.expect_json().ok().and_then(|()| serde_json::from_slice(&self.bytes).ok())
     }
 
-    /// Same as [`Content::json`], with the default for an empty body.
+    /// Like [`Content::json`], but returns the default value if the body is empty.
     pub fn json_or_default<'a, T: Deserialize<'a> + Default>(&'a self) -> Result<T, ApiError> {
         if self.is_empty() { Ok(T::default()) } else { self.json() }
     }
@@ -424,14 +427,16 @@ impl Content {
         }
     }
 
-    /// Same as [`Content::json_or_msgpack`], with the default for an empty body.
+    /// Like [`Content::json_or_msgpack`], but returns the default value if the body is empty.
     pub fn json_or_msgpack_or_default<T: DeserializeOwned + Default>(&self) -> Result<T, ApiError> {
         if self.is_empty() { Ok(T::default()) } else { self.json_or_msgpack() }
     }
 
-    /// Returns the request's idempotency key, if there is one, with a digest that detects reuse of
-    /// the key for a different request. The key is hashed together with the caller's name, so that
-    /// one caller cannot replay another's response, which may contain a secret session id.
+    /// Returns the request's idempotency key, if any, and a digest of the request. The digest is
+    /// used to detect that a key is reused for a different request.
+    ///
+    /// The key is hashed together with the caller's name. This keeps one caller from replaying
+    /// another caller's response, which may contain a secret session id.
     pub fn idempotency_key(&self, caller: Option<TokenName>) -> Result<Option<Once>, Invalid> {
         let Some(key) = &self.idempotency_key else { return Ok(None) };
         let invalid = |why: String| Invalid::new("idempotency-key", why);
@@ -447,7 +452,8 @@ impl Content {
         Ok(Some(Once { key, digest: (self.digest(1), self.digest(2)), part: 0 }))
     }
 
-    /// Rejects an idempotency key where it would have no effect; `why` is the explanation.
+    /// Fails if the request has an idempotency key. Used for operations on which a key would have
+    /// no effect. `why` is the error message.
     pub fn reject_idempotency_key(&self, why: &str) -> Result<(), Invalid> {
         match &self.idempotency_key {
             Some(_) => Err(Invalid::new("idempotency-key", why)),
@@ -535,8 +541,8 @@ pub(super) fn quoted_after(text: &str, before: &str) -> Option<String> {
     rest.split_once('`').map(|(name, _)| name.to_owned())
 }
 
-/// Returns the name of the innermost field on the path to a parse error. Stops at fields such as
-/// `metadata`, so that the keys inside them are not reported as field names.
+/// Returns the name of the innermost field that contains a parse error. Does not descend into
+/// `metadata`, `scaling` or `settling`, so their keys are never reported as field names.
 fn last_name(path: &serde_path_to_error::Path) -> Option<String> {
     let mut name = None;
     for segment in path.iter() {

@@ -1,21 +1,22 @@
-//! The log lines about failed and rejected requests.
+//! Rate-limited logging of failed and rejected requests.
 
 use std::time::Duration;
 
+use roster_util::log_limiter::{LogLimiter, LogLimits};
+
 use crate::error::ApiError;
-use crate::log_limiter::{LogLimiter, LogLimits};
 use crate::registry::ResponseHeader;
 
-/// The target of audit log lines: requests rejected for a missing token or grant, and actions of
-/// operators that the event history does not record.
+/// The `tracing` target for the audit log. This log records requests that were rejected for a
+/// missing token or grant, and operator actions that do not appear in the event history.
 pub const AUDIT: &str = "roster::audit";
 
 /// Maximum number of log lines per second about failed requests. Without a limit, a cluster that
 /// has no leader would log thousands of rejected heartbeats per second.
 const LINES_PER_SECOND_MAX: u64 = 10;
 
-/// Logs failed or rejected requests, at most [`LINES_PER_SECOND_MAX`] lines per second. The next
-/// line says how many were omitted.
+/// Logs failed or rejected requests, at most [`LINES_PER_SECOND_MAX`] lines per second. After lines
+/// have been suppressed, the next logged line reports their number.
 pub(crate) struct FailureLog(LogLimiter<()>);
 
 impl Default for FailureLog {

@@ -1,4 +1,4 @@
-//! Bodies that consist of shared buffers.
+//! Response bodies that are made of shared buffers.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};

@@ -1,5 +1,5 @@
-//! Counts the memory of requests, answers and watches towards the caller's [`Budget`], until it is
-//! freed: for a response, that is when the client has taken its last byte.
+//! Charges the memory of requests, responses and watches to the caller's [`Budget`] until that
+//! memory is freed. A response is charged until the client has read its last byte.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
@@ -23,30 +23,34 @@ use crate::http::class::Class;
 use crate::http::frames::Frames;
 use crate::registry::{Feed, FeedItem};
 
-/// Memory of a request without its body, in bytes.
+/// Estimated memory usage of a request in bytes, excluding its body.
 const REQUEST_BYTES: usize = 4 * 1024;
 
-/// Size in bytes from which a response, or a watch's next changes, are counted. Smaller ones are a
-/// part of what each connection and each watch may take, except with HTTP/2, where a connection has
-/// many answers at once.
+/// Minimum size in bytes at which a response, or a batch of changes for a watch, counts against the
+/// caller's memory quota. Smaller ones are not tracked, because each connection and each watch has
+/// a fixed memory allowance.
+///
+/// HTTP/2 responses count regardless of size, because one connection can carry many at once.
 const COUNTED_BYTES_MIN: usize = 16 * 1024;
 
-/// Memory for each buffer of a response, in bytes. Smaller buffers are not worth sharing.
+/// Estimated memory overhead of each buffer in a response body, in bytes. Buffers up to this size
+/// are ignored when checking whether two responses share the same memory.
 const FRAME_BYTES: usize = 64;
 
-/// Memory for each header of a request without its texts, in bytes.
+/// Estimated overhead per request header, excluding its name and value, in bytes.
 const HEADER_BYTES: usize = 128;
 
-/// Memory for each app and lock that a watch names, in bytes.
+/// Estimated memory per app or lock in a watch's filter, in bytes.
 const WATCHED_NAME_BYTES: usize = 512;
 
-/// The claims of one request. The middleware puts it into the request's extensions, and it begins
-/// to count once the caller is known.
+/// Tracks the memory charged to the caller for one request. The middleware stores it in the
+/// request's extensions, and charging starts once the caller is authenticated.
 #[derive(Clone)]
 pub(crate) struct InFlight {
     resource: Resource,
     is_read: bool,
-    /// With HTTP/2, the size of the request's head, which is not in a buffer of the connection.
+    /// For HTTP/2, the size of the request's URI and headers, which are stored outside the
+    /// connection's buffer. `None` for HTTP/1.
     stream_bytes: Option<usize>,
     admitted: Arc<Mutex<Option<Admitted>>>,
 }
@@ -72,14 +76,15 @@ impl InFlight {
         self.resource == Resource::Priority
     }
 
-    /// Begins to count the request, unless its caller has too much in flight.
+    /// Starts charging the request to `budget`. Fails if the caller has too many bytes in flight.
     pub fn admit(&self, budget: &Budget) -> Result<(), ApiError> {
         let claim = budget.claim(self.resource, REQUEST_BYTES + self.stream_bytes.unwrap_or(0))?;
         *self.admitted.lock() = Some((budget.clone(), vec![claim]));
         Ok(())
     }
 
-    /// Counts more bytes until the request is answered, unless its caller has too much in flight.
+    /// Charges `bytes` more to the caller for this request. The charge lasts until the response is
+    /// ready. Fails if the caller has too many bytes in flight.
     pub fn grow(&self, bytes: usize) -> Result<(), ApiError> {
         if let Some((budget, claims)) = &mut *self.admitted.lock() {
             claims.push(budget.claim(self.resource, bytes)?);
@@ -87,17 +92,19 @@ impl InFlight {
         Ok(())
     }
 
-    /// See [`Budget::take_turn`].
-    pub async fn take_turn(&self) {
+    /// See [`Budget::yield_to_others`].
+    pub async fn yield_to_others(&self) {
         let budget = self.admitted.lock().as_ref().map(|(budget, _)| budget.clone());
         if let Some(budget) = budget {
-            budget.take_turn().await;
+            budget.yield_to_others().await;
         }
     }
 
-    /// Ends the request's claims, and counts its response instead. A response that the caller has no
-    /// room for is replaced by an error, unless it tells the outcome of a write. Returns whether the
-    /// answer is counted.
+    /// Stops charging the caller for the request's memory, and charges it for the response instead.
+    /// Returns whether the response was charged.
+    ///
+    /// If the response to a read exceeds the caller's quota, it is replaced by an error. The
+    /// response to a write is always sent, because the client needs to know the outcome.
     pub fn respond(&self, response: &mut Response) -> bool {
         // The body of an error is written later.
         if response.extensions().get::<ApiError>().is_some() {
@@ -113,15 +120,20 @@ impl InFlight {
         }
     }
 
-    /// Ends the request's claims, and returns the budget that they were made on.
+    /// Releases the resources reserved for the request. Returns the `Budget` from which they were
+    /// reserved.
     fn end(&self) -> Option<Budget> {
         self.admitted.lock().take().map(|(budget, _)| budget)
     }
 
-    /// Counts an error, or a response that needs no token. If the caller is unknown or has no room,
-    /// it counts towards a budget that all callers share, and loses its body if that is full.
+    /// Charges the memory of a response to a budget. Used for error responses, and for requests
+    /// that need no token.
+    ///
+    /// The caller's own budget is charged if possible. If the caller is unknown or over its quota,
+    /// the `shared` budget is charged instead. If that budget is exhausted too and the request uses
+    /// HTTP/2, the response is sent without its body.
     pub fn respond_otherwise(&self, response: &mut Response, shared: &Budget) {
-        let own = self.end().filter(|own| own.check_room(self.resource, 0).is_ok());
+        let own = self.end().filter(|own| own.check_capacity(self.resource, 0).is_ok());
         let (budget, resource) =
             own.as_ref().map_or((shared, Resource::Traffic), |own| (own, self.resource));
         if self.count(response, budget, resource).is_err() && self.stream_bytes.is_some() {
@@ -133,7 +145,8 @@ impl InFlight {
         }
     }
 
-    /// Counts a response until it is sent, and tells whether there was room for it.
+    /// Charges a response to `budget` until it is sent. Returns an error if this exceeds a limit,
+    /// but charges the response either way.
     fn count(
         &self,
         response: &mut Response,
@@ -147,17 +160,18 @@ impl InFlight {
         // A body of known size is in memory, so reading it neither waits nor fails.
         let frames = std::mem::take(response.body_mut()).into_data_stream().try_collect();
         let mut frames: Vec<Bytes> = frames.now_or_never().and_then(Result::ok).unwrap_or_default();
-        let room = budget.check_room(resource, bytes);
+        let capacity = budget.check_capacity(resource, bytes);
         let own = budget.claim_anyway(resource, REQUEST_BYTES + frames.len() * FRAME_BYTES);
         let shared = budget.claim_shared(resource, address_of(&frames), bytes);
         let last = frames.pop().map(|last| holding(last, (own, shared)));
         frames.extend(last);
         *response.body_mut() = Body::new(Frames::new(frames));
-        room.and(budget.check_quota(resource))
+        capacity.and(budget.check_quota(resource))
     }
 }
 
-/// Returns a number that is the same for answers that consist of the same buffers in memory.
+/// Returns a hash of the buffers' addresses, which is equal for responses that share the same
+/// memory.
 fn address_of(frames: &[Bytes]) -> u64 {
     let mut hasher = DefaultHasher::new();
     for frame in frames.iter().filter(|frame| frame.len() > FRAME_BYTES) {
@@ -166,7 +180,7 @@ fn address_of(frames: &[Bytes]) -> u64 {
     hasher.finish()
 }
 
-/// Returns the same bytes, which drop `claims` once they are sent.
+/// Wraps `bytes` so that `claims` are dropped when the bytes have been sent and freed.
 pub(crate) fn holding(bytes: Bytes, claims: impl Send + 'static) -> Bytes {
     struct Holding<C>(Bytes, C);
 
@@ -179,17 +193,20 @@ pub(crate) fn holding(bytes: Bytes, claims: impl Send + 'static) -> Bytes {
     Bytes::from_owner(Holding(bytes, claims))
 }
 
-/// The claims for a subscription to changes.
+/// Holds the share of the caller's quotas that one watch uses: one of the allowed watches, and the
+/// watch's memory.
 pub(crate) struct WatchClaims {
     budget: Budget,
     _watch: Claim,
     _names: Option<Claim>,
-    /// For the changes that the reader got last. They may have left the watch cache by now.
+    /// Counts the watch's latest batch of changes against the caller's memory budget. The watch
+    /// keeps these changes in memory even after they are evicted from the watch cache.
     changes: Vec<Arc<Claim>>,
 }
 
 impl WatchClaims {
-    /// Fails if the caller has too many watches.
+    /// Charges a new watch to `budget`. Fails if the caller has too many watches or too many bytes
+    /// in flight.
     pub fn new(budget: &Budget, interest: &EventFilter) -> Result<Self, ApiError> {
         let names =
             interest.apps.iter().flatten().count() + interest.locks.iter().flatten().count();
@@ -202,8 +219,9 @@ impl WatchClaims {
         })
     }
 
-    /// Returns the feed with these claims attached. It ends as lagging if it has changes for a
-    /// caller with too much in flight.
+    /// Wraps `feed` so that each batch of changes counts against the caller's limit on bytes in
+    /// flight. If a batch would exceed the limit, the feed ends with [`FeedItem::Lagging`]. The
+    /// watch's resources stay reserved until the returned feed is dropped.
     pub fn attach(self, feed: Box<dyn Feed>) -> Box<dyn Feed> {
         Box::new(CountedFeed { feed, claims: self })
     }
@@ -224,7 +242,7 @@ impl Feed for CountedFeed {
         if let FeedItem::Changes(changes) = &item
             && let total @ COUNTED_BYTES_MIN.. = changes.iter().map(bytes).sum()
         {
-            if budget.check_room(Resource::Traffic, total).is_err() {
+            if budget.check_capacity(Resource::Traffic, total).is_err() {
                 return FeedItem::Lagging(Revision(changes[0].at.revision.0 - 1));
             }
             let claim = |change| {

@@ -1,4 +1,4 @@
-//! The mark of a connection that a client with a right to it is using.
+//! Tracks whether a connection is in use by an authorized client.
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -11,56 +11,70 @@ use parking_lot::Mutex;
 use crate::error::ApiError;
 use crate::http::access::GuardedRegistry;
 use crate::http::budget::{Claim, Resource};
-use crate::http::turns::Turns;
+use crate::http::yield_budget::YieldBudget;
 
-/// Tells whether a connection has sent an accepted request. If the node requires tokens, that is a
-/// request whose token is still valid and had room for the connection. The server closes the other
-/// connections early, so that they cannot use up the connection limit.
+/// A flag that marks a connection as in use by a legitimate client. The server closes unmarked
+/// connections early, so that they cannot exhaust the connection limit.
+///
+/// The server marks a connection when it accepts a request on that connection. If the node requires
+/// access tokens, two more rules apply. The connection is marked only if the token has not exceeded
+/// its connection quota. The mark lasts only while the token is valid.
 #[derive(Clone, Default)]
 pub struct InUse(Arc<Marks>);
 
 #[derive(Default)]
 struct Marks {
     needs_no_token: AtomicBool,
-    /// The last caller, and the claim for the connection. If a proxy sends the requests of several
-    /// tokens over one connection, the claim is that of the first.
+    /// The most recent caller on this connection, and a guard. Until the guard is dropped, the
+    /// connection counts against a token's quota.
+    ///
+    /// A proxy may send requests with different tokens over one connection. The stored caller then
+    /// changes, but the connection still counts against the first token's quota.
     holder: Mutex<Option<(GuardedRegistry, Claim)>>,
-    /// The connection's turns until it has a holder.
-    turns: Arc<Turns>,
+    /// Limits how many requests may start before the connection must yield to other tasks. This
+    /// limit applies until the connection has sent a valid token.
+    yield_budget: Arc<YieldBudget>,
 }
 
 impl InUse {
-    /// Creates the mark of a new connection, which has these turns until it shows a token.
-    pub fn new(turns: Arc<Turns>) -> Self {
-        Self(Arc::new(Marks { turns, ..Marks::default() }))
+    /// Creates the in-use flag for a new connection. Until the client sends a valid token,
+    /// `yield_budget` determines how often the connection must yield to other tasks.
+    pub fn new(yield_budget: Arc<YieldBudget>) -> Self {
+        Self(Arc::new(Marks { yield_budget, ..Marks::default() }))
     }
 
-    /// Counts a request towards the connection's turn.
+    /// Counts a request. After a certain number of requests, the connection must yield to other
+    /// tasks.
     pub fn count_request(&self) {
-        self.with_turns(|turns| turns.count_request());
+        self.with_yield_budget(|budget| budget.count_request());
     }
 
-    /// Drives the connection, but only in its turns.
-    pub fn in_turns<C: Future + Unpin>(&self, mut served: C) -> impl Future<Output = C::Output> {
+    /// Drives the connection future `served`, and yields to other tasks whenever the connection's
+    /// yield budget is exhausted.
+    pub fn drive_cooperatively<C: Future + Unpin>(
+        &self,
+        mut served: C,
+    ) -> impl Future<Output = C::Output> {
         let mut wait = None;
         poll_fn(move |cx| {
             if wait.is_none() {
-                wait = self.with_turns(Turns::wait);
+                wait = self.with_yield_budget(YieldBudget::wait);
             }
-            if let Some(turn) = &mut wait {
-                ready!(turn.poll_unpin(cx));
+            if let Some(refill) = &mut wait {
+                ready!(refill.poll_unpin(cx));
                 wait = None;
             }
             served.poll_unpin(cx)
         })
     }
 
-    fn with_turns<T>(&self, call: impl FnOnce(&Arc<Turns>) -> T) -> T {
+    fn with_yield_budget<T>(&self, call: impl FnOnce(&Arc<YieldBudget>) -> T) -> T {
         let holder = self.0.holder.lock();
-        call(holder.as_ref().and_then(|(last, _)| last.budget.turns()).unwrap_or(&self.0.turns))
+        let of_token = holder.as_ref().and_then(|(last, _)| last.budget.yield_budget());
+        call(of_token.unwrap_or(&self.0.yield_budget))
     }
 
-    /// Marks a connection that needs no token.
+    /// Marks the connection as in use. Call this if the connection needs no token.
     pub fn set(&self) {
         self.0.needs_no_token.store(true, Ordering::Relaxed);
     }
@@ -71,7 +85,8 @@ impl InUse {
             || self.0.holder.lock().as_ref().is_some_and(is_valid)
     }
 
-    /// Marks the connection as that of `caller`, unless its token has too many.
+    /// Marks the connection as in use by `caller`. Fails if the caller's token has too many
+    /// connections.
     pub(crate) fn set_for(&self, caller: &GuardedRegistry) -> Result<(), ApiError> {
         match &mut *self.0.holder.lock() {
             Some((last, _)) if last.has_same_caller(caller) => {}

@@ -1,4 +1,4 @@
-//! What all routes share: middleware, extractors and answers.
+//! The middleware, extractors and response types that all routes share.
 
 pub mod access;
 pub mod budget;
@@ -15,5 +15,4 @@ pub mod response;
 pub(crate) mod retry_after;
 pub mod token_expiry;
 pub mod traffic;
-pub(crate) mod turns;
-pub(crate) mod weak_map;
+pub(crate) mod yield_budget;

@@ -6,29 +6,29 @@ use serde_json::{Map, Value};
 use crate::http::traffic::Traffic;
 use crate::subscribers::Subscribers;
 
-/// Maximum size of a request body: twice that of a batch of 5,000 typical registrations.
+/// Maximum size of a request body. A batch of 5,000 typical registrations takes half of this.
 const BODY_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 /// Handling of requests without a token.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Authentication {
-    /// Everybody may do everything.
+    /// Tokens are ignored, and every caller has full access.
     #[default]
     Off,
-    /// Requests without a token may do everything; requests with a token are limited to its grants.
-    /// Meant as a transition while the clients of a cluster are being given tokens.
+    /// Requests without a token have full access; requests with a token are limited to its grants.
+    /// Meant as a transition while tokens are rolled out to a cluster's clients.
     Optional,
-    /// Requests without a token only have the grants of the token `anonymous`, if there is one.
+    /// Requests without a token get the grants of the token named `anonymous`, if it exists.
     Required,
 }
 
-/// Settings of the API, fixed at start.
+/// The API's settings. They cannot be changed after startup.
 #[derive(Clone, Debug)]
 pub struct ApiOptions {
     pub authentication: Authentication,
-    /// The names under which clients call this node, if they are known. The node then rejects
-    /// requests without a token unless their `Host` is one of them, `localhost` or an IP address,
-    /// because a malicious web page could send such requests through a browser (DNS rebinding).
+    /// The host names that clients use to reach this node, if known. If set, a request without a
+    /// token is rejected unless its `Host` header is one of these names, `localhost` or an IP
+    /// address. This protects against DNS rebinding attacks by malicious web pages.
     pub host_names: Option<Vec<String>>,
     /// Maximum size of a request body in bytes; larger ones get 413 `too-large`.
     pub body_bytes_max: usize,
@@ -37,15 +37,15 @@ pub struct ApiOptions {
     pub version: String,
     /// The name of the cluster's datacentre, in lower case.
     pub datacenter: String,
-    /// The counters of requests.
+    /// The request counters for metrics.
     pub traffic: Traffic,
-    /// The clients that follow apps at this node.
+    /// The clients that subscribe to apps through this node.
     pub subscribers: Subscribers,
-    /// The node's settings by their names, for `roster diagnose`. None of the values is secret.
+    /// The node's settings, keyed by name, for `roster diagnose`. None of the values is secret.
     pub settings: Map<String, Value>,
     /// Returns the last lines of the node's text log (not the Raft log), oldest first.
     pub log: fn() -> Vec<String>,
-    /// What the routes of other crates need, by its type.
+    /// Options for routes that other crates define, keyed by type.
     pub extensions: Extensions,
 }
 
@@ -67,17 +67,20 @@ impl Default for ApiOptions {
     }
 }
 
-/// What all clients of a node may use together. The default quotas of a token are parts of it.
+/// Limits on the resources that all clients of a node may use together. A token's default quotas
+/// are fractions of these limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NodeLimits {
     pub connections: u64,
-    /// Watches, long polls and waits for locks.
+    /// Maximum number of concurrent watches, long polls and waiting lock requests.
     pub watches: u64,
-    /// Bytes of the requests that are being served, and of the responses that are being sent.
+    /// Maximum total size in bytes of the requests being served and the responses being sent.
     pub bytes_in_flight: u64,
-    /// Size of the state in bytes, as counted for quotas, at which nothing more is stored.
+    /// Maximum size of the state in bytes, as counted for quotas. At this size, writes that would
+    /// grow the state are rejected.
     pub state_bytes: u64,
-    /// Number of searches and long lists that run at the same time; at least 1.
+    /// Maximum number of searches and large list requests that are processed concurrently. Must be
+    /// at least 1.
     pub background_tasks: u64,
 }
 

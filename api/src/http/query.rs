@@ -1,7 +1,8 @@
 //! The extractor for query parameters.
 //!
-//! `serde_html_form` reads each group of parameters. This file adds what it lacks: several groups in
-//! one query, the rejection of unknown parameters and of invalid UTF-8, and names in the errors.
+//! `serde_html_form` parses each group of parameters. This module adds support for several groups
+//! in one query, rejects unknown parameters and invalid UTF-8, and names the offending parameter in
+//! errors.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -19,13 +20,15 @@ use crate::error::{ApiError, Invalid};
 use crate::http::extract::quoted_after;
 use crate::http::in_flight::InFlight;
 
-/// Length in bytes from which a query counts as in flight, and the memory of each of its parameters.
+/// Query strings of at least this many bytes are charged to the caller's in-flight quota.
 const LONG_QUERY_BYTES: usize = 256;
+
+/// Estimated memory per parsed query parameter, in bytes.
 const PARAMETER_BYTES: usize = 128;
 
-/// The query parameters of a request. `T` is a struct with a field for each parameter, a tuple of
-/// such structs, or `()` for an operation without parameters. Rejects all other parameters, such as
-/// misspelt ones, and repetitions of those that are not a `Vec`.
+/// Extracts the query parameters of a request. `T` is a struct with a field for each parameter, a
+/// tuple of such structs, or `()` for an operation without parameters. Rejects unknown parameters,
+/// such as misspelt ones, and duplicate parameters unless their field is a `Vec`.
 pub struct Query<T>(pub T);
 
 impl<T: DeserializeOwned, S: Send + Sync> FromRequestParts<S> for Query<T> {
@@ -38,7 +41,7 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequestParts<S> for Query<T> {
     }
 }
 
-/// Like [`Query`], but ignores other parameters, as the servers of some other protocols do.
+/// Like [`Query`], but ignores unknown parameters, as the servers of some other protocols do.
 pub struct LenientQuery<T>(pub T);
 
 impl<T: DeserializeOwned, S: Send + Sync> FromRequestParts<S> for LenientQuery<T> {
@@ -56,13 +59,15 @@ fn read<T: DeserializeOwned>(parts: &Parts) -> Result<(T, Groups<'_>), ApiError>
     Ok((params, groups))
 }
 
-/// Returns the value of [`BINARY_PARAMETER`], of which a [`Query`] has only the valid UTF-8.
+/// Returns the raw bytes of the [`BINARY_PARAMETER`] query parameter. [`Query`] cannot be used for
+/// this, because it preserves only valid UTF-8.
 pub(crate) fn binary_parameter(uri: &Uri) -> Option<Cow<'_, [u8]>> {
     let mut pairs = decoded_pairs(uri.query()?.as_bytes());
     pairs.find(|(name, _)| **name == *BINARY_PARAMETER.as_bytes()).map(|(_, value)| value)
 }
 
-/// Returns a request's query, after counting the memory that it takes once it is parsed.
+/// Returns a request's query string. If the string is long, first counts the memory needed to parse
+/// it against the caller's quota.
 pub fn counted_query(parts: &Parts) -> Result<&str, ApiError> {
     let query = parts.uri.query().unwrap_or_default();
     if query.len() >= LONG_QUERY_BYTES
@@ -73,8 +78,8 @@ pub fn counted_query(parts: &Parts) -> Result<&str, ApiError> {
     Ok(query)
 }
 
-/// Decodes the pairs of a form or a query as leniently as a servlet container: invalid UTF-8 is
-/// replaced.
+/// Decodes the name-value pairs in a form body or query string. Invalid UTF-8 is replaced instead
+/// of rejected, as in Java servlet containers.
 pub fn form_pairs(raw: &[u8]) -> impl Iterator<Item = (String, String)> + '_ {
     let text = |part: &[u8]| String::from_utf8_lossy(part).into_owned();
     decoded_pairs(raw).map(move |(name, value)| (text(&name), text(&value)))
@@ -99,10 +104,11 @@ fn decoded(raw: &[u8]) -> Part<'_> {
     percent_decode(&spaced).collect()
 }
 
-/// Reads a struct, or each struct of a tuple, from the whole query.
+/// A deserializer for a struct or a tuple of structs, each of which is parsed from the entire query
+/// string.
 struct Groups<'a> {
     query: &'a str,
-    /// The fields of the structs that were read.
+    /// The field names of the structs deserialized so far.
     known: Vec<&'static [&'static str]>,
 }
 
@@ -111,7 +117,8 @@ impl<'a> Groups<'a> {
         Self { query, known: Vec::new() }
     }
 
-    /// Rejects the parameters that the structs have ignored, or read in spite of a limit.
+    /// Rejects unknown parameters, invalid UTF-8, and parameters that occur more than
+    /// [`VALUES_MAX`] times. Deserialization does not check for any of these.
     fn check_rest(&self) -> Result<(), ApiError> {
         let mut counts = BTreeMap::new();
         for (name, value) in decoded_pairs(self.query.as_bytes()) {
@@ -131,7 +138,8 @@ impl<'a> Groups<'a> {
         Ok(())
     }
 
-    /// Names the parameter that caused `error`: the one with which alone `read` fails in that way.
+    /// Finds the parameter that caused `error`, by calling `read` on each parameter in isolation
+    /// until it fails with the same error.
     fn explain(&self, error: &Error, read: fn(&mut Groups<'_>) -> Option<Error>) -> Invalid {
         if let Some(name) = quoted_after(&error.to_string(), "missing field ") {
             return Invalid::new(name, "is missing");

@@ -1,4 +1,4 @@
-//! Successful answers.
+//! Builders for successful responses.
 
 use axum::body::Body;
 use axum::response::{IntoResponse, Response};
@@ -31,7 +31,8 @@ impl ApiResponse {
         Self(response)
     }
 
-    /// 200 with JSON. Ignores encoding errors, because this crate's types cannot cause any.
+    /// Creates a 200 response with a JSON body. Ignores encoding errors, because this crate's types
+    /// cannot cause any.
     pub fn json(value: &impl Serialize) -> Self {
         Self::json_body(Body::from(serde_json::to_vec(value).unwrap_or_default()))
     }
@@ -40,7 +41,7 @@ impl ApiResponse {
         Self::new(JSON, body)
     }
 
-    /// 200 in the requested encoding.
+    /// Creates a 200 response in the requested encoding.
     pub fn encoded(encoding: Encoding, value: &impl Serialize) -> Self {
         let body = encoding.write(value).into();
         match encoding {
@@ -49,7 +50,7 @@ impl ApiResponse {
         }
     }
 
-    /// 200 with an endless body, which proxies must neither cache nor buffer.
+    /// Creates a streaming 200 response, with headers that tell proxies not to cache or buffer it.
     pub fn stream(content_type: &'static str, body: Body) -> Self {
         let mut response = Self::new(HeaderValue::from_static(content_type), body);
         let headers = response.0.headers_mut();
@@ -62,12 +63,12 @@ impl ApiResponse {
         Self::new(HeaderValue::from_static("application/xml"), body)
     }
 
-    /// 200 without a body.
+    /// Creates a 200 response without a body.
     pub fn empty() -> Self {
         Self(Response::default())
     }
 
-    /// 204.
+    /// Creates a 204 response.
     pub fn no_content() -> Self {
         Self(StatusCode::NO_CONTENT.into_response())
     }
@@ -76,7 +77,7 @@ impl ApiResponse {
         Self::new(TEXT, text.into())
     }
 
-    /// 200 with a binary file.
+    /// Creates a 200 response with a binary file as its body.
     pub fn file(body: Body) -> Self {
         Self::new(HeaderValue::from_static("application/octet-stream"), body)
     }
@@ -133,14 +134,15 @@ impl IntoResponse for ApiResponse {
 /// revalidate on every use, so they see a new version immediately; the ETag avoids sending an
 /// unchanged file again.
 pub(crate) fn cacheable(
-    asked: &HeaderMap,
+    request_headers: &HeaderMap,
     tag: &str,
     content_type: &'static str,
     file: Bytes,
 ) -> Response {
-    let tags = asked.get_all(IF_NONE_MATCH).iter().filter_map(|value| value.to_str().ok());
+    let tags =
+        request_headers.get_all(IF_NONE_MATCH).iter().filter_map(|value| value.to_str().ok());
     let mut tags = tags.flat_map(|tags| tags.split(',')).map(str::trim);
-    // Proxies that compress answers turn the `ETag` into a weak one, with `W/` before it.
+    // Proxies that compress responses make the `ETag` weak by adding the prefix `W/`.
     let is_current = tags.any(|known| known == "*" || known.trim_start_matches("W/") == tag);
     let mut response =
         if is_current { StatusCode::NOT_MODIFIED.into_response() } else { file.into_response() };

@@ -1,4 +1,4 @@
-//! The `Retry-After` of rejected requests.
+//! Chooses jittered `Retry-After` delays for rejected requests.
 //!
 //! With equal delays, clients that were rejected at the same moment would all retry at the same
 //! moment. So the delays are spread over several seconds. The more clients were rejected recently,
@@ -15,29 +15,33 @@ use tokio::time::Instant;
 /// 20,000 clients are rejected at once, their `Retry-After` delays are spread over up to 4 seconds.
 const PER_SECOND: u64 = 5_000;
 
-/// Minimum number of seconds over which the `Retry-After` delays are spread. Most causes of a
-/// rejection are gone within this time.
+/// Minimum width, in seconds, of the range from which `Retry-After` delays are chosen. Most
+/// problems that cause the node to reject requests last no longer than this.
 const SPAN_MIN: u64 = 2;
 
 /// Maximum `Retry-After` delay in seconds. It must stay well below the default TTL, because the
-/// rejected request may be a heartbeat. After an outage, the new leader gives every session one TTL
-/// from its election. If rejected clients waited longer, their sessions would all expire together.
+/// rejected request may be a heartbeat.
+///
+/// After an outage, each session has one TTL, counted from the new leader's election, to send a
+/// heartbeat. If rejected clients waited longer than that, their sessions would all expire
+/// together.
 const SPAN_MAX: u64 = 12;
 
 const _: () = assert!(SPAN_MAX * 1_000 < TTL_MS_DEFAULT, "waiting this long would lose the lease");
 
-/// The fractional part of the golden ratio, scaled to 2^64. Any run of consecutive multiples of
-/// this number (wrapping) is spread evenly over the range of `u64`, which spreads the delays evenly
-/// without a random number generator.
+/// The fractional part of the golden ratio, scaled to 2^64. Repeatedly adding this number (with
+/// wrapping) yields values that are spread evenly over the range of `u64`. This provides jitter for
+/// the delays without a random number generator.
 const GOLDEN_STEP: u64 = 0x9E37_79B9_7F4A_7C15;
 
 /// Chooses the `Retry-After` delays for the clients that this node rejects.
 #[derive(Debug)]
 pub(crate) struct RetryAfter {
     since: Instant,
-    /// The time at which an imaginary queue of rejected clients will be empty, if [`PER_SECOND`]
-    /// clients leave it per second. The delays are spread over the time until then. Counted from
-    /// `since`, in units of 1 / `PER_SECOND` seconds.
+    /// The time by which all rejected clients will have retried, assuming [`PER_SECOND`] retries
+    /// per second. Each new client is told to retry between now and this time.
+    ///
+    /// The time is relative to `since`, in units of `1 / PER_SECOND` seconds.
     last: AtomicU64,
     count: AtomicU64,
 }
@@ -47,7 +51,7 @@ impl RetryAfter {
         Self { since: Instant::now(), last: AtomicU64::new(0), count: AtomicU64::new(0) }
     }
 
-    /// Returns the seconds after which the next rejected client should try again.
+    /// Returns the `Retry-After` delay, in seconds, for the next rejected request.
     pub fn next(&self) -> u64 {
         let now = self.since.elapsed().as_millis() as u64 * (PER_SECOND / 1_000);
         self.next_at(now)
@@ -61,8 +65,8 @@ impl RetryAfter {
             Ok(last) | Err(last) => after(last),
         };
         let span = (last - now).div_ceil(PER_SECOND).clamp(SPAN_MIN, SPAN_MAX);
-        let turn = self.count.fetch_add(1, Ordering::Relaxed).wrapping_mul(GOLDEN_STEP);
-        1 + ((u128::from(turn) * u128::from(span)) >> u64::BITS) as u64
+        let fraction = self.count.fetch_add(1, Ordering::Relaxed).wrapping_mul(GOLDEN_STEP);
+        1 + ((u128::from(fraction) * u128::from(span)) >> u64::BITS) as u64
     }
 }
 

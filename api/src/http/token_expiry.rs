@@ -1,4 +1,5 @@
-//! The alarm `token-expires`. Every token counts as being in use until it is revoked.
+//! The `token-expires` alarm, which warns about token secrets that are about to expire. The alarm
+//! is raised even for a token that no client uses any more, unless the token has been revoked.
 
 use roster_registry::access::Access;
 use roster_registry::names::TokenName;
@@ -8,16 +9,19 @@ use crate::registry::Alarm;
 
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 
-/// The alarm begins when one part in this many is left of a secret's lifetime.
+/// Determines how early the `token-expires` alarm is raised. A value of 10 raises the alarm when a
+/// tenth of a secret's lifetime remains.
 const ALARM_PARTS: u64 = 10;
 
-/// The alarm begins at most this long before the end, since nobody needs months for a rotation.
+/// The expiry alarm is raised at most this many milliseconds before a secret expires. Without this
+/// limit, the alarm for a long-lived secret would be raised months too early.
 const ALARM_BEFORE_MS_MAX: u64 = 30 * DAY_MS;
 
-/// The alarm outlasts the secret by this time, to explain why instances have left.
+/// How long the alarm stays active after a secret has expired. This helps operators understand why
+/// the instances that were registered with that secret have disappeared.
 const ALARM_AFTER_MS: u64 = DAY_MS;
 
-/// The number of tokens that the alarm names.
+/// Maximum number of tokens that the alarm lists by name.
 const NAMED_MAX: usize = 10;
 
 /// A token whose newest secret expires soon, or has just expired. Times are milliseconds since 1970.
@@ -27,7 +31,8 @@ pub struct Expiring<'a> {
     expires_at_ms: u64,
 }
 
-/// Returns the tokens that raise the alarm at `now_ms`.
+/// Returns the tokens that are about to expire or have just expired, as of `now_ms`. The
+/// `token-expires` alarm reports these tokens.
 pub fn expiring(access: &Access, now_ms: u64) -> impl Iterator<Item = Expiring<'_>> {
     access.tokens.iter().filter_map(move |(name, token)| {
         let newest = token.secrets.last().or(token.expired.as_ref())?;
@@ -39,7 +44,8 @@ pub fn expiring(access: &Access, now_ms: u64) -> impl Iterator<Item = Expiring<'
     })
 }
 
-/// Returns one alarm for all such tokens. Only those who may list the tokens learn which they are.
+/// Returns one alarm for all expiring tokens, or `None` if there are none. The alarm includes the
+/// token names only if `may_list` is true.
 pub(crate) fn alarm(access: &Access, now_ms: u64, may_list: bool) -> Option<Alarm> {
     let mut due: Vec<_> = expiring(access, now_ms).collect();
     due.sort_by_key(|token| token.expires_at_ms);
@@ -54,8 +60,8 @@ pub(crate) fn alarm(access: &Access, now_ms: u64, may_list: bool) -> Option<Alar
         "a token expires soon or has expired".to_owned()
     };
     let detail = format!(
-        "{which}; its clients can then no longer renew their instances and locks. See `roster token \
-         list`, and rotate or revoke it"
+        "{which}. Clients cannot renew their instances and locks with an expired token. See \
+         `roster token list`, and rotate or revoke each affected token"
     );
     Some(Alarm::new("token-expires", since_ms, detail))
 }

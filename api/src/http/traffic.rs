@@ -1,5 +1,5 @@
-//! Counters and latencies of HTTP requests, by route, method and class of status. The labels of
-//! metrics never contain text from clients: a route is a template, such as `/v1/apps/{app}`.
+//! Counters and latencies of HTTP requests, by route, method and status class. Metric labels never
+//! contain client input: a route is identified by its template, such as `/v1/apps/{app}`.
 //!
 //! Counting a request costs a look-up of its route, four relaxed atomic additions and two clock
 //! reads.
@@ -56,7 +56,7 @@ const METHODS: [Method; 7] = [
 ];
 const OTHER_METHOD: &str = "other";
 
-/// All outcomes, in the order of [`RequestOutcome`].
+/// All request outcomes, in the declaration order of [`RequestOutcome`].
 const RESPONSES: [RequestOutcome; 6] = [
     RequestOutcome::Informational,
     RequestOutcome::Success,
@@ -79,7 +79,7 @@ pub enum RequestOutcome {
 }
 
 impl RequestOutcome {
-    /// The label for metrics: the class of the status, or `client_closed`.
+    /// Returns the metric label: the status class, or `client_closed`.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Informational => "1xx",
@@ -102,7 +102,8 @@ impl RequestOutcome {
     }
 }
 
-/// The counters of all requests to this node since its start. Clones share them.
+/// Counters for all requests that this node has received since it started. Clones share the same
+/// counters.
 #[derive(Clone, Default)]
 pub struct Traffic(Arc<Shared>);
 
@@ -117,24 +118,24 @@ struct Shared {
     backup_served_at_ms: AtomicU64,
 }
 
-/// A security issue of a request, counted for metrics: the request was rejected for a missing token
-/// or grant, or would be rejected if the node required TLS and tokens.
+/// A security issue with a request, counted for metrics. Either the request was rejected for a
+/// missing token or grant, or it was served without TLS or without a token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AccessIssue {
-    /// Served although the connection did not use TLS.
+    /// The request was served, although its connection did not use TLS.
     Plain,
-    /// Served although it had no token.
+    /// The request was served, although it had no token.
     NoToken,
-    /// Rejected because it had no valid token.
+    /// The request was rejected because it had no valid token.
     Unauthenticated,
-    /// Rejected because its token lacks a grant.
+    /// The request was rejected because its token is missing a required grant.
     Forbidden,
 }
 
 impl AccessIssue {
     const ALL: [Self; 4] = [Self::Plain, Self::NoToken, Self::Unauthenticated, Self::Forbidden];
 
-    /// The label for metrics.
+    /// Returns the metric label.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Plain => "plain",
@@ -159,7 +160,7 @@ pub struct Requests {
     /// The HTTP method, such as `GET`, or `other` for a method that is not in `METHODS`.
     pub method: &'static str,
     /// Number of requests per outcome; outcomes that did not occur are left out.
-    pub responded: Vec<(RequestOutcome, u64)>,
+    pub outcomes: Vec<(RequestOutcome, u64)>,
     /// Latencies in nanoseconds, measured until the response headers were ready.
     pub times: Distribution,
 }
@@ -232,7 +233,8 @@ impl fmt::Debug for Traffic {
     }
 }
 
-/// A request in flight. If it is dropped before [`Self::end`], its client has closed the connection.
+/// A guard that counts a request as in flight. If it is dropped before [`Self::end`] is called, the
+/// request is recorded as closed by the client.
 pub(crate) struct CountedRequest {
     route: Arc<Route>,
     method: usize,
@@ -241,10 +243,10 @@ pub(crate) struct CountedRequest {
 }
 
 impl CountedRequest {
-    /// Ends the request and returns how long it took.
-    pub fn end(&mut self, responded: RequestOutcome) -> Duration {
+    /// Records the request's outcome and returns its duration.
+    pub fn end(&mut self, outcome: RequestOutcome) -> Duration {
         let took = self.since.elapsed();
-        self.route.count(self.method, responded, took);
+        self.route.count(self.method, outcome, took);
         self.has_ended = true;
         took
     }
@@ -284,9 +286,9 @@ impl Route {
         Self { template: template.to_owned(), methods: Default::default() }
     }
 
-    fn count(&self, method: usize, responded: RequestOutcome, took: Duration) {
+    fn count(&self, method: usize, outcome: RequestOutcome, took: Duration) {
         let counters = self.methods[method].get_or_init(|| Box::new(MethodCounters::new(method)));
-        counters.responses[responded as usize].fetch_add(1, Ordering::Relaxed);
+        counters.responses[outcome as usize].fetch_add(1, Ordering::Relaxed);
         counters.times.add_time(took);
     }
 
@@ -316,7 +318,7 @@ impl MethodCounters {
         Requests {
             route: route.template.clone(),
             method: method_name(self.method),
-            responded: RESPONSES.into_iter().zip(counts).filter(|(_, count)| *count > 0).collect(),
+            outcomes: RESPONSES.into_iter().zip(counts).filter(|(_, count)| *count > 0).collect(),
             times: self.times.read(),
         }
     }
@@ -335,7 +337,7 @@ mod tests {
         }
         traffic.begin(&Method::GET, None).end(RequestOutcome::of(StatusCode::NOT_FOUND));
         let seen: Vec<_> =
-            traffic.requests().into_iter().map(|r| (r.route, r.method, r.responded)).collect();
+            traffic.requests().into_iter().map(|r| (r.route, r.method, r.outcomes)).collect();
         let apps = "/v1/apps/{app}".to_owned();
         assert_eq!(
             seen,
@@ -357,14 +359,14 @@ mod tests {
     #[test]
     fn a_request_is_in_flight_until_it_has_ended() {
         let traffic = Traffic::default();
-        let [mut responded, abandoned] = [(); 2].map(|()| traffic.begin(&Method::GET, Some("/")));
+        let [mut completed, abandoned] = [(); 2].map(|()| traffic.begin(&Method::GET, Some("/")));
         assert_eq!(traffic.in_flight(), 2);
-        responded.end(RequestOutcome::Success);
-        drop(responded);
+        completed.end(RequestOutcome::Success);
+        drop(completed);
         assert_eq!(traffic.in_flight(), 1);
         drop(abandoned);
         assert_eq!(traffic.in_flight(), 0);
         let counts = vec![(RequestOutcome::Success, 1), (RequestOutcome::ClientClosed, 1)];
-        assert_eq!(traffic.requests()[0].responded, counts);
+        assert_eq!(traffic.requests()[0].outcomes, counts);
     }
 }

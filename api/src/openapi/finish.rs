@@ -12,7 +12,7 @@ use crate::error::Code;
 /// one operation for each.
 const METHODS: [&str; 5] = ["get", "put", "post", "patch", "delete"];
 
-/// Completes the OpenAPI document: adds common headers and error answers, and moves shared
+/// Completes the OpenAPI document: adds common headers and error responses, and moves shared
 /// parameters to its `components`.
 pub(super) fn finished(description: OpenApi) -> Value {
     let mut document = serde_json::to_value(description).expect("a description is JSON");
@@ -26,7 +26,7 @@ pub(super) fn finished(description: OpenApi) -> Value {
     document
 }
 
-/// Replaces the router's syntax `{*file}` by `{file}`, as OpenAPI writes path parameters.
+/// Replaces the router's wildcard syntax `{*file}` with OpenAPI's `{file}` in all paths.
 fn plain_paths(document: &mut Value) {
     let Some(paths) = object(document, "paths") else { return };
     let named: Map<String, Value> =
@@ -60,13 +60,13 @@ fn alternatives(value: &mut Value) {
 }
 
 fn distinct_operation_ids(document: &mut Value) {
-    let mut known = BTreeSet::new();
+    let mut seen = BTreeSet::new();
     each_operation(document, |method, operation| {
         let Some(id) = operation.get("operationId").and_then(Value::as_str) else { return };
         let id =
-            if known.contains(id) { format!("{id}By{}", capital(method)) } else { id.to_owned() };
+            if seen.contains(id) { format!("{id}By{}", capital(method)) } else { id.to_owned() };
         operation["operationId"] = id.clone().into();
-        known.insert(id);
+        seen.insert(id);
     });
 }
 
@@ -76,8 +76,8 @@ fn capital(word: &str) -> String {
 }
 
 /// Adds a definition to `components.responses` for each error response that an operation refers to.
-/// The definition is built from the name in the `$ref`, which lists the error codes, as in
-/// `no-leader.not-ready`.
+/// Each definition is derived from the name in the `$ref`. That name consists of the response's
+/// error codes, joined by dots, as in `no-leader.not-ready`.
 fn rejections(document: &mut Value) {
     let mut named = BTreeMap::new();
     each_response(document, |_, response| {
@@ -92,7 +92,8 @@ fn rejections(document: &mut Value) {
     document["components"]["schemas"]["Code"] = all_codes();
 }
 
-/// Builds the definition of an error response from its name, which lists its error codes.
+/// Builds the OpenAPI definition of an error response. `name` consists of the response's error
+/// codes, joined by dots.
 fn rejection(name: &str) -> Value {
     let codes: Vec<_> = codes_of(name).collect();
     let meanings: Vec<_> =
@@ -109,8 +110,8 @@ fn rejection(name: &str) -> Value {
     })
 }
 
-/// Returns the schema of an error's `code` field: an enum of the fixed codes in `codes`, and a
-/// pattern if they include `invalid-<field>`.
+/// Returns the schema for an error's `code` field. The schema is an enum of the given `codes`. If
+/// they include `invalid-<field>`, that code is matched by a pattern instead.
 fn code_schema(codes: &[Code]) -> Value {
     let words: Vec<_> =
         codes.iter().filter(|code| !matches!(code, Code::Invalid(_))).map(Code::as_str).collect();
@@ -136,12 +137,12 @@ fn all_codes() -> Value {
 /// Documents the headers that every response has, and `Roster-Consistency` on successful reads.
 fn headers(document: &mut Value) {
     document["components"]["headers"] = json!({
-        "Roster-Revision": header("The revision of this answer. It never decreases between consecutive requests of a client.", json!({"$ref": "#/components/schemas/Number"})),
-        "Roster-Node": header("The node that answered.", json!({"$ref": "#/components/schemas/Number"})),
-        "Roster-Term": header("The Raft term in which the node answered.", json!({"$ref": "#/components/schemas/Number"})),
+        "Roster-Revision": header("The revision of this response. It never decreases between consecutive requests of a client.", json!({"$ref": "#/components/schemas/Number"})),
+        "Roster-Node": header("The node that served the request.", json!({"$ref": "#/components/schemas/Number"})),
+        "Roster-Term": header("The Raft term in which the node served the request.", json!({"$ref": "#/components/schemas/Number"})),
         "Request-Id": header("The request's id: the client's own if it is printable and at most 128 bytes long, else a generated one.", json!({"type": "string"})),
         "Roster-Consistency": header("The consistency of the read.", json!({"type": "string", "enum": ["linearizable", "stale"]})),
-        "Retry-After": header("Seconds to wait before trying again. It differs between clients, so that they do not all return at once.", json!({"type": "integer", "minimum": 1})),
+        "Retry-After": header("The number of seconds to wait before retrying. The value varies so that clients do not all retry at the same time.", json!({"type": "integer", "minimum": 1})),
     });
     let mut reads = Vec::new();
     each_operation(document, |_, operation| {
@@ -182,8 +183,8 @@ fn add_headers(response: &mut Value, status: &str, read: bool) {
     }
 }
 
-/// Adds the errors that the HTTP library answers before Roster sees the request. They have neither
-/// a body nor Roster's headers.
+/// Adds the errors that the HTTP library returns before Roster sees the request. These responses
+/// have neither a body nor Roster's headers.
 fn limits_of_http(document: &mut Value) {
     let limits = [
         (
@@ -200,7 +201,8 @@ fn limits_of_http(document: &mut Value) {
     }
 }
 
-/// Moves parameters shared by several operations to the components.
+/// Moves parameters that several operations share to the `components` section of the OpenAPI
+/// document.
 fn share_parameters(document: &mut Value) {
     let mut seen: BTreeMap<String, usize> = BTreeMap::new();
     each_parameter(document, |parameter| *seen.entry(parameter.to_string()).or_default() += 1);
@@ -212,15 +214,16 @@ fn share_parameters(document: &mut Value) {
         let name = (1..)
             .map(|n| name_of(parameter, n))
             .find(|name| shared.get(name).is_none_or(|known| known == parameter));
-        let name = name.expect("numbers do not end");
+        let name = name.expect("the range is unbounded");
         let reference = json!({"$ref": format!("#/components/parameters/{name}")});
         shared.insert(name, std::mem::replace(parameter, reference));
     });
     document["components"]["parameters"] = shared.into();
 }
 
-/// Returns the component name for a shared parameter, such as `query.app`. Different parameters
-/// with the same location and name get the suffix `n`, as in `query.app.2`.
+/// Returns the component name for a shared parameter, such as `query.app`. If several different
+/// parameters have the same location and name, the number `n` is appended to tell them apart, as in
+/// `query.app.2`.
 fn name_of(parameter: &Value, n: usize) -> String {
     let part =
         |member: &str| parameter[member].as_str().expect("a parameter has a place and a name");

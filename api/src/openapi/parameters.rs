@@ -1,6 +1,8 @@
-//! Parameters of operations that no struct describes: names in the path, and headers.
-//! Extractor types implement `IntoParams` directly. Parameters that a handler reads by hand
-//! have no extractor, so they get a marker type here.
+//! OpenAPI descriptions of path parameters and headers.
+//!
+//! These parameters are not struct fields, so `IntoParams` cannot be derived. If a parameter has an
+//! extractor type, that type implements the trait manually. Otherwise, this module defines a marker
+//! type that implements the trait.
 
 use roster_wire::query::VALUES_MAX;
 use roster_wire::schemas::{Name, Number, SessionText, Tag, TokenText};
@@ -14,7 +16,7 @@ use crate::http::extract::{
     App, DocumentKey, Host, Id, Key, Lock, NodeNumber, Session, Set, SetWorker, Token, When,
 };
 
-/// Defines marker types, each with the parameters that it stands for.
+/// Defines marker types that implement `IntoParams` with the given parameters.
 #[macro_export]
 macro_rules! parameters {
     ($($(#[$doc:meta])* $name:ident [$($parameter:expr),* $(,)?])*) => {
@@ -23,7 +25,7 @@ macro_rules! parameters {
     };
 }
 
-/// Implements `IntoParams` for types.
+/// Implements `IntoParams` for existing types, with the given parameters.
 #[macro_export]
 macro_rules! params_of {
     ($($name:ident [$($parameter:expr),* $(,)?])*) => {$(
@@ -40,37 +42,37 @@ macro_rules! params_of {
 params_of! {
     App [path::<Name>("app", "The app.")]
     Key [path::<Name>("app", "The app."), path::<Name>("id", "The instance.")]
-    Id [path::<Name>("id", "The instance, or the subscriber.")]
+    Id [path::<Name>("id", "The id of the instance or subscriber, depending on the route.")]
     DocumentKey [path::<Name>("app", "The app."), path::<Name>("name", "The document.")]
     Session [path::<SessionText>("session", "The session.")]
     Host [path::<Name>("host", "The host.")]
     Set [path::<Name>("set", "The shard set.")]
-    SetWorker [path::<Name>("set", "The shard set."), path::<Name>("id", "The worker: an instance of the workers' app.")]
-    Lock [path::<Name>("name", "The lock or the election.")]
+    SetWorker [path::<Name>("set", "The shard set."), path::<Name>("id", "The instance id of the worker.")]
+    Lock [path::<Name>("name", "The name of the lock or election.")]
     Token [path::<TokenText>("name", "The token.")]
     NodeNumber [path::<Number>("node", "The id of the node.")]
     When [
-        header("If-Match", reference::<Tag>(), "Only if the object's last change was at this revision (else 412 `precondition-failed`)."),
-        header("If-None-Match", words(&["*"]), "Only if the object does not exist yet (else 412). Cannot be combined with `If-Match`."),
+        header("If-Match", reference::<Tag>(), "Applies the write only if the object's last change was at this revision (otherwise 412 `precondition-failed`)."),
+        header("If-None-Match", words(&["*"]), "Applies the write only if the object does not exist yet (otherwise 412). Cannot be combined with `If-Match`."),
     ]
 }
 
 parameters! {
-    /// Idempotent retries.
+    /// The `Idempotency-Key` header, which makes retries safe.
     Idempotent [
-        header("Idempotency-Key", reference::<Name>(), "Makes retries safe: for 10 minutes every node answers a repeated request with the first response."),
+        header("Idempotency-Key", reference::<Name>(), "Makes retries safe: for 10 minutes, a retry with the same key returns the original response, on any node."),
     ]
-    /// The revision at which a browser resumes a watch.
+    /// The `Last-Event-ID` header, with which a browser resumes a watch.
     LastEventId [
-        header("Last-Event-ID", reference::<Number>(), "Same as `from`, and overrides it: an `EventSource` sends it when it reconnects."),
+        header("Last-Event-ID", reference::<Number>(), "The revision to resume after. Takes precedence over `from`. An `EventSource` sends it when it reconnects."),
     ]
-    /// A file of the dashboard.
+    /// The path parameter that selects a file of the dashboard.
     DashboardFile [
         path::<Name>("file", "The path of the file (`pages/app.js`)."),
     ]
-    /// Lets a client check whether its copy is current.
+    /// The `If-None-Match` header, with which a client revalidates its cached copy.
     Cached [
-        header("If-None-Match", text(), "The `ETag` of the client's copy: 304 if it is still current."),
+        header("If-None-Match", text(), "The `ETag` of the client's cached copy. The response is 304 if that copy is still current."),
     ]
 }
 

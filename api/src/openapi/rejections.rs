@@ -13,18 +13,18 @@ use crate::error::Code;
 /// is a bit set of error codes; codes with the same HTTP status share one response.
 pub enum Rejected<const CODES: u64> {}
 
-/// Errors of every operation that needs a token: missing or wrong tokens, invalid parameters, a
-/// quota that is reached, and too many connections.
+/// Errors that any authenticated operation can return: a missing or invalid token, invalid
+/// parameters, an exhausted quota, and too many connections.
 pub const ANY: u64 =
     UNAUTHENTICATED | FORBIDDEN | UNKNOWN_FIELD | INVALID | RATE_LIMITED | OVERLOADED;
 
-/// Errors of reads: those in [`ANY`], and those of a node that cannot serve at the moment.
+/// Errors that reads can return: all of [`ANY`], plus the errors of a temporarily unavailable node.
 pub const READ: u64 = ANY | NO_LEADER | NOT_READY | READ_ONLY | TIMEOUT;
 
-/// Errors of lists with cursors.
+/// Errors that paginated lists can return.
 pub const LIST: u64 = READ | COMPACTED;
 
-/// Errors of commands that go through the log.
+/// Errors that writes to the Raft log can return.
 pub const WRITE: u64 = READ | TOO_LARGE;
 
 /// Errors of operations with a request body.
@@ -51,8 +51,8 @@ fn responses(codes: u64) -> BTreeMap<String, RefOr<Response>> {
     of_status.into_iter().map(named).collect()
 }
 
-/// Returns an error code as it appears in the name of an OpenAPI response component. Such a name
-/// lists the response's codes, as in `no-leader.not-ready`.
+/// Returns the name of an error code in the OpenAPI document. Each error response is named after
+/// its codes, joined by dots, as in `no-leader.not-ready`.
 fn name(code: &Code) -> &str {
     match code {
         Code::Invalid(_) => "invalid",
@@ -60,7 +60,8 @@ fn name(code: &Code) -> &str {
     }
 }
 
-/// Parses the name that [`Rejected`] gave to an error response back into its codes.
+/// Extracts the error codes from the name of an error response. [`Rejected`] builds these names by
+/// joining the codes with dots, as in `no-leader.not-ready`.
 pub(super) fn codes_of(response: &str) -> impl Iterator<Item = Code> {
     response.split('.').filter_map(|word| Code::ALL.iter().find(|code| name(code) == word).cloned())
 }

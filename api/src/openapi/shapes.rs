@@ -32,8 +32,8 @@ pub(crate) struct EventLine {
     more: Option<bool>,
 }
 
-/// The response to a heartbeat. A heartbeat that carries the instance's record registers the instance
-/// if it is unknown, and then gets the response of a registration.
+/// The response to a heartbeat. If the instance is unknown and the heartbeat includes its full
+/// record, the instance is registered and the response is a registration response.
 #[derive(Serialize, ToSchema)]
 #[serde(untagged)]
 pub(crate) enum RenewedOrRegistered {

@@ -17,11 +17,13 @@ use crate::registry::{Background, IfBusy, Unavailable};
 use crate::state::Api;
 
 /// Maximum number of items in a response that is rendered on the request's own thread. Larger
-/// responses are rendered in the background. Small ones delay other requests only briefly, and so
-/// are not worth a thread switch.
+/// responses are rendered in the background. Rendering a small response delays other requests so
+/// briefly that a thread switch is not worthwhile.
 pub(crate) const INLINE_ITEMS_MAX: usize = 256;
 
-/// Like [`INLINE_ITEMS_MAX`], for the size of the items in bytes, as counted for quotas.
+/// Size limit in bytes for rendering a response on the request's own thread. The limit applies to
+/// the total size of the response's items, which are measured in the same way as for storage
+/// quotas. See also [`INLINE_ITEMS_MAX`].
 pub(crate) const INLINE_BYTES_MAX: u64 = 256 * 1024;
 
 /// Time after which a computation yields to other tasks.
@@ -30,7 +32,8 @@ const STEP: Duration = Duration::from_millis(5);
 /// Default limit on the total time of a computation.
 const TOTAL_MAX: Duration = Duration::from_secs(5);
 
-/// Interval at which waiting work checks how much the state has changed.
+/// How often a queued task checks how much outdated data it is keeping in memory. If the amount is
+/// too large, the task is cancelled.
 const CHANGE_CHECK_EVERY: Duration = Duration::from_millis(20);
 
 impl Api {
@@ -50,15 +53,18 @@ impl Api {
             biased;
             seat = self.registry.budget.seat(Work::Search) => seat?,
             () = self.until_state_is_replaced() => return Err(ApiError::overloaded(
-                "the state changed too much while this request waited for others of its token; \
-                 try again",
+                "this request was cancelled to free memory: a large amount of data changed while it \
+                 was queued behind other requests with the same token; try again",
             )),
         };
         run_on(&*self.registry, work, IfBusy::Reject).await
     }
 
-    /// Waits until as much has been replaced or removed as the state may have. Work that waits keeps
-    /// the version that it will read, and with it all of that.
+    /// Waits until a large amount of data has been overwritten or deleted. The bytes are counted
+    /// from the start of this call, and the threshold is the size limit of the state.
+    ///
+    /// This is used to cancel queued work. Queued work holds an old version of the state, which
+    /// keeps all of the outdated data in memory.
     async fn until_state_is_replaced(&self) {
         let freed_bytes = || self.registry.newest().catalog.freed_bytes();
         let before = freed_bytes();
@@ -67,7 +73,8 @@ impl Api {
         }
     }
 
-    /// Like [`Self::run_in_background`], for short work that waits as long as needed.
+    /// Runs short work in the background. Unlike [`Self::run_in_background`], it waits for a free
+    /// thread instead of failing when the queue is full.
     pub fn run_when_free<T: Send + 'static>(
         &self,
         work: impl Future<Output = T> + Send + 'static,
@@ -82,8 +89,9 @@ impl Api {
     }
 }
 
-/// Runs long work in the background and returns its result. It counts for no token's share, so use
-/// this only for work on whose result callers with different tokens wait.
+/// Runs a long-running task in the background and returns its result. The task does not count
+/// against the quota of any access token. Use this function only if callers with different tokens
+/// share the result.
 pub fn run<T: Send + 'static>(
     threads: &dyn Background,
     work: impl Future<Output = T> + Send + 'static,
@@ -97,7 +105,7 @@ async fn run_on(threads: &dyn Background, work: Task, if_busy: IfBusy) -> Result
     threads.run_in_background(work, if_busy).await.map_err(ApiError::of_read)
 }
 
-/// Work without its type, so that the code that waits for a thread is compiled only once.
+/// A type-erased background task, so that the code that waits for a thread is compiled only once.
 type Task = BoxFuture<'static, ()>;
 
 fn boxed<T: Send + 'static>(
@@ -117,7 +125,7 @@ async fn outcome<T>(
     result.await.map_err(failed).map_err(ApiError::of_read)
 }
 
-/// The error returned when a computation exceeds its time limit.
+/// The error returned when a computation times out.
 pub struct TimedOut;
 
 /// Measures the time a computation uses. Time spent waiting while other tasks run is not counted.
@@ -134,13 +142,13 @@ impl Default for YieldTimer {
 }
 
 impl YieldTimer {
-    /// Creates a timer that allows the computation at most `total_max` in total.
+    /// Creates a timer that limits the computation's total running time to `total_max`.
     pub fn within(total_max: Duration) -> Self {
         Self { step: Instant::now(), used: Duration::ZERO, total_max }
     }
 
-    /// Yields to other tasks if `STEP` has passed since the last yield, and fails once the total
-    /// time limit is exceeded. Call this between small pieces of work.
+    /// Yields to other tasks if `STEP` has passed since the last yield. Fails if the computation
+    /// has run for longer than `total_max`. Call this between small pieces of work.
     pub async fn maybe_yield(&mut self) -> Result<(), TimedOut> {
         let step = self.step.elapsed();
         if self.used + step > self.total_max {

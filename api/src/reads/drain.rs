@@ -1,4 +1,5 @@
-//! The wait until every subscriber of an app, on every node, has a change (invariant S20).
+//! Implements drains. A drain waits until a change has reached all subscribers of an app (the
+//! clients that watch it), on all nodes. See invariant S20 in `ARCHITECTURE.md`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -17,33 +18,39 @@ use crate::error::ApiError;
 use crate::http::access::Subject;
 use crate::http::budget::{Claim, Resource, Work};
 use crate::state::Api;
-use crate::subscribers::{Asked, Listed, Name, Protocol, Question, Subscriber, Subscription};
+use crate::subscribers::{
+    Listed, Name, Protocol, QueryOutcome, Subscriber, SubscriberQuery, Subscription,
+};
 
-/// The nodes are asked again after a pause, which doubles from the first to the second of these.
+/// Bounds of the exponential backoff between two rounds of polling the nodes.
 const PAUSE_MIN: Duration = Duration::from_millis(5);
 const PAUSE_MAX: Duration = Duration::from_millis(40);
 
-/// Time that the first round gets, however short the wait is.
+/// Minimum timeout for the first round of polling the nodes, even if the request's `wait` is
+/// shorter.
 const FIRST_ROUND_MIN: Duration = Duration::from_secs(1);
 
-/// Maximum number of subscribers that the response names.
+/// Maximum number of lagging subscribers that a drain's response lists.
 const NAMED_MAX: usize = 100;
 
-/// A request's wait for subscribers. It counts as a watch of its token.
+/// A pending wait for an app's subscribers to receive a change. It counts as one watch against the
+/// token's quota.
 pub(crate) struct Drain {
     deadline: Instant,
     _watch: Claim,
 }
 
 impl Drain {
-    /// Returns the wait that a request asks for, if any. Call it before the write, since it can fail.
-    pub fn asked(api: &Api, params: DrainWaitParams) -> Result<Option<Self>, ApiError> {
+    /// Creates a drain if the request has a `wait` parameter, and returns `None` otherwise.
+    /// Creating a drain can fail, so call this before proposing the write.
+    pub fn from_params(api: &Api, params: DrainWaitParams) -> Result<Option<Self>, ApiError> {
         let Some(wait) = params.wait else { return Ok(None) };
         let deadline = Instant::now() + scalar::wait(wait)?;
         Ok(Some(Self { deadline, _watch: api.registry.budget.claim(Resource::Watches, 1)? }))
     }
 
-    /// Returns the way to read the state after a write, which needs no leader.
+    /// Returns the options for a read that sees the write at revision `written` without contacting
+    /// the leader.
     pub fn reading(written: Revision) -> ReadParams {
         ReadParams { consistency: Consistency::Stale, min_revision: Some(written) }
     }
@@ -53,11 +60,12 @@ impl Drain {
         self.wait_for_all(api, [app.clone()].into(), written).await
     }
 
-    /// Waits until all subscribers of some apps have their changes up to the revision `written`, and
-    /// those that cannot acknowledge have had their settling time.
+    /// Waits until all subscribers of the given apps have received the changes up to revision
+    /// `written`. Some subscribers cannot acknowledge changes. For those, it also waits for a fixed
+    /// delay, the settling time.
     ///
-    /// All nodes are asked together, again and again, until none knows of a subscriber that lacks
-    /// them. A node's earlier answer would not do, because subscribers move between the nodes.
+    /// Each round polls all nodes, until no node reports a lagging subscriber. A node's response
+    /// from an earlier round cannot be reused, because subscribers move between nodes.
     pub async fn wait_for_all(
         self,
         api: &Api,
@@ -65,13 +73,19 @@ impl Drain {
         written: Revision,
     ) -> DrainView {
         let (revision, apps) = change_and_policies(api, names, written).await;
-        let ask = |last: &Round| {
+        let poll_nodes = |last: &Round| {
             let elsewhere = last.named.keys().cloned().collect();
             let moved = last.acknowledged.iter().cloned().collect();
-            api.ask_in_turn(Question::Lagging { apps: apps.clone(), revision, elsewhere, moved })
+            api.query_subscribers(SubscriberQuery::Lagging {
+                apps: apps.clone(),
+                revision,
+                elsewhere,
+                moved,
+            })
         };
         let unknown = Round { has_unknown: true, ..Round::default() };
-        let first = timeout_at(self.deadline.max(Instant::now() + FIRST_ROUND_MIN), ask(&unknown));
+        let first =
+            timeout_at(self.deadline.max(Instant::now() + FIRST_ROUND_MIN), poll_nodes(&unknown));
         let mut round = first.await.map_or(unknown, Round::from);
         let mut pause = PAUSE_MIN;
         let (mut has_waited_for_named, mut direct, mut relayed) = Default::default();
@@ -91,7 +105,7 @@ impl Drain {
             sleep_until(self.deadline.min(now + pause)).await;
             pause = PAUSE_MAX.min(pause * 2);
             has_waited_for_named |= !is_acknowledged;
-            match timeout_at(self.deadline, ask(&round)).await {
+            match timeout_at(self.deadline, poll_nodes(&round)).await {
                 Ok(reports) => round = reports.into(),
                 Err(_) => break (false, settling),
             }
@@ -115,7 +129,8 @@ impl Drain {
     }
 }
 
-/// The time that clients which cannot acknowledge get to act on a change.
+/// A timer for the settling time. Some clients cannot acknowledge changes, so they are given this
+/// fixed amount of time to act on a change.
 #[derive(Default)]
 struct Settling {
     since: Option<Instant>,
@@ -123,17 +138,28 @@ struct Settling {
 }
 
 impl Settling {
-    /// Takes the news of a round, and returns the rest of the time if there is any.
+    /// Returns how much longer to wait for clients that cannot send acknowledgements. A timer gives
+    /// these clients time to act on a change. Returns `None` if the timer is not running or has
+    /// expired.
+    ///
+    /// The timer is first updated with the latest reports from the nodes.
     fn left(&mut self, needs: Option<Duration>, has_begun: bool, now: Instant) -> Option<Duration> {
         self.since = has_begun.then(|| self.since.unwrap_or(now));
-        // A subscriber that is busy with the change may not poll again before it is forgotten.
+        // Keep the maximum over all rounds: a subscriber that is busy with the change may not poll
+        // again before its node forgets it.
         self.needs = self.needs.max(needs);
         Some((self.since? + self.needs?).saturating_duration_since(now)).filter(|it| !it.is_zero())
     }
 }
 
-/// Returns the revision to wait for, and the apps with their own settling times. If the write has
-/// changed no instance, subscribers get no event for it, but they may lack an earlier one.
+/// Returns the revision that clients watching the apps in `names` must reach. Also returns each
+/// app's configured settling time, which is how long to wait for clients that do not acknowledge
+/// changes.
+///
+/// The revision is normally `written`, the revision of the request's write. But a write that
+/// changes no instance produces no event for the clients. In that case, the function returns the
+/// last revision at which an instance of these apps changed, because the clients may not have
+/// received that change yet.
 async fn change_and_policies(
     api: &Api,
     names: BTreeSet<AppName>,
@@ -143,7 +169,8 @@ async fn change_and_policies(
     let of_app = |name: &AppName| match version.as_ref().map(|it| it.catalog.app(name)) {
         Ok(Some(app)) => (written.min(app.record.members_changed), app.record.policy.settle_ms),
         Ok(None) => (written, None),
-        // This node lags, so the app may have any policy.
+        // This node lags behind and cannot read the app's policy, so assume the longest settling
+        // time.
         Err(_) => (written, Some(SETTLE_MS_MAX)),
     };
     let changed = names.iter().map(|name| of_app(name).0).max().unwrap_or(written);
@@ -151,7 +178,7 @@ async fn change_and_policies(
     (changed, names.iter().map(policy).collect())
 }
 
-/// The subscribers that all nodes have reported at one time, each of them once.
+/// The merged, deduplicated subscriber reports from one round of polling all nodes.
 #[derive(Default)]
 pub(crate) struct Round {
     named: BTreeMap<Name, Listed>,
@@ -160,19 +187,19 @@ pub(crate) struct Round {
     settles_in: Option<Duration>,
     relays_in: Option<Duration>,
     unresponsive_nodes: Vec<String>,
-    /// The number of subscribers that the nodes have not named.
+    /// The number of subscribers that the nodes omitted from their reports.
     omitted: usize,
-    /// True if one of them is to be waited for, or if one of those nodes may have subscribers that no
-    /// other node knows yet.
+    /// True if the list of subscribers to wait for may be incomplete. This can happen if a node
+    /// truncated its report or did not respond.
     has_unknown: bool,
 }
 
-impl From<Vec<(NodeId, Asked)>> for Round {
-    fn from(nodes: Vec<(NodeId, Asked)>) -> Self {
-        let mut round = Self { unresponsive_nodes: unanswered(&nodes), ..Self::default() };
-        for (_, asked) in nodes {
-            let Asked::Responded(report) = asked else {
-                round.has_unknown |= matches!(asked, Asked::Silent);
+impl From<Vec<(NodeId, QueryOutcome)>> for Round {
+    fn from(nodes: Vec<(NodeId, QueryOutcome)>) -> Self {
+        let mut round = Self { unresponsive_nodes: unresponsive(&nodes), ..Self::default() };
+        for (_, outcome) in nodes {
+            let QueryOutcome::Responded(report) = outcome else {
+                round.has_unknown |= matches!(outcome, QueryOutcome::Silent);
                 continue;
             };
             round.has_unknown |= report.is_new || report.has_more_to_wait_for;
@@ -186,7 +213,8 @@ impl From<Vec<(NodeId, Asked)>> for Round {
                     continue;
                 };
                 sometimes!(round.named.contains_key(&name), "two nodes knew the same subscriber");
-                // The node that it has left remembers it for a while, perhaps with a dead connection.
+                // A subscriber's previous node remembers it for a while, possibly with a dead
+                // connection, so prefer the healthier entry.
                 let rank = |it: &Listed| (!it.view.stalled, it.view.connected);
                 if round.named.get(&name).is_none_or(|other| rank(other) < rank(&listed)) {
                     round.named.insert(name, listed);
@@ -199,20 +227,23 @@ impl From<Vec<(NodeId, Asked)>> for Round {
 }
 
 impl Round {
-    /// Returns whether the change has gone out to all subscribers that cannot acknowledge it.
+    /// Returns whether the change has been sent to all unnamed subscribers. These subscribers have
+    /// no id and do not send acknowledgements.
     fn has_reached_unnamed(&self) -> bool {
         !self.has_unknown && self.unnamed.iter().all(|it| it.view.stalled)
     }
 
-    /// Returns the first `limit` subscribers, the number of the others, and the nodes whose
-    /// subscribers are unknown. Those that follow all apps are shown only to their own token, and to a
-    /// caller that may read all.
+    /// Returns the first `limit` subscribers, the number of omitted subscribers, and the nodes
+    /// whose subscribers are unknown.
+    ///
+    /// A subscriber that watches all apps is hidden unless the caller may read all apps or uses the
+    /// same token as that subscriber.
     pub fn first(self, limit: usize, to: &Api) -> (Vec<SubscriberView>, usize, Vec<String>) {
         let reads_all = to.registry.readable().is_ok_and(|it| it.is_all());
-        let own = to.registry.caller_name().map(|name| name.to_string());
+        let caller_token = to.registry.caller_name().map(|name| name.to_string());
         let count = self.omitted + self.named.len() + self.unnamed.len();
         let all = self.named.into_values().chain(self.unnamed);
-        let shown = all.filter(|it| !it.follows_all || reads_all || it.view.token == own);
+        let shown = all.filter(|it| !it.watches_all || reads_all || it.view.token == caller_token);
         let mut all = Vec::from_iter(shown.map(|it| it.view));
         all.sort_unstable();
         all.truncate(limit);
@@ -221,24 +252,34 @@ impl Round {
     }
 }
 
-/// Returns the nodes whose subscribers are unknown.
-pub(crate) fn unanswered(nodes: &[(NodeId, Asked)]) -> Vec<String> {
-    let is_known = |asked: &Asked| matches!(asked, Asked::Responded(report) if !report.is_new);
-    let unknown = nodes.iter().filter(|(_, asked)| !is_known(asked));
+/// Returns the nodes whose subscribers are unknown, because they did not respond or have just
+/// restarted.
+pub(crate) fn unresponsive(nodes: &[(NodeId, QueryOutcome)]) -> Vec<String> {
+    let is_known = |outcome: &QueryOutcome| matches!(outcome, QueryOutcome::Responded(report) if !report.is_new);
+    let unknown = nodes.iter().filter(|(_, outcome)| !is_known(outcome));
     unknown.map(|(node, _)| node.to_string()).collect()
 }
 
 impl Api {
-    /// Asks all nodes a question for which each looks at many subscribers. A token asks one at a time,
-    /// so that its drains and lists cannot keep the nodes from answering each other.
-    pub(crate) async fn ask_in_turn(&self, question: Question) -> Vec<(NodeId, Asked)> {
-        self.registry.budget.take_turn().await;
-        let _seat = self.registry.budget.seat(Work::Question).await;
-        self.registry.ask_all(question).await
+    /// Sends `query` to all nodes and returns each node's outcome.
+    ///
+    /// Each token can run only one such query at a time, because every node has to scan its
+    /// subscribers. Otherwise a single token could keep the nodes too busy to respond to each
+    /// other.
+    pub(crate) async fn query_subscribers(
+        &self,
+        query: SubscriberQuery,
+    ) -> Vec<(NodeId, QueryOutcome)> {
+        self.registry.budget.yield_to_others().await;
+        let _seat = self.registry.budget.seat(Work::SubscriberQuery).await;
+        self.registry.ask_all(query).await
     }
 
-    /// Makes the caller a subscriber, if `interest` follows the instances of whole apps. `id` is its
-    /// name if it acknowledges, and `app` the one that it says it belongs to.
+    /// Registers the caller as a subscriber (a client that watches an app's instances). Does
+    /// nothing unless the filter `interest` selects all instances of one or more apps.
+    ///
+    /// `id` identifies the subscriber, and is set only if the subscriber acknowledges changes.
+    /// `app` is the app that the subscriber claims to belong to.
     pub fn subscribe(
         &self,
         protocol: Protocol,
@@ -246,14 +287,15 @@ impl Api {
         id: Option<InstanceId>,
         app: Option<AppName>,
     ) -> Option<Subscription> {
-        let follows_apps = interest.kinds.has(Kind::Instance) && interest.id.is_none();
-        if !follows_apps || self.registry.authorize(Subject::from(interest)).is_err() {
+        let watches_apps = interest.kinds.has(Kind::Instance) && interest.id.is_none();
+        if !watches_apps || self.registry.authorize(Subject::from(interest)).is_err() {
             return None;
         }
         let address = self.registry.caller_address();
         let token = self.registry.caller_name();
-        let follows = interest.apps.clone();
-        let subscriber = Subscriber { address, protocol: protocol.name, token, id, app, follows };
+        let watched_apps = interest.apps.clone();
+        let subscriber =
+            Subscriber { address, protocol: protocol.name, token, id, app, watched_apps };
         Some(self.options.subscribers.subscribe(subscriber, protocol, interest.readable.clone()))
     }
 }

@@ -1,5 +1,5 @@
-//! The parameters that select events, for watches, lists of changes and the history, and the
-//! matching of events against a filter on instances.
+//! Event filtering for watches, `GET /v1/changes` and the event history. Parses the query
+//! parameters that select events, and matches events against instance filters.
 
 use std::collections::BTreeSet;
 
@@ -12,8 +12,8 @@ use crate::convert::event::{MatchedEvent, Matching};
 use crate::error::Invalid;
 use crate::reads::filter::Wanted;
 
-/// Returns the filter for `app=`, `lock=`, `election=` and `kind=`. Each may be repeated, and
-/// `kind=` also accepts a comma-separated list.
+/// Builds the event filter from the parameters `app=`, `lock=`, `election=` and `kind=`. Each may
+/// be given several times, and `kind=` also accepts a comma-separated list.
 ///
 /// With `lock=` or `election=` alone, the filter selects only the events of those locks and
 /// elections. With `app=x` alone, it selects the events of the app `x`, and also those of the lock
@@ -34,7 +34,7 @@ pub(crate) fn event_filter(params: EventFilterParams) -> Result<EventFilter, Inv
     };
     if let Some(lock) = locks.iter().find(|lock| !kinds.has(lock.kind.into())) {
         let word = lock.kind.as_str();
-        let why = format!("must include {word} with {word}=, which selects nothing else");
+        let why = format!("must include \"{word}\" when the request filters by {word} name");
         return Err(Invalid::new("kind", why));
     }
     if locks.is_empty() && kinds.intersects(Kinds::locks()) {
@@ -56,8 +56,8 @@ fn locks_of(app: &AppName) -> [LockKey; 2] {
 
 fn kind(word: &str) -> Result<Kind, Invalid> {
     Kind::VISIBLE.into_iter().find(|kind| kind.as_str() == word).ok_or_else(|| {
-        let known = Kind::VISIBLE.map(Kind::as_str).join(", ");
-        Invalid::new("kind", format!("{word:?} is not known; there are {known}"))
+        let valid = Kind::VISIBLE.map(Kind::as_str).join(", ");
+        Invalid::new("kind", format!("{word:?} is not known; valid values are {valid}"))
     })
 }
 

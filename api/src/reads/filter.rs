@@ -9,18 +9,18 @@ use crate::reads::selector::Selector;
 /// Maximum length in bytes of the search text in `?q=`.
 const SEARCH_BYTES_MAX: usize = 256;
 
-/// Parses `?state=`: states, separated by commas.
+/// Parses `?state=`, a comma-separated list of instance states.
 pub(crate) fn states(text: &str) -> Result<Vec<State>, Invalid> {
     let named = |word: &str| {
         State::ALL.into_iter().find(|state| state.as_str() == word).ok_or_else(|| {
             let words = State::ALL.map(State::as_str).join(", ");
-            Invalid::new("state", format!("{word:?} is not known; there are {words}"))
+            Invalid::new("state", format!("{word:?} is not known; valid values are {words}"))
         })
     };
     text.split(',').map(named).collect()
 }
 
-/// Selects instances by filter, search text and state.
+/// A filter that selects instances by label selector, search string and state.
 #[derive(Default)]
 pub struct Wanted {
     filter: Option<Selector>,
@@ -44,7 +44,8 @@ impl Wanted {
         self.filter.is_none() && self.search.is_none() && self.states.is_none()
     }
 
-    /// Returns true if [`Self::matches`] must not run on a thread that serves heartbeats.
+    /// Returns true if [`Self::matches`] is too expensive to run on a thread that serves
+    /// heartbeats.
     pub fn is_costly(&self) -> bool {
         self.filter.is_some() || self.search.is_some()
     }
@@ -71,7 +72,7 @@ fn search_text(text: &str) -> Result<String, Invalid> {
 
 fn found(text: &str, app: &AppName, id: &InstanceId, instance: &Instance) -> bool {
     let profile = &instance.profile;
-    let own = [
+    let fields = [
         app.as_str(),
         id.as_str(),
         profile.ip(),
@@ -81,7 +82,7 @@ fn found(text: &str, app: &AppName, id: &InstanceId, instance: &Instance) -> boo
     ];
     let metadata = profile.metadata().flat_map(|(key, value)| [key, value]);
     let tags = profile.tags().iter().map(|tag| tag.as_str());
-    own.into_iter().chain(metadata).chain(tags).any(|hay| contains_folded(hay, text))
+    fields.into_iter().chain(metadata).chain(tags).any(|hay| contains_folded(hay, text))
 }
 
 /// Returns true if `hay` contains the lower-case `needle`, ignoring case.
@@ -166,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn an_absent_key_meets_only_negations() {
+    fn an_absent_key_matches_only_negations() {
         assert_selected(
             &["!rack", "rack!=a", "rack!=", "rack notin (a,b)"],
             &["rack", "rack=a", "rack=", "rack in (a,)"],
@@ -174,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn a_field_hides_metadata_of_its_name_even_if_it_is_empty() {
+    fn a_field_shadows_metadata_of_the_same_name_even_if_it_is_empty() {
         assert_selected(
             &["metadata.version=2.4", "metadata.team=Checkout", "!version", "version!=", "zone"],
             &["version=2.4", "version", "version=", "metadata.zone"],
@@ -184,21 +185,30 @@ mod tests {
     #[test]
     fn an_error_names_its_position() {
         let error = |filter| matched(Some(filter), None).unwrap_err();
-        insta::assert_snapshot!(error("zone == \"a\" && weight > 1"), @r#"has `"` at position 9, and needs a value without quotes there. Write a label selector as in Kubernetes, such as `zone=a,version in (1,2),!canary`"#);
+        insta::assert_snapshot!(error("zone == \"a\" && weight > 1"), @r#"is invalid at position 9: found `"`, expected a value without quotes. Use the Kubernetes label selector syntax, such as `zone=a,version in (1,2),!canary`"#);
         for (filter, begin) in [
-            ("zone==ä&&weight==1", "has `&` at position 8, and needs a comma or the end"),
-            ("weight > 1", "has `>` at position 8, and needs =, !=, in, notin"),
-            ("id.endsWith('7')", "has `(` at position 12, and needs =, !=, in, notin"),
-            ("zone inside (a)", "has `i` at position 6, and needs =, !=, in, notin"),
-            ("zone in ['a']", "has `[` at position 9, and needs values in round brackets"),
-            ("zone!=[a]", "has `[` at position 7, and needs a comma or the end"),
-            ("zone!=a*", "has `*` at position 8, and needs a comma or the end"),
-            ("zone~=a", "has `~` at position 5, and needs =, !=, in, notin"),
-            ("port!=80.0", "has `8` at position 7, and needs a whole number"),
-            ("state notin (up,DOWN)", "has `D` at position 17, and needs a state"),
-            ("zone in (a", "has the end at position 11, and needs a comma or a closing bracket"),
-            ("zone=a,", "has the end at position 8, and needs a key"),
-            ("!zone=a", "has `=` at position 6, and needs a comma or the end"),
+            (
+                "zone==ä&&weight==1",
+                "is invalid at position 8: found `&`, expected a comma or the end",
+            ),
+            ("weight > 1", "is invalid at position 8: found `>`, expected =, !=, in, notin"),
+            ("id.endsWith('7')", "is invalid at position 12: found `(`, expected =, !=, in, notin"),
+            ("zone inside (a)", "is invalid at position 6: found `i`, expected =, !=, in, notin"),
+            (
+                "zone in ['a']",
+                "is invalid at position 9: found `[`, expected values in round brackets",
+            ),
+            ("zone!=[a]", "is invalid at position 7: found `[`, expected a comma or the end"),
+            ("zone!=a*", "is invalid at position 8: found `*`, expected a comma or the end"),
+            ("zone~=a", "is invalid at position 5: found `~`, expected =, !=, in, notin"),
+            ("port!=80.0", "is invalid at position 7: found `8`, expected a whole number"),
+            ("state notin (up,DOWN)", "is invalid at position 17: found `D`, expected a state"),
+            (
+                "zone in (a",
+                "is invalid at position 11: found the end, expected a comma or a closing bracket",
+            ),
+            ("zone=a,", "is invalid at position 8: found the end, expected a key"),
+            ("!zone=a", "is invalid at position 6: found `=`, expected a comma or the end"),
         ] {
             assert!(error(filter).starts_with(begin), "{filter}: {}", error(filter));
         }
@@ -213,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn a_search_finds_text_in_any_case_in_names_addresses_and_metadata() {
+    fn a_search_matches_names_addresses_and_metadata_case_insensitively() {
         for found in ["PAY", "8719", "häuschen", "HÄUS", "checkout", "TEAM", "2.4", ""] {
             assert_eq!(matched(None, Some(found)), Ok(true), "{found}");
         }

@@ -37,9 +37,11 @@ use crate::reads::pinned_versions::{PinnedVersion, PinnedVersions};
 use crate::registry::Consistency;
 use crate::state::Api;
 
-/// Maximum number of old versions of the state that are kept in memory for pagination cursors. At
-/// the limit, the token with the most of them loses its least recently used one, and requests with
-/// its cursor get 410 `compacted`.
+/// Maximum number of old state versions that are kept in memory for pagination cursors.
+///
+/// At the limit, the node finds the access token that holds the most versions, and drops that
+/// token's least recently used version. Cursors that refer to the dropped version then fail with
+/// 410 `compacted`.
 const PINS_MAX: usize = 256;
 
 /// Lifetime of a cursor after it was returned or last used.
@@ -52,8 +54,8 @@ const CACHE_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// Approximate overhead of a cache entry in bytes, excluding the app's name and the encoded list.
 const ENTRY_BYTES: usize = 128;
 
-/// Limits of one step of a search: the number of instances examined, and the time taken. Between
-/// steps, the search checks its total time and may yield to other tasks.
+/// Limits on one step of an instance search: the maximum number of instances examined, and the
+/// maximum duration. Between steps, the search checks for a timeout and may yield to other tasks.
 const SEARCH_STEP: usize = 500;
 const SEARCH_STEP_TIME: Duration = Duration::from_millis(5);
 
@@ -66,9 +68,10 @@ const SEARCH_TIME: Duration = Duration::from_secs(1);
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ListId {
     pub kind: &'static str,
-    /// The token that asks for the list.
+    /// The token that requested the list.
     pub caller: Option<TokenName>,
-    /// For a list that is about no app and no shard set: the names that the token may read.
+    /// The apps, shard sets and locks that the token may read. Not set if the request is for a
+    /// single app or shard set.
     pub readable: Readable,
     pub app: Option<AppName>,
     pub filter: Option<String>,
@@ -87,7 +90,7 @@ impl ListId {
         Self { kind, app, ..Self::default() }
     }
 
-    /// Returns the app or shard set that the list is about, for which the caller needs a grant.
+    /// Returns the app or shard set whose contents are listed. The caller needs a grant to read it.
     pub fn subject(&self) -> Subject<'_> {
         match (&self.set, &self.app) {
             (Some(set), _) => set.into(),
@@ -122,22 +125,26 @@ impl Paging {
         self.cursor.as_deref()
     }
 
-    /// Applies `?after=`: the page starts after the item whose key is `line`, encoded as in this
-    /// list's cursors. Unlike a cursor, `?after=` reads the newest state.
+    /// Applies the `?after=` parameter, so that the page starts after a given item. The argument is
+    /// that item's key, encoded as in a cursor.
+    ///
+    /// Unlike a cursor, `?after=` does not pin a version of the state. The page is read from the
+    /// newest state.
     pub fn start_after(&mut self, line: Option<String>) -> Result<(), Invalid> {
         if line.is_some() && self.cursor.is_some() {
-            return Err(Invalid::new("after", "and cursor exclude each other"));
+            return Err(Invalid::new("after", "cannot be combined with cursor"));
         }
         self.after = line;
         Ok(())
     }
 
-    /// Fails unless the request is for the first page of a list. Used for long polls, which wait
-    /// for a change: a page behind a cursor shows a fixed revision and never changes.
+    /// Fails unless the request is for the first page of a list. Long polls require this. A page
+    /// that is requested with a cursor shows a fixed revision, so there would be no change to wait
+    /// for.
     pub fn require_first_page(&self) -> Result<(), Invalid> {
         match self.cursor.as_ref().or(self.after.as_ref()) {
             None => Ok(()),
-            Some(_) => Err(Invalid::new("index", "is only possible for the first page of a list")),
+            Some(_) => Err(Invalid::new("index", "can only be used with the first page of a list")),
         }
     }
 }
@@ -156,7 +163,8 @@ pub(crate) struct Page {
 }
 
 impl Page {
-    /// Opens the first page of a list, to be read from `version` of the state.
+    /// Creates the first page of a list. `version` is the snapshot of the state that the page is
+    /// read from.
     pub fn new(
         listed: ListId,
         version: Arc<Version>,
@@ -172,7 +180,8 @@ impl Page {
         &self.version.catalog
     }
 
-    /// Returns whether the list shows the app, shard set, lock or election of this name.
+    /// Returns whether the caller may see the app, shard set, lock or election called `name` in
+    /// this list.
     pub fn shows(&self, name: &str) -> bool {
         self.listed.readable.covers(name)
     }
@@ -188,7 +197,7 @@ impl Page {
     /// Returns the cursor for the page after `last`.
     pub fn cursor(&self, last: &str) -> String {
         let number = self.pin.unwrap_or_else(|| self.pins.pin(self));
-        self.pins.text(number, last)
+        self.pins.encode_cursor(number, last)
     }
 
     /// Returns the cursor for the next page of a search, or `None` if the search reached the end of
@@ -197,8 +206,9 @@ impl Page {
         matches.continue_after.as_ref().map(|key| self.cursor(&cursor_of_key(key)))
     }
 
-    /// Takes as many items as fit on the page; returns them with the cursor for the next page, if
-    /// there are more. The cursor contains the `name` of the last item taken.
+    /// Takes as many items as fit on the page. Returns these items and, if more remain, the cursor
+    /// for the next page. The function `name` provides the key of the last item, which is stored in
+    /// the cursor.
     pub fn take<T>(
         &self,
         mut items: impl Iterator<Item = T>,
@@ -210,8 +220,8 @@ impl Page {
         (taken, next_cursor)
     }
 
-    /// Builds the JSON response. `list` creates the body from the items, the cursor for the next
-    /// page and the revision.
+    /// Builds the JSON response. The closure `list` creates the body from the items, the next
+    /// page's cursor and the revision.
     pub fn respond<I: IntoIterator, L: Serialize>(
         &self,
         list: impl FnOnce(Streamed<I>, Option<String>, Revision) -> L,
@@ -226,7 +236,8 @@ impl Page {
     }
 }
 
-/// The items of a page, each of which is made when it is encoded. Can be encoded only once.
+/// The items of a page, which are produced lazily during serialization. Can be serialized only
+/// once.
 pub(crate) struct Streamed<I>(Cell<Option<I>>);
 
 impl<I: IntoIterator<Item: Serialize>> Serialize for Streamed<I> {
@@ -235,10 +246,10 @@ impl<I: IntoIterator<Item: Serialize>> Serialize for Streamed<I> {
     }
 }
 
-/// The versions of the state that this node keeps in memory, so that all pages of a list show the
-/// same revision. They are lost when the node restarts.
+/// In-memory snapshots of the registry, used for pagination. All pages of a list are read from one
+/// snapshot, so they show the same revision. The snapshots are lost when the node restarts.
 pub(crate) struct Pins {
-    /// The node's id and start time. Each cursor contains this text, so that the node can reject
+    /// The node's id and start time. Each cursor contains this string, so that the node can reject
     /// cursors that another node issued or that date from before a restart.
     run: String,
     pins: Mutex<PinTable>,
@@ -252,7 +263,9 @@ struct PinTable {
 }
 
 impl PinTable {
-    /// Returns the least recently used pin of the token that has the most.
+    /// Chooses the pin to evict. A pin retains a version of the state while a client pages through
+    /// a list. This method finds the token with the most pins, and returns that token's least
+    /// recently used pin.
     fn least_needed(&self) -> Option<u64> {
         let mut counts: HashMap<_, usize> = HashMap::new();
         self.pins.values().for_each(|pin| *counts.entry(&pin.listed.caller).or_default() += 1);
@@ -275,7 +288,8 @@ impl Pins {
         Self { run: format!("{node:x}-{:x}", wall_ms()), pins: Mutex::default(), versions }
     }
 
-    /// Opens the page that a cursor points to, in the version that is kept for the cursor.
+    /// Returns the page that `cursor` points to. Each cursor keeps a snapshot of the state in
+    /// memory, and the page is read from that snapshot.
     pub fn page(
         self: &Arc<Self>,
         listed: ListId,
@@ -314,7 +328,7 @@ impl Pins {
         number
     }
 
-    fn text(&self, number: u64, last: &str) -> String {
+    fn encode_cursor(&self, number: u64, last: &str) -> String {
         URL_SAFE_NO_PAD.encode(format!("{}/{number:x}/{last}", self.run))
     }
 
@@ -346,7 +360,8 @@ fn read_cursor(cursor: &str) -> Option<(String, u64, String)> {
     Some((run.to_owned(), u64::from_str_radix(number, 16).ok()?, after.to_owned()))
 }
 
-/// An instance with its key, as an item of a list of instances or shards.
+/// An instance together with its app name and id. Both instance lists and shard lists are built
+/// from these items.
 type Line<'a> = (&'a AppName, &'a InstanceId, &'a Arc<Instance>);
 
 /// One page of search results. `continue_after` is the instance after which the next page starts,
@@ -380,8 +395,9 @@ impl Page {
         }
     }
 
-    /// Examines a limited number of instances after `after`, and adds those that match to `keys`.
-    /// Returns the last instance examined, or `None` at the end of the list.
+    /// Runs one step of a search. Examines a limited number of instances, starting after the key
+    /// `after`, and adds the matches to `keys`. Returns the last instance examined, or `None` at
+    /// the end of the list.
     fn step(
         &self,
         wanted: &Wanted,
@@ -399,9 +415,9 @@ impl Page {
                 keys.push(key.clone());
             }
             last = Some(key);
-            let tired = seen == limit!(SEARCH_STEP)
+            let is_step_over = seen == limit!(SEARCH_STEP)
                 || (!wanted.is_all() && started.elapsed() > SEARCH_STEP_TIME);
-            if tired || keys.len() > self.limit {
+            if is_step_over || keys.len() > self.limit {
                 return last;
             }
         }
@@ -410,8 +426,9 @@ impl Page {
     }
 }
 
-/// Returns the instances of the list's app, or of all apps that it shows, in key order and starting
-/// after the key `after`.
+/// Iterates over instances in key order, starting after the key `after`. If the list request is for
+/// one app, only that app's instances are included. Otherwise all apps that the caller may read are
+/// included.
 fn lines<'a>(
     catalog: &'a Catalog,
     listed: &'a ListId,
@@ -460,10 +477,11 @@ pub(crate) fn key_of_cursor(text: &str) -> Result<InstanceKey, Invalid> {
     parsed().ok_or_else(|| Invalid::new("cursor", "is not a cursor returned by Roster"))
 }
 
-/// Encodes the instances of an app.
+/// A function that encodes the instances of an app.
 type Encode = dyn Fn(&Catalog, &AppName, &App) -> Bytes + Send + Sync;
 
-/// A cache of encoded instance lists of whole apps, valid until an instance of the app changes.
+/// A cache of each app's complete, encoded instance list. An entry is valid until one of the app's
+/// instances changes.
 pub struct ListCache {
     encode: Box<Encode>,
     cached: RwLock<CachedLists>,
@@ -488,7 +506,7 @@ impl ListCache {
     }
 
     /// Returns the app's encoded instance list if it is cached and up to date.
-    pub fn known(&self, name: &AppName, app: &App) -> Option<Bytes> {
+    pub fn get(&self, name: &AppName, app: &App) -> Option<Bytes> {
         let cached = self.cached.read();
         let cached = cached.lists.get(name)?;
         (cached.members_changed == app.record.members_changed).then(|| cached.encoded.clone())
@@ -496,19 +514,19 @@ impl ListCache {
 
     /// Returns the encoded list from the cache, or encodes it.
     pub fn encoded(&self, catalog: &Catalog, name: &AppName, app: &App) -> Bytes {
-        if let Some(known) = self.known(name, app) {
-            return known;
+        if let Some(cached) = self.get(name, app) {
+            return cached;
         }
         let changed = app.record.members_changed;
         let encoded = (self.encode)(catalog, name, app);
-        self.keep(name, changed, encoded.clone());
+        self.insert(name, changed, encoded.clone());
         encoded
     }
 
-    fn keep(&self, name: &AppName, members_changed: Revision, encoded: Bytes) {
+    fn insert(&self, name: &AppName, members_changed: Revision, encoded: Bytes) {
         let mut cached = self.cached.write();
         // Another request may have stored a newer list in the meantime.
-        if cached.lists.get(name).is_some_and(|kept| kept.members_changed >= members_changed) {
+        if cached.lists.get(name).is_some_and(|list| list.members_changed >= members_changed) {
             return;
         }
         let size = |list: &CachedList| ENTRY_BYTES + name.as_str().len() + list.encoded.len();
@@ -532,12 +550,15 @@ pub(crate) fn encode(catalog: &Catalog, name: &AppName, app: &App) -> Bytes {
     let mut bytes = Vec::new();
     // Encoding cannot fail: the writer is a vector, and all keys are strings.
     let _ = serde_json::Serializer::new(&mut bytes).collect_seq(views);
-    // The cache counts the length of a list, so it must keep no unused capacity.
+    // Copy to drop the spare capacity, because the cache accounts only for the list's length.
     Bytes::copy_from_slice(&bytes)
 }
 
-/// Returns the body of an `InstanceList` with a cached array from [`encode`]. The array is a frame
-/// of its own, so that all answers share its memory, which serde would copy for each.
+/// Builds the JSON body of an `InstanceList` around `encoded`, a cached JSON array produced by
+/// [`encode`].
+///
+/// The array stays in its own buffer, so that all responses share its memory. Serializing with
+/// serde would copy the array for each response.
 pub(crate) fn list_body(encoded: Bytes, revision: Revision) -> Body {
     let head = Bytes::from_static(br#"{"instances":"#);
     let tail = format!(r#","next_cursor":null,"revision":{revision}}}"#);
@@ -545,8 +566,8 @@ pub(crate) fn list_body(encoded: Bytes, revision: Revision) -> Body {
 }
 
 impl Api {
-    /// Opens a page of a list. A request with a cursor reads the version of the state that the
-    /// earlier pages came from; a request without one reads the current state.
+    /// Prepares to read one page of a list. A request with a cursor reads the same version of the
+    /// state as the earlier pages. A request without a cursor reads the current state.
     pub(crate) async fn page(
         &self,
         listed: ListId,
@@ -573,7 +594,8 @@ impl Api {
         self.cache_with(|| Pins::new(self.registry.response_header().node, versions))
     }
 
-    /// Returns the cache of each app's instances, encoded for [`list_body`].
+    /// Returns the cache of encoded instance lists. It stores one list per app, in the format that
+    /// [`list_body`] needs.
     pub(crate) fn lists(&self) -> Arc<ListCache> {
         self.cache_with(|| ListCache::new(encode))
     }

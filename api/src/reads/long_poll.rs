@@ -28,13 +28,13 @@ use crate::subscribers::{Progress, Protocol, Subscription};
 /// Default wait of a long poll.
 const WAIT: Duration = Duration::from_secs(30);
 
-/// The parameters of a long poll. The read waits for a change after the revision `?index=`, for at
-/// most the duration `?wait=`.
+/// The parameters of a long poll. The read waits for a change after revision `index`, and times out
+/// after `wait`. Both values come from the query string.
 pub struct Poll {
     index: Revision,
     wait: Duration,
     consistency: Consistency,
-    /// Set if the client is a subscriber.
+    /// The client's progress, if it is registered as a subscriber.
     progress: Option<Arc<Progress>>,
 }
 
@@ -43,7 +43,8 @@ impl Poll {
         Self { index, wait, consistency, progress: None }
     }
 
-    /// Makes the client a subscriber of the apps in `interest`. Its request proves that it has `index`.
+    /// Registers the client as a subscriber of the apps that `interest` selects. The client is
+    /// assumed to have all changes up to the revision in the request's `index` parameter.
     pub fn subscribe(
         &mut self,
         api: &Api,
@@ -57,22 +58,23 @@ impl Poll {
         Some(subscription)
     }
 
-    /// Records that the client's result is also that of `revision`.
+    /// Records that the client's previous result is still current at `revision`.
     fn unchanged_until(&self, revision: Revision) {
         if let Some(progress) = &self.progress {
             progress.reach(revision);
         }
     }
 
-    /// Returns the long poll that a request asks for, if any.
-    pub fn asked(
+    /// Creates a long poll from the request's parameters, or returns `None` if the request has no
+    /// `index`.
+    pub fn from_params(
         PollParams { index, wait }: PollParams,
         reading: ReadParams,
     ) -> Result<Option<Self>, Invalid> {
         match (index, wait.map(scalar::wait).transpose()?) {
             (None, None) => Ok(None),
             (None, Some(_)) => {
-                Err(Invalid::new("wait", "needs index=, the revision of the response you have"))
+                Err(Invalid::new("wait", "requires index=, the revision of your previous response"))
             }
             (Some(index), wait) => {
                 Ok(Some(Self::new(index, wait.unwrap_or(WAIT), reading.consistency)))
@@ -81,17 +83,20 @@ impl Poll {
     }
 }
 
-/// Checks for a long poll whether an app's policy or instance counts have changed after the
-/// revision `index`. Returns the revision of the policy's last change, or `None` if only the events
-/// can tell: the app is missing, or its instances changed after `index` but its policy did not.
+/// Returns the revision at which an app's policy last changed. A long poll uses the result to
+/// decide whether to respond. `index` is the last revision that the client has seen.
+///
+/// Returns `None` if the app does not exist. Also returns `None` if the app's instances have
+/// changed since `index`, but its policy has not. In both cases, the long poll must scan the events
+/// after `index` for a relevant change.
 pub(crate) fn app_changed(version: &Version, name: &AppName, index: Revision) -> Option<Revision> {
     let record = &version.catalog.app(name)?.record;
     let is_known = record.revision > index || record.members_changed <= index;
     is_known.then_some(record.revision)
 }
 
-/// Returns true if an event changes what a read of the app returns: the app's policy, or the number
-/// of its instances per state.
+/// Returns true if an event affects the app's policy or the number of instances in each state.
+/// These are the values that a long poll on the app reports.
 pub(crate) fn changes_app(event: &Event) -> bool {
     match event {
         Event::InstancePut { now, before: Some(before), .. } => before.state != now.state,
@@ -99,10 +104,12 @@ pub(crate) fn changes_app(event: &Event) -> bool {
     }
 }
 
-/// Returns the revision at which an app's instances last changed, for a long poll that waits for
-/// changes after the revision `index`. Returns `None` if only the events can show whether the list
-/// has changed: the app is missing, or the list is filtered and some instance changed after
-/// `index`.
+/// Returns the revision at which an app's instances last changed. A long poll compares it with
+/// `index` to decide whether to respond.
+///
+/// Returns `None` if the app does not exist, or if the request has a filter and some instance has
+/// changed since revision `index`. The long poll must then scan the events after `index` for a
+/// relevant change.
 pub(crate) fn members_changed(
     version: &Version,
     name: &AppName,
@@ -113,9 +120,15 @@ pub(crate) fn members_changed(
     (wanted.is_all() || changed <= index).then_some(changed)
 }
 
-/// Checks for a long poll whether an instance has changed after the revision `index`. Returns a
-/// later revision if it has, and one up to `index` if no instance of the app has. Otherwise returns
-/// `None`: only the events can show a removal, or a change of state by an operator.
+/// Checks whether an instance has changed since revision `index`, for a long poll.
+///
+/// Returns a revision greater than `index` if the instance has changed, and a revision of at most
+/// `index` if it has not.
+///
+/// Returns `None` if the current state is not enough to decide. The long poll must then scan the
+/// events after `index`. This happens when the app's instance list has changed, but this instance's
+/// record is missing or unchanged. The instance may have been removed. An operator may also have
+/// changed its state, which does not update the record.
 pub(crate) fn instance_changed(
     version: &Version,
     key: &InstanceKey,
@@ -128,9 +141,13 @@ pub(crate) fn instance_changed(
     }
 }
 
-/// Tells a long poll whether a document has changed after the revision `index`. If it has, returns
-/// the revision of its last change. If it has not, returns a revision up to `index`. Returns `None`
-/// if the app or the document may have been deleted after `index`, which only the events can show.
+/// Checks whether a document has changed since revision `index`.
+///
+/// Returns a revision greater than `index` if the document has changed. If it has not changed,
+/// returns `index` or an earlier revision.
+///
+/// Returns `None` if the app or the document may have been deleted. The caller must then scan the
+/// events after `index` to find out.
 pub(crate) fn document_changed(
     version: &Version,
     app: &AppName,
@@ -144,9 +161,14 @@ pub(crate) fn document_changed(
     }
 }
 
-/// Checks for a long poll whether a worker's shards have changed after the revision `index`.
-/// Returns the revision of the shard set's last change if that is at most `index`. Returns `None`
-/// if only the events can tell: the set has changed since, or the worker is missing.
+/// Checks whether a long poll can tell that the shards of `worker` are unchanged without scanning
+/// events.
+///
+/// If the shard set has not changed since revision `index`, the worker's shards have not changed
+/// either. This function then returns the revision at which the set last changed.
+///
+/// Returns `None` if the set has changed or the worker does not exist. The long poll must then scan
+/// the events after `index` for a change that affects the worker.
 pub(crate) fn worker_changed(
     version: &Version,
     set: &ShardSetName,
@@ -159,64 +181,72 @@ pub(crate) fn worker_changed(
 }
 
 type AnyMatters<'a> = BoxFuture<'a, Result<bool, ApiError>>;
-type Known<'a> = dyn FnOnce(&Version, Revision) -> Option<Revision> + Send + 'a;
+type LastChange<'a> = dyn FnOnce(&Version, Revision) -> Option<Revision> + Send + 'a;
 
 impl Api {
-    /// Waits until an event after the revision `poll.index` passes both filters, `interest` and
-    /// `matters`, or until the poll times out. Returns early if some of the events after that
-    /// revision are no longer available. Fails if this node is out of touch with the leader.
+    /// Waits for a relevant event after revision `poll.index`, or until the poll times out. An
+    /// event is relevant if it matches the filter `interest` and the predicate `matters` returns
+    /// true for it.
     ///
-    /// `known` is a shortcut that avoids reading old events. It looks up the revision of the last
-    /// relevant change in the current state, and returns `None` if the state does not show it.
+    /// Returns early if some events after that revision are no longer available. Fails if this node
+    /// has lost contact with the leader.
+    ///
+    /// The callback `last_change` is a shortcut that avoids reading old events. It returns the
+    /// revision of the last relevant change, or `None` if that cannot be determined from the
+    /// current state.
     pub async fn await_change(
         &self,
         poll: Poll,
         interest: EventFilter,
         matters: impl Fn(&Event) -> bool + Send + Sync,
-        known: impl FnOnce(&Version, Revision) -> Option<Revision> + Send,
+        last_change: impl FnOnce(&Version, Revision) -> Option<Revision> + Send,
     ) -> Result<(), ApiError> {
         let any_matters = |changes: Vec<Arc<Change>>| {
             let mut events = changes.iter().flat_map(|change| &change.events);
             ready(Ok(events.any(|event| interest.matches_event(event) && matters(event)))).boxed()
         };
         let consistency = poll.consistency;
-        let waiting = self.await_changes(poll, &interest, &any_matters, Box::new(known));
+        let waiting = self.await_changes(poll, &interest, &any_matters, Box::new(last_change));
         self.while_lease_held(consistency, waiting.boxed()).await
     }
 
-    /// Like [`Self::await_change`], for a change of the list of the instances that are `wanted`.
+    /// Like [`Self::await_change`], but for a list of instances that is filtered by `wanted`. Waits
+    /// until an instance enters or leaves the list, or until a listed instance changes.
     pub async fn await_wanted(
         &self,
         poll: Poll,
         interest: EventFilter,
         wanted: &Arc<Wanted>,
-        known: impl FnOnce(&Version, Revision) -> Option<Revision> + Send,
+        last_change: impl FnOnce(&Version, Revision) -> Option<Revision> + Send,
     ) -> Result<(), ApiError> {
         if !wanted.is_costly() {
-            return self.await_change(poll, interest, |it| changes_list(it, wanted), known).await;
+            return self
+                .await_change(poll, interest, |it| changes_list(it, wanted), last_change)
+                .await;
         }
         let any_matters = |changes| {
             self.run_when_free(any_wanted(changes, interest.clone(), wanted.clone())).boxed()
         };
         let consistency = poll.consistency;
-        let waiting = self.await_changes(poll, &interest, &any_matters, Box::new(known));
+        let waiting = self.await_changes(poll, &interest, &any_matters, Box::new(last_change));
         self.while_lease_held(consistency, waiting.boxed()).await
     }
 
-    /// Takes its functions without their types, so that it is compiled only once.
+    /// Implements the wait of a long poll. The callbacks are trait objects so that this function is
+    /// compiled only once.
     async fn await_changes<'a>(
         &self,
         poll: Poll,
         interest: &EventFilter,
         any_matters: &(dyn Fn(Vec<Arc<Change>>) -> AnyMatters<'a> + Sync),
-        known: Box<Known<'a>>,
+        last_change: Box<LastChange<'a>>,
     ) -> Result<(), ApiError> {
         let deadline = Instant::now() + poll.wait;
         let after = match self.registry.newest() {
             // The client has already seen a newer revision than this node has. The subscription
             // below waits until the node reaches it.
             version if version.revision() < poll.index => poll.index,
-            version => match known(&version, poll.index) {
+            version => match last_change(&version, poll.index) {
                 Some(at) if at > poll.index => return Ok(()),
                 // No change between `poll.index` and this version affects the result, so only later
                 // events need to be checked.
@@ -226,12 +256,12 @@ impl Api {
         };
         poll.unchanged_until(after);
         let left = |deadline: Instant| deadline.saturating_duration_since(Instant::now());
-        let mut feed = match self.registry.follow(interest.clone(), after, poll.wait).await? {
+        let mut feed = match self.registry.watch(interest.clone(), after, poll.wait).await? {
             Ok(feed) => feed,
             // Some changes are no longer available, so assume that the result has changed. The
-            // caller then answers with the current state.
+            // caller then responds with the current state.
             Err(SubscribeError::Compacted { .. }) => return Ok(()),
-            Err(why) => return Err(ApiError::not_followed(why, after)),
+            Err(why) => return Err(ApiError::of_subscription(why, after)),
         };
         loop {
             match feed.next(left(deadline)).await {
@@ -266,14 +296,15 @@ async fn any_wanted(changes: Vec<Arc<Change>>, interest: EventFilter, wanted: Ar
     false
 }
 
-/// Returns true if an event changes an app's list of documents, or its list of instances filtered
-/// by `wanted`. A change of the app's policy affects neither list.
+/// Returns true if an event affects an app's document list or instance list. The filter `wanted`
+/// applies to the instance list. Changes to the app's policy affect neither list.
 pub(crate) fn changes_list(event: &Event, wanted: &Wanted) -> bool {
     let policy = matches!(event, Event::AppPut { created: false, .. });
     !policy && matching(event, wanted).is_some()
 }
 
-/// Matches the events of these kinds in an app; with `id`, only those of the object with this id.
+/// Returns a filter for an app's events of the given `kinds`. If `id` is set, the filter matches
+/// only the object with that id.
 pub fn in_app<const N: usize>(app: &AppName, kinds: [Kind; N], id: Option<&str>) -> EventFilter {
     EventFilter {
         apps: Some([app.clone()].into()),
@@ -283,8 +314,8 @@ pub fn in_app<const N: usize>(app: &AppName, kinds: [Kind; N], id: Option<&str>)
     }
 }
 
-/// Returns true if an event may change what a read of a worker in `set` returns: a shard is
-/// assigned or unassigned, or the worker registers or leaves.
+/// Returns true if an event may affect a worker in the shard set `set`. Such an event either
+/// assigns or unassigns a shard in the set, or adds or removes an instance.
 pub(crate) fn changes_worker(event: &Event, set: &ShardSetName) -> bool {
     match event {
         Event::AssignmentPut { set: of, .. } | Event::AssignmentEnded { set: of, .. } => of == set,
@@ -294,20 +325,22 @@ pub(crate) fn changes_worker(event: &Event, set: &ShardSetName) -> bool {
     }
 }
 
-/// Matches the end of a session, and the changes of its instances, locks and candidacies.
+/// Returns a filter for a session's events. It matches the end of the session, and changes to the
+/// session's instances, locks and election candidacies.
 pub(crate) fn of_session(session: SessionId) -> EventFilter {
     let kinds = Kinds::locks() | [Kind::Instance, Kind::Session].into_iter().collect();
     EventFilter { kinds, session: Some(session), ..EventFilter::default() }
 }
 
-/// Matches the events that change a lock or an election.
+/// Returns a filter for the events that change a lock or an election.
 pub(crate) fn of_lock(lock: &LockKey) -> EventFilter {
     let kinds = Kinds::locks();
     EventFilter { kinds, locks: Some([lock.clone()].into()), ..EventFilter::default() }
 }
 
-/// Matches the events of the request that `by` has made for a lock: it is queued, granted or ended,
-/// for example because its session has ended.
+/// Returns a filter for events about one lock request, identified by the lock and the requester
+/// `by`. The filter matches when the request is queued, is granted or ends, for example because its
+/// session has ended.
 pub(crate) fn of_lock_request(lock: &LockKey, by: &LockOwner) -> EventFilter {
     EventFilter {
         kinds: Kinds::locks(),

@@ -1,4 +1,4 @@
-//! Reads that take more than a lookup: lists, filters, long polls and watches.
+//! Reads that involve more than a simple lookup: lists, filters, long polls and watches.
 
 pub mod background;
 pub(crate) mod drain;

@@ -1,8 +1,10 @@
-//! Old versions of the state, which are kept for lists that are read page by page or wait for a
-//! thread, and for watches that are still sending the initial state.
+//! Old versions of the state that are pinned in memory. Versions are pinned by pagination cursors,
+//! by list requests that are waiting for a background thread, and by watches that are still sending
+//! the initial state.
 //!
-//! An old version keeps all that was replaced or removed since. Clients decide for how long, so the
-//! oldest versions are dropped when all together take too much memory.
+//! An old version retains all data that has since been replaced or removed. Clients control how
+//! long a version stays pinned, so the oldest versions are evicted when together they use too much
+//! memory.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -13,23 +15,24 @@ use roster_registry::version::Version;
 
 use crate::state::ApiState;
 
-/// The versions that somebody needs.
+/// The versions of the state that are pinned by cursors, watches and queued list requests.
 pub(crate) struct PinnedVersions {
     bytes_max: u64,
-    kept: Mutex<BTreeMap<Revision, Weak<PinnedVersion>>>,
+    pinned: Mutex<BTreeMap<Revision, Weak<PinnedVersion>>>,
 }
 
-/// A version of the state that is kept while there is room for it.
+/// A snapshot of the state that is kept in memory for a reader. The snapshot may be dropped early
+/// if all snapshots together use too much memory.
 pub(crate) struct PinnedVersion {
     version: Mutex<Option<Arc<Version>>>,
-    /// The size of the state in this version.
+    /// The size of the state in this version, in bytes.
     bytes: u64,
     /// See [`roster_registry::catalog::Catalog::freed_bytes`].
     freed_bytes: u64,
 }
 
 impl PinnedVersion {
-    /// Returns the version; `None` if it was dropped to make room.
+    /// Returns the version, or `None` if it was evicted to free memory.
     pub fn get(&self) -> Option<Arc<Version>> {
         self.version.lock().clone()
     }
@@ -42,32 +45,34 @@ impl ApiState {
 }
 
 impl PinnedVersions {
-    /// `bytes_max` limits the memory that the older versions need in addition to the newest one.
+    /// Creates an empty set. `bytes_max` limits the memory that older versions may use in addition
+    /// to the newest one.
     pub fn new(bytes_max: u64) -> Self {
-        Self { bytes_max, kept: Mutex::default() }
+        Self { bytes_max, pinned: Mutex::default() }
     }
 
     pub fn keep(&self, version: &Arc<Version>) -> Arc<PinnedVersion> {
-        let mut kept = self.kept.lock();
-        if let Some(known) = kept.get(&version.revision()).and_then(Weak::upgrade) {
-            return known;
+        let mut pinned = self.pinned.lock();
+        if let Some(entry) = pinned.get(&version.revision()).and_then(Weak::upgrade) {
+            return entry;
         }
         let usage = version.catalog.usage();
         let freed_bytes = version.catalog.freed_bytes();
         let bytes = usage.bytes + usage.response_bytes;
         let new =
             Arc::new(PinnedVersion { version: Some(version.clone()).into(), bytes, freed_bytes });
-        kept.insert(version.revision(), Arc::downgrade(&new));
+        pinned.insert(version.revision(), Arc::downgrade(&new));
         let mut total = 0;
         let mut freed_after = None;
-        for known in kept.values().rev().filter_map(Weak::upgrade) {
-            let next = freed_after.replace(known.freed_bytes).unwrap_or(known.freed_bytes);
-            total += next.abs_diff(known.freed_bytes).min(known.bytes);
+        for entry in pinned.values().rev().filter_map(Weak::upgrade) {
+            let next = freed_after.replace(entry.freed_bytes).unwrap_or(entry.freed_bytes);
+            total += next.abs_diff(entry.freed_bytes).min(entry.bytes);
             if total > self.bytes_max {
-                known.version.lock().take();
+                entry.version.lock().take();
             }
         }
-        kept.retain(|_, known| known.upgrade().is_some_and(|known| known.version.lock().is_some()));
+        pinned
+            .retain(|_, entry| entry.upgrade().is_some_and(|entry| entry.version.lock().is_some()));
         new
     }
 }

@@ -1,6 +1,8 @@
-//! Finds addresses that instances of several apps share. A client that has just reached an instance
-//! at its address may send a heartbeat on its behalf (`observed=true`). At a shared address the
-//! client cannot tell which instance answered, so such heartbeats are rejected there.
+//! Finds addresses that are registered in more than one app.
+//!
+//! A client that has just called an instance successfully may send a heartbeat for that instance
+//! (`observed=true`). If another app has an instance at the same address, the client cannot tell
+//! which instance responded. The node therefore rejects such heartbeats.
 //!
 //! The search scans all instances in the background, and only runs when heartbeats with
 //! `observed=true` arrive. An index by address would instead cost memory and time on every
@@ -22,8 +24,9 @@ use crate::reads::background::{self, TimedOut, YieldTimer};
 use crate::registry::IfBusy;
 use crate::state::Api;
 
-/// Minimum pause between two searches for shared addresses, as a multiple of the last search's
-/// duration. This limits the searches to about 5 % of one thread.
+/// Minimum pause between two searches for addresses that are registered in more than one app. The
+/// pause is this factor times the duration of the last search. This limits the searches to about 5
+/// % of one thread's time.
 const PAUSE_FACTOR: u32 = 20;
 
 /// The cached result of the last search for addresses that several apps share.
@@ -34,8 +37,9 @@ struct Search {
     revision: Revision,
     ended: Instant,
     took: Duration,
-    /// Each address that several apps share, with two of its instances from different apps. Two are
-    /// enough: for any app, at least one of them belongs to another app.
+    /// Maps each shared address to two instances at that address, from different apps. Two are
+    /// enough to find a conflicting instance for any app, since at most one of the two belongs to
+    /// that app.
     found: HashMap<Address, [InstanceKey; 2]>,
 }
 
@@ -46,8 +50,8 @@ impl Search {
 }
 
 impl Api {
-    /// Returns an instance of another app at the same address, if there is one. The result may come
-    /// from a cached search, which misses instances that registered since.
+    /// Looks for an instance that uses `address` and belongs to a different app than `key`. The
+    /// search results are cached, so a recently registered instance may not be found.
     pub async fn at_same_address(
         &self,
         key: &InstanceKey,
@@ -82,8 +86,8 @@ async fn search(version: Arc<Version>) -> Result<Search, TimedOut> {
     let mut timer = YieldTimer::default();
     let mut first = HashMap::new();
     let mut found = HashMap::new();
-    for (app, known) in version.catalog.apps_after(None) {
-        for (id, instance) in &known.instances {
+    for (app, entry) in version.catalog.apps_after(None) {
+        for (id, instance) in &entry.instances {
             timer.maybe_yield().await?;
             let ip = instance.profile.ip();
             let port = instance.profile.port();

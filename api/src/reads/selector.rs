@@ -1,4 +1,4 @@
-//! Label selectors as in Kubernetes, the language of `?filter=`.
+//! Kubernetes-style label selectors, the syntax of `?filter=`.
 //!
 //! ```text
 //! selector    = [ requirement { "," requirement } ]
@@ -7,9 +7,9 @@
 //!             | key ( "in" | "notin" ) "(" [ value ] { "," [ value ] } ")"
 //! ```
 //!
-//! A key is a field of an instance, or else a key of its metadata. After `metadata.` it is always
-//! the latter. Unlike in Kubernetes, keys and values may have any characters but white space and
-//! [`RESERVED`], since ids and metadata do.
+//! A key refers to the instance field of that name or, if there is none, to a metadata entry. The
+//! prefix `metadata.` always selects a metadata entry. Unlike in Kubernetes, keys and values may
+//! contain any characters except white space and [`RESERVED`], because ids and metadata can too.
 
 use roster_registry::catalog::{Instance, State};
 use roster_registry::names::{AppName, InstanceId};
@@ -19,21 +19,23 @@ use crate::error::Invalid;
 /// Maximum length of a selector in bytes.
 const SELECTOR_BYTES_MAX: usize = 1024;
 
-/// Maximum number of requirements, each of which may go through all metadata of an instance.
+/// Maximum number of requirements in a selector. The limit bounds the cost of matching, because
+/// each requirement may need a scan of the instance's metadata.
 const REQUIREMENTS_MAX: usize = 16;
 
-/// The characters that end a key or a value. Those that the grammar does not use are rejected, so
-/// that an expression of another language is an error rather than a value that nothing has.
+/// The characters that cannot appear in a key or a value. Some of them have no meaning in the
+/// selector grammar. They are reserved so that an expression in another query language causes an
+/// error instead of silently matching nothing.
 const RESERVED: &str = ",()[]=!<>&|*~\"'";
 
 const EXAMPLE: &str = "zone=a,version in (1,2),!canary";
 
-/// Requirements that an instance must all meet.
+/// A parsed label selector. An instance matches if it meets all of the requirements.
 pub(crate) struct Selector(Vec<Requirement>);
 
 struct Requirement {
     key: Key,
-    /// The key must have one of these values. `None` asks only that it exists.
+    /// The values that the key may have. If `None`, the key only needs to exist.
     values: Option<Vec<String>>,
     is_negated: bool,
 }
@@ -48,7 +50,7 @@ enum Key {
     Zone,
     Weight,
     State,
-    /// Has the value of each tag.
+    /// Matches against each of the instance's tags.
     Tag,
     Metadata(String),
 }
@@ -121,16 +123,16 @@ impl Selector {
     }
 }
 
-/// A field that was not set is empty.
+/// Returns `None` if `field` is empty, which means that it was not set.
 fn if_set(field: &str) -> Option<&str> {
     Some(field).filter(|field| !field.is_empty())
 }
 
-/// What should have come at the place where a [`Parser`] has stopped.
+/// A description of the input that the [`Parser`] expected at the position of a syntax error.
 type Expected = &'static str;
 
 struct Parser<'a> {
-    /// The text that has not been read. It never begins with white space.
+    /// The remaining input, which never starts with white space.
     rest: &'a str,
 }
 
@@ -183,7 +185,8 @@ impl<'a> Parser<'a> {
         if self.rest.starts_with(['"', '\'']) {
             return Err("a value without quotes");
         }
-        // With a value that the field cannot have, `!=` would select every instance.
+        // Reject values that the field can never have, because `!=` would then match every
+        // instance.
         let value = self.next_word();
         match key {
             Key::Port | Key::Weight
@@ -210,7 +213,7 @@ impl<'a> Parser<'a> {
         self.rest.split(ends_word).next().unwrap_or_default()
     }
 
-    /// Reads `token` if it comes next, and returns whether it did.
+    /// Consumes `token` if it is next in the input, and returns whether it was.
     fn take(&mut self, token: &str) -> bool {
         let Some(rest) = self.rest.strip_prefix(token) else { return false };
         self.rest = rest.trim_start();
@@ -221,8 +224,8 @@ impl<'a> Parser<'a> {
         let position = source.chars().count() - self.rest.chars().count() + 1;
         let found = self.rest.chars().next().map_or("the end".into(), |c| format!("`{c}`"));
         format!(
-            "has {found} at position {position}, and needs {expected} there. Write a label \
-             selector as in Kubernetes, such as `{EXAMPLE}`"
+            "is invalid at position {position}: found {found}, expected {expected}. Use the \
+             Kubernetes label selector syntax, such as `{EXAMPLE}`"
         )
     }
 }

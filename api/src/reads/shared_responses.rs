@@ -1,7 +1,8 @@
-//! One answer for all requests that ask the same question at the same time.
+//! Request coalescing (single-flight): concurrent identical list requests share one response.
 //!
-//! A change wakes every blocking query of its app at once, and there may be thousands. They queue
-//! here and not for the background threads, so that a question occupies at most one place there.
+//! A change wakes all long polls on its app at the same time, and there may be thousands. They wait
+//! here instead of in the background threads' queue, so that each distinct request takes at most
+//! one slot in that queue.
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -21,20 +22,21 @@ use http::request::Parts;
 use http::{HeaderValue, Response};
 use roster_registry::names::Revision;
 use roster_registry::version::Version;
+use roster_util::weak_map::WeakMap;
 use tokio::time::Instant;
 
 use crate::error::ApiError;
 use crate::http::frames::Frames;
 use crate::http::response::{ApiResponse, HandlerResult};
-use crate::http::weak_map::WeakMap;
 use crate::reads::background::{self, INLINE_ITEMS_MAX, YieldTimer};
 use crate::registry::IfBusy;
 use crate::state::Api;
 
-/// Size from which a body is compressed. A shorter one fits into a single packet anyway.
+/// Minimum size in bytes of a body that is compressed. A smaller body fits into a single packet
+/// anyway.
 const COMPRESSED_BYTES_MIN: usize = 1_400;
 
-/// Number of bytes that are compressed without yielding to other tasks.
+/// Number of bytes to compress between checks of whether to yield to other tasks.
 const STEP_BYTES: usize = 64 * 1024;
 
 /// The compression that a client accepts (`Accept-Encoding`).
@@ -59,86 +61,101 @@ impl<S: Send + Sync> FromRequestParts<S> for Compression {
     }
 }
 
-/// A request for a list.
-pub struct Question {
-    /// Names the route, and everything but the state on which the response depends.
-    text: String,
+/// A request for a list, whose response is shared with concurrent identical requests.
+pub struct ListRequest {
+    /// Identifies the response. The key must include the route and all inputs that affect the
+    /// response, except for the replicated state.
+    key: String,
     compression: Compression,
     if_busy: IfBusy,
 }
 
-impl Question {
-    /// Returns a question that is rejected if too much long work waits.
-    pub fn long(text: String, compression: Compression) -> Self {
-        Self { text, compression, if_busy: IfBusy::Reject }
+impl ListRequest {
+    /// Creates a request for a list with many items. Background threads build these lists, and the
+    /// request is rejected if their queue is full.
+    pub fn long(key: String, compression: Compression) -> Self {
+        Self { key, compression, if_busy: IfBusy::Reject }
     }
 
-    /// Returns a question about a number of instances. One about few is never rejected, since a
-    /// single client may ask about each of a thousand apps at once.
-    pub fn about(instances: usize, text: String, compression: Compression) -> Self {
+    /// Creates a list request. `instances` is the length of the list.
+    ///
+    /// The length determines what happens if the threads that render lists are overloaded. A
+    /// request for a long list is rejected, but a request for a short list waits. This allows a
+    /// client to request the instance lists of a thousand apps at once.
+    pub fn about(instances: usize, key: String, compression: Compression) -> Self {
         let if_busy = if instances <= INLINE_ITEMS_MAX { IfBusy::Wait } else { IfBusy::Reject };
-        Self { text, compression, if_busy }
+        Self { key, compression, if_busy }
     }
 }
 
-/// The last response to a question, or the last error.
+/// The most recent result of a [`ListRequest`], which may be an error.
 struct LastResponse {
     revision: Revision,
     ended: Instant,
     result: Result<Response<Vec<Bytes>>, ApiError>,
 }
 
-/// The requests with one question take this lock in turn.
+/// A mutex around the last response. Identical requests take it one at a time, and either reuse the
+/// response or render a new one.
 type Queue = tokio::sync::Mutex<Option<LastResponse>>;
 
-/// The questions that requests are asking. A response is freed with the last of its requests.
-type Questions = WeakMap<(String, Compression), Queue>;
+/// The list requests that are in progress. Identical requests share a queue, which caches their
+/// latest response. That response is freed when the last request in the queue ends.
+type PendingRequests = WeakMap<(String, Compression), Queue>;
 
-/// Makes a response. It is boxed, so that the code that shares answers is compiled only once.
+/// A function that renders a response. It is boxed so that the coalescing code is compiled only
+/// once.
 type Render = dyn FnOnce(Api, Arc<Version>) -> BoxFuture<'static, HandlerResult> + Send;
 
 impl Api {
-    /// Runs `response` in the background, unless another request with the same question has a response
-    /// that is at least as new as `read`, the state that this request was permitted to read.
+    /// Renders a response by running `respond` in the background, or reuses the response of a
+    /// concurrent identical request.
     ///
-    /// `response` may get a newer state than `read`. It must not depend on the caller, and must not
-    /// wait for the leader or for a change.
+    /// The `read` argument is the version of the state against which this request was authorized. A
+    /// response is reused only if it is at least as new as that version. `respond` may also receive
+    /// a newer version.
+    ///
+    /// The result of `respond` must be the same for all clients. `respond` must not wait for the
+    /// leader or for a change.
     pub fn shared_response<F: Future<Output = HandlerResult> + Send + 'static>(
         &self,
-        question: Question,
+        request: ListRequest,
         read: Arc<Version>,
         respond: impl FnOnce(Api, Arc<Version>) -> F + Send + 'static,
     ) -> BoxFuture<'_, HandlerResult> {
-        self.share(question, read, Box::new(|api, version| respond(api, version).boxed())).boxed()
+        self.share(request, read, Box::new(|api, version| respond(api, version).boxed())).boxed()
     }
 
     async fn share(
         &self,
-        Question { text, compression, if_busy }: Question,
+        ListRequest { key, compression, if_busy }: ListRequest,
         read: Arc<Version>,
         respond: Box<Render>,
     ) -> HandlerResult {
-        let asked = Instant::now();
+        let requested_at = Instant::now();
         let wanted = read.revision();
         let access = read.catalog.access().clone();
-        // A request may wait long, and must not keep all that changes meanwhile.
-        let kept = self.pinned_versions().keep(&read);
+        // The request may wait for a long time, so hold the version only through an evictable pin.
+        let pinned = self.pinned_versions().keep(&read);
         drop(read);
-        let queue = self.cache::<Questions>().get_or_make((text, compression), Queue::default);
-        // This comes first, so that other tokens do not wait behind one that has used up its share.
+        let queue =
+            self.cache::<PendingRequests>().get_or_insert_with((key, compression), Queue::default);
+        // Acquire the seat before the lock, so that other tokens do not queue behind a token that
+        // has used up its share.
         let _seat = self.registry.budget.seat(if_busy.into()).await?;
         let mut last = queue.lock().await;
         let is_good = |last: &&LastResponse| {
-            last.revision >= wanted && (last.result.is_ok() || last.ended > asked)
+            last.revision >= wanted && (last.result.is_ok() || last.ended > requested_at)
         };
         let result = if let Some(last) = last.as_ref().filter(is_good) {
             last.result.clone()
         } else {
-            // Where requests queue, only the newest state is new enough for all of them.
+            // If requests are queueing, render the newest state, which is recent enough for all of
+            // them.
             let api = self.clone();
-            let kept = last.is_none().then_some(kept);
+            let pinned = last.is_none().then_some(pinned);
             let work = async move {
-                let version = kept.and_then(|kept| kept.get());
+                let version = pinned.and_then(|pinned| pinned.get());
                 let version = version.unwrap_or_else(|| api.registry.newest());
                 let revision = version.revision();
                 let result = match respond(api, version).await {
@@ -160,7 +177,7 @@ impl Api {
     }
 }
 
-/// Returns a response in a form that can be sent many times, compressed if that is worth it.
+/// Buffers a response so that it can be sent many times, and compresses it if it is large enough.
 async fn buffered(response: ApiResponse, compression: Compression) -> Response<Vec<Bytes>> {
     let (mut parts, body) = response.into_response().into_parts();
     // The bodies of lists are in memory, so reading them cannot fail.

@@ -36,24 +36,27 @@ use crate::registry::{Feed, FeedItem, SubscribeError};
 use crate::state::Api;
 use crate::subscribers::{Protocol, Subscription};
 
-/// Maximum time between bookmarks, for a watcher that does not acknowledge. A bookmark is a line with
-/// the revision up to which the watcher has all changes.
+/// Maximum interval between bookmarks, for watchers that do not acknowledge changes. A bookmark is
+/// a line in the stream that tells the watcher that it has received all changes up to a given
+/// revision.
 const BOOKMARK_EVERY: Duration = Duration::from_secs(8);
 
-/// Jitter for bookmarks: each watch shortens its interval by up to this part. With equal intervals,
-/// thousands of watchers that reconnected together would all get their bookmarks at the same time.
+/// Jitter for bookmarks: each watch shortens its interval by a random fraction up to this value.
+/// With equal intervals, thousands of watchers that reconnected together would all get their
+/// bookmarks at the same time.
 const BOOKMARK_JITTER: f64 = 0.2;
 
-/// Bookmarks are due only at multiples of this time, since waking a thread costs more than writing one.
+/// Granularity of bookmark deadlines in milliseconds. Aligning the deadlines lets one wakeup serve
+/// many watches, since waking a thread costs more than writing a bookmark.
 const BOOKMARK_STEP_MS: u64 = 50;
 
 /// Size in bytes at which buffered events are sent as one chunk of the response body.
 const CHUNK_BYTES: usize = 32 * 1024;
 
-/// Time after which a chunk of the initial state ends, however small it is.
+/// Maximum time to spend on one chunk of the initial state, even if the chunk is still small.
 const CHUNK_TIME: Duration = Duration::from_millis(50);
 
-/// Size in bytes from which writing a chunk takes long enough to delay heartbeats.
+/// Chunks of at least this many bytes take long enough to write that they could delay heartbeats.
 const COSTLY_CHUNK_BYTES: usize = 8 * 1024;
 
 /// The parameters of a watch.
@@ -65,20 +68,22 @@ pub(crate) struct WatchOptions {
     pub format: Format,
     /// Sends all changes after this revision; `None` sends the initial state first.
     pub from: Option<Revision>,
-    /// Sends the initial state if the changes after `from` are no longer kept.
+    /// If true, the watch falls back to sending the initial state when the changes after `from` are
+    /// no longer retained.
     pub restart: bool,
     /// The consistency of the initial state.
     pub reading: ReadParams,
     /// Maximum time to wait until this node has caught up to the revision `from`.
     pub max_wait: Duration,
-    /// The name of a watcher that acknowledges changes, and the app that the watcher belongs to.
+    /// The watcher's id. Only set if the watcher acknowledges changes.
     pub subscriber: Option<InstanceId>,
+    /// The app that the watcher belongs to.
     pub subscriber_app: Option<AppName>,
 }
 
 impl WatchOptions {
-    /// Returns whether an event is an assignment in the shard set that the watch is for. Returns
-    /// true for all events if the watch is not restricted to a set.
+    /// Returns whether an event passes the watch's shard set filter. If the watch is restricted to
+    /// a set, only shard assignments in that set pass. Otherwise all events pass.
     fn is_of_set(&self, event: &Event) -> bool {
         let Some(wanted) = &self.set else { return true };
         matches!(
@@ -95,7 +100,8 @@ pub(crate) struct WatchStream {
     phase: Phase,
     bookmark_every: Duration,
     bookmark_due: Instant,
-    /// Ends when this node gets out of touch with the leader, unless the watch is for stale data.
+    /// Resolves when this node has been out of contact with the leader for too long to serve
+    /// watches. Never resolves if the watch accepts stale data.
     lease_lost: BoxFuture<'static, ()>,
     subscription: Option<Subscription>,
 }
@@ -129,7 +135,7 @@ impl ChangeStream {
     }
 }
 
-/// A change with the events selected for one watcher.
+/// A change, together with the subset of its events that passed one watcher's filter.
 struct FilteredChange {
     change: Arc<Change>,
     events: Vec<MatchedEvent>,
@@ -144,10 +150,12 @@ struct Position {
     id: Option<InstanceId>,
     document: Option<DocumentName>,
     work: Work,
-    /// Locks and elections are sent after all apps.
+    /// Tracks which locks and elections have been sent. They are sent after the apps in the initial
+    /// state.
     locks: Locks,
-    /// The last self-preservation alarm that was sent, identified by the group that it covers: all
-    /// instances, an app or a node. Alarms are sent after locks, and tokens are sent last.
+    /// The scope of the last alarm that was sent: all instances, an app or a node. An alarm reports
+    /// that the cluster is slowing down evictions. When a watch sends its initial state, it sends
+    /// locks before alarms, and alarms before tokens.
     alarm: Option<Scope>,
     token: Option<TokenName>,
 }
@@ -157,7 +165,8 @@ struct Position {
 enum Locks {
     #[default]
     NotBegun,
-    /// `last` is the revision at which the last sent request of `lock` joined its queue.
+    /// The queue of `lock` is being sent to the client, one entry at a time. `last` is the revision
+    /// at which the most recently sent entry joined the queue.
     Sending {
         lock: LockKey,
         last: Option<Revision>,
@@ -165,8 +174,8 @@ enum Locks {
     Done,
 }
 
-/// A watch's progress in sending the shard assignments of an app's workers, as part of the initial
-/// state: the current shard set and worker, and those still to be sent.
+/// Tracks a watch's progress while it sends an app's shard assignments as part of the initial
+/// state. Holds the current shard set and worker, and the workers and shards still to be sent.
 #[derive(Default)]
 struct Work {
     set: Option<ShardSetName>,
@@ -175,20 +184,23 @@ struct Work {
     worker: Option<InstanceId>,
     /// Shards assigned to `worker` and not sent yet.
     shards: VecDeque<ShardId>,
-    /// Counts both queues while the watch waits for its reader.
+    /// Counts the memory used by the `workers` and `shards` queues against the caller's limit. The
+    /// memory is counted while the watch waits for the client to read.
     claim: Option<Claim>,
 }
 
 impl WatchStream {
-    /// Starts a watch and returns the revision after which its changes begin. Errors that are found
-    /// here, before the stream begins, become ordinary error answers.
+    /// Starts a watch and returns the revision after which its changes begin. Errors that occur
+    /// here, before the stream begins, become ordinary error responses.
     pub async fn begin(api: Api, options: WatchOptions) -> Result<(Self, Revision), ApiError> {
-        // This comes before the initial state is read, so no drain of a later revision overlooks it.
+        // Subscribe before reading the initial state, so that a drain at a later revision cannot
+        // miss this watcher.
         let id = options.subscriber.clone();
         let app = options.subscriber_app.clone();
         let subscription = api.subscribe(Protocol::WATCH, &options.interest, id, app);
         let mut frames = Frames::new(options.format);
-        // An `EventSource` knows no other node, and would never ask again after an error. It gets `bye`.
+        // An `EventSource` knows no other node and never reconnects after an error response, so
+        // start the stream anyway and end it with `bye`.
         let is_event_source = options.format == Format::Sse && options.from.is_some();
         let consistency = options.reading.consistency;
         let first = first_phase(&api, &options, &mut frames).boxed();
@@ -204,7 +216,8 @@ impl WatchStream {
         let is_named = options.subscriber.is_some();
         let every = if is_named { subscriber::BOOKMARK_EVERY } else { BOOKMARK_EVERY };
         let bookmark_every = every.mul_f64(1.0 - fastrand::f64() * BOOKMARK_JITTER);
-        // The first bookmark tells a subscriber that has moved that its list is no longer old.
+        // A subscriber that resumes on this node gets a bookmark immediately, which confirms that
+        // its list is no longer stale.
         let is_due = is_named && options.from.is_some();
         let bookmark_due = step_within(&api, if is_due { Duration::ZERO } else { bookmark_every });
         let options = Arc::new(options);
@@ -228,12 +241,12 @@ impl WatchStream {
         }
         // Check the watcher's permissions after each wait, so that it gets no change made after its
         // token was revoked.
-        while self.api.registry.may_still_follow(&self.options.interest) {
+        while self.api.registry.may_still_watch(&self.options.interest) {
             match &mut self.phase {
                 _ if !self.frames.is_empty() => return self.take_chunk().await,
                 Phase::Ended => return None,
                 Phase::Snapshot { .. } => self.continue_initial_state().await,
-                Phase::Changes(_) => self.follow().await,
+                Phase::Changes(_) => self.continue_changes().await,
             }
         }
         sometimes!("a watch ended with its token's grant");
@@ -242,7 +255,8 @@ impl WatchStream {
         Some(self.frames.take())
     }
 
-    /// Returns what is written; `None` if the caller has too much in flight for a large event.
+    /// Takes the buffered events and markers as the next chunk of the response body. Returns `None`
+    /// if the chunk is very large and the caller is over its quota of in-flight bytes.
     async fn take_chunk(&mut self) -> Option<Bytes> {
         if self.frames.len() < COSTLY_CHUNK_BYTES {
             return Some(self.frames.take());
@@ -253,7 +267,7 @@ impl WatchStream {
             let claim = budget.claim(Resource::Traffic, chunk.len()).ok()?;
             chunk = holding(chunk, claim);
         }
-        budget.take_turn().await;
+        budget.yield_to_others().await;
         Some(chunk)
     }
 
@@ -300,12 +314,13 @@ impl WatchStream {
     }
 
     /// Writes the next changes, or waits for them.
-    async fn follow(&mut self) {
-        let Phase::Changes(following) = &mut self.phase else { return };
-        // The connection has taken all that is written, or it would not ask for more.
+    async fn continue_changes(&mut self) {
+        let Phase::Changes(stream) = &mut self.phase else { return };
+        // The connection only asks for another chunk after it has accepted everything written so
+        // far.
         let progress = self.subscription.as_ref().map(|it| &it.progress);
-        progress.inspect(|progress| progress.reach(following.written));
-        if following.send(&self.api, &self.options, &mut self.frames).await.is_err() {
+        progress.inspect(|progress| progress.reach(stream.written));
+        if stream.send(&self.api, &self.options, &mut self.frames).await.is_err() {
             self.phase = Phase::Ended;
             return;
         }
@@ -313,39 +328,39 @@ impl WatchStream {
             return;
         }
         let max_wait = self.bookmark_due.saturating_duration_since(Instant::now());
-        let asked = async {
+        let ack_needed = async {
             match progress.filter(|_| self.options.subscriber.is_some()) {
-                Some(progress) => progress.ask.notified().await,
+                Some(progress) => progress.ack_needed.notified().await,
                 None => pending().await,
             }
         };
         let next = tokio::select! {
             biased;
             () = &mut self.lease_lost => {
-                sometimes!("a node that was out of touch sent a watcher away");
-                FeedItem::Stopping(following.written)
+                sometimes!("a node that lost its lease closed a watch");
+                FeedItem::Stopping(stream.written)
             }
-            () = asked => return self.frames.mark(&Mark::AckRequest(following.written)),
-            next = following.feed.next(max_wait) => next,
+            () = ack_needed => return self.frames.mark(&Mark::AckRequest(stream.written)),
+            next = stream.feed.next(max_wait) => next,
         };
         match next {
             FeedItem::Changes(changes) => {
                 let last = changes.last().map(|change| change.at.revision);
-                following.changes.extend(changes);
-                if following.send(&self.api, &self.options, &mut self.frames).await.is_err() {
+                stream.changes.extend(changes);
+                if stream.send(&self.api, &self.options, &mut self.frames).await.is_err() {
                     self.phase = Phase::Ended;
                     return;
                 }
                 // Send a bookmark (the revision up to which the watcher has all changes) if one is
                 // due. The `UpTo` arm below does so only while no changes arrive.
-                if let Some(last) = last.filter(|_| following.all_sent())
+                if let Some(last) = last.filter(|_| stream.all_sent())
                     && self.bookmark_due <= Instant::now()
                 {
                     self.bookmark(last);
                 }
             }
             FeedItem::UpTo(revision) => {
-                following.written = revision;
+                stream.written = revision;
                 self.bookmark(revision);
             }
             // Nothing to do: `next_chunk` checks the watcher's permissions after each wait.
@@ -365,10 +380,10 @@ impl WatchStream {
         }
     }
 
-    /// Writes a bookmark, and repeats the request for an acknowledgement that has not come.
+    /// Writes a bookmark, and requests an acknowledgement again if one is still outstanding.
     fn bookmark(&mut self, revision: Revision) {
         self.frames.mark(&Mark::Bookmark(revision));
-        if self.subscription.as_ref().is_some_and(|it| it.progress.is_asked()) {
+        if self.subscription.as_ref().is_some_and(|it| it.progress.is_ack_pending()) {
             self.frames.mark(&Mark::AckRequest(revision));
         }
         self.bookmark_due = step_within(&self.api, self.bookmark_every);
@@ -380,26 +395,27 @@ impl WatchStream {
     }
 }
 
-/// Returns the last time for a bookmark that is at most `span` from now.
+/// Returns the deadline for the next bookmark: `span` from now, rounded down to a multiple of
+/// [`BOOKMARK_STEP_MS`].
 fn step_within(api: &Api, span: Duration) -> Instant {
     let ms = (api.started.elapsed() + span).as_millis() as u64;
     api.started + Duration::from_millis(ms - ms % BOOKMARK_STEP_MS)
 }
 
-/// Returns the phase with which a watch begins, and the revision after which its changes do.
+/// Returns the initial phase of a watch, and the revision after which its changes begin.
 async fn first_phase(
     api: &Api,
     options: &WatchOptions,
     frames: &mut Frames,
 ) -> Result<(Phase, Revision), ApiError> {
     let Some(from) = options.from else { return begin_initial_state(api, options, frames).await };
-    match api.registry.follow(options.interest.clone(), from, options.max_wait).await? {
+    match api.registry.watch(options.interest.clone(), from, options.max_wait).await? {
         Ok(feed) => Ok((Phase::Changes(ChangeStream::new(feed, from)), from)),
         Err(SubscribeError::Compacted { restart_from }) if options.restart => {
             frames.mark(&Mark::Compacted { restart_from });
             begin_initial_state(api, options, frames).await
         }
-        Err(why) => Err(ApiError::not_followed(why, from)),
+        Err(why) => Err(ApiError::of_subscription(why, from)),
     }
 }
 
@@ -412,15 +428,15 @@ async fn begin_initial_state(
     let revision = version.revision();
     // The subscription begins before the initial state is sent, so no change is lost, however long
     // the sending takes.
-    let feed = api.registry.follow(options.interest.clone(), revision, options.max_wait).await?;
-    let feed = feed.map_err(|why| ApiError::not_followed(why, revision))?;
-    may_stall!("a watch stood still before its initial state");
+    let feed = api.registry.watch(options.interest.clone(), revision, options.max_wait).await?;
+    let feed = feed.map_err(|why| ApiError::of_subscription(why, revision))?;
+    may_stall!("a watch stalled before its initial state");
     frames.mark(&Mark::InitialStateBegin(revision));
     let version = api.pinned_versions().keep(&version);
     Ok((Phase::Snapshot { version, revision, position: Box::default(), feed }, revision))
 }
 
-/// A writer for the initial state of a watch, which continues at `position`.
+/// A writer for a watch's initial state. It continues writing from `position`.
 struct InitialState<'a> {
     options: &'a WatchOptions,
     catalog: &'a Catalog,
@@ -433,7 +449,8 @@ impl<'a> InitialState<'a> {
     async fn write_chunk(&mut self) -> bool {
         let began = Instant::now();
         let mut timer = YieldTimer::within(Duration::MAX);
-        // A filter may match little. Then the token's other work gets its turn in between.
+        // A selective filter may take long to fill a chunk. The time bound lets the token's other
+        // work run between chunks.
         while self.frames.len() < limit!(CHUNK_BYTES) && began.elapsed() < CHUNK_TIME {
             let _ = timer.maybe_yield().await;
             let written = self.write_next_ring()
@@ -455,7 +472,7 @@ impl<'a> InitialState<'a> {
         self.options.interest.kinds.has(kind)
     }
 
-    /// Returns the app that is being written.
+    /// Returns the app whose objects are currently being written to the watch stream.
     fn app(&self) -> Option<(&'a AppName, &'a Arc<App>)> {
         self.catalog.app_entry(self.position.app.as_ref()?)
     }
@@ -488,7 +505,8 @@ impl<'a> InitialState<'a> {
         true
     }
 
-    /// Writes the app's ring; returns false if there is none or it is already written.
+    /// Writes the app's hash ring to the watch stream. Returns false if the app has no ring, if the
+    /// watch excludes rings, or if the ring has already been written.
     fn write_next_ring(&mut self) -> bool {
         if self.position.ring || !self.wants(Kind::Ring) {
             return false;
@@ -501,7 +519,8 @@ impl<'a> InitialState<'a> {
         true
     }
 
-    /// Writes the app's next instance and its shard; returns false if there is none.
+    /// Writes the app's next instance to the watch stream. If a shard represents that instance,
+    /// also writes the shard. Returns false if no instances are left.
     fn write_next_instance(&mut self) -> bool {
         if !self.wants(Kind::Instance) && !self.wants(Kind::Shard) {
             return false;
@@ -563,8 +582,8 @@ impl<'a> InitialState<'a> {
         true
     }
 
-    /// Writes the next holder or waiter of a lock or election; returns false if there is none. In
-    /// the initial state, locks and elections follow all apps.
+    /// Writes the next holder or waiter of a lock or election. Returns false if none are left. In
+    /// the initial state, locks and elections are written after all apps.
     fn write_next_lock_request(&mut self) -> bool {
         if !self.options.interest.kinds.intersects(Kinds::locks()) {
             return false;
@@ -632,8 +651,9 @@ impl<'a> InitialState<'a> {
         true
     }
 
-    /// Writes the next self-preservation alarm; returns false if there is none. In the initial
-    /// state, alarms follow locks and elections.
+    /// Writes the next self-preservation alarm (a warning that many instances have expired at
+    /// once). Returns false if no alarms are left. In the initial state, alarms are written after
+    /// locks and elections.
     fn write_next_alarm(&mut self) -> bool {
         let scopes = self.catalog.preserved_scopes_after(self.position.alarm.as_ref());
         let mut alarms = scopes.map(|(scope, self_preservation)| {
@@ -686,7 +706,9 @@ impl<'a> InitialState<'a> {
 }
 
 impl Work {
-    /// Counts the ids that are still to be sent, which may outlast the state that they are from.
+    /// Charges the caller's memory quota for the worker ids and shard ids that the watch has yet to
+    /// send. The ids come from a snapshot of the state, but may stay in memory after that snapshot
+    /// is dropped.
     fn claim(&mut self, budget: &Budget) -> Result<(), ApiError> {
         if self.claim.is_none() && self.workers.len() + self.shards.len() > limit!(INLINE_ITEMS_MAX)
         {
@@ -698,7 +720,8 @@ impl Work {
         Ok(())
     }
 
-    /// Moves to the next worker, or else to the next shard set; returns false if there is none.
+    /// Selects the next worker whose assignments are to be sent. If the current shard set has no
+    /// workers left, selects the next shard set instead. Returns false if no shard sets are left.
     fn advance(&mut self, options: &WatchOptions, catalog: &Catalog, app: &AppName) -> bool {
         self.claim = None;
         let set = self.set.as_ref().and_then(|name| catalog.shard_set(name));
@@ -714,11 +737,11 @@ impl Work {
         let mut sets = catalog.shard_sets();
         let next = sets.find(|(name, set)| set.record.config.workers == *app && wanted(name));
         let Some((name, set)) = next else { return false };
-        let asked_for = |worker: &&InstanceId| {
+        let is_requested = |worker: &&InstanceId| {
             options.interest.id.as_ref().is_none_or(|id| *id == worker.as_str())
         };
         let workers = set.table.workers().map(|(worker, _)| worker);
-        self.workers = workers.filter(asked_for).cloned().collect();
+        self.workers = workers.filter(is_requested).cloned().collect();
         self.set = Some(name.clone());
         true
     }
@@ -729,8 +752,8 @@ impl ChangeStream {
         self.changes.is_empty() && self.current.is_none()
     }
 
-    /// Writes the changes already received to `frames`, until none is left or `frames` holds
-    /// [`CHUNK_BYTES`].
+    /// Writes the already received changes to `frames`. Stops when no changes are left or the
+    /// buffer has reached [`CHUNK_BYTES`].
     async fn send(
         &mut self,
         api: &Api,
@@ -773,7 +796,8 @@ impl ChangeStream {
     }
 }
 
-/// Selects the matching events of a change, yielding regularly.
+/// Returns the events in `change` that match the watch's filters. Periodically yields to other
+/// tasks if the filters are expensive.
 async fn filter_change(change: Arc<Change>, options: Arc<WatchOptions>) -> FilteredChange {
     let mut timer = YieldTimer::within(Duration::MAX);
     let mut events = Vec::new();

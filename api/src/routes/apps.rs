@@ -1,4 +1,4 @@
-//! `/v1/apps`
+//! Handlers for `/v1/apps`.
 
 use std::collections::BTreeMap;
 
@@ -45,7 +45,7 @@ pub(super) fn routes() -> Routes {
     }
 }
 
-/// Finds the apps that have some names in any case, as DNS needs it.
+/// Looks up apps by name, ignoring case, as DNS requires.
 #[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/v1/app-lookup",
@@ -66,7 +66,7 @@ async fn look_up_apps(
     let catalog = &version.catalog;
     let mut names = BTreeMap::new();
     for name in params.app {
-        api.registry.budget.take_turn().await;
+        api.registry.budget.yield_to_others().await;
         let mut apps = catalog.case_variants(&name);
         apps.retain(|app| readable.covers(app.as_str()));
         let changed =
@@ -114,10 +114,10 @@ async fn list(
     api.run_in_background(async move { render(&page, &wanted) }).await?
 }
 
-/// The filter of a list of apps.
+/// The filter for listing apps.
 struct Wanted {
-    /// Lower-cased search text that the app's name must contain.
-    text: Option<String>,
+    /// The lower-cased search string that the app's name must contain.
+    search: Option<String>,
     /// The app must have an instance in one of these states.
     states: Option<Vec<State>>,
 }
@@ -125,18 +125,18 @@ struct Wanted {
 impl Wanted {
     fn new(search: Option<&str>, state: Option<&str>) -> Result<Self, Invalid> {
         let states = state.map(states).transpose()?;
-        Ok(Self { text: search.map(str::to_lowercase), states })
+        Ok(Self { search: search.map(str::to_lowercase), states })
     }
 
     fn is_all(&self) -> bool {
-        self.text.is_none() && self.states.is_none()
+        self.search.is_none() && self.states.is_none()
     }
 
     fn matches(&self, catalog: &Catalog, name: &AppName) -> bool {
-        let in_name = |text: &String| name.as_str().to_lowercase().contains(text);
+        let in_name = |search: &String| name.as_str().to_lowercase().contains(search);
         let counts = catalog.counts(name);
         let has_one = |states: &Vec<State>| states.iter().any(|one| counts[*one] > 0);
-        self.text.as_ref().is_none_or(in_name) && self.states.as_ref().is_none_or(has_one)
+        self.search.as_ref().is_none_or(in_name) && self.states.as_ref().is_none_or(has_one)
     }
 }
 
@@ -167,25 +167,25 @@ async fn read(
     App(name): App,
     Query((reading, poll)): Query<(ReadParams, PollParams)>,
 ) -> HandlerResult {
-    if let Some(poll) = Poll::asked(poll, reading)? {
-        let known = |version: &Version, index| app_changed(version, &name, index);
+    if let Some(poll) = Poll::from_params(poll, reading)? {
+        let last_change = |version: &Version, index| app_changed(version, &name, index);
         api.await_change(
             poll,
             in_app(&name, [Kind::App, Kind::Instance], None),
             changes_app,
-            known,
+            last_change,
         )
         .await?;
     }
     let version = api.read(&name, reading).await?;
     let app = version.catalog.app(&name).ok_or_else(|| Rejection::UnknownApp(name.clone()))?;
     let counts = version.catalog.counts(&name);
-    let own = app.record.revision;
-    let view = AppView::new(&name, &app.record.policy, Some(counts), own);
-    Ok(ApiResponse::json(&view).etag(own))
+    let revision = app.record.revision;
+    let view = AppView::new(&name, &app.record.policy, Some(counts), revision);
+    Ok(ApiResponse::json(&view).etag(revision))
 }
 
-/// Creates an app or replaces its policy. Fields that are left out get their default values.
+/// Creates an app or replaces its policy. Omitted fields get their default values.
 #[cfg_attr(feature = "openapi", utoipa::path(
     put,
     path = "/v1/apps/{app}",

@@ -1,5 +1,5 @@
-//! `/v1/shard-sets/{set}/shards` and `/workers`: assignments of shards to workers, and their
-//! release.
+//! Handlers for `/v1/shard-sets/{set}/shards` and `/v1/shard-sets/{set}/workers`. Clients use these
+//! routes to see which worker holds each shard, and to release shards.
 
 use roster_probes::limit;
 use roster_registry::catalog::{App, Catalog, ShardSet};
@@ -18,7 +18,7 @@ use roster_wire::query::{
 };
 
 use super::batch::propose_sequentially;
-use super::shard_sets::known;
+use super::shard_sets::find_shard_set;
 use crate::convert::assignment::released_view;
 use crate::error::{ApiError, Code};
 use crate::http::extract::{Content, Set, SetWorker};
@@ -77,7 +77,7 @@ async fn shards(
 }
 
 async fn render_shards(page: &Page, name: &ShardSetName, with_standbys: bool) -> HandlerResult {
-    let set = known(&page.version, name)?;
+    let set = find_shard_set(&page.version, name)?;
     if let Some(worker) = &page.listed.worker {
         is_worker(page.catalog(), set, worker)?;
     }
@@ -138,10 +138,12 @@ fn ids<'a>(
     Box::new(merged(live, deleted.cloned()))
 }
 
-/// Returns the sorted shard ids of the live instances in a set's apps, beginning after the id
-/// `after`. The ids of an app's shards share a prefix, so whole apps before `after` are skipped
-/// without visiting their instances. Instances that lack the metadata which the set requires are
-/// skipped one by one.
+/// Returns the ids of the shards in `set` that represent registered instances, in ascending order.
+/// If `after` is given, returns only ids greater than `after`.
+///
+/// All shard ids of one app share a prefix. If that prefix shows that all of the ids precede
+/// `after`, the app is skipped without visiting its instances. If the set selects instances by
+/// metadata, each instance is checked individually.
 fn live<'a>(
     catalog: &'a Catalog,
     set: &'a ShardSet,
@@ -174,7 +176,8 @@ fn live<'a>(
     })
 }
 
-/// Returns the existing apps whose instances are shards of a set.
+/// Returns the existing apps that a shard set covers. The set creates its shards from the instances
+/// of these apps.
 fn covered<'a>(catalog: &'a Catalog, set: &ShardSet) -> Vec<(&'a AppName, &'a App)> {
     let config = &set.record.config;
     match &config.apps {
@@ -191,7 +194,8 @@ fn covered<'a>(catalog: &'a Catalog, set: &ShardSet) -> Vec<(&'a AppName, &'a Ap
     }
 }
 
-/// Returns the common prefix of the ids of an app's shards; `None` if the app has no instances.
+/// Returns the prefix that all shard ids in this app start with. Returns `None` if the app has no
+/// instances.
 fn shard_prefix(name: &AppName, app: &App) -> Option<String> {
     let first = app.instances.keys().next()?;
     let mut shard = InstanceKey::new(name.clone(), first.clone()).shard_id();
@@ -234,7 +238,7 @@ async fn standbys(
     Ok(standbys)
 }
 
-/// Lists the workers of a set with the number of their shards.
+/// Lists the workers in a shard set, with the number of shards that each one holds.
 #[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/v1/shard-sets/{set}/workers",
@@ -258,7 +262,7 @@ async fn workers(
 }
 
 fn render_workers(page: &Page, name: &ShardSetName) -> HandlerResult {
-    let set = known(&page.version, name)?;
+    let set = find_shard_set(&page.version, name)?;
     let after = page.after(InstanceId::new)?;
     let ids = set.table.workers().map(|(id, _)| id);
     let ids = ids.filter(|id| after.as_ref().is_none_or(|after| *id > after));
@@ -296,15 +300,16 @@ async fn worker(
     SetWorker { set: name, worker }: SetWorker,
     Query((reading, poll, params)): Query<(ReadParams, PollParams, IncarnationParams)>,
 ) -> HandlerResult {
-    let poll = Poll::asked(poll, reading)?;
+    let poll = Poll::from_params(poll, reading)?;
     let incarnation = params.incarnation;
     if let Some(poll) = poll {
         let version = api.read(&name, reading).await?;
-        let set = known(&version, &name)?;
+        let set = find_shard_set(&version, &name)?;
         is_current(&version.catalog, set, &worker, incarnation)?;
         let app = set.record.config.workers.clone();
-        // The epoch does not show that a worker out of service was replaced since by another such.
-        let known = |version: &Version, index| {
+        // The epoch does not change when an out-of-service worker is replaced by another
+        // out-of-service worker, so check the incarnation as well.
+        let last_change = |version: &Version, index| {
             let is_replaced = is_current(&version.catalog, set, &worker, incarnation).is_err();
             is_replaced
                 .then_some(Revision(u64::MAX))
@@ -312,10 +317,10 @@ async fn worker(
         };
         let matters = |event: &_| changes_worker(event, &name);
         let interest = in_app(&app, [Kind::Worker, Kind::Instance], Some(worker.as_str()));
-        api.await_change(poll, interest, matters, known).await?;
+        api.await_change(poll, interest, matters, last_change).await?;
     }
     let version = api.read(&name, reading).await?;
-    let set = known(&version, &name)?;
+    let set = find_shard_set(&version, &name)?;
     is_current(&version.catalog, set, &worker, incarnation)?;
     is_worker(&version.catalog, set, &worker)?;
     Ok(ApiResponse::json(&WorkerView::new(&worker, &set.table, &version.catalog)))
@@ -327,7 +332,7 @@ fn is_worker(catalog: &Catalog, set: &ShardSet, id: &InstanceId) -> Result<(), A
         (Some(_), _) => Ok(()),
         (None, None) => Err(Rejection::UnknownInstance { app: key.app, id: key.id }.into()),
         (None, Some(_)) => {
-            let why = "a persistent instance is no worker; register it with a TTL";
+            let why = "a persistent instance cannot be a worker; register it with a TTL";
             Err(ApiError::new(Code::UnknownInstance, why))
         }
     }
@@ -343,7 +348,7 @@ fn is_current(
 ) -> Result<(), ApiError> {
     let key = InstanceKey::new(set.record.config.workers.clone(), id.clone());
     match (catalog.instance(&key), incarnation) {
-        (Some(live), Some(asked)) if live.incarnation != asked => {
+        (Some(live), Some(expected)) if live.incarnation != expected => {
             // Restoring a backup gives every instance a new incarnation, so here the mismatch does
             // not mean that another process took over. `stale-incarnation` would make the worker
             // stop. Return `unknown-instance` instead, which makes it register again.
@@ -413,7 +418,7 @@ async fn release_by_operator(
 async fn release(api: &Api, set: ShardSetName, by: ReleasedBy, body: ReleaseBody) -> HandlerResult {
     let count = body.shards.len();
     if count > RELEASES_MAX {
-        let detail = format!("{count} shards are over the limit of {RELEASES_MAX}");
+        let detail = format!("the request has {count} shards; the limit is {RELEASES_MAX}");
         return Err(ApiError::too_large(detail));
     }
     let (shards, tokens): (Vec<_>, Vec<_>) =

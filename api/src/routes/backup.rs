@@ -1,4 +1,4 @@
-//! `GET /v1/backup`
+//! Handler for `GET /v1/backup`.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -25,17 +25,17 @@ use crate::openapi::rejections::{READ, Rejected};
 /// a slow client.
 const PIECES_AHEAD: usize = 8;
 
-/// The ratio of a backup's duration to its CPU time. The backup thread sleeps between writes to
-/// keep this ratio, which limits the thread to 17 % of one core.
+/// The ratio of a backup's wall-clock time to its CPU time. The backup thread sleeps between writes
+/// to maintain this ratio, which limits the thread to 17 % of one core.
 const SLOWDOWN: u32 = 6;
 
 /// The niceness of the thread that writes a backup. Requests get the CPU first, and the backup gets
 /// about a tenth of a contended core.
 const NICE: i32 = 10;
 
-/// The maximum time by which a throttled backup may fall behind its schedule and still catch up by
-/// sleeping less. Without this limit, a backup that had waited long for a slow client would then
-/// run unthrottled.
+/// The maximum delay that a throttled backup tries to make up for. A backup that is behind schedule
+/// catches up by sleeping less. Without this limit, a long delay caused by a slow client would let
+/// the backup run unthrottled afterwards.
 const CATCH_UP_MAX: Duration = Duration::from_millis(500);
 
 pub(super) fn routes() -> Routes {
@@ -47,8 +47,8 @@ pub(super) fn routes() -> Routes {
 /// Returns a backup: the whole state as one file, from which `roster serve --restore` creates a new
 /// cluster. It contains digests of the tokens, but no secrets.
 ///
-/// A node sends one backup at a time. Ask a follower, so that the leader has no extra load. `roster
-/// backup` does so, and also checks the file.
+/// A node sends one backup at a time. Request it from a follower to avoid extra load on the leader.
+/// `roster backup` does this, and also verifies the file.
 #[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/v1/backup",
@@ -58,7 +58,7 @@ pub(super) fn routes() -> Routes {
     responses(
         (
             status = 200,
-            description = "The file. It ends with a checksum of all bytes before.",
+            description = "The backup file. It ends with a checksum of all preceding bytes.",
             body = String,
             content_type = "application/octet-stream",
         ),
@@ -92,8 +92,8 @@ async fn read(api: Api, Query(reading): Query<ReadParams>) -> HandlerResult {
     Ok(ApiResponse::file(Body::from_stream(pieces)).at(revision))
 }
 
-/// Passes on the pieces that this thread encodes, and sleeps before each to limit the thread's CPU
-/// use, see [`SLOWDOWN`]. Returns false if the client has gone.
+/// Forwards the encoded pieces of a backup to the client, and sleeps before each one to limit this
+/// thread's CPU use (see [`SLOWDOWN`]). Returns false if the client has disconnected.
 async fn pace(mut pieces: mpsc::Receiver<Bytes>, client: &mpsc::Sender<Bytes>) -> bool {
     let mut used_before = Duration::ZERO;
     let mut due = Instant::now();

@@ -30,7 +30,7 @@ use {
 /// possible idempotency key.
 const OVERHEAD_BYTES: usize = 4 * 1024;
 
-/// Memory of an item with its result, without its names, in bytes.
+/// Estimated memory of one batch item and its result, excluding names, in bytes.
 const RESULT_BYTES: usize = 512;
 
 pub(super) fn routes() -> Routes {
@@ -118,9 +118,11 @@ fn key_of(item: &BatchItem) -> &InstanceKey {
     }
 }
 
-/// Divides items into log entries of limited size. No entry has the same instance twice: the
-/// revision of the entry becomes the `incarnation` that identifies a registration, so two
-/// registrations in one entry could not be told apart.
+/// Splits the items into log entries of limited size.
+///
+/// An instance appears at most once per entry. A registration is identified by its incarnation,
+/// which is the revision of its log entry. Two registrations of one instance in the same entry
+/// would therefore be indistinguishable.
 fn entries(items: Vec<BatchItem>, request: Option<Request>) -> Vec<(usize, Batch)> {
     let mut entries: Vec<Vec<BatchItem>> = Vec::new();
     let mut keys = HashSet::new();
@@ -151,11 +153,12 @@ fn entries(items: Vec<BatchItem>, request: Option<Request>) -> Vec<(usize, Batch
 /// The result of one item of a request, with the revision of the log entry that contained the item.
 type ItemResult<T> = Result<(Revision, T), ItemFailed>;
 
-/// Proposes the commands of one request one after the other. Each command is paired with its number
-/// of items. Returns the last revision and the result of each item.
+/// Proposes a request's commands one after the other. Each command comes with the number of batch
+/// items that it contains. Returns the last revision and the result of each item.
 ///
-/// If the first command fails, the whole request fails. If a later one fails, the earlier ones have
-/// already taken effect, so the request succeeds and all remaining items get that error.
+/// If the first command fails, the whole request fails. If a later command fails, the earlier
+/// commands have already taken effect. The request then succeeds, and the error is reported as the
+/// result of each remaining item.
 pub(super) async fn propose_sequentially<T>(
     api: &Api,
     commands: Vec<(usize, impl Operation<Reply = Vec<T>>)>,

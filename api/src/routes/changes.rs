@@ -69,7 +69,7 @@ async fn changes(
 ) -> HandlerResult {
     let interest = api.registry.narrowed(event_filter(events)?)?;
     let index = params.index.ok_or_else(|| {
-        Invalid::new("index", "is missing: give the revision after which the changes are wanted")
+        Invalid::new("index", "is missing; specify the revision after which to list changes")
     })?;
     let wait = params.wait.map(scalar::wait).transpose()?.unwrap_or_default();
     let subscribe = |_| {
@@ -89,7 +89,7 @@ async fn changes(
     let (changed, revision) = api.while_lease_held(reading.consistency, collecting).await?;
     // The caller's token may have been revoked during the wait.
     api.registry.authorize(Subject::from(&interest))?;
-    subscription.into_iter().for_each(|it| it.responded(revision));
+    subscription.into_iter().for_each(|it| it.finish_at(revision));
     let view = ChangesView { revision, changed };
     Ok(ApiResponse::json(&view).at(revision))
 }
@@ -103,8 +103,8 @@ async fn collect(
 ) -> Result<(BTreeSet<Changed>, Revision), ApiError> {
     let deadline = Instant::now() + wait;
     let give_up_at = deadline + LAG_MAX;
-    let followed = api.registry.follow(interest.clone(), after, wait).await?;
-    let mut feed = followed.map_err(|why| ApiError::not_followed(why, after))?;
+    let subscribed = api.registry.watch(interest.clone(), after, wait).await?;
+    let mut feed = subscribed.map_err(|why| ApiError::of_subscription(why, after))?;
     let mut changed = BTreeSet::new();
     let mut claims = Vec::new();
     let mut revision = after;

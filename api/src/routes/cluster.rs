@@ -1,4 +1,4 @@
-//! The status of the cluster and of this node, and health checks.
+//! Handlers for the status of the cluster and of this node, and for health checks.
 
 use std::fmt::Write as _;
 use std::sync::Arc;
@@ -99,22 +99,25 @@ async fn samples(api: Api, _: Query<()>) -> HandlerResult {
     Ok(ApiResponse::json(&SamplesView { samples }).read(Consistency::Stale))
 }
 
-/// Raises the cluster's level (the version of its commands and records) to the highest one that
-/// this binary supports. Upgrade all nodes first: older binaries cannot be members afterwards.
+/// Raises the cluster version to the highest version that the nodes support. The cluster version
+/// determines the format of commands and records.
+///
+/// Upgrade the binary on all nodes first. Afterwards, nodes with older binaries cannot be members
+/// of the cluster.
 #[cfg_attr(feature = "openapi", utoipa::path(
     post,
     path = "/v1/cluster/upgrade",
     operation_id = "upgradeCluster",
     tag = "cluster",
     responses(
-        (status = 200, description = "The cluster has this level.", body = UpgradedView),
+        (status = 200, description = "The cluster version that is now in effect.", body = UpgradedView),
         Rejected::<{ WRITE | NEEDS_UPGRADE }>,
     ),
 ))]
 async fn upgrade(api: Api, _: Query<()>) -> HandlerResult {
     api.registry.check_grants(|grants| grants.require_for_all(Level::Admin))?;
     let status = api.current_cluster().await?;
-    // This node may itself be among those that are not upgraded yet.
+    // This node itself may not be upgraded yet, so consider the versions of all nodes.
     let responses = status.nodes.iter().filter_map(|node| node.response.as_ref());
     let cluster_version = responses
         .map(|response| response.cluster_version)
@@ -123,7 +126,8 @@ async fn upgrade(api: Api, _: Query<()>) -> HandlerResult {
         status.nodes.iter().filter_map(|node| outdated(node, cluster_version)).collect();
     if !outdated.is_empty() {
         let detail = format!(
-            "the cluster stays at level {}, because {}; start a version of level {cluster_version} there",
+            "the cluster version stays at {} because {}; every node must run a binary that supports \
+             cluster version {cluster_version}",
             status.cluster_version,
             outdated.join(" and "),
         );
@@ -133,13 +137,14 @@ async fn upgrade(api: Api, _: Query<()>) -> HandlerResult {
     Ok(ApiResponse::json(&UpgradedView { cluster_version, revision }).at(revision))
 }
 
-/// Returns why `node` blocks an upgrade of the cluster to `cluster_version`, or `None` if it supports that.
+/// Returns the reason why `node` blocks an upgrade to `cluster_version`, or `None` if the node
+/// supports that version.
 fn outdated(node: &ClusterNode, cluster_version: u32) -> Option<String> {
     let ClusterNode { id, response, .. } = node;
     match response {
-        None => Some(format!("node {id} does not answer")),
+        None => Some(format!("node {id} does not respond")),
         Some(response) if response.cluster_version < cluster_version => Some(format!(
-            "node {id} runs version {} of level {}",
+            "node {id} runs Roster {} (cluster version {})",
             response.version, response.cluster_version
         )),
         Some(_) => None,
@@ -187,7 +192,7 @@ async fn diagnostics(api: Api, _: Query<()>) -> HandlerResult {
     Ok(ApiResponse::json(&DiagnosticsView { time: Moment(wall_ms()), settings, log }))
 }
 
-/// Liveness check: answers as long as the process runs.
+/// Liveness check: succeeds as long as the process is running.
 #[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/livez",
@@ -238,7 +243,7 @@ async fn readyz(
     }
     if caller.is_err() {
         let reasons = status.checks.iter_mut().filter_map(|check| check.result.as_mut().err());
-        reasons.for_each(|reason| "the reason is shown only with a token".clone_into(reason));
+        reasons.for_each(|reason| "send a valid token to see the reason".clone_into(reason));
     }
     let listing = listing(&status.checks);
     match (status.is_ready(), verbose) {

@@ -1,4 +1,4 @@
-//! `/v1/apps/{app}/documents`
+//! Handlers for `/v1/apps/{app}/documents`.
 
 use roster_registry::catalog::Document;
 use roster_registry::command::{DeleteDocument, Put, PutDocument, Rejection};
@@ -59,13 +59,19 @@ async fn list(
     Query((reading, poll, paging)): Query<(ReadParams, PollParams, PageParams)>,
 ) -> HandlerResult {
     let paging = Paging::new(paging)?;
-    let poll = Poll::asked(poll, reading)?;
+    let poll = Poll::from_params(poll, reading)?;
     if let Some(poll) = poll {
         paging.require_first_page()?;
-        let known = |version: &Version, _| Some(version.catalog.app(&name)?.documents_changed());
+        let last_change =
+            |version: &Version, _| Some(version.catalog.app(&name)?.documents_changed());
         let matters = |event: &Event| changes_list(event, &Wanted::default());
-        api.await_change(poll, in_app(&name, [Kind::App, Kind::Document], None), matters, known)
-            .await?;
+        api.await_change(
+            poll,
+            in_app(&name, [Kind::App, Kind::Document], None),
+            matters,
+            last_change,
+        )
+        .await?;
     }
     let page = api.page(ListId::new("documents", Some(name.clone())), reading, paging).await?;
     let after = page.after(DocumentName::new)?;
@@ -98,23 +104,23 @@ async fn read(
     key: DocumentKey,
     Query((reading, poll)): Query<(ReadParams, PollParams)>,
 ) -> HandlerResult {
-    if let Some(poll) = Poll::asked(poll, reading)? {
+    if let Some(poll) = Poll::from_params(poll, reading)? {
         let DocumentKey { app, name } = &key;
-        let known = |version: &Version, index| document_changed(version, app, name, index);
+        let last_change = |version: &Version, index| document_changed(version, app, name, index);
         let interest = in_app(app, [Kind::Document], Some(name.as_str()));
-        api.await_change(poll, interest, |_| true, known).await?;
+        api.await_change(poll, interest, |_| true, last_change).await?;
     }
     let version = api.read(&key, reading).await?;
-    let document = known(&version, &key)?;
+    let document = find_document(&version, &key)?;
     let view = DocumentView::new(&key.app, &key.name, document);
     Ok(ApiResponse::json(&view).etag(document.revision))
 }
 
-fn known<'a>(version: &'a Version, key: &DocumentKey) -> Result<&'a Document, Rejection> {
+fn find_document<'a>(version: &'a Version, key: &DocumentKey) -> Result<&'a Document, Rejection> {
     let DocumentKey { app, name } = key;
-    let known = version.catalog.app(app).ok_or_else(|| Rejection::UnknownApp(app.clone()))?;
+    let entry = version.catalog.app(app).ok_or_else(|| Rejection::UnknownApp(app.clone()))?;
     let unknown = || Rejection::UnknownDocument { app: app.clone(), name: name.clone() };
-    known.documents.get(name).map(|document| &**document).ok_or_else(unknown)
+    entry.documents.get(name).map(|document| &**document).ok_or_else(unknown)
 }
 
 /// Creates or replaces a document.
@@ -153,7 +159,7 @@ async fn put(
 ) -> HandlerResult {
     let create_app = creation.create_app.unwrap_or(true);
     let by = author(params, api.registry.caller_name(), origin)?;
-    let value = DocumentBody::of(&content)?.into_text().into();
+    let value = DocumentBody::of(&content)?.into_string().into();
     let DocumentKey { app, name } = key.clone();
     let command = PutDocument { app, name, value, by, create_app, condition };
     let (revision, Put { created }) = api.propose(command).await?;
@@ -190,9 +196,10 @@ async fn delete(
     Ok(ApiResponse::json(&view).at(revision))
 }
 
-/// Returns the author of a change for the history: the name of the caller's token, followed by the
-/// value of `?by=`. Without a token, the author is the value of `?by=` or, if that is missing too,
-/// the caller's address.
+/// Returns the author to record for a change in the event history.
+///
+/// The author is the caller's token name, followed by the value of `?by=`, if any. If the caller
+/// has no token, only `?by=` is used. If both are missing, the author is the caller's address.
 fn author(
     params: AuthorParams,
     token: Option<TokenName>,

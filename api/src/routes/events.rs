@@ -29,14 +29,15 @@ use {
     roster_wire::event::EventList,
 };
 
-/// Size of one read of the history, see [`HistoryQuery::count`].
+/// Number of changes to read from the history at a time. See [`HistoryQuery::count`].
 const STEP: usize = 256;
 
 /// Time after which the search of the history stops and returns a partly filled page. Without this
 /// limit, a search for rare events could take very long.
 const PAGE_TIME: Duration = Duration::from_secs(1);
 
-/// Size in bytes at which a page is full, however few events it has.
+/// Maximum size of a page in bytes. A page ends at this size even if it has fewer events than the
+/// limit.
 const PAGE_BYTES: usize = 8 << 20;
 
 pub(super) fn routes() -> Routes {
@@ -78,17 +79,17 @@ async fn events(
     let newest = version.revision();
     let began_after = version.catalog.clock().began_after;
     let here = api.clone();
-    let asked = EventsRequest { interest, by, reasons, newest_first, since, until, paging };
-    let read = async move { read(&here, asked, began_after, newest).await };
+    let request = EventsRequest { interest, by, reasons, newest_first, since, until, paging };
+    let read = async move { read(&here, request, began_after, newest).await };
     Ok(ApiResponse::json_body(api.run_in_background(read).await??))
 }
 
-/// The parameters of the request.
+/// The parsed parameters of `GET /v1/events`.
 struct EventsRequest {
     interest: EventFilter,
-    /// Only changes made with this token.
+    /// Selects only changes made with this token.
     by: Option<TokenName>,
-    /// Only events with these reasons; all if empty.
+    /// Selects only events with one of these reasons, or all events if empty.
     reasons: Vec<&'static str>,
     newest_first: bool,
     since: Option<Bound>,
@@ -96,14 +97,14 @@ struct EventsRequest {
     paging: Paging,
 }
 
-/// Reads one page and renders the response's body.
+/// Reads one page of events from the history, and renders the page as a response body.
 async fn read(
     api: &Api,
-    asked: EventsRequest,
+    request: EventsRequest,
     began_after: Revision,
     newest: Revision,
 ) -> Result<Body, ApiError> {
-    let EventsRequest { interest, by, reasons, newest_first, since, until, paging } = asked;
+    let EventsRequest { interest, by, reasons, newest_first, since, until, paging } = request;
     let kinds = interest.kinds;
     let after = match since {
         None => began_after,
@@ -128,18 +129,18 @@ async fn read(
         view: HistoryView::default(),
     };
     if let Some(cursor) = paging.cursor() {
-        page.go_on(cursor)?;
+        page.resume_at(cursor)?;
     }
     let next = page.fill(api).await?;
     let covered = api.registry.covered_ranges(kinds).await;
-    let next_cursor = next.map(|next| next.text(newest_first));
+    let next_cursor = next.map(|next| next.encode(newest_first));
     let body = page.view.body(next_cursor, &covered, Revision(began_after.0 + 1));
     Ok(body.into())
 }
 
-/// The position of a cursor: the revision of the next event, and its index among the events of that
-/// revision. Events that clients never see are not counted, so the index is the same in memory, on
-/// disk and on every node.
+/// A cursor position in the event history. It consists of the next event's revision and that
+/// event's index within the revision. The index does not count internal events, so it is the same
+/// in memory, on disk and on every node.
 #[derive(Clone, Copy)]
 struct Next {
     revision: Revision,
@@ -147,7 +148,7 @@ struct Next {
 }
 
 impl Next {
-    fn text(self, newest_first: bool) -> String {
+    fn encode(self, newest_first: bool) -> String {
         let order = if newest_first { "d" } else { "a" };
         URL_SAFE_NO_PAD.encode(format!("{order}/{}/{}", self.revision, self.ordinal))
     }
@@ -175,9 +176,9 @@ struct Page {
 }
 
 impl Page {
-    fn go_on(&mut self, cursor: &str) -> Result<(), Invalid> {
+    fn resume_at(&mut self, cursor: &str) -> Result<(), Invalid> {
         let next = Next::read(cursor, self.query.newest_first).ok_or_else(|| {
-            Invalid::new("cursor", "is not one that Roster gave for this order of events")
+            Invalid::new("cursor", "is not a cursor returned by Roster for this sort order")
         })?;
         let revision = next.revision;
         if self.query.newest_first {
@@ -220,8 +221,9 @@ impl Page {
         }
     }
 
-    /// Adds the events in `step` that match the request to this page. If the page has no room for
-    /// one, returns that event's position, where the next page starts.
+    /// Adds the matching events from `step`, a batch read from the history, to this page. If the
+    /// page fills up, returns the cursor position of the first event that did not fit. The next
+    /// page starts at that position.
     fn take(&mut self, step: &HistoryPage) -> Option<Next> {
         let by = &self.by;
         let is_wanted = |change: &&Arc<Change>| by.is_none() || change.by == *by;
@@ -257,7 +259,7 @@ impl Page {
     }
 }
 
-/// A revision or a time, in `since` or `until`.
+/// The value of the `since` or `until` parameter: a revision or a time.
 #[derive(Clone, Copy)]
 enum Bound {
     Revision(Revision),
@@ -281,7 +283,8 @@ fn interest(
     let mut interest = event_filter(events)?;
     let is_alone = [Kind::Token, Kind::Audit].map(Kinds::from).contains(&interest.kinds);
     if interest.kinds.intersects(Kinds::administrative()) && !is_alone {
-        let why = "must be token alone or audit alone, since each has a history of its own";
+        let why = "must not combine \"token\" or \"audit\" with any other kind, because these two \
+                   kinds are each stored in a separate history";
         return Err(Invalid::new("kind", why));
     }
     let Some(id) = instance else { return Ok(interest) };
@@ -289,19 +292,18 @@ fn interest(
     let of_instances = [Kind::Instance, Kind::Shard].into_iter();
     interest.kinds = of_instances.filter(|kind| interest.kinds.has(*kind)).collect::<Kinds>();
     if interest.kinds.is_empty() {
-        let why =
-            "must be instance or shard with instance=, since other events have no instance id";
+        let why = "must be instance or shard when instance= is given, since other events have no instance id";
         return Err(Invalid::new("kind", why));
     }
     Ok(interest)
 }
 
-fn reasons(given: &[String]) -> Result<Vec<&'static str>, Invalid> {
-    let known = |word: &str| {
-        Reason::CODES.into_iter().find(|known| *known == word).ok_or_else(|| {
-            let known = Reason::CODES.join(", ");
-            Invalid::new("reason", format!("{word:?} is not known; there are {known}"))
+fn reasons(params: &[String]) -> Result<Vec<&'static str>, Invalid> {
+    let parse = |word: &str| {
+        Reason::CODES.into_iter().find(|code| *code == word).ok_or_else(|| {
+            let valid = Reason::CODES.join(", ");
+            Invalid::new("reason", format!("{word:?} is not known; valid values are {valid}"))
         })
     };
-    given.iter().flat_map(|words| words.split(',')).map(known).collect()
+    params.iter().flat_map(|words| words.split(',')).map(parse).collect()
 }

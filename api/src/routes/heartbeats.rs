@@ -1,4 +1,4 @@
-//! Heartbeats for an instance or for a session.
+//! Handlers for instance and session heartbeats.
 
 use roster_registry::access::Level;
 use roster_registry::command::Condition;
@@ -52,7 +52,7 @@ pub(super) fn routes() -> Routes {
     responses(
         (
             status = 200,
-            description = "The session was renewed; or the instance, registered by another request meanwhile, was updated.",
+            description = "The session was renewed. If another request registered the instance concurrently, the instance was updated instead.",
             body = RenewedOrRegistered,
         ),
         (
@@ -90,7 +90,7 @@ async fn one(
             let how = RegisterHow { create_app, takeover: false, condition: Condition::Any };
             instances::propose(&api, key, record, how).await
         }
-        _ => responded(&api, Some(&key), renewal),
+        _ => render_renewal(&api, Some(&key), renewal),
     }
 }
 
@@ -102,7 +102,8 @@ async fn observe(api: &Api, key: InstanceKey, incarnation: Option<Incarnation>) 
     let version = api.registry.newest();
     if let Some(live) = version.catalog.instance(&key) {
         if version.catalog.session(live.session).is_some_and(|session| !session.is_private()) {
-            let why = "cannot be used for an instance on a shared session, which may hold locks";
+            let why = "cannot be used for an instance on a shared session, because the heartbeat \
+                       would also renew any locks that the session holds";
             return Err(Invalid::new("observed", why).into());
         }
         if let Some(other) = api.at_same_address(&key, &Address::of(&live.profile)).await? {
@@ -133,11 +134,12 @@ async fn session(api: Api, Session(session): Session, _: Query<()>) -> HandlerRe
 /// Sends a heartbeat to the leader and renders the response. Never registers a missing instance.
 async fn renew(api: &Api, heartbeat: Heartbeat) -> HandlerResult {
     let key = heartbeat.target.instance().cloned();
-    responded(api, key.as_ref(), api.registry.heartbeat(heartbeat).await?)
+    render_renewal(api, key.as_ref(), api.registry.heartbeat(heartbeat).await?)
 }
 
-/// Renders the response to a heartbeat of an instance, or of a session if `key` is `None`.
-fn responded(api: &Api, key: Option<&InstanceKey>, renewal: Renewal) -> HandlerResult {
+/// Renders the response to a heartbeat. `key` identifies the instance, and is `None` for a session
+/// heartbeat.
+fn render_renewal(api: &Api, key: Option<&InstanceKey>, renewal: Renewal) -> HandlerResult {
     let Renewal { revision, result } = renewal;
     let newest = api.registry.newest();
     match (result, key) {

@@ -1,4 +1,5 @@
-//! `/v1/hosts`. A host has instances of any apps, so its routes need grants for all names.
+//! Handlers for `/v1/hosts`. A host can run instances of any app, so these routes require a
+//! wildcard grant such as `read *`.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -62,7 +63,7 @@ async fn list(
         let mut timer = YieldTimer::within(Duration::MAX);
         let mut hosts = Vec::new();
         for name in names {
-            // It cannot fail, since this timer has no time limit.
+            // `maybe_yield` cannot fail here, since this timer has no timeout.
             drop(timer.maybe_yield().await);
             hosts.push(HostLine::new(page.catalog(), name));
         }
@@ -90,10 +91,11 @@ async fn read(api: Api, Host(host): Host, Query(reading): Query<ReadParams>) -> 
     api.run_in_background(response).await
 }
 
-/// Drains all instances on a host, and those that register there until it is resumed.
+/// Drains all instances on a host, including any that register there later, until the host is
+/// resumed.
 ///
-/// The drain outlasts the host's agents, and so a reboot. With `wait`, the response comes when every
-/// subscriber of the host's apps has the change.
+/// The drain persists when the host's agents stop, so it survives a reboot. With `wait`, the
+/// response is delayed until every subscriber of the host's apps has received the change.
 #[cfg_attr(feature = "openapi", utoipa::path(
     put,
     path = "/v1/hosts/{host}/drain",
@@ -114,7 +116,7 @@ async fn drain(
     content: Content,
 ) -> HandlerResult {
     let reason = reason(content.json_or_default::<HostDrainBody>()?.reason.unwrap_or_default())?;
-    let drain = Drain::asked(&api, params)?;
+    let drain = Drain::from_params(&api, params)?;
     let (revision, ()) = api.propose(DrainHost { host: host.clone(), reason }).await?;
     let mut view = HostChanged { host: host.to_string(), revision, drain: None };
     if let Some(drain) = drain {
@@ -126,7 +128,7 @@ async fn drain(
     Ok(ApiResponse::json(&view).at(revision))
 }
 
-/// Ends the drain of a host. Instances that have an override of their own keep it.
+/// Ends the drain of a host. Overrides of individual instances remain in effect.
 #[cfg_attr(feature = "openapi", utoipa::path(
     delete,
     path = "/v1/hosts/{host}/drain",

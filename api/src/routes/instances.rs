@@ -1,4 +1,4 @@
-//! `/v1/apps/{app}/instances` and `/v1/instances`
+//! Handlers for `/v1/apps/{app}/instances` and `/v1/instances`.
 
 use std::sync::Arc;
 
@@ -28,7 +28,7 @@ use crate::reads::drain::Drain;
 use crate::reads::filter::Wanted;
 use crate::reads::lists::{ListId, Matches, Page, Paging, cursor_of_key, list_body};
 use crate::reads::long_poll::{Poll, in_app, instance_changed, members_changed};
-use crate::reads::shared_responses::{Compression, Question};
+use crate::reads::shared_responses::{Compression, ListRequest};
 use crate::registry::{Consistency, LastHeartbeat};
 use crate::route::{Routes, routes};
 use crate::state::Api;
@@ -58,13 +58,13 @@ pub(super) fn routes() -> Routes {
 
 /// Registers an instance, or updates it.
 ///
-/// Without `session`, a live instance is updated in place and keeps its session, and a new instance
-/// gets a private session that ends with it.
+/// If the request has no `session`, an existing instance is updated in place and keeps its session.
+/// A new instance gets a private session, which ends when the instance is removed.
 ///
-/// With another `session` or with `takeover=true`, a live instance is replaced: its registration
-/// ends, and a new one begins with a new incarnation number. A process that starts should replace
-/// the instance in this way. Otherwise two processes with the same id could keep overwriting each
-/// other's record without noticing.
+/// If the request has `takeover=true` or a different `session`, an existing instance is replaced.
+/// The old registration ends, and a new one begins with a new incarnation number. A process should
+/// register this way at startup. Otherwise two processes with the same id could keep overwriting
+/// each other's record without noticing.
 #[cfg_attr(feature = "openapi", utoipa::path(
     put,
     path = "/v1/apps/{app}/instances/{id}",
@@ -144,10 +144,10 @@ async fn read(
     Key(key): Key,
     Query((reading, poll)): Query<(ReadParams, PollParams)>,
 ) -> HandlerResult {
-    if let Some(poll) = Poll::asked(poll, reading)? {
-        let known = |version: &Version, index| instance_changed(version, &key, index);
+    if let Some(poll) = Poll::from_params(poll, reading)? {
+        let last_change = |version: &Version, index| instance_changed(version, &key, index);
         let interest = in_app(&key.app, [Kind::Instance], Some(key.id.as_str()));
-        api.await_change(poll, interest, |_| true, known).await?;
+        api.await_change(poll, interest, |_| true, last_change).await?;
     }
     let version = api.read(&key, reading).await?;
     let instance = live(&version.catalog, &key)?;
@@ -165,9 +165,9 @@ async fn read(
 
 fn live<'a>(catalog: &'a Catalog, key: &InstanceKey) -> Result<&'a Arc<Instance>, Rejection> {
     let InstanceKey { app, id } = key;
-    let known = catalog.app(app).ok_or_else(|| Rejection::UnknownApp(app.clone()))?;
+    let entry = catalog.app(app).ok_or_else(|| Rejection::UnknownApp(app.clone()))?;
     let unknown = || Rejection::UnknownInstance { app: app.clone(), id: id.clone() };
-    known.instances.get(id).ok_or_else(unknown)
+    entry.instances.get(id).ok_or_else(unknown)
 }
 
 /// Asks the leader for the last heartbeat of each instance. The results are in the same order.
@@ -179,7 +179,8 @@ async fn fetch_last_heartbeats(
     api.registry.last_heard(sessions).await.map_err(ApiError::of_read)
 }
 
-/// Changes metadata, tags, weight or payload by a JSON merge patch. Does not count as a heartbeat.
+/// Updates an instance's metadata, tags, weight or payload with a JSON merge patch. Does not count
+/// as a heartbeat.
 #[cfg_attr(feature = "openapi", utoipa::path(
     patch,
     path = "/v1/apps/{app}/instances/{id}",
@@ -216,9 +217,11 @@ async fn patch(
 
 /// Sets the health of an instance, or drains it. Does not count as a heartbeat.
 ///
-/// Only a change is written, so a health check may report every result. The health ends with the
-/// instance's incarnation, and needs only the grant `join`. With `wait`, the response comes when every
-/// subscriber of the app has the change.
+/// Nothing is written if the health is unchanged, so it is fine to call this after every health
+/// check. The health is reset when a new registration replaces the instance (a new incarnation).
+///
+/// The caller needs only the `join` grant. With `wait`, the response is delayed until all clients
+/// that watch the app have received the change.
 #[cfg_attr(feature = "openapi", utoipa::path(
     put,
     path = "/v1/apps/{app}/instances/{id}/health",
@@ -227,7 +230,7 @@ async fn patch(
     params(Key, IncarnationParams, DrainWaitParams),
     request_body = HealthBody,
     responses(
-        (status = 200, description = "The instance has this health.", body = ChangedView),
+        (status = 200, description = "The instance's health is set.", body = ChangedView),
         Rejected::<{ READ | WRITE | BODY | UNKNOWN_APP | UNKNOWN_INSTANCE | STALE_INCARNATION }>,
     ),
 ))]
@@ -240,7 +243,7 @@ async fn put_health(
 ) -> HandlerResult {
     let health = instance::health(content.json()?)?;
     api.registry.check_grants(|grants| grants.require(Level::Join, key.app.as_str()))?;
-    let drain = Drain::asked(&api, params)?;
+    let drain = Drain::from_params(&api, params)?;
     let (mut view, revision) = set_health(&api, &key, incarnation, health).await?;
     if let Some(drain) = drain {
         view.drain = Some(drain.wait(&api, &key.app, revision).await);
@@ -248,7 +251,9 @@ async fn put_health(
     Ok(ApiResponse::json(&view).at(revision))
 }
 
-/// Returns the response, and a revision at which the instance has this health.
+/// Sets an instance's health. Writes nothing if the instance already has that health. Returns the
+/// response body and the revision of the write, or the revision that was read if nothing was
+/// written.
 async fn set_health(
     api: &Api,
     key: &InstanceKey,
@@ -277,7 +282,7 @@ async fn set_health(
     Ok((ChangedView::new(key, incarnation, revision), revision))
 }
 
-/// Deregisters an instance, which also deletes its shard.
+/// Deregisters an instance. If a shard was created for the instance, that shard is deleted too.
 #[cfg_attr(feature = "openapi", utoipa::path(
     delete,
     path = "/v1/apps/{app}/instances/{id}",
@@ -308,7 +313,7 @@ async fn deregister(
     Ok(ApiResponse::json(&ChangedView::new(&key, incarnation, revision)).at(revision))
 }
 
-/// The parameters of a list of instances.
+/// The parameters for listing instances.
 struct ListQuery {
     paging: Paging,
     heartbeats: bool,
@@ -353,7 +358,7 @@ async fn list(
         SubscriberParams,
     )>,
 ) -> HandlerResult {
-    let poll = Poll::asked(poll, reading)?;
+    let poll = Poll::from_params(poll, reading)?;
     let mut query = query(paging, params, Some(name.clone()))?;
     let after = start.after.map(|id| cursor_of_key(&InstanceKey::new(name.clone(), id)));
     query.paging.start_after(after)?;
@@ -361,16 +366,16 @@ async fn list(
     if let Some(mut poll) = poll {
         query.paging.require_first_page()?;
         let wanted = &query.wanted;
-        let known = |version: &Version, index| members_changed(version, &name, wanted, index);
+        let last_change = |version: &Version, index| members_changed(version, &name, wanted, index);
         let interest = in_app(&name, [Kind::App, Kind::Instance], None);
         subscription = poll.subscribe(&api, Protocol::LONG_POLL, &interest, of.subscriber_app);
-        api.await_wanted(poll, interest, wanted, known).await?;
+        api.await_wanted(poll, interest, wanted, last_change).await?;
     }
     let ListQuery { paging, heartbeats, listed, wanted } = query;
     let page = api.page(listed, reading, paging).await?;
     let revision = page.version.revision();
     let response = render_app(api, name, page, wanted, heartbeats).await?;
-    subscription.into_iter().for_each(|it| it.responded(revision));
+    subscription.into_iter().for_each(|it| it.finish_at(revision));
     Ok(response)
 }
 
@@ -395,40 +400,44 @@ async fn render_app(
     Ok(render(&page, &matches, heard))
 }
 
-/// Returns whether an app's instances can be listed without delaying heartbeats.
+/// Returns whether an app is small enough to be listed on the request's thread without delaying
+/// heartbeats.
 fn is_small(app: &AppEntry) -> bool {
     app.instances.len() <= limit!(INLINE_ITEMS_MAX)
         && app.instance_bytes <= limit!(INLINE_BYTES_MAX)
 }
 
-/// Answers with all instances of an app, using the cache of encoded lists.
+/// Responds with all instances of an app, using the cache of encoded lists.
 async fn whole(api: &Api, name: AppName, page: Page) -> HandlerResult {
     let revision = page.version.revision();
     let app = page.catalog().app(&name).ok_or_else(|| Rejection::UnknownApp(name.clone()))?;
-    let encoded = match api.lists().known(&name, app) {
-        Some(known) => known,
+    let encoded = match api.lists().get(&name, app) {
+        Some(cached) => cached,
         None if is_small(app) => api.lists().encoded(page.catalog(), &name, app),
         None => {
             let limit = page.limit;
             let read = page.version.clone();
             drop(page);
-            let question = Question::long(format!("instances {name:?} {limit}"), Compression::None);
+            let request =
+                ListRequest::long(format!("instances {name:?} {limit}"), Compression::None);
             let response = move |api: Api, version: Arc<Version>| async move {
                 let app = version.catalog.app(&name);
                 let app = app.ok_or_else(|| Rejection::UnknownApp(name.clone()))?;
                 if app.instances.len() > limit {
-                    return Err(ApiError::overloaded("the list grew while it waited; ask again"));
+                    return Err(ApiError::overloaded(
+                        "the list grew beyond the page limit while this request was queued; try again",
+                    ));
                 }
                 let encoded = api.lists().encoded(&version.catalog, &name, app);
                 Ok(ApiResponse::json_body(list_body(encoded, version.revision())))
             };
-            return api.shared_response(question, read, response).await;
+            return api.shared_response(request, read, response).await;
         }
     };
     Ok(ApiResponse::json_body(list_body(encoded, revision)))
 }
 
-/// Searches the instances of all apps. The search for one page stops after a second, so a page may
+/// Searches the instances of all apps. Each request searches for at most a second, so a page may
 /// have fewer items than the limit even if more pages follow.
 #[cfg_attr(feature = "openapi", utoipa::path(
     get,
@@ -450,9 +459,12 @@ async fn search(
     render_in_background(&api, page, wanted, heartbeats).await
 }
 
-/// Renders a page on a background thread. Background threads must not wait for the leader, so if
-/// `heartbeats` is true, the work is split: find the instances in the background, fetch their last
-/// heartbeats from the leader in this task, then render in the background.
+/// Renders a page of instances on a background thread.
+///
+/// If `heartbeats` is true, the instances' last heartbeats are needed from the leader, and
+/// background threads must not wait for the leader. The work is then split into three steps: find
+/// the instances in the background, fetch their heartbeats in this task, and render the page in the
+/// background.
 async fn render_in_background(
     api: &Api,
     page: Page,
@@ -473,8 +485,8 @@ async fn render_in_background(
     api.run_in_background(async move { render(&page, &matches, Some(heard)) }).await
 }
 
-/// Renders a page of instances. `heard` is given if the client asked for heartbeats. It has the
-/// last heartbeat of each instance, in the order in which [`found`] returns the instances.
+/// Renders a page of instances. If the client asked for heartbeat times, `heard` holds the last
+/// heartbeat of each instance, in the same order as [`found`] returns the instances.
 fn render(
     page: &Page,
     matches: &Matches,

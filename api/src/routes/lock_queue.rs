@@ -27,12 +27,13 @@ use crate::reads::long_poll::{Poll, of_lock, of_lock_request};
 use crate::registry::{Consistency, FeedItem, SubscribeError};
 use crate::state::Api;
 
-/// The error text for a lock request that has an idempotency key. Lock requests need no key,
-/// because repeating them is harmless.
-pub(super) const REPEATABLE: &str = "is not needed: repeating the request keeps the owner's place in the queue, or its fencing_token";
+/// The error message for a lock request that has an idempotency key. Lock requests need no key,
+/// because they are safe to retry.
+pub(super) const IDEMPOTENCY_KEY_NOT_NEEDED: &str = "is not needed, because lock requests are safe to retry: a waiting owner keeps its place in \
+     the queue, and a holder keeps its fencing_token";
 
 /// Grace period between a waiter's connection closing and its removal from the queue. Proxies close
-/// idle connections, and this gives the client time to repeat its request and keep its place.
+/// idle connections, and this gives the client time to retry its request and keep its place.
 const RESUMES_WITHIN: Duration = Duration::from_secs(2);
 
 /// Initial and maximum pause between attempts to remove a waiter from the queue after its client
@@ -40,16 +41,17 @@ const RESUMES_WITHIN: Duration = Duration::from_secs(2);
 const WITHDRAWAL_PAUSE: Duration = Duration::from_millis(100);
 const WITHDRAWAL_PAUSE_MAX: Duration = Duration::from_secs(5);
 
-/// Maximum time that a lock request with an unknown outcome may still take to reach the log. The
-/// command that cancels the request may get there first and find nothing to remove, so that command
-/// is retried for this long.
+/// Maximum time that a lock request with an unknown outcome can still take to reach the Raft log.
+///
+/// Cancelling such a request has no effect if the cancellation reaches the log first. The
+/// cancellation is therefore retried for this long.
 const LATE_REQUEST_MAX: Duration = Duration::from_secs(2);
 
-/// The state of a lock request when its HTTP request ends.
+/// The result of an attempt to acquire a lock, as reported to the client.
 pub(super) enum AcquireOutcome {
     /// The owner holds the lock under this fencing token, as of revision `at`.
     Won { fencing_token: Revision, at: Revision },
-    /// The owner still waits.
+    /// The client is still waiting in the lock's queue, as of revision `at`.
     Waits { at: Revision },
 }
 
@@ -63,8 +65,9 @@ pub(super) enum AfterWait {
 }
 
 impl Api {
-    /// Requests a lock, and waits until the caller gets it, is removed from the queue, or runs out
-    /// of `wait` time. On a timeout with [`AfterWait::Leaves`], returns the error `lock-held`.
+    /// Requests a lock and waits for it. The wait ends when the caller acquires the lock or is
+    /// removed from the queue, or when the `wait` timeout expires. With [`AfterWait::Leaves`], a
+    /// timeout results in the error `lock-held`.
     pub(super) async fn lock_request(
         &self,
         acquire_request: AcquireRequest,
@@ -78,16 +81,18 @@ impl Api {
             by: command.by.clone(),
             request_id: command.request_id,
             afterwards,
-            stage: Stage::Known,
+            stage: Stage::Disarmed,
         };
         match entry.take(command).await? {
-            (asked, Acquisition::Waits) if !wait.is_zero() => {
-                let outcome = entry.wait(asked, deadline).await?;
+            (queued_at, Acquisition::Waits) if !wait.is_zero() => {
+                let outcome = entry.wait(queued_at, deadline).await?;
                 // The caller's token may have been revoked at the very end of the wait.
                 entry.check_grants().map_err(|why| entry.reject(why))?;
                 Ok(outcome)
             }
-            (asked, Acquisition::Waits) => Ok(entry.known(AcquireOutcome::Waits { at: asked })),
+            (queued_at, Acquisition::Waits) => {
+                Ok(entry.disarm(AcquireOutcome::Waits { at: queued_at }))
+            }
             (at, Acquisition::Holds { fencing_token }) => {
                 Ok(AcquireOutcome::Won { fencing_token, at })
             }
@@ -95,7 +100,8 @@ impl Api {
         }
     }
 
-    /// Proposes the release of a lock, or the removal of an owner that holds it or waits for it.
+    /// Proposes a command that either releases a lock or removes a given holder or waiter from the
+    /// lock's queue.
     pub(super) async fn release_lock(&self, lock: &LockKey, how: Releasing) -> HandlerResult {
         let revision = match how {
             Releasing::Token(command) => self.propose(command).await?.0,
@@ -107,8 +113,8 @@ impl Api {
         Ok(ApiResponse::json(&LockChanged { name: lock.name.to_string(), revision }).at(revision))
     }
 
-    /// Takes a lock away from its holders (`DELETE`). With `?fencing_token=`, only from the holder
-    /// that has this token.
+    /// Forcibly releases a lock (`DELETE`). If `?fencing_token=` is given, only the holder with
+    /// that fencing token loses the lock.
     pub(super) async fn break_lock(&self, lock: &LockKey, params: BreakParams) -> HandlerResult {
         let fencing_token = params.fencing_token;
         let reason = params.reason.map(reason).transpose()?.unwrap_or_default();
@@ -119,8 +125,9 @@ impl Api {
             .at(revision))
     }
 
-    /// Checks whether `?fencing_token=` is current. Several holders of a lock in shared mode can
-    /// have the same fencing token; `?session=` and `?owner=` select one of them.
+    /// Checks whether the fencing token in `?fencing_token=` is still the lock's current one.
+    /// Several holders of a shared lock can have the same fencing token. The parameters `?session=`
+    /// and `?owner=` restrict the check to a specific holder.
     pub(super) async fn check(
         &self,
         lock: &LockKey,
@@ -129,7 +136,7 @@ impl Api {
     ) -> HandlerResult {
         let CheckParams { fencing_token, session, owner } = params;
         let by = lock_owner_if_named(self.registry.session_ids(), session, owner);
-        // A session that does not exist holds no lock, so answer `holds: false` instead of an
+        // A session that does not exist holds no lock, so return `holds: false` instead of an
         // error.
         let is_unknown = by.as_ref().is_err_and(|why| why.status() == StatusCode::NOT_FOUND);
         let by = if is_unknown { None } else { by? };
@@ -149,20 +156,21 @@ impl Api {
         reading: ReadParams,
         poll: PollParams,
     ) -> Result<Arc<LockQueue>, ApiError> {
-        if let Some(poll) = Poll::asked(poll, reading)? {
-            let known = |version: &Version, _| Some(version.catalog.lock(lock)?.revision);
-            self.await_change(poll, of_lock(lock), |_| true, known).await?;
+        if let Some(poll) = Poll::from_params(poll, reading)? {
+            let last_change = |version: &Version, _| Some(version.catalog.lock(lock)?.revision);
+            self.await_change(poll, of_lock(lock), |_| true, last_change).await?;
         }
         let version = self.read(lock, reading).await?;
-        let known = version.catalog.lock(lock).cloned();
-        Ok(known.ok_or_else(|| Rejection::UnknownLock { lock: lock.clone() })?)
+        let queue = version.catalog.lock(lock).cloned();
+        Ok(queue.ok_or_else(|| Rejection::UnknownLock { lock: lock.clone() })?)
     }
 }
 
-/// A guard for the place that one HTTP request has in a lock's queue. If the client closes the
-/// connection, the handler is cancelled and drops this guard, which removes the owner from the
-/// queue after [`RESUMES_WITHIN`] unless the owner has repeated its request by then. With
-/// [`AfterWait::Stays`], the owner is never removed.
+/// A guard that removes a waiter from a lock's queue if its client disconnects.
+///
+/// A disconnect cancels the handler, which drops this guard. The waiter is then removed after
+/// [`RESUMES_WITHIN`], unless the client has retried the request by then. With
+/// [`AfterWait::Stays`], the waiter is never removed.
 struct QueueEntry {
     api: Api,
     lock: LockKey,
@@ -178,9 +186,9 @@ enum Stage {
     Proposed,
     /// The owner has a place in the queue.
     Queued,
-    /// `drop` has nothing to clean up: the client gets either the result or an error that makes it
-    /// retry.
-    Known,
+    /// The lock request does not need to be withdrawn when the entry is dropped. Either the client
+    /// receives the result, or it receives an error and retries the request.
+    Disarmed,
 }
 
 impl QueueEntry {
@@ -188,7 +196,7 @@ impl QueueEntry {
     async fn take(&mut self, command: AcquireLock) -> Result<(Revision, Acquisition), ApiError> {
         self.stage = Stage::Proposed;
         let outcome = self.api.registry.propose(command).await;
-        let outcome = self.known(outcome)?;
+        let outcome = self.disarm(outcome)?;
         let (at, taken) = decided_with_session(outcome, &self.api.registry.newest().catalog)?;
         if taken == Acquisition::Waits {
             self.stage = Stage::Queued;
@@ -198,23 +206,23 @@ impl QueueEntry {
 
     async fn wait(
         &mut self,
-        asked: Revision,
+        queued_at: Revision,
         deadline: Instant,
     ) -> Result<AcquireOutcome, ApiError> {
         let stays = self.afterwards == AfterWait::Stays;
-        match self.wait_for_outcome(asked, deadline).await {
-            Ok(Some(lock_requested)) => Ok(self.known(lock_requested)),
-            Ok(None) if stays => Ok(self.known(AcquireOutcome::Waits { at: asked })),
+        match self.wait_for_outcome(queued_at, deadline).await {
+            Ok(Some(lock_requested)) => Ok(self.disarm(lock_requested)),
+            Ok(None) if stays => Ok(self.disarm(AcquireOutcome::Waits { at: queued_at })),
             Ok(None) => match self.leave().await? {
                 Left::Won { fencing_token, at } => Ok(AcquireOutcome::Won { fencing_token, at }),
                 Left::Gone { at } => Err(self.still_held(at).await),
             },
-            Err(Interrupted::Ended(why)) => Err(self.known(why)),
+            Err(Interrupted::Ended(why)) => Err(self.disarm(why)),
             Err(Interrupted::Rejected(why)) => Err(self.reject(why)),
             // This node can no longer watch the election. The candidate stays in the queue and may
             // still win, so the error tells the client that the outcome is unknown.
-            Err(Interrupted::Unfollowed(why)) if stays => Err(self.known(why.unknown())),
-            Err(Interrupted::Unfollowed(why)) => match self.leave().await? {
+            Err(Interrupted::WatchFailed(why)) if stays => Err(self.disarm(why.unknown())),
+            Err(Interrupted::WatchFailed(why)) => match self.leave().await? {
                 Left::Won { fencing_token, at } => Ok(AcquireOutcome::Won { fencing_token, at }),
                 Left::Gone { .. } => Err(why),
             },
@@ -226,8 +234,9 @@ impl QueueEntry {
         self.api.registry.check_grants(|it| it.require(Level::Join, self.lock.name.as_str()))
     }
 
-    /// Returns `why`, and withdraws the lock request after [`RESUMES_WITHIN`]. Until then, an owner
-    /// whose access token was rotated can repeat the request with the new one and keep its place.
+    /// Schedules the withdrawal of the lock request after [`RESUMES_WITHIN`], and returns the error
+    /// `why`. The delay lets a client whose access token was rotated retry with the new token and
+    /// keep its place in the queue.
     fn reject(&mut self, why: ApiError) -> ApiError {
         let api = self.api.clone();
         let withdrawal = self.withdrawal(true);
@@ -235,40 +244,42 @@ impl QueueEntry {
             sleep(RESUMES_WITHIN).await;
             withdraw(&api, withdrawal, false).await;
         });
-        self.known(why)
+        self.disarm(why)
     }
 
-    /// Passes `response` through, and records that the client will learn the result, so that `drop`
-    /// does not remove the owner from the queue.
-    fn known<T>(&mut self, response: T) -> T {
-        self.stage = Stage::Known;
+    /// Disarms the guard, so that dropping it no longer removes the waiter from the queue. Call
+    /// this once the client is about to receive the result. Returns `response` unchanged.
+    fn disarm<T>(&mut self, response: T) -> T {
+        self.stage = Stage::Disarmed;
         response
     }
 
-    /// Waits until the owner gets the lock. Returns `None` if `deadline` passes first.
+    /// Waits until the lock is granted to this request. Returns `None` if `deadline` passes first.
     async fn wait_for_outcome(
         &self,
-        asked: Revision,
+        queued_at: Revision,
         deadline: Instant,
     ) -> Result<Option<AcquireOutcome>, Interrupted> {
-        let mut after = asked;
+        let mut after = queued_at;
         loop {
             let left = || deadline.saturating_duration_since(Instant::now());
             let interest = of_lock_request(&self.lock, &self.by);
-            let followed = self.api.registry.follow(interest, after, left()).await;
-            let mut feed = match followed.map_err(Interrupted::Rejected)? {
+            let subscribed = self.api.registry.watch(interest, after, left()).await;
+            let mut feed = match subscribed.map_err(Interrupted::Rejected)? {
                 Ok(feed) => feed,
                 Err(SubscribeError::Ahead { .. }) => return Ok(None),
                 Err(SubscribeError::Unavailable(why)) => {
-                    return Err(Interrupted::Unfollowed(why.into()));
+                    return Err(Interrupted::WatchFailed(why.into()));
                 }
-                Err(SubscribeError::Compacted { .. }) => match self.read_outcome(asked).await? {
-                    AcquireOutcome::Waits { at } => {
-                        after = at;
-                        continue;
+                Err(SubscribeError::Compacted { .. }) => {
+                    match self.read_outcome(queued_at).await? {
+                        AcquireOutcome::Waits { at } => {
+                            after = at;
+                            continue;
+                        }
+                        won @ AcquireOutcome::Won { .. } => return Ok(Some(won)),
                     }
-                    won @ AcquireOutcome::Won { .. } => return Ok(Some(won)),
-                },
+                }
             };
             loop {
                 match feed.next(left()).await {
@@ -281,7 +292,7 @@ impl QueueEntry {
                     FeedItem::UpTo(_) if left().is_zero() => return Ok(None),
                     FeedItem::UpTo(_) => {}
                     FeedItem::TokensChanged => {
-                        self.check_grants().map_err(Interrupted::Rejected)?
+                        self.check_grants().map_err(Interrupted::Rejected)?;
                     }
                     FeedItem::Lagging(upto) => {
                         after = upto;
@@ -289,18 +300,18 @@ impl QueueEntry {
                     }
                     // Some changes were compacted away, and one of them may have granted the lock,
                     // so read the state instead.
-                    FeedItem::Compacted { .. } => match self.read_outcome(asked).await? {
+                    FeedItem::Compacted { .. } => match self.read_outcome(queued_at).await? {
                         AcquireOutcome::Waits { at } => {
                             after = at;
                             break;
                         }
                         won @ AcquireOutcome::Won { .. } => return Ok(Some(won)),
                     },
-                    // The owner keeps its place in the queue, and can repeat the request on another
+                    // The owner keeps its place in the queue, and can retry the request on another
                     // node.
                     FeedItem::Stopping(_) => {
                         let why = "this node is shutting down or its disk is full; retry on \
-                                   another one, your place is kept";
+                                   another node to keep your place in the queue";
                         return Err(Interrupted::Ended(ApiError::not_ready(why).unknown()));
                     }
                 }
@@ -308,21 +319,22 @@ impl QueueEntry {
         }
     }
 
-    /// Reads from the state whether the owner holds the lock. Used when the changes that would show
-    /// this are no longer available. `asked` is the revision at which this request was applied.
-    async fn read_outcome(&self, asked: Revision) -> Result<AcquireOutcome, Interrupted> {
+    /// Reads the current state to find out whether the requester holds the lock. This is the
+    /// fallback when the lock's events have been compacted away. `queued_at` is the revision at
+    /// which the lock request was applied.
+    async fn read_outcome(&self, queued_at: Revision) -> Result<AcquireOutcome, Interrupted> {
         let version = self
             .api
             .registry
             .read(&self.lock, LINEARIZABLE_READ)
             .await
-            .map_err(Interrupted::Unfollowed)?;
+            .map_err(Interrupted::WatchFailed)?;
         sometimes!("a waiter for a lock missed changes, and read the state");
         let at = version.revision();
-        let known = version.catalog.lock_request_of(&self.by, &self.lock);
-        // A younger place in the queue belongs to another request, which may still give it up.
-        let known = known.filter(|lock_request| lock_request.since <= asked);
-        match known.map(|lock_request| lock_request.fencing_token) {
+        let queued = version.catalog.lock_request_of(&self.by, &self.lock);
+        // A more recent queue entry belongs to another request, which may still withdraw it.
+        let queued = queued.filter(|lock_request| lock_request.since <= queued_at);
+        match queued.map(|lock_request| lock_request.fencing_token) {
             Some(Some(fencing_token)) => Ok(AcquireOutcome::Won { fencing_token, at }),
             Some(None) => Ok(AcquireOutcome::Waits { at }),
             None if version.catalog.session(self.by.session).is_none() => {
@@ -366,22 +378,26 @@ impl QueueEntry {
         Rejection::UnknownSession(self.by.session).into()
     }
 
-    /// Leaves the queue at the end of the wait, unless the owner has acquired the lock meanwhile.
-    /// If the command fails, the owner may still be in the queue, so the stage remains `Queued` and
-    /// `drop` retries the removal in the background.
+    /// Removes the waiter from the queue when its wait times out, unless it has acquired the lock
+    /// meanwhile. If the removal fails, `self` stays in the `Queued` stage. Dropping `self` then
+    /// retries the removal in the background.
     async fn leave(&mut self) -> Result<Left, ApiError> {
         let left = self.api.registry.clean_up(self.withdrawal(false)).await;
         let left = left.map_err(ApiError::unknown)?;
-        match decided(self.known(left))? {
+        match decided(self.disarm(left))? {
             (at, QueueExit::Holds { fencing_token }) => Ok(Left::Won { fencing_token, at }),
             (at, QueueExit::Left | QueueExit::NotQueued) => Ok(Left::Gone { at }),
-            (at, QueueExit::Kept) => Err(ApiError::lock_request_taken_over(&self.lock).at(at)),
+            (at, QueueExit::StillQueued) => {
+                Err(ApiError::lock_request_taken_over(&self.lock).at(at))
+            }
         }
     }
 
-    /// Returns the command that withdraws this lock request. The command has no effect if the owner
-    /// has repeated the request since. If the owner holds the lock by then, the command releases it
-    /// only if `if_acquired` is true and the owner has sent no other request.
+    /// Returns the command that withdraws this lock request. The command has no effect if the
+    /// client has retried the request in the meantime.
+    ///
+    /// The lock may be granted before the command is applied. In that case, the command releases
+    /// the lock only if `if_acquired` is true and the owner has requested the lock just once.
     fn withdrawal(&self, if_acquired: bool) -> LeaveQueue {
         let lock = self.lock.clone();
         let by = self.by.clone();
@@ -400,8 +416,8 @@ impl QueueEntry {
     }
 }
 
-/// The result of an attempt to leave the queue: the owner either got the lock first, or is no
-/// longer queued.
+/// The result of an attempt to leave a lock's queue. Either the waiter acquired the lock before it
+/// could leave, or it is no longer queued.
 enum Left {
     Won { fencing_token: Revision, at: Revision },
     Gone { at: Revision },
@@ -409,17 +425,22 @@ enum Left {
 
 /// The reason to stop waiting for the lock.
 enum Interrupted {
-    /// The request was removed from the queue, or the client has to repeat it on another node.
+    /// The wait is over, and no cleanup is needed. Either the lock request is no longer in the
+    /// queue, or this node cannot continue and the client must retry on another node.
     Ended(ApiError),
     /// The caller's access token no longer permits the lock request.
     Rejected(ApiError),
-    /// This node can no longer watch the lock, so it would not learn whether the owner gets it.
-    Unfollowed(ApiError),
+    /// This node can no longer watch the lock, so it cannot learn whether the request is granted.
+    WatchFailed(ApiError),
 }
 
-/// Removes an owner from the queue, or releases its lock, after its client has gone. Retries until
-/// it succeeds. Has no effect if the owner has repeated its request since. If `late` is true, the
-/// lock request itself may still be on its way to the log, see [`LATE_REQUEST_MAX`].
+/// Withdraws a lock request after its client has disconnected, and releases the lock if it was
+/// already granted. Retries until it succeeds. Has no effect if the same lock owner has sent a new
+/// request in the meantime.
+///
+/// Pass `late = true` if the original lock request may not have reached the Raft log yet. The
+/// function then keeps retrying for up to [`LATE_REQUEST_MAX`] if it does not find the request in
+/// the queue.
 async fn withdraw(api: &Api, withdrawal: LeaveQueue, late: bool) {
     let mut pause = WITHDRAWAL_PAUSE;
     let mut not_queued_since = None;
@@ -438,10 +459,11 @@ async fn withdraw(api: &Api, withdrawal: LeaveQueue, late: bool) {
 }
 
 impl Drop for QueueEntry {
-    /// Removes the owner from the queue if the client closed the connection before the response. If
-    /// the owner has got the lock meanwhile, and by this request alone, the lock is released.
+    /// Withdraws the lock request if the client disconnected before the response was sent. If the
+    /// lock has been granted in the meantime, it is released, unless the same lock owner has also
+    /// sent another request for it.
     fn drop(&mut self) {
-        if self.afterwards == AfterWait::Stays || self.stage == Stage::Known {
+        if self.afterwards == AfterWait::Stays || self.stage == Stage::Disarmed {
             return;
         }
         let Ok(runtime) = Handle::try_current() else { return };

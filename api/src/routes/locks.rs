@@ -1,4 +1,5 @@
-//! `/v1/locks` and `/v1/elections`. An election is a lock whose waiters are its candidates.
+//! Handlers for `/v1/locks` and `/v1/elections`. An election is a lock whose waiters are its
+//! candidates.
 
 use roster_probes::limit;
 use roster_registry::names::{LockKey, LockKind, LockName};
@@ -9,7 +10,7 @@ use roster_wire::lock::{
 };
 use roster_wire::query::{BreakParams, CheckParams, PageParams, PollParams, ReadParams};
 
-use super::lock_queue::{AcquireOutcome, AfterWait, REPEATABLE};
+use super::lock_queue::{AcquireOutcome, AfterWait, IDEMPOTENCY_KEY_NOT_NEEDED};
 use crate::convert::lock::{self, acquire_request, campaign_request};
 use crate::error::ApiError;
 use crate::http::extract::{Content, Lock, Unconditional};
@@ -30,7 +31,8 @@ use {
     roster_wire::schemas::Tag,
 };
 
-/// Number of holders and waiters up to which a lock is rendered on the request's own thread.
+/// Maximum number of holders and waiters that a lock can have and still be rendered on the
+/// request's own thread. Larger locks are rendered in the background.
 const INLINE_REQUESTS_MAX: usize = 64;
 
 pub(super) fn routes() -> Routes {
@@ -127,7 +129,7 @@ macro_rules! common_routes {
             responses(
                 (
                     status = 200,
-                    description = "The owner neither holds the lock or election nor waits for it any more.",
+                    description = "The owner no longer holds or waits for the lock or election.",
                     body = LockChanged,
                 ),
                 Rejected::<{ WRITE | BODY | ONCE | UNKNOWN_SESSION | STALE_TOKEN }>,
@@ -195,7 +197,8 @@ common_routes! {
     list_locks, "listLocks", LockList, LockView::new;
     /// Reads a lock: its holders and the number of waiters.
     read_lock, "readLock", LockView;
-    /// Releases a lock by its fencing token, or removes a holder or waiter by session and owner.
+    /// Releases a lock or removes a waiter. Identify a holder by its fencing token, or identify a
+    /// holder or waiter by its session and owner name.
     release, "releaseLock", ReleaseBody;
     /// Checks whether the fencing token of a lock is still the current one.
     check_lock, "checkLock";
@@ -209,7 +212,7 @@ common_routes! {
     list_elections, "listElections", ElectionList, ElectionView::without_candidates;
     /// Reads an election: its leader and the next candidates.
     read_election, "readElection", ElectionView;
-    /// Gives up the leadership or a candidacy.
+    /// Resigns as the leader of an election, or withdraws a candidacy.
     resign, "resign", ResignBody;
     /// Checks whether a leader's fencing token is still the current one.
     check_election, "checkElection";
@@ -219,7 +222,7 @@ common_routes! {
 }
 
 /// Acquires a lock, and optionally waits for it. A waiter whose connection is closed leaves the
-/// queue, unless it repeats the request within 2 s.
+/// queue, unless it retries the request within 2 s.
 #[cfg_attr(feature = "openapi", utoipa::path(
     post,
     path = "/v1/locks/{name}/acquire",
@@ -233,7 +236,7 @@ common_routes! {
     ),
 ))]
 async fn acquire(api: Api, Lock(name): Lock, _: Query<()>, content: Content) -> HandlerResult {
-    content.reject_idempotency_key(REPEATABLE)?;
+    content.reject_idempotency_key(IDEMPOTENCY_KEY_NOT_NEEDED)?;
     let lock = LockKey::new(LockKind::Lock, name.clone());
     let acquire_request =
         acquire_request(content.json::<AcquireBody>()?, lock, api.registry.session_ids())?;
@@ -246,15 +249,17 @@ async fn acquire(api: Api, Lock(name): Lock, _: Query<()>, content: Content) -> 
         // Should not happen: a request without a wait is never queued, and one with a wait leaves
         // the queue when it times out.
         AcquireOutcome::Waits { at } => {
-            Err(ApiError::not_ready("the lock request is undecided; try again").unknown().at(at))
+            Err(ApiError::not_ready("the lock has not been granted or denied yet; try again")
+                .unknown()
+                .at(at))
         }
     }
 }
 
-/// Becomes a candidate in an election, and optionally waits for the leadership.
+/// Becomes a candidate in an election, and optionally waits to be elected.
 ///
-/// The candidacy continues after `wait` has run out, until the candidate resigns or its session
-/// ends.
+/// The candidacy does not end when the `wait` timeout expires. It lasts until the candidate resigns
+/// or its session ends.
 #[cfg_attr(feature = "openapi", utoipa::path(
     post,
     path = "/v1/elections/{name}/campaign",
@@ -268,7 +273,7 @@ async fn acquire(api: Api, Lock(name): Lock, _: Query<()>, content: Content) -> 
     ),
 ))]
 async fn campaign(api: Api, Lock(name): Lock, _: Query<()>, content: Content) -> HandlerResult {
-    content.reject_idempotency_key(REPEATABLE)?;
+    content.reject_idempotency_key(IDEMPOTENCY_KEY_NOT_NEEDED)?;
     let lock = LockKey::new(LockKind::Election, name.clone());
     let acquire_request =
         campaign_request(content.json::<CampaignBody>()?, lock, api.registry.session_ids())?;

@@ -1,4 +1,4 @@
-//! `/metrics`, for Prometheus.
+//! Handler for `/metrics`, which Prometheus scrapes.
 
 use axum::response::{IntoResponse, Response};
 use http::HeaderMap;

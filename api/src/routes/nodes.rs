@@ -1,5 +1,5 @@
-//! `/v1/cluster/nodes` and `/v1/cluster/voters`: choice of the leader and the voters, maintenance
-//! and removal of nodes.
+//! Handlers for `/v1/cluster/nodes` and `/v1/cluster/voters`: choosing the leader and the voters,
+//! and draining and removing nodes.
 
 use roster_registry::command::SetVoters;
 use roster_registry::names::NodeId;
@@ -30,8 +30,9 @@ pub(super) fn routes() -> Routes {
     }
 }
 
-/// Sets how many nodes vote. The others are standbys: they have all data and serve requests. The
-/// leader picks the voters, and makes the change as soon as enough nodes have caught up.
+/// Sets the number of voting nodes. The other nodes are standbys, which replicate all data and
+/// serve requests. The leader picks the voters, and makes the change as soon as enough nodes have
+/// caught up.
 #[cfg_attr(feature = "openapi", utoipa::path(
     put,
     path = "/v1/cluster/voters",
@@ -51,8 +52,7 @@ async fn set_voters(
 ) -> HandlerResult {
     let VotersBody { count: Integer(count) } = content.json()?;
     if ![1, 3, 5, 7].contains(&count) {
-        let why =
-            "must be 1, 3, 5 or 7: with an even number, no more nodes may fail than with one less";
+        let why = "must be 1, 3, 5 or 7: an even count tolerates no more failures than the next lower count";
         return Err(Invalid::new("count", why).into());
     }
     if count == 1 && !shrink && api.current_cluster().await?.voters > 1 {
@@ -72,7 +72,7 @@ async fn set_voters(
     tag = "cluster",
     params(NodeNumber),
     responses(
-        (status = 200, description = "The node leads.", body = NodeChanged),
+        (status = 200, description = "The node is the leader.", body = NodeChanged),
         Rejected::<{ WRITE | UNKNOWN_NODE | CANNOT_LEAD }>,
     ),
 ))]
@@ -81,9 +81,12 @@ async fn lead(api: Api, NodeNumber(node): NodeNumber, _: Query<()>) -> HandlerRe
     changed(&api, node, "chosen as leader")
 }
 
-/// Prepares a node for maintenance: it hands its leadership over, stands for election only if no
-/// other node can win, and reports that it is not ready, so that load balancers send it no requests.
-/// It still votes and stores all data. Restarting the node ends the maintenance.
+/// Drains a node to prepare it for maintenance.
+///
+/// If the node is the leader, it transfers leadership to another node. It then stands for election
+/// only if no other node can win. It also reports that it is not ready, so that load balancers stop
+/// sending it requests. The node still votes and stores all data. Restarting the node ends the
+/// drain.
 #[cfg_attr(feature = "openapi", utoipa::path(
     post,
     path = "/v1/cluster/nodes/{node}/drain",
@@ -102,8 +105,8 @@ async fn drain(
 ) -> HandlerResult {
     if !force && !api.registry.cluster().await.may_stop(node) {
         return Err(NodeRejection::QuorumAtRisk(format!(
-            "without node {node}, no majority of the nodes that vote is available; start or resume the \
-             others first, or use --force (force=true in the API)"
+            "without node {node}, a majority of the voters would not be available; start or resume \
+             the other nodes first, or use --force (force=true in the API)"
         ))
         .into());
     }
@@ -111,7 +114,7 @@ async fn drain(
     changed(&api, node, "drained")
 }
 
-/// Ends the maintenance of a node.
+/// Ends a node's drain and returns the node to normal service.
 #[cfg_attr(feature = "openapi", utoipa::path(
     post,
     path = "/v1/cluster/nodes/{node}/resume",
@@ -150,8 +153,8 @@ async fn remove(
     changed(&api, node, "removed")
 }
 
-/// Writes an audit log line and renders the response. The line is needed because the event history
-/// does not record operations on nodes.
+/// Logs an operation on a node to the audit log, and renders the response. The log line is needed
+/// because the event history does not record operations on nodes.
 fn changed(api: &Api, node: NodeId, what: &str) -> HandlerResult {
     api.registry.log_audit(&format!("node {node}: {what}"));
     let leader = api.registry.leader().map(|leader| leader.to_string());

@@ -1,4 +1,4 @@
-//! `GET /openapi.json`: the description of the API.
+//! Handler for `GET /openapi.json`, the description of the API.
 
 use std::sync::LazyLock;
 
@@ -16,7 +16,7 @@ use {
     crate::openapi::rejections::{OVERLOADED, Rejected},
 };
 
-/// The document, which `crate::openapi` generates and a test keeps current.
+/// The OpenAPI document, which `crate::openapi` generates and a test keeps up to date.
 const DOCUMENT: &[u8] = include_bytes!("../../openapi.json");
 
 pub(super) fn routes() -> Routes {

@@ -1,4 +1,4 @@
-//! `/v1/overrides` and `/v1/apps/{app}/instances/{id}/override`
+//! Handlers for `/v1/overrides` and `/v1/apps/{app}/instances/{id}/override`.
 
 use roster_registry::command::{ClearOverride, Rejection};
 use roster_wire::instance::{OverrideBody, OverrideChanged, OverrideView};
@@ -33,7 +33,8 @@ pub(super) fn routes() -> Routes {
     }
 }
 
-/// Lists overrides by app and id, including the maintenance of ids that are not registered.
+/// Lists overrides, sorted by app and id. Includes maintenance overrides for ids that are not
+/// currently registered.
 #[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/v1/overrides",
@@ -84,8 +85,9 @@ async fn read(api: Api, Key(key): Key, Query(reading): Query<ReadParams>) -> Han
 
 /// Overrides the state of an instance, for example to drain it.
 ///
-/// A drain needs a registered instance, and ends with its incarnation. Maintenance outlasts that.
-/// With `wait`, the response comes when every subscriber of the app has the change.
+/// A `draining` override requires a registered instance, and ends when that registration ends. A
+/// `maintenance` override persists when the instance registers again. With the `wait` parameter,
+/// the response is delayed until every subscriber of the app has received the change.
 #[cfg_attr(feature = "openapi", utoipa::path(
     put,
     path = "/v1/apps/{app}/instances/{id}/override",
@@ -112,7 +114,7 @@ async fn put(
 ) -> HandlerResult {
     let command = put_override(content.json::<OverrideBody>()?, key.clone())?;
     let state = command.state.into();
-    let drain = Drain::asked(&api, params)?;
+    let drain = Drain::from_params(&api, params)?;
     let (revision, ()) = api.propose(command).await?;
     let app = key.app.to_string();
     let id = key.id.to_string();

@@ -1,4 +1,5 @@
-//! `/v1/apps/{app}/ring`: the description of a ring, and the owners of keys.
+//! Handlers for `/v1/apps/{app}/ring`, which manage an app's hash ring and look up the owners of
+//! keys.
 
 use std::sync::Arc;
 
@@ -26,7 +27,7 @@ use crate::http::query::{Query, binary_parameter};
 use crate::http::response::{ApiResponse, HandlerResult};
 use crate::reads::background::{INLINE_ITEMS_MAX, YieldTimer};
 use crate::reads::long_poll::{Poll, in_app};
-use crate::reads::shared_responses::{Compression, Question};
+use crate::reads::shared_responses::{Compression, ListRequest};
 use crate::registry::Encoding;
 use crate::route::{Routes, routes};
 use crate::state::Api;
@@ -44,11 +45,15 @@ use {
 /// Number of keys that `POST …/ring/simulate` generates if the request has no keys.
 const PROBES: usize = 10_000;
 
-/// Maximum of keys times slots for which the request's own task looks up owners. A key with copies,
-/// or one that hits only vacant slots, is compared with all slots.
+/// Maximum cost of a key lookup that runs on the request's own task. More expensive lookups run in
+/// the background.
+///
+/// The cost is the number of keys times the number of ring slots, because in the worst case each
+/// key is compared with every slot. That happens if the lookup asks for replicas, or if all the
+/// slots that the key hashes to are vacant.
 const INLINE_STEPS_MAX: usize = 1 << 18;
 
-/// Maximum size of the ids in the response to a look-up, in bytes.
+/// Maximum total size in bytes of the owner ids in the response to a look-up.
 const OWNERS_BYTES_MAX: usize = 8 << 20;
 
 /// Number of keys to look up between two checks of whether the task should yield or has run out of
@@ -124,8 +129,9 @@ async fn delete(api: Api, App(app): App, When(condition): When, _: Query<()>) ->
     Ok(changed(&app, None, revision))
 }
 
-/// Compacts the ring. Keys are hashed to slots, and an instance that leaves the ring leaves its
-/// slots vacant. Removing the vacant slots makes look-ups faster, but many keys change their owner.
+/// Compacts the ring by removing its vacant slots. Keys are hashed to slots, and a slot becomes
+/// vacant when its instance leaves the ring. Compacting makes lookups faster, but moves many keys
+/// to a different owner.
 #[cfg_attr(feature = "openapi", utoipa::path(
     post,
     path = "/v1/apps/{app}/ring/compact",
@@ -183,23 +189,24 @@ async fn read(
     encoding: Encoding,
     Query((reading, poll)): Query<(ReadParams, PollParams)>,
 ) -> HandlerResult {
-    if let Some(poll) = Poll::asked(poll, reading)? {
-        let known = |version: &Version, _| version.catalog.ring(&app).map(|ring| ring.epoch());
-        api.await_change(poll, in_app(&app, [Kind::Ring], None), |_| true, known).await?;
+    if let Some(poll) = Poll::from_params(poll, reading)? {
+        let last_change =
+            |version: &Version, _| version.catalog.ring(&app).map(|ring| ring.epoch());
+        api.await_change(poll, in_app(&app, [Kind::Ring], None), |_| true, last_change).await?;
     }
     let version = api.read(&app, reading).await?;
-    if known(&version, &app)?.len() <= INLINE_ITEMS_MAX {
+    if find_ring(&version, &app)?.len() <= INLINE_ITEMS_MAX {
         return describe(&version, &app, encoding);
     }
-    let question = Question::long(format!("ring {app:?} {encoding:?}"), Compression::None);
-    api.shared_response(question, version, move |_, version| async move {
+    let request = ListRequest::long(format!("ring {app:?} {encoding:?}"), Compression::None);
+    api.shared_response(request, version, move |_, version| async move {
         describe(&version, &app, encoding)
     })
     .await
 }
 
 fn describe(version: &Version, app: &AppName, encoding: Encoding) -> HandlerResult {
-    let ring = known(version, app)?;
+    let ring = find_ring(version, app)?;
     let view = RingView {
         description: ring.description(app.as_str()),
         left_out: left_out(&version.catalog, app, ring),
@@ -207,20 +214,20 @@ fn describe(version: &Version, app: &AppName, encoding: Encoding) -> HandlerResu
     Ok(ApiResponse::encoded(encoding, &view).etag(ring.epoch()))
 }
 
-fn known<'a>(version: &'a Version, app: &AppName) -> Result<&'a Arc<Ring>, Rejection> {
-    let known = version.catalog.app(app).ok_or_else(|| Rejection::UnknownApp(app.clone()))?;
-    known.ring.as_ref().ok_or_else(|| Rejection::NoRing(app.clone()))
+fn find_ring<'a>(version: &'a Version, app: &AppName) -> Result<&'a Arc<Ring>, Rejection> {
+    let entry = version.catalog.app(app).ok_or_else(|| Rejection::UnknownApp(app.clone()))?;
+    entry.ring.as_ref().ok_or_else(|| Rejection::NoRing(app.clone()))
 }
 
 /// Returns the instances that are up but not on the ring, because adding them would exceed the
 /// ring's limit on total weight.
 fn left_out(catalog: &Catalog, app: &AppName, ring: &Ring) -> Vec<String> {
-    let Some(known) = catalog.app(app) else { return Vec::new() };
+    let Some(entry) = catalog.app(app) else { return Vec::new() };
     let counts = catalog.counts(app);
     if counts[Seen::Up] + counts[Seen::Suspect] == ring.len() as u64 {
         return Vec::new();
     }
-    let missing = known.instances.keys().filter(|id| ring.weight_of(id).is_none());
+    let missing = entry.instances.keys().filter(|id| ring.weight_of(id).is_none());
     let is_up = |id: &&InstanceId| {
         let key = InstanceKey::new(app.clone(), (*id).clone());
         catalog.state_of(&key) == Seen::Up
@@ -228,7 +235,7 @@ fn left_out(catalog: &Catalog, app: &AppName, ring: &Ring) -> Vec<String> {
     missing.filter(is_up).map(InstanceId::to_string).collect()
 }
 
-/// Looks up the owners of a key. The first one is responsible for it, the others hold copies.
+/// Looks up the owners of a key. The first owner is the primary, and the others hold replicas.
 #[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/v1/apps/{app}/ring/owners",
@@ -253,11 +260,11 @@ async fn owners(
 ) -> HandlerResult {
     let OwnersParams { key: _, replicas: named, epoch } = params;
     let key = binary_parameter(&uri)
-        .ok_or_else(|| Invalid::new("key", "is missing: give the key, percent-encoded"))?;
+        .ok_or_else(|| Invalid::new("key", "is missing; specify the percent-encoded key"))?;
     key_within_limit(&key)?;
     let named = named.map(replicas).transpose()?;
     let version = api.read(&app, reading).await?;
-    let ring = known(&version, &app)?;
+    let ring = find_ring(&version, &app)?;
     epoch_is(ring, epoch)?;
     let owners = ring.owners(&key, named.unwrap_or(ring.replicas()).into());
     let instances = version.catalog.app(&app).map(|app| &app.instances);
@@ -294,7 +301,7 @@ async fn owners_of_many(
     keys_within_limits(&body.keys)?;
     let named = body.replicas.map(|Integer(number)| replicas(number)).transpose()?;
     let version = api.read(&app, reading).await?;
-    let ring = known(&version, &app)?.clone();
+    let ring = find_ring(&version, &app)?.clone();
     drop(version);
     epoch_is(&ring, body.epoch.map(|Integer(epoch)| epoch))?;
     let count = body.keys.len();
@@ -304,7 +311,8 @@ async fn owners_of_many(
         let results = look_up(&ring, &body.keys, replicas).await?;
         let ids = results.iter().flat_map(|of_key| &of_key.owners);
         if ids.map(|id| id.as_str().len()).sum::<usize>() > OWNERS_BYTES_MAX {
-            let detail = "the owners' ids take more than 8 MiB; use fewer keys or fewer replicas";
+            let detail = "the response would contain more than 8 MiB of instance ids; use fewer keys \
+                          or fewer replicas";
             return Err(ApiError::too_large(detail));
         }
         Ok(ApiResponse::encoded(encoding, &OwnersList { epoch: ring.epoch(), results }))
@@ -312,9 +320,11 @@ async fn owners_of_many(
     if is_short { response.await } else { api.run_in_background(response).await? }
 }
 
-fn epoch_is(ring: &Ring, asked: Option<u64>) -> Result<(), ApiError> {
-    match asked.map(Revision) {
-        Some(asked) if asked != ring.epoch() => Err(ApiError::stale_epoch(asked, ring.epoch())),
+fn epoch_is(ring: &Ring, expected: Option<u64>) -> Result<(), ApiError> {
+    match expected.map(Revision) {
+        Some(expected) if expected != ring.epoch() => {
+            Err(ApiError::stale_epoch(expected, ring.epoch()))
+        }
         Some(_) | None => Ok(()),
     }
 }
@@ -338,9 +348,11 @@ async fn look_up(ring: &Ring, keys: &Keys, replicas: usize) -> Result<Vec<Owners
     Ok(results)
 }
 
-/// Simulates workers leaving and joining, and lists the keys that would move. Changes nothing.
+/// Simulates workers leaving and joining, and reports which keys would move to another worker.
+/// Changes nothing.
 ///
-/// Without `keys`, 10,000 generated keys are examined and no moves are listed.
+/// If the request has no `keys`, the simulation uses 10,000 generated keys. The response then
+/// reports how many keys would move, but does not list them.
 #[cfg_attr(feature = "openapi", utoipa::path(
     post,
     path = "/v1/apps/{app}/ring/simulate",
@@ -371,7 +383,7 @@ async fn simulate(
     keys_within_limits(&keys)?;
     let version = api.read(&app, reading).await?;
     let response = async move {
-        let ring = known(&version, &app)?;
+        let ring = find_ring(&version, &app)?;
         let after = ring_after(&body, ring)?;
         let before = Side { ring, owners: look_up(ring, &keys, 1).await? };
         let after = Side { ring: &after, owners: look_up(&after, &keys, 1).await? };

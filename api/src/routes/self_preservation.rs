@@ -1,5 +1,6 @@
-//! `/v1/cluster/evictions`: the state of self-preservation, which slows evictions when many
-//! instances expire together, and operators' overrides of it.
+//! The `/v1/cluster/evictions` routes. They report the state of self-preservation, which slows down
+//! evictions when many instances expire together. They also let operators override
+//! self-preservation.
 
 use roster_registry::command::ClearEvictionOverride;
 use roster_wire::query::{ReadParams, ScopeParams};
@@ -69,7 +70,9 @@ async fn put(api: Api, _: Unconditional, _: Query<()>, content: Content) -> Hand
     Ok(ApiResponse::json(&view).at(revision))
 }
 
-/// Removes an override of self-preservation. Succeeds if there is none.
+/// Removes an operator's override that allows or suspends evictions.
+///
+/// The request also succeeds if no override is set.
 #[cfg_attr(feature = "openapi", utoipa::path(
     delete,
     path = "/v1/cluster/evictions",

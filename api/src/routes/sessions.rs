@@ -1,4 +1,4 @@
-//! `/v1/sessions`
+//! Handlers for `/v1/sessions`.
 
 use std::time::Duration;
 
@@ -59,7 +59,7 @@ pub(super) fn routes() -> Routes {
 async fn open(api: Api, _: Query<()>, content: Content) -> HandlerResult {
     let request = content.idempotency_key(api.registry.caller_name())?;
     let body = content.json_or_default::<SessionBody>()?;
-    // An id of an earlier cluster is as good as none.
+    // Ignore a session id that cannot be verified, such as one from an earlier cluster.
     let resumes = body.resumes.as_ref().and_then(|id| api.registry.session_ids().read(id).ok());
     let command = open_session(body, resumes, request)?;
     let (revision, opened) = api.propose(command).await?;
@@ -73,7 +73,7 @@ async fn open(api: Api, _: Query<()>, content: Content) -> HandlerResult {
 
 /// Lists sessions in the order in which they were opened.
 ///
-/// Private sessions, which end with their only instance, are left out.
+/// Private sessions, which are created implicitly for a single instance, are omitted.
 #[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/v1/sessions",
@@ -91,7 +91,7 @@ async fn list(
 ) -> HandlerResult {
     let paging = Paging::new(paging)?;
     let page = api.page(ListId::new("sessions", None), reading, paging).await?;
-    // Grants are for names, which sessions lack.
+    // Grants apply to names, and sessions have none, so listing them requires `read *`.
     if !page.listed.readable.is_all() {
         return Err(api.registry.forbidden(&Missing::ForAll(Level::Read)));
     }
@@ -113,7 +113,7 @@ async fn list_page(page: &Page) -> HandlerResult {
     let mut next_cursor = None;
     for (id, session) in page.catalog().sessions_after(after) {
         if session.is_private() {
-            // `maybe_yield` cannot fail here, since this timer has no time limit.
+            // `maybe_yield` cannot fail here, since this timer has no timeout.
             drop(timer.maybe_yield().await);
             continue;
         }
@@ -149,15 +149,15 @@ async fn read(
     Session(session): Session,
     Query((reading, poll)): Query<(ReadParams, PollParams)>,
 ) -> HandlerResult {
-    let poll = Poll::asked(poll, reading)?;
+    let poll = Poll::from_params(poll, reading)?;
     let id = api.registry.session_ids_from(Level::Read).read(&session)?;
     let interest = of_session(id);
     if let Some(poll) = poll {
         // A missing session has ended. Report that as a change newer than any `index`, so that the
         // long poll returns immediately.
         let is_gone = |version: &Version| version.catalog.session(id).is_none();
-        let known = |version: &Version, _| is_gone(version).then_some(Revision(u64::MAX));
-        api.await_change(poll, interest.clone(), |_| true, known).await?;
+        let last_change = |version: &Version, _| is_gone(version).then_some(Revision(u64::MAX));
+        api.await_change(poll, interest.clone(), |_| true, last_change).await?;
     }
     let version = api.read(&interest, reading).await?;
     // The caller's grants may have shrunk during the wait.

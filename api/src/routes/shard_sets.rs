@@ -68,7 +68,7 @@ async fn list(
     Ok(page.respond(ShardSetList::new, sets, next_cursor))
 }
 
-/// Reads a shard set with the distribution of its shards.
+/// Returns a shard set, including statistics on how its shards are distributed among the workers.
 #[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/v1/shard-sets/{set}",
@@ -87,19 +87,18 @@ async fn list(
 ))]
 async fn read(api: Api, Set(name): Set, Query(reading): Query<ReadParams>) -> HandlerResult {
     let version = api.read(&name, reading).await?;
-    let set = known(&version, &name)?;
+    let set = find_shard_set(&version, &name)?;
     Ok(ApiResponse::json(&ShardSetView::new(&name, set)).etag(set.record.revision))
 }
 
-pub(super) fn known<'a>(
+pub(super) fn find_shard_set<'a>(
     version: &'a Version,
     name: &ShardSetName,
 ) -> Result<&'a Arc<ShardSet>, Rejection> {
     version.catalog.shard_set(name).ok_or_else(|| Rejection::UnknownShardSet(name.clone()))
 }
 
-/// Creates a shard set or replaces its configuration. Fields that are left out get their default
-/// values.
+/// Creates a shard set or replaces its configuration. Omitted fields get their default values.
 #[cfg_attr(feature = "openapi", utoipa::path(
     put,
     path = "/v1/shard-sets/{set}",
@@ -168,13 +167,13 @@ fn changed(set: &ShardSetName, revision: Revision) -> ApiResponse {
     tag = "shard sets",
     params(Set, ReadParams),
     responses(
-        (status = 200, description = "The desired number and its reason.", body = ScalingView),
+        (status = 200, description = "The desired number of workers, and the reason for it.", body = ScalingView),
         Rejected::<{ READ | UNKNOWN_SHARD_SET | NO_SCALING }>,
     ),
 ))]
 async fn scaling(api: Api, Set(name): Set, Query(reading): Query<ReadParams>) -> HandlerResult {
     let version = api.read(&name, reading).await?;
-    let ShardSet { record, table } = &**known(&version, &name)?;
+    let ShardSet { record, table } = &**find_shard_set(&version, &name)?;
     let policy = record.config.scaling.as_ref().ok_or_else(|| ApiError::no_scaling(&name))?;
     let now_ms = version.catalog.clock().cluster_ms;
     let shards = table.counts().shards as u64;
@@ -205,7 +204,7 @@ async fn plan(
     let body: PlanBody = content.json_or_default()?;
     let version = api.read(&name, reading).await?;
     let response = async move {
-        let set = known(&version, &name)?;
+        let set = find_shard_set(&version, &name)?;
         let simulation = simulate(body, set, &version.catalog)?;
         Ok(ApiResponse::json(&PlanView::new(set.table.epoch(), &simulation)))
     };

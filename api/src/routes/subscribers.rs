@@ -1,4 +1,4 @@
-//! `/v1/apps/{app}/subscribers`, `/v1/dependencies` and `/v1/subscribers/{id}`
+//! Handlers for `/v1/apps/{app}/subscribers`, `/v1/dependencies` and `/v1/subscribers/{id}`.
 
 use std::collections::BTreeMap;
 
@@ -16,11 +16,11 @@ use crate::http::access::Subject;
 use crate::http::extract::{App, Content, Id, LINEARIZABLE_READ, Unconditional};
 use crate::http::query::Query;
 use crate::http::response::{ApiResponse, HandlerResult};
-use crate::reads::drain::{Drain, Round, unanswered};
+use crate::reads::drain::{Drain, Round, unresponsive};
 use crate::registry::Unavailable;
 use crate::route::{Routes, routes};
 use crate::state::Api;
-use crate::subscribers::{Asked, Dependencies, LEFT, Name, Question, Relayed};
+use crate::subscribers::{Dependencies, LEFT, Name, QueryOutcome, Relayed, SubscriberQuery};
 
 #[cfg(feature = "openapi")]
 use crate::openapi::rejections::{BODY, READ, Rejected};
@@ -34,10 +34,11 @@ pub(super) fn routes() -> Routes {
     }
 }
 
-/// Lists the clients that follow the instances of an app, on all nodes. Works without a leader.
+/// Lists the clients that subscribe to an app's instances, across all nodes. Works without a
+/// leader.
 ///
-/// The app need not exist. With `wait`, which needs a leader, the response comes when they have all
-/// changes so far: a drain that changes nothing.
+/// The app does not need to exist. With the `wait` parameter, the response is delayed until all
+/// subscribers have received every change made so far. Waiting requires a leader.
 #[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/v1/apps/{app}/subscribers",
@@ -52,12 +53,13 @@ pub(super) fn routes() -> Routes {
 async fn list(api: Api, App(app): App, Query(params): Query<DrainWaitParams>) -> HandlerResult {
     api.registry.authorize(Subject::from(&app))?;
     let mut drain = None;
-    if let Some(asked) = Drain::asked(&api, params)? {
+    if let Some(requested) = Drain::from_params(&api, params)? {
         let revision = api.read(&app, LINEARIZABLE_READ).await?.revision();
-        drain = Some(asked.wait(&api, &app, revision).await);
+        drain = Some(requested.wait(&api, &app, revision).await);
     }
     let changed = api.registry.newest().catalog.app(&app).map(|it| it.record.members_changed);
-    let reports = api.ask_in_turn(Question::Subscribers(app, changed.unwrap_or_default())).await;
+    let reports =
+        api.query_subscribers(SubscriberQuery::Subscribers(app, changed.unwrap_or_default())).await;
     let caller = api.clone();
     let render = async move {
         let (subscribers, omitted, unresponsive_nodes) =
@@ -67,8 +69,8 @@ async fn list(api: Api, App(app): App, Query(params): Query<DrainWaitParams>) ->
     api.run_in_background(render).await
 }
 
-/// Lists which apps follow which, among the followed apps that the caller may read. Works without a
-/// leader.
+/// Lists the dependencies between apps, that is, which apps subscribe to which. Includes only
+/// subscriptions to apps that the caller may read. Works without a leader.
 #[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/v1/dependencies",
@@ -80,27 +82,32 @@ async fn list(api: Api, App(app): App, Query(params): Query<DrainWaitParams>) ->
     ),
 ))]
 async fn dependencies(api: Api, _: Query<()>) -> HandlerResult {
-    let reports = api.ask_in_turn(Question::Dependencies(api.registry.readable()?)).await;
+    let reports =
+        api.query_subscribers(SubscriberQuery::Dependencies(api.registry.readable()?)).await;
     let render = async move {
-        let unresponsive_nodes = unanswered(&reports);
+        let unresponsive_nodes = unresponsive(&reports);
         let mut sums = BTreeMap::new();
-        let of_nodes = reports.into_iter().filter_map(|(_, asked)| match asked {
-            Asked::Responded(report) => Some(report.dependencies.fair_share()),
-            Asked::Silent | Asked::Lapsed => None,
+        let of_nodes = reports.into_iter().filter_map(|(_, outcome)| match outcome {
+            QueryOutcome::Responded(report) => Some(report.dependencies.fair_share()),
+            QueryOutcome::Silent | QueryOutcome::Lapsed => None,
         });
         for (_, edge, count) in Dependencies::from_iter(of_nodes.flatten()).fair_share() {
             *sums.entry(edge).or_default() += count;
         }
-        let text = |app: Option<AppName>| app.map(|app| app.to_string());
-        let edge =
-            |((to, from), subscribers)| Dependency { from: text(from), to: text(to), subscribers };
+        let to_string = |app: Option<AppName>| app.map(|app| app.to_string());
+        let edge = |((to, from), subscribers)| Dependency {
+            from: to_string(from),
+            to: to_string(to),
+            subscribers,
+        };
         let dependencies = sums.into_iter().map(edge).collect();
         ApiResponse::json(&DependencyList { dependencies, unresponsive_nodes })
     };
     api.run_in_background(render).await
 }
 
-/// Answers an `ack-request` of a watch, at any node, with the token of that watch.
+/// Acknowledges a revision. A client calls this when its watch delivers an `ack-request`. The
+/// acknowledgement may be sent to any node, but must use the same token as the watch.
 #[cfg_attr(feature = "openapi", utoipa::path(
     put,
     path = "/v1/subscribers/{id}",
@@ -131,17 +138,17 @@ async fn acknowledge(
     let settling = settling.into_iter().filter(|(app, _)| AppName::check(app).is_ok());
     let settling = settling
         .filter_map(|(app, time)| Some((app, Millis(time?.0.min(SETTLE_MS_MAX)).duration())));
-    callers.retain(|caller| AppName::check(&caller.follows).is_ok());
+    callers.retain(|caller| AppName::check(&caller.watched_app).is_ok());
     for CallerBody { id, app, address, protocol, detail, .. } in &mut callers {
-        for text in [id, protocol].into_iter().chain(app).chain(address).chain(detail) {
-            let beginning = &text[..text.floor_char_boundary(HEALTH_DETAIL_BYTES_MAX)];
-            *text = beginning.replace(char::is_control, " ");
+        for value in [id, protocol].into_iter().chain(app).chain(address).chain(detail) {
+            let prefix = &value[..value.floor_char_boundary(HEALTH_DETAIL_BYTES_MAX)];
+            *value = prefix.replace(char::is_control, " ");
         }
     }
     record(&api, id, Revision(revision.0), Relayed { settling: settling.collect(), callers }).await
 }
 
-/// Says that a subscriber has ended for good, so that no drain waits for its return.
+/// Unsubscribes a subscriber permanently, so that drains no longer wait for it to reconnect.
 #[cfg_attr(feature = "openapi", utoipa::path(
     delete,
     path = "/v1/subscribers/{id}",
@@ -158,17 +165,19 @@ async fn leave(api: Api, id: Id, _: Unconditional, _: Query<()>) -> HandlerResul
 }
 
 async fn record(api: &Api, Id(id): Id, revision: Revision, relayed: Relayed) -> HandlerResult {
-    // Only who may read something can have subscribed.
+    // A caller that may not read anything cannot have subscribed.
     api.registry.readable()?;
     let view = SubscriberChanged { id: id.to_string() };
     let name = Name { token: api.registry.caller_name(), id };
-    api.registry.budget.take_turn().await;
+    api.registry.budget.yield_to_others().await;
     if !api.options.subscribers.acknowledge(&name, revision, &relayed) {
         sometimes!("an acknowledgement came to another node than its watch");
-        let nodes = api.registry.ask_all(Question::Acknowledged(name, revision, relayed)).await;
-        let has_missed_one = nodes.iter().any(|(_, asked)| matches!(asked, Asked::Silent));
+        let nodes =
+            api.registry.ask_all(SubscriberQuery::Acknowledged(name, revision, relayed)).await;
+        let has_missed_one =
+            nodes.iter().any(|(_, outcome)| matches!(outcome, QueryOutcome::Silent));
         if has_missed_one && revision != LEFT && !api.options.subscribers.holds_lease() {
-            let why = "this node is out of touch with the others, so it cannot tell them";
+            let why = "this node cannot reach the other nodes to forward the acknowledgement";
             return Err(Unavailable::NoLeader(why.into()).into());
         }
     }

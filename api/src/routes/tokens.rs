@@ -76,8 +76,8 @@ async fn read(api: Api, Token(name): Token, Query(reading): Query<ReadParams>) -
     Ok(ApiResponse::json(&view(&api, &version.catalog, &name, token)).etag(token.revision))
 }
 
-/// Creates a token, changes its grants, or gives it a new secret. Repeating the request changes
-/// nothing, so configuration tools can send it again and again.
+/// Creates a token, changes its grants, or gives it a new secret. The request is idempotent, so
+/// configuration tools can safely send it on every run.
 #[cfg_attr(feature = "openapi", utoipa::path(
     put,
     path = "/v1/tokens/{name}",
@@ -106,8 +106,8 @@ async fn put(
     Ok(ApiResponse::json(&view).created(created).at(revision).etag(revision))
 }
 
-/// Revokes a token and ends its sessions. Each node rejects the token's requests and ends its watches as soon as it has
-/// applied the change.
+/// Revokes a token and ends its sessions. Each node rejects the token's requests and closes its
+/// watches as soon as the node has applied the change.
 #[cfg_attr(feature = "openapi", utoipa::path(
     delete,
     path = "/v1/tokens/{name}",

@@ -21,8 +21,8 @@ use {
     crate::openapi::rejections::{INVALID, OVERLOADED, Rejected, UNKNOWN_ROUTE},
 };
 
-/// The content security policy. Instance names are arbitrary text from clients. If a bug renders a
-/// name as HTML, this policy keeps it from running scripts or contacting other sites.
+/// The content security policy. Instance names are arbitrary client input. If a bug renders a name
+/// as HTML, this policy keeps it from running scripts or contacting other sites.
 const POLICY: HeaderValue = HeaderValue::from_static(
     "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; \
      connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'",
@@ -122,12 +122,14 @@ async fn file(Path(name): Path<String>, headers: HeaderMap) -> Result<Response, 
     serve(&name, &headers)
 }
 
-fn serve(name: &str, asked: &HeaderMap) -> Result<Response, ApiError> {
-    // `get_file` also finds other spellings of a path, such as `pages//app.js`.
+fn serve(name: &str, request_headers: &HeaderMap) -> Result<Response, ApiError> {
+    // `get_file` also accepts non-canonical paths, such as `pages//app.js`, so require an exact
+    // match.
     let file = FILES.get_file(name).filter(|file| file.path().as_os_str() == name);
     let (file, content_type) = file.zip(content_type(name)).ok_or_else(ApiError::unknown_route)?;
     let tag = format!("\"{:016x}\"", XxHash64::oneshot(0, file.contents()));
-    let mut response = cacheable(asked, &tag, content_type, Bytes::from_static(file.contents()));
+    let mut response =
+        cacheable(request_headers, &tag, content_type, Bytes::from_static(file.contents()));
     let headers = response.headers_mut();
     headers.insert(CONTENT_SECURITY_POLICY, POLICY);
     headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));

@@ -1,4 +1,4 @@
-//! `GET /v1/watch`
+//! Handler for `GET /v1/watch`.
 
 use std::time::Duration;
 
@@ -41,7 +41,7 @@ pub(super) fn routes() -> Routes {
     }
 }
 
-/// Streams changes. Each change arrives exactly once, and all are in order.
+/// Streams changes. Each change is delivered exactly once and in order.
 ///
 /// Without `from`, the stream begins with the initial state.
 #[cfg_attr(feature = "openapi", utoipa::path(
@@ -119,8 +119,11 @@ fn options(
     })
 }
 
-/// Narrows `kinds` to `kind`, for a `parameter` that applies only to that kind of event. Fails with
-/// the message `why` if the request explicitly asks for other kinds.
+/// Restricts a watch to the single event kind `kind`. Used for query parameters that apply to only
+/// one kind.
+///
+/// Fails if the request explicitly asks for other kinds. The error names `parameter` and has the
+/// message `why`.
 fn this_kind_alone(
     kinds: Kinds,
     kind: Kind,
@@ -134,8 +137,8 @@ fn this_kind_alone(
     Err(Invalid::new(parameter, why))
 }
 
-/// Narrows `kinds` to the kinds of events that `?id=` can select: those about objects with an id
-/// within their app. Fails if none remain.
+/// Restricts `kinds` to the event kinds that can be filtered by `?id=`: instances, shards,
+/// documents and workers. Fails if no kind remains.
 fn kinds_with_ids(kinds: Kinds) -> Result<Kinds, Invalid> {
     let with_ids = [Kind::Instance, Kind::Shard, Kind::Document, Kind::Worker].into_iter();
     let kinds: Kinds = with_ids.filter(|kind| kinds.has(*kind)).collect();

@@ -1,5 +1,5 @@
-//! The callers to which a subscriber passes changes on, such as the xDS streams of an agent. The nodes know
-//! them only from its acknowledgements.
+//! Tracks a subscriber's callers: the downstream clients to which it relays changes, such as an
+//! agent's xDS streams. Nodes learn about callers only from the subscriber's acknowledgements.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,34 +9,45 @@ use roster_registry::names::{AppName, Revision};
 use roster_wire::subscriber::CallerBody;
 use tokio::time::Instant;
 
-/// Maximum memory of the callers of one token's subscribers, in bytes: enough for 200,000 usual ones.
-/// Further ones are not shown, and what one of them lacks counts for all apps of its subscriber.
+/// Per-token memory limit in bytes for tracking the subscribers' downstream clients, enough for
+/// about 200,000 clients.
+///
+/// Clients beyond the limit are not tracked individually. If such a client lags, the subscriber
+/// that serves it is treated as lagging for all apps.
 const BYTES_MAX: usize = 64 << 20;
 
-/// The memory that the callers of one token take, in bytes.
+/// A shared counter of the memory used to track downstream clients, in bytes. All subscribers that
+/// use the same token share one counter.
 pub(super) type Used = Arc<AtomicUsize>;
 
-/// The callers in one acknowledgement.
+/// The callers (downstream clients) that a subscriber reported in one acknowledgement.
 #[derive(Debug)]
 pub(super) struct Callers {
-    /// What the subscriber itself has, and so has each caller without a revision of its own.
+    /// The revision that the subscriber itself acknowledged. A downstream client is assumed to be
+    /// at this revision too, unless the subscriber reported a lower one for that client.
     pub revision: Revision,
-    pub told_at: Instant,
-    /// By the apps that they follow.
+    pub acknowledged_at: Instant,
+    /// The downstream clients, grouped by the app that they watch.
     by_app: BTreeMap<String, Vec<CallerBody>>,
     pub count: usize,
     bytes: usize,
     used: Used,
 }
 
-/// Returns the revision that a subscriber and all of these callers have, but for the stalled ones.
-pub(super) fn known_to_all(own: Revision, callers: &[CallerBody]) -> Revision {
+/// Returns the highest revision that a subscriber and all of its `callers` have reached. The
+/// callers are clients that receive their updates through the subscriber. `own` is the subscriber's
+/// revision. Callers that are marked as `stalled` are ignored.
+pub(super) fn confirmed_by_all(own: Revision, callers: &[CallerBody]) -> Revision {
     let waited_for = callers.iter().filter(|caller| !caller.stalled);
-    waited_for.map(|caller| caller.known(own)).fold(own, Revision::min)
+    waited_for.map(|caller| caller.effective_revision(own)).fold(own, Revision::min)
 }
 
 impl Callers {
-    /// Returns `None` if the token has no room for them.
+    /// Builds an index of the clients that receive their updates through a subscriber, such as an
+    /// agent. The subscriber reports these clients when it acknowledges a change.
+    ///
+    /// Adds the size of the index in bytes to `used`, the memory counter for the subscriber's
+    /// access token. Returns `None` if that counter has already reached [`BYTES_MAX`].
     pub fn new(revision: Revision, callers: &[CallerBody], used: &Used) -> Option<Self> {
         if used.load(Ordering::Relaxed) >= BYTES_MAX {
             return None;
@@ -44,16 +55,18 @@ impl Callers {
         let mut by_app = BTreeMap::<_, Vec<_>>::new();
         let mut bytes = 0;
         for caller in callers {
-            let CallerBody { follows, id, app, address, protocol, detail, .. } = caller;
-            let texts = [follows, follows, id, protocol].into_iter().chain(app).chain(address);
-            bytes += size_of::<CallerBody>() + texts.chain(detail).map(String::len).sum::<usize>();
-            by_app.entry(follows.clone()).or_default().push(caller.clone());
+            let CallerBody { watched_app, id, app, address, protocol, detail, .. } = caller;
+            let strings =
+                [watched_app, watched_app, id, protocol].into_iter().chain(app).chain(address);
+            bytes +=
+                size_of::<CallerBody>() + strings.chain(detail).map(String::len).sum::<usize>();
+            by_app.entry(watched_app.clone()).or_default().push(caller.clone());
         }
         by_app.values_mut().for_each(Vec::shrink_to_fit);
         used.fetch_add(bytes, Ordering::Relaxed);
-        let told_at = Instant::now();
+        let acknowledged_at = Instant::now();
         let count = callers.len();
-        Some(Self { revision, told_at, by_app, count, bytes, used: used.clone() })
+        Some(Self { revision, acknowledged_at, by_app, count, bytes, used: used.clone() })
     }
 
     pub fn of(&self, app: &AppName) -> &[CallerBody] {

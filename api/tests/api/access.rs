@@ -1,4 +1,4 @@
-//! Requests to a node that requires tokens: which ones are served, and what their responses reveal.
+//! Tests of a node that requires tokens: which requests it serves, and what the responses reveal.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
@@ -32,18 +32,18 @@ fn secured_with_eureka() -> Server {
     Server::with_eureka(ApiOptions { authentication, ..ApiOptions::default() })
 }
 
-/// Returns the registration of a client of Eureka with these VIP addresses.
+/// Returns a Eureka registration body with the given VIP addresses.
 fn with_vips(id: &str, vips: &str) -> String {
     json!({"instance": {"hostName": id, "ipAddr": "10.0.0.1", "port": 1, "vipAddress": vips}})
         .to_string()
 }
 
-pub fn text_of(name: &str, secret: &str) -> String {
+pub fn token_string(name: &str, secret: &str) -> String {
     format!("rst_{name}_{secret}")
 }
 
-pub fn digest(text: &str) -> String {
-    Sha256::digest(text).iter().map(|byte| format!("{byte:02x}")).collect()
+pub fn digest(token: &str) -> String {
+    Sha256::digest(token).iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 impl Server {
@@ -69,12 +69,12 @@ impl Server {
         reply
     }
 
-    /// Creates a token, or replaces its secret, and returns its text.
+    /// Creates a token, or replaces its secret, and returns the token string.
     pub async fn token(&self, name: &str, secret: &str, grants: &[&str]) -> String {
-        let text = text_of(name, secret);
-        let body = json!({"grants": grants, "sha256": digest(&text)});
+        let token = token_string(name, secret);
+        let body = json!({"grants": grants, "sha256": digest(&token)});
         self.as_admin(&format!("PUT /v1/tokens/{name}"), body).await;
-        text
+        token
     }
 
     pub async fn call_as(&self, token: &str, line: &str, body: &str) -> Reply {
@@ -86,7 +86,7 @@ impl Server {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_request_that_queues_for_a_shared_list_gets_no_state_from_after_its_revocation() {
+async fn a_request_queued_for_a_shared_list_sees_no_state_newer_than_its_revocation() {
     let server = secured();
     let stays = server.token("stays", "s", &["read *"]).await;
     let goes = server.token("goes", "s", &["read *"]).await;
@@ -144,7 +144,7 @@ async fn every_operation_rejects_callers_without_a_valid_token() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn no_other_method_or_spelling_of_a_path_gets_around_the_token() {
+async fn no_other_method_or_path_variant_bypasses_authentication() {
     let server = secured();
     for operation in Document::get().operations() {
         if PUBLIC.contains(&operation.id()) {
@@ -153,7 +153,7 @@ async fn no_other_method_or_spelling_of_a_path_gets_around_the_token() {
         let method = operation.method.to_uppercase();
         let path = operation.path.replace(['{', '}'], "");
         let encoded = operation.path.replace('{', "%61").replace('}', "%2F..");
-        // These spellings still match the operation's route, so they must require a token.
+        // These path variants still match the operation's route, so they must require a token.
         for path in [encoded, format!("{path}?next=/readyz"), format!("http://localhost{path}")] {
             let reply = server.plain(&format!("{method} {path}")).await;
             assert_eq!(reply.status, 401, "{method} {path}: {}", reply.text());
@@ -180,7 +180,7 @@ async fn no_other_method_or_spelling_of_a_path_gets_around_the_token() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_client_of_consul_with_a_token_learns_that_a_path_is_not_served() {
+async fn an_authenticated_consul_client_learns_that_a_path_is_unsupported() {
     let server = secured();
     let token = server.token("ci", "right", &[]).await;
     let request = Request::get("/v1/kv/a").header("x-consul-token", token);
@@ -188,7 +188,7 @@ async fn a_client_of_consul_with_a_token_learns_that_a_path_is_not_served() {
     assert!(reply.text().starts_with("This is Roster, not Consul"), "{}", reply.text());
 }
 
-/// Clients of Consul, Eureka and Sentinel cannot send a bearer token in the usual header.
+/// Consul, Eureka and Sentinel clients cannot send a bearer token in the usual header.
 #[tokio::test(start_paused = true)]
 async fn clients_of_other_registries_send_their_token_in_their_own_way() {
     let server = secured_with_eureka();
@@ -211,7 +211,7 @@ async fn clients_of_other_registries_send_their_token_in_their_own_way() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_client_of_eureka_sets_its_own_status_and_finds_by_vip_only_what_it_may_read() {
+async fn a_eureka_client_sets_its_own_status_and_finds_by_vip_only_what_it_may_read() {
     let server = secured_with_eureka();
     let service = server.token("service", "1", &["join PAY", "join CART"]).await;
     let reader = server.token("reader", "2", &["read PAY"]).await;
@@ -236,7 +236,7 @@ async fn a_client_of_eureka_sets_its_own_status_and_finds_by_vip_only_what_it_ma
 }
 
 #[tokio::test(start_paused = true)]
-async fn every_name_by_which_eurekas_clients_find_an_instance_needs_its_grant() {
+async fn every_eureka_alias_of_an_instance_needs_a_grant() {
     let server = secured_with_eureka();
     let cart = server.token("cart", "1", &["join CART*", "join cart"]).await;
     let spring = server.token("spring", "1", &["join CART"]).await;
@@ -254,7 +254,8 @@ async fn every_name_by_which_eurekas_clients_find_an_instance_needs_its_grant() 
         }
     }
 
-    // Roster's own API gives no aliases, so neither a payload nor an app's name makes a VIP address.
+    // Roster's own API creates no aliases, so neither a payload nor an app name becomes a VIP
+    // address.
     let payload = STANDARD.encode(r#"{"vipAddress":"pay","secureVipAddress":"pay"}"#);
     let native = json!({"ip": "10.0.0.2", "port": 1, "payload": payload});
     for (line, body) in [
@@ -276,7 +277,7 @@ async fn every_name_by_which_eurekas_clients_find_an_instance_needs_its_grant() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_unknown_name_and_a_wrong_secret_get_the_same_answer() {
+async fn an_unknown_name_and_a_wrong_secret_get_the_same_response() {
     let server = secured();
     server.token("ci", "right", &["read *"]).await;
     let detail = async |token: &str| {
@@ -317,7 +318,7 @@ async fn an_image_on_a_web_page_neither_registers_nor_removes_a_machine() {
     let server = Server::with(ApiOptions { host_names: Some(Vec::new()), ..ApiOptions::default() });
     let register = "GET /registry/machine?app=a&ip=10.0.0.1&port=8719";
     let remove = "GET /app/a/machine/remove.json?ip=10.0.0.1&port=8719";
-    // Over plain HTTP and without a referrer, nothing names the page.
+    // Over plain HTTP and without a referrer, no header identifies the page.
     let image = |host: &'static str| {
         vec![("host", host), ("user-agent", "Mozilla/5.0 (X11)"), ("accept", "image/*")]
     };
@@ -343,7 +344,7 @@ async fn an_image_on_a_web_page_neither_registers_nor_removes_a_machine() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_holder_of_a_session_alone_can_use_it() {
+async fn only_the_holder_of_a_session_can_use_it() {
     let server = secured();
     server.registry.sign_session_ids();
     let owner = server.token("owner", "1", &["join pay"]).await;
@@ -391,7 +392,7 @@ async fn a_watch_ends_when_its_token_is_revoked() {
 async fn a_watch_ends_when_its_secret_expires_by_the_wall_clock() {
     let server = secured();
     server.set_leaders_clock(wall_time());
-    let token = text_of("ci", "1");
+    let token = token_string("ci", "1");
     let body = json!({"grants": ["read pay"], "sha256": digest(&token), "expires": "3s"});
     server.as_admin("PUT /v1/tokens/ci", body).await;
     let authorization = format!("Bearer {token}");
@@ -420,11 +421,11 @@ async fn a_heartbeat_is_rejected_if_its_secret_is_replaced_while_it_arrives() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn both_secrets_of_a_token_are_valid_while_they_are_exchanged() {
+async fn both_secrets_of_a_token_are_valid_during_a_rotation() {
     let server = secured();
     server.set_leaders_clock(wall_time());
     let first = server.token("ci", "1", &["read *"]).await;
-    let second = text_of("ci", "2");
+    let second = token_string("ci", "2");
     let rotated = json!({"grants": ["read *"], "sha256": digest(&second), "overlap": "1h"});
     server.as_admin("PUT /v1/tokens/ci", rotated).await;
     for token in [&first, &second] {
@@ -436,15 +437,14 @@ async fn both_secrets_of_a_token_are_valid_while_they_are_exchanged() {
     }
 }
 
-/// Cluster time, the replicated clock, advances only while there is a leader. It stands still
-/// during an outage, and between a backup and its restore. So secrets must also expire by the wall
-/// clock.
+/// Cluster time, the replicated clock, advances only while there is a leader. It pauses during an
+/// outage, and between a backup and its restore, so secrets must also expire by the wall clock.
 #[tokio::test(start_paused = true)]
-async fn a_secret_expires_even_if_cluster_time_stands_still() {
+async fn a_secret_expires_even_if_cluster_time_is_paused() {
     let server = secured();
     server.set_leaders_clock(wall_time() - Duration::from_secs(2 * 3_600));
     for (name, expires, status) in [("ci", "1h", 401), ("ops", "3h", 200)] {
-        let token = text_of(name, "1");
+        let token = token_string(name, "1");
         let body = json!({"grants": ["read *"], "sha256": digest(&token), "expires": expires});
         server.as_admin(&format!("PUT /v1/tokens/{name}"), body).await;
         assert_eq!(server.call_as(&token, "GET /v1/apps", "").await.status, status, "{name}");
@@ -454,11 +454,11 @@ async fn a_secret_expires_even_if_cluster_time_stands_still() {
     server.set_leaders_clock(wall_time());
     let rotated = json!({"grants": ["read *"], "sha256": digest("new"), "overlap": "10m"});
     server.as_admin("PUT /v1/tokens/ci", rotated).await;
-    assert_eq!(server.call_as(&text_of("ci", "1"), "GET /v1/apps", "").await.status, 401);
+    assert_eq!(server.call_as(&token_string("ci", "1"), "GET /v1/apps", "").await.status, 401);
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_alarm_warns_of_a_token_near_its_end_and_names_it_only_to_administrators() {
+async fn an_alarm_warns_of_an_expiring_token_and_names_it_only_to_administrators() {
     let server = secured();
     server.set_leaders_clock(wall_time() - Duration::from_secs(95 * 3_600));
     let admin = server.token("admin", "1", &["admin *"]).await;
@@ -488,16 +488,16 @@ async fn an_alarm_warns_of_a_token_near_its_end_and_names_it_only_to_administrat
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_who_shows_the_right_secret_learns_that_it_has_expired() {
+async fn only_a_caller_with_the_right_secret_learns_that_it_has_expired() {
     let server = secured();
     server.set_leaders_clock(wall_time() - Duration::from_secs(3_600));
-    let token = text_of("ci", "right");
+    let token = token_string("ci", "right");
     let body = json!({"grants": ["read *"], "sha256": digest(&token), "expires": "1s"});
     server.as_admin("PUT /v1/tokens/ci", body).await;
     let detail = async |token: &str| {
         let reply = server.call_as(token, "GET /v1/apps", "").await;
         assert_eq!(reply.status, 401);
-        reply.json()["detail"].as_str().expect("a text").to_owned()
+        reply.json()["detail"].as_str().expect("a string").to_owned()
     };
     let by_wall_clock = detail(&token).await;
     assert!(by_wall_clock.contains("token \"ci\" has expired"), "{by_wall_clock}");
@@ -529,14 +529,14 @@ async fn a_long_poll_of_a_session_is_rejected_once_the_grants_have_shrunk() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_answer_to_a_stranger_is_short_whatever_the_request() {
+async fn the_response_to_an_unauthenticated_caller_is_always_short() {
     let reply = secured().get(&format!("/readyz?{}", "x".repeat(4_000))).await;
     assert_eq!(reply.status, 400);
     assert!(reply.body.len() < 1_000, "{}", reply.text());
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_grants_of_anonymous_are_those_of_callers_without_a_token() {
+async fn callers_without_a_token_get_the_grants_of_anonymous() {
     let server = secured();
     assert_eq!(server.get("/v1/apps/legacy").await.problem(), (401, "unauthenticated".into()));
     server.as_admin("PUT /v1/tokens/anonymous", json!({"grants": ["join legacy"]})).await;
@@ -563,7 +563,7 @@ async fn a_page_whose_name_resolves_to_the_node_does_not_get_the_grants_of_anony
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_token_that_loses_a_grant_loses_what_it_had_by_that_grant_and_nothing_else() {
+async fn removing_a_grant_removes_only_the_objects_that_depended_on_it() {
     let server = secured_with_eureka();
     server.registry.sign_session_ids();
     let cart = server.token("cart", "1", &["join CART", "join PAY"]).await;
@@ -590,7 +590,7 @@ async fn a_token_that_loses_a_grant_loses_what_it_had_by_that_grant_and_nothing_
 }
 
 #[tokio::test(start_paused = true)]
-async fn nothing_outlives_its_token_on_the_session_of_another() {
+async fn nothing_outlives_its_token_on_another_tokens_session() {
     let server = secured_with_eureka();
     server.registry.sign_session_ids();
     let side = server.token("side", "1", &["join pay"]).await;
@@ -611,7 +611,7 @@ async fn nothing_outlives_its_token_on_the_session_of_another() {
     let reply = server.call_as(&both, "POST /eureka/apps/CART", &with_vips("a", "pay")).await;
     assert_eq!(reply.problem(), (403, "forbidden".into()));
 
-    // An instance with a session of its own belongs to the token that registered it last.
+    // An instance with a private session belongs to the token that registered it last.
     for (token, id) in [(&side, "a"), (&leaked, "a"), (&leaked, "b"), (&side, "b")] {
         assert!(server.call_as(token, &format!("{put}/{id}"), "{}").await.status.is_success());
     }
@@ -708,7 +708,7 @@ async fn health_checks_need_no_token_and_give_no_reasons_without_one() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_may_change_an_instance_does_not_get_its_shared_session() {
+async fn permission_to_change_an_instance_does_not_reveal_its_shared_session() {
     let server = secured();
     server.registry.sign_session_ids();
     let owner = server.token("owner", "1", &["join *"]).await;
@@ -732,7 +732,7 @@ async fn who_may_change_an_instance_does_not_get_its_shared_session() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_observer_without_the_right_learns_nothing() {
+async fn an_observer_without_a_grant_learns_nothing() {
     let server = secured();
     let address = json!({"ip": "10.0.0.1", "port": 80, "ttl": "1h"});
     server.as_admin("PUT /v1/apps/a/instances/x", address.clone()).await;
@@ -751,7 +751,7 @@ async fn an_observer_without_the_right_learns_nothing() {
 /// A node may not yet know that a token was revoked, so the token is checked again when the write
 /// is applied.
 #[tokio::test(start_paused = true)]
-async fn a_write_that_was_judged_before_a_revocation_does_nothing_after_it() {
+async fn a_write_authorized_before_a_revocation_has_no_effect_after_it() {
     let server = secured();
     let author = |known_at| Author { name: "ci".parse().expect("a name"), known_at };
     let put = || {
@@ -774,7 +774,7 @@ async fn a_write_that_was_judged_before_a_revocation_does_nothing_after_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_operator_that_loses_its_grant_closes_no_session_by_its_number_afterwards() {
+async fn an_operator_that_loses_its_grant_can_no_longer_close_sessions_by_number() {
     let server = secured();
     server.registry.sign_session_ids();
     let operator = server.token("operator", "1", &["operate *"]).await;
@@ -793,7 +793,7 @@ async fn an_operator_that_loses_its_grant_closes_no_session_by_its_number_afterw
 }
 
 #[tokio::test(start_paused = true)]
-async fn each_item_of_a_batch_is_judged() {
+async fn each_item_of_a_batch_is_authorized() {
     let server = secured();
     let token = server.token("a", "1", &["join a-*"]).await;
     let batch = json!({"items": [
@@ -818,8 +818,8 @@ async fn a_wrong_token_is_counted_on_a_node_that_is_not_ready() {
     assert!(counts.contains(&(AccessIssue::Unauthenticated, 2)), "{counts:?}");
 }
 
-/// All objects whose names begin with `b-` contain this text. It must not appear in answers to a
-/// token without a grant for them.
+/// A marker that all objects named `b-…` contain. It must not appear in responses to a token that
+/// has no grant for these objects.
 const CANARY: &str = "c4nary";
 
 /// Fills in the parameters of a path.
@@ -895,8 +895,8 @@ fn queries() -> Vec<String> {
     queries
 }
 
-/// Sends a request with a token. The response of a watch, which has no end, is read only for a
-/// moment.
+/// Sends a request with a token, and returns the status and body. A watch never ends, so its
+/// response is read only briefly.
 async fn seen_by(server: &Server, token: &str, line: &str, body: &Value) -> (u16, String) {
     let (method, path) = line.split_once(' ').expect("a method and a path");
     let request = Request::builder()
@@ -914,7 +914,7 @@ async fn seen_by(server: &Server, token: &str, line: &str, body: &Value) -> (u16
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_token_for_some_names_shows_and_changes_nothing_of_others() {
+async fn a_token_limited_to_some_names_can_neither_read_nor_change_other_objects() {
     let server = secured();
     plant(&server).await;
     let state = |server: &Server| {
@@ -940,7 +940,7 @@ async fn a_token_for_some_names_shows_and_changes_nothing_of_others() {
                 let (status, text) = seen_by(&server, &token, &line, &body).await;
                 responded += u32::from(status < 300);
                 assert!(status < 500, "{line} {body}: {status} {text}");
-                // An error may repeat a text from the request, which reveals nothing.
+                // An error may echo a string from the request, which reveals nothing.
                 let in_request = line.contains(CANARY) || body.to_string().contains(CANARY);
                 let secrets = text.matches(CANARY).count();
                 assert!(secrets == 0 || (in_request && status >= 400), "{line} {body}: {text}");
@@ -949,7 +949,7 @@ async fn a_token_for_some_names_shows_and_changes_nothing_of_others() {
         }
     }
     assert_eq!(state(&server), before);
-    assert!(responded > 100, "the token is good for something");
+    assert!(responded > 100, "too few requests succeeded with this token");
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,4 +1,4 @@
-//! Arbitrary requests never cause a 5xx answer or a panic.
+//! Arbitrary requests never cause a 5xx response or a panic.
 
 use std::cell::Cell;
 
@@ -225,7 +225,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(1_500))]
 
     #[test]
-    fn no_request_causes_a_5xx_answer_or_a_panic(
+    fn no_request_causes_a_5xx_response_or_a_panic(
         path in prop::sample::select(PATHS.to_vec()),
         method in prop::sample::select(METHODS.to_vec()),
         segment in prop_oneof![

@@ -49,13 +49,13 @@ async fn only_long_requests_run_in_the_background() {
     assert_eq!(background_jobs(&server), [IfBusy::Reject]);
     // These requests take two jobs: one finds the instances, and the other renders them once the
     // leader has sent the times of their last heartbeats.
-    for in_two_turns in [
+    for path in [
         "/v1/apps/many/instances?heartbeats=true",
         "/app/briefinfos.json",
         "/app/many/machines.json",
     ] {
-        assert_eq!(server.get(in_two_turns).await.status, StatusCode::OK, "{in_two_turns}");
-        assert_eq!(background_jobs(&server), [IfBusy::Reject; 2], "{in_two_turns}");
+        assert_eq!(server.get(path).await.status, StatusCode::OK, "{path}");
+        assert_eq!(background_jobs(&server), [IfBusy::Reject; 2], "{path}");
     }
 }
 
@@ -114,7 +114,7 @@ async fn a_node_busy_with_searches_rejects_more_but_serves_light_requests() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_watch_whose_initial_state_has_begun_waits_when_the_node_is_busy() {
+async fn a_watch_that_is_sending_its_initial_state_waits_when_the_node_is_busy() {
     let server = Server::new();
     register(&server, "many", MANY).await;
     *server.registry.busy.lock() = Some(Unavailable::Overloaded("searches wait".into()));

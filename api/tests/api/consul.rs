@@ -37,12 +37,12 @@ fn index(reply: &Reply) -> u64 {
     reply.header("x-consul-index").parse().expect("an index")
 }
 
-/// Queries Consul's health endpoint. Returns one text per instance: its id, the status of its first
-/// check, and that check's id up to the colon.
+/// Queries Consul's health endpoint. Returns one string per instance: its id, the status of its
+/// first check, and that check's id up to the colon.
 async fn checked(server: &Server, query: &str) -> Vec<String> {
     let entries = server.get(&format!("{HEALTH}{query}")).await.json();
     let entries = entries.as_array().expect("a list").iter();
-    let text = |value: &Value| value.as_str().expect("text").to_owned();
+    let text = |value: &Value| value.as_str().expect("a string").to_owned();
     entries
         .map(|entry| {
             let check = &entry["Checks"][0];
@@ -124,7 +124,7 @@ async fn suspect(server: &Server, id: &str) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn lists_can_be_restricted_to_instances_with_all_of_some_tags() {
+async fn lists_can_be_restricted_to_instances_that_have_all_given_tags() {
     let server = Server::new();
     for (id, tags) in [("a", r#"["blue","zone=x"]"#), ("b", r#"["blue"]"#)] {
         let record = format!(r#"{{"ip":"10.0.0.1","port":1,"tags":{tags}}}"#);
@@ -144,7 +144,7 @@ async fn lists_can_be_restricted_to_instances_with_all_of_some_tags() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_parameter_that_narrows_a_list_in_an_unknown_way_is_rejected() {
+async fn an_unsupported_filter_parameter_is_rejected() {
     let server = Server::new();
     for path in LISTS.into_iter().chain(["/v1/catalog/nodes", "/v1/status/peers"]) {
         for query in ["dc=dc2", "node-meta=rack:1", "ns=team", "partition=a", "peer=b"] {
@@ -154,7 +154,7 @@ async fn a_parameter_that_narrows_a_list_in_an_unknown_way_is_rejected() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_service_is_found_in_any_case_without_the_command_ports_of_sentinel() {
+async fn service_lookup_is_case_insensitive_and_omits_sentinel_command_ports() {
     let server = Server::new();
     for path in ["PAY/instances/a", "Pay/instances/b", "PAYROLL/instances/c", "PA/instances/d"] {
         register(&server, path).await;
@@ -168,7 +168,7 @@ async fn a_service_is_found_in_any_case_without_the_command_ports_of_sentinel() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_index_of_another_cluster_gets_the_list_of_this_one() {
+async fn an_index_from_another_cluster_returns_the_current_list() {
     let server = Server::new();
     register(&server, "pay/instances/a").await;
     let reply = server.get(&format!("{HEALTH}?index=99999999999999")).await;
@@ -207,13 +207,13 @@ async fn every_list_has_an_index_and_is_empty_instead_of_missing() {
             assert_eq!(reply.header("x-consul-lastcontact"), "0", "{path}");
         }
         if !is_app {
-            // An instance without an address is in no list.
+            // An instance without an address appears in no list.
             put(&server, "pay/instances/a", r#"{"port":1}"#).await;
         }
     }
 }
 
-/// Starts a blocking query, makes changes that must not end it, then makes `change`, and returns
+/// Starts a blocking query, makes changes that must not wake it, then applies `change` and returns
 /// the response.
 async fn blocked(
     server: &Server,
@@ -230,14 +230,14 @@ async fn blocked(
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_blocked_query_about_an_app_ends_with_a_change_of_its_instances_alone() {
+async fn a_blocking_query_for_an_app_returns_only_when_its_instances_change() {
     let server = Server::new();
     register(&server, "pay/instances/a").await;
     let before = index(&server.get(HEALTH).await);
     let others = async {
         register(&server, "cart/instances/a").await;
         put(&server, "pay", r#"{"ttl":"20s"}"#).await;
-        // A registration that repeats what is known is no change.
+        // Registering again with identical data does not count as a change.
         register(&server, "pay/instances/a").await;
     };
     let path = format!("{HEALTH}?index={before}&wait=60s");
@@ -245,11 +245,11 @@ async fn a_blocked_query_about_an_app_ends_with_a_change_of_its_instances_alone(
     assert_eq!(reply.json().as_array().map(Vec::len), Some(2));
     let after = index(&reply);
     assert!(after > before);
-    // Changes of other apps do not move the index.
+    // Changes to other apps do not advance the index.
     register(&server, "cart/instances/b").await;
     assert_eq!(index(&server.get(HEALTH).await), after);
-    // A query with an outdated index is answered immediately. A query with the current index is
-    // answered when its wait is over.
+    // A query with an outdated index returns immediately. A query with the current index returns
+    // when its wait times out.
     for (old, wait) in [(before, "10m"), (before, "120000ms"), (after, "1ms"), (after, "0s")] {
         let reply = server.get(&format!("{HEALTH}?index={old}&wait={wait}")).await;
         assert_eq!(index(&reply), after, "{old} {wait}");
@@ -257,7 +257,7 @@ async fn a_blocked_query_about_an_app_ends_with_a_change_of_its_instances_alone(
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_blocked_query_notices_that_an_app_comes_and_goes() {
+async fn a_blocking_query_notices_that_an_app_comes_and_goes() {
     let server = Server::new();
     register(&server, "cart/instances/a").await;
     let missing = server.get(HEALTH).await;
@@ -273,7 +273,7 @@ async fn a_blocked_query_notices_that_an_app_comes_and_goes() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_blocked_query_about_all_apps_notices_what_its_list_shows() {
+async fn a_blocking_query_for_all_apps_notices_changes_to_its_list() {
     let server = Server::new();
     register(&server, "pay/instances/a").await;
     let draining = r#"{"state":"draining"}"#;
@@ -304,13 +304,13 @@ async fn without_a_leader_lists_come_from_memory_unless_the_client_wants_the_lat
         assert_eq!(reply.header("roster-consistency"), "stale", "{path}");
         let rejection = server.get(&format!("{path}?consistent")).await;
         assert_eq!(rejection.problem(), (503, "no-leader".into()), "{path}");
-        // Its next connection may lead to a node that has a leader.
+        // The client's next connection may reach a node that has a leader.
         assert_eq!([reply.header("connection"), rejection.header("connection")], ["close"; 2]);
         assert!(!server.get(&format!("{path}?stale")).await.headers.contains_key("connection"));
     }
 }
 
-/// Opens the session of an agent, and registers on it a service of each app, without a port.
+/// Opens an agent session and registers one service per app on it, without a port.
 async fn add_host(server: &Server, name: &str, apps: &[&str]) {
     let body = json!({"ttl": "1h", "host": {"name": name, "address": "10.0.0.7"}});
     let session =
@@ -321,7 +321,7 @@ async fn add_host(server: &Server, name: &str, apps: &[&str]) {
     }
 }
 
-/// Returns a field of each item of a list.
+/// Fetches a list and returns the given field of each item.
 async fn each(server: &Server, path: &str, field: &str) -> Value {
     let list = server.get(path).await.json();
     list.as_array().expect("a list").iter().map(|item| item[field].clone()).collect()
@@ -383,10 +383,10 @@ async fn tags_keep_their_order_and_a_patch_replaces_them() {
     assert_eq!(tags().await, Value::Null);
 }
 
-/// Unsupported paths answer 500, not 404: Consul's clients log the response text only for status
-/// 500, and some retry a 404 without a pause.
+/// Unsupported paths return 500, not 404: Consul clients log the response body only for status 500,
+/// and some retry a 404 without a delay.
 #[tokio::test(start_paused = true)]
-async fn other_paths_of_consul_say_what_is_there() {
+async fn unsupported_consul_paths_explain_what_is_supported() {
     let server = Server::new();
     for line in [
         "PUT /v1/agent/service/register",
@@ -400,7 +400,7 @@ async fn other_paths_of_consul_say_what_is_there() {
         let request = http::Request::builder().method(method).uri(path);
         let mut reply = server.open(request.body(Default::default()).expect("a request")).await;
         assert_eq!(reply.status, 500, "{line}");
-        let text = reply.next().await.expect("a text");
+        let text = reply.next().await.expect("a body");
         assert!(
             text.starts_with("This is Roster") && text.contains("docs/guides/from-consul.md"),
             "{text}"

@@ -184,7 +184,7 @@ async fn other_content_types_are_rejected_with_415() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn json_may_have_the_type_that_fetch_gives_to_strings_unless_a_page_sent_it() {
+async fn json_may_have_the_default_content_type_of_fetch_unless_a_page_sent_it() {
     let server = Server::new();
     let put = format!("PUT {INSTANCE}");
     let body = r#"{"ip":"10.0.0.1"}"#;
@@ -198,17 +198,17 @@ async fn json_may_have_the_type_that_fetch_gives_to_strings_unless_a_page_sent_i
 }
 
 #[tokio::test(start_paused = true)]
-async fn no_instance_gets_the_address_that_stands_for_all_interfaces() {
+async fn no_instance_gets_the_wildcard_address() {
     let server = Server::new();
     for ip in ["0.0.0.0", "::", "0:0:0:0:0:0:0:0", "::ffff:0.0.0.0", "::%eth0"] {
         let reply = server.call(&format!("PUT {INSTANCE}"), &format!(r#"{{"ip":"{ip}"}}"#)).await;
         assert_eq!(reply.problem(), (400, "invalid-ip".into()), "{ip}");
-        assert!(reply.text().contains("at which others reach"), "{}", reply.text());
+        assert!(reply.text().contains("at which clients can reach"), "{}", reply.text());
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_client_of_eureka_that_names_all_interfaces_is_reached_by_its_host_name() {
+async fn a_eureka_client_that_registers_the_wildcard_address_is_reached_by_host_name() {
     let server = Server::with_eureka(ApiOptions::default());
     let body = r#"{"instance":{"instanceId":"a","app":"PAY","hostName":"host-1","ipAddr":"0.0.0.0",
         "port":{"$":8080,"@enabled":"true"},"dataCenterInfo":{"name":"MyOwn"}}}"#;
@@ -218,7 +218,7 @@ async fn a_client_of_eureka_that_names_all_interfaces_is_reached_by_its_host_nam
 }
 
 #[tokio::test(start_paused = true)]
-async fn json_may_have_the_type_that_curl_gives_to_data() {
+async fn json_may_have_the_default_content_type_of_curl() {
     let server = Server::new();
     let form = [("content-type", "application/x-www-form-urlencoded")];
     for (line, body, status) in [
@@ -246,7 +246,7 @@ async fn a_percent_encoded_slash_stays_in_its_segment() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn every_answer_names_its_node_and_revision() {
+async fn every_response_names_its_node_and_revision() {
     let server = Server::new();
     server.call(&format!("PUT {INSTANCE}"), "{}").await;
     for (path, consistency) in [
@@ -313,7 +313,7 @@ async fn an_old_incarnation_is_rejected_with_the_current_one() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_process_that_shares_its_id_is_told_with_whom() {
+async fn an_id_conflict_names_the_other_process() {
     let server = Server::new();
     server.call(&format!("PUT {INSTANCE}"), "{}").await;
     let other = r#"{"ip":"2001:db8::7","port":8719,"hostname":"web-1"}"#;
@@ -497,7 +497,7 @@ async fn a_cached_list_is_never_stale() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn every_answer_to_a_heartbeat_has_the_leaders_revision() {
+async fn every_heartbeat_response_has_the_leaders_revision() {
     let server = Server::new();
     server.call(&format!("PUT {INSTANCE}"), "{}").await;
     server.registry.ahead.store(100, Ordering::Relaxed);
@@ -543,7 +543,7 @@ async fn heartbeats_are_counted_by_their_route_and_outcome() {
     }
     let counted = |route: &str| {
         let of_route = traffic.requests().into_iter().filter(|r| r.route == route);
-        of_route.map(|r| (r.method, r.responded)).collect::<Vec<_>>()
+        of_route.map(|r| (r.method, r.outcomes)).collect::<Vec<_>>()
     };
     let responded = |served, rejected| {
         vec![(
@@ -608,12 +608,12 @@ async fn a_list_can_begin_after_any_entry() {
     let ids = async |path: &str, list: &str, id: &str| -> Vec<String> {
         let json = server.get(path).await.json();
         let lines = json[list].as_array().unwrap_or_else(|| panic!("{json}")).iter();
-        lines.map(|line| line[id].as_str().expect("text").to_owned()).collect()
+        lines.map(|line| line[id].as_str().expect("a string").to_owned()).collect()
     };
     let page = "/v1/apps/pay/instances?limit=2&after=b";
     assert_eq!(ids(page, "instances", "id").await, ["c", "d"]);
-    // `after` may name a deleted instance, and the page includes instances that were registered
-    // since.
+    // `after` may name a deleted instance, and the page includes instances that were registered in
+    // the meantime.
     server.call("DELETE /v1/apps/pay/instances/b", "").await;
     server.call("PUT /v1/apps/pay/instances/bb", "{}").await;
     assert_eq!(ids(page, "instances", "id").await, ["bb", "c"]);
@@ -639,7 +639,7 @@ async fn apps_can_be_filtered_by_name_and_state_of_their_instances() {
     let apps = async |query: &str| -> Vec<String> {
         let json = server.get(&format!("/v1/apps?{query}")).await.json();
         let lines = json["apps"].as_array().unwrap_or_else(|| panic!("{json}")).iter();
-        lines.map(|line| line["app"].as_str().expect("text").to_owned()).collect()
+        lines.map(|line| line["app"].as_str().expect("a string").to_owned()).collect()
     };
     assert_eq!(apps("q=PAY").await, ["Pay", "payments"]);
     assert_eq!(apps("q=pay&limit=1").await, ["Pay"]);
@@ -665,7 +665,7 @@ async fn instances_can_be_filtered_by_state() {
     let ids = async |path: &str| -> Vec<String> {
         let json = server.get(path).await.json();
         let lines = json["instances"].as_array().unwrap_or_else(|| panic!("{json}")).iter();
-        lines.map(|line| line["id"].as_str().expect("text").to_owned()).collect()
+        lines.map(|line| line["id"].as_str().expect("a string").to_owned()).collect()
     };
     for path in ["/v1/apps/pay/instances", "/v1/instances"] {
         assert_eq!(ids(&format!("{path}?state=up")).await, ["a", "c"]);
@@ -683,7 +683,7 @@ async fn instances_can_be_filtered_by_state() {
 async fn events_contain_the_reason_given_for_a_removal() {
     let server = Server::new();
     for (query, reason, detail) in [
-        ("", "deregistered", "left by itself"),
+        ("", "deregistered", "deregistered itself"),
         ("?reason=host%20retired", "operator", "removed by an operator: host retired"),
         ("?reason=", "operator", "removed by an operator"),
     ] {
@@ -704,7 +704,7 @@ async fn events_contain_the_reason_given_for_a_removal() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_invalid_parameter_is_named_with_what_is_wrong() {
+async fn the_error_for_an_invalid_parameter_names_it_and_says_why() {
     let server = Server::new();
     let many = format!("GET /v1/events?{}", "app=a&".repeat(1_001));
     for (line, detail) in [
@@ -777,9 +777,9 @@ async fn events_contain_the_reason_given_for_an_override() {
     let listed = server.get("/v1/instances").await.json()["instances"][0]["override"].clone();
     assert_eq!(listed["reason"], "rack 7");
     assert!(listed["since"].is_string() && listed["expires"].is_null(), "{listed}");
-    server.call(&format!("DELETE {path}?reason=mended"), "").await;
+    server.call(&format!("DELETE {path}?reason=fixed"), "").await;
     let json = server.get("/v1/events?kind=instance&limit=1").await.json();
-    assert_eq!(json["events"][0]["detail"], "up, was draining: mended");
+    assert_eq!(json["events"][0]["detail"], "up, was draining: fixed");
     let long = "x".repeat(1025);
     let rejected = server.call(&format!("DELETE {path}?reason={long}"), "").await;
     assert_eq!(rejected.problem(), (400, "invalid-reason".into()));
@@ -799,15 +799,15 @@ async fn errors_name_the_instance_that_owns_a_private_session() {
         let rejected = server.call(call, body).await;
         assert_eq!(rejected.problem(), (404, "unknown-session".into()), "{call}");
         let detail = rejected.json()["detail"].clone();
-        assert!(whose(&detail), "{call}: {detail}");
+        assert!(names_owner(&detail), "{call}: {detail}");
     }
     let json = server.call("POST /v1/instances:batch", item).await.json();
     assert_eq!(json["results"][0]["code"], "unknown-session");
-    assert!(whose(&json["results"][0]["detail"]), "{json}");
+    assert!(names_owner(&json["results"][0]["detail"]), "{json}");
     let none = server.call(other, r#"{"session":"99"}"#).await.json();
     assert_eq!(none["detail"], "there is no session 99; it ended or was never opened");
 }
 
-fn whose(detail: &serde_json::Value) -> bool {
+fn names_owner(detail: &serde_json::Value) -> bool {
     detail.as_str().is_some_and(|text| text.starts_with("session 1 is private to instance pay/a"))
 }

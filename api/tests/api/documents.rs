@@ -79,7 +79,7 @@ async fn a_document_can_be_any_json_value_and_is_returned_as_written() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_size_of_documents_is_limited_each_and_together() {
+async fn documents_have_individual_and_total_size_limits() {
     let server = Server::new();
     let largest = format!("\"{}\"", "x".repeat(128 * 1024 - 2));
     for n in 0..8 {

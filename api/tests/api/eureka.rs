@@ -1,5 +1,5 @@
-//! Tests of the Eureka-compatible API. Responses must be exact, because Eureka's clients reject a
-//! whole list of instances if it has one value that they do not expect.
+//! Tests of the Eureka-compatible API. Responses must be exact, because Eureka clients reject a
+//! whole list of instances if it contains a single unexpected value.
 
 use std::collections::BTreeSet;
 
@@ -17,7 +17,7 @@ fn server() -> Server {
     Server::with_eureka(ApiOptions::default())
 }
 
-/// A registration as Netflix's client sends it.
+/// Returns a registration as Netflix's client sends it.
 fn instance(id: &str, status: &str) -> Value {
     json!({"instance": {
         "instanceId": id, "app": "PAY", "hostName": "host-1", "ipAddr": "10.0.0.1", "status": status,
@@ -31,7 +31,7 @@ fn instance(id: &str, status: &str) -> Value {
     }})
 }
 
-/// A registration of the instance `a` that is `UP`, with some fields replaced.
+/// Returns a registration of the instance `a` with status `UP`, with the given fields replaced.
 fn instance_with(fields: Value) -> Value {
     let mut body = instance("a", "UP");
     for (name, value) in fields.as_object().expect("fields") {
@@ -47,7 +47,7 @@ async fn send(server: &Server, method: &str, path: &str) -> u16 {
 
 async fn register(server: &Server, app: &str, body: &Value) {
     let reply = server.call(&format!("POST {APPS}/{app}"), &body.to_string()).await;
-    // The status must be 204: Eureka's clients repeat the registration after any other.
+    // The status must be 204: on any other status, Eureka clients retry the registration.
     assert_eq!((reply.status.as_u16(), reply.text().as_str()), (204, ""));
 }
 
@@ -60,7 +60,7 @@ async fn read(server: &Server, path: &str) -> Reply {
 /// with its id, status and action, such as `a UP ADDED`.
 async fn listed(server: &Server, path: &str) -> (String, String, Vec<String>) {
     let all = read(server, path).await.json()["applications"].take();
-    let text = |value: &Value| value.as_str().expect("text").to_owned();
+    let text = |value: &Value| value.as_str().expect("a string").to_owned();
     let apps = all["application"].as_array().expect("a list").iter();
     let instances = apps.flat_map(|app| app["instance"].as_array().expect("a list")).map(|info| {
         format!(
@@ -135,7 +135,7 @@ async fn an_instance_lives_until_it_leaves_and_then_has_to_register_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_instance_that_is_not_up_by_its_own_account_is_shown_so_everywhere() {
+async fn an_instance_that_reports_itself_as_not_up_is_shown_that_way_everywhere() {
     let server = server();
     for (id, status) in [("a", "STARTING"), ("b", "DOWN"), ("c", "UP"), ("d", "strange")] {
         register(&server, "PAY", &instance(id, status)).await;
@@ -169,7 +169,7 @@ async fn an_override_takes_an_instance_out_of_service_until_it_ends() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_override_outlasts_registrations_and_its_end_asks_for_a_new_one() {
+async fn an_override_outlasts_registrations_and_clearing_it_forces_a_new_registration() {
     let server = server();
     assert_eq!(send(&server, "PUT", "a/status?value=DOWN").await, 404);
     register(&server, "PAY", &instance("a", "STARTING")).await;
@@ -189,7 +189,7 @@ async fn an_override_outlasts_registrations_and_its_end_asks_for_a_new_one() {
 
 /// Micronaut sets its status to `UP` at every start.
 #[tokio::test(start_paused = true)]
-async fn no_client_of_eureka_ends_or_replaces_the_maintenance_that_an_operator_has_set() {
+async fn a_eureka_client_cannot_clear_or_replace_maintenance_set_by_an_operator() {
     let server = server();
     register(&server, "PAY", &instance("a", "STARTING")).await;
     let set =
@@ -209,7 +209,7 @@ async fn no_client_of_eureka_ends_or_replaces_the_maintenance_that_an_operator_h
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_newest_record_of_a_client_counts_whatever_the_order_of_arrival() {
+async fn the_newest_record_of_a_client_wins_regardless_of_arrival_order() {
     let server = server();
     let at = |ms: u64, status| instance_with(json!({"lastDirtyTimestamp": ms, "status": status}));
     register(&server, "PAY", &at(20, "UP")).await;
@@ -340,7 +340,7 @@ async fn one_unusual_instance_does_not_break_the_list_for_clients() {
     assert!(unusual["instance"]["other"].is_null());
     let xml = server.get(&format!("{APPS}/PAY/strange")).await.text();
     assert!(xml.contains("<metadata><_1__b_>&lt;&amp;&quot;&gt;</_1__b_></metadata>"), "{xml}");
-    // A record of Eureka that is written again through Roster's API keeps only its app's name.
+    // A Eureka record that is rewritten through Roster's API keeps only its app name.
     let payload = STANDARD.encode(r#"{"vipAddress":"other","lastDirtyTimestamp":1}"#);
     let record = json!({"ip": "10.0.0.1", "port": 1, "payload": payload});
     server.call("PUT /v1/apps/PAY/instances/copy", &record.to_string()).await;
@@ -382,7 +382,7 @@ async fn without_a_leader_clients_still_find_each_other() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn clients_are_served_only_where_the_setting_says_so() {
+async fn eureka_clients_are_served_only_if_enabled() {
     let server = Server::new();
     let reply = server.get(APPS).await;
     assert_eq!(reply.problem(), (404, "unknown-route".into()));

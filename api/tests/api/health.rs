@@ -126,7 +126,8 @@ async fn lists_and_watches_show_what_the_token_may_read() {
                  /v1/agent/members /v1/catalog/node/HOST-OURS /v1/health/node/HOST-OURS \
                  /v1/prometheus/targets /eureka/apps /app/names.json /app/briefinfos.json";
     for path in lists.split_whitespace().chain([changes.as_str()]) {
-        // The full response comes first, so that a cache could give it to the wrong token.
+        // Request the unfiltered response first, so that a faulty cache would serve it to the
+        // restricted token.
         let line = format!("GET {path}");
         assert!(server.call_as(&root, &line, "").await.text().contains("OTHERS"), "{path}");
         let own = server.call_as(&team, &line, "").await.text();
@@ -147,7 +148,7 @@ async fn lists_and_watches_show_what_the_token_may_read() {
     while !seen.contains("later") {
         seen += &watch.line().await.expect("a line");
     }
-    // With another grant, the watch would lack something.
+    // After a change of grants, the watch would be missing objects.
     server.as_admin("PUT /v1/tokens/team", json!({"grants": ["join OURS*", "read new"]})).await;
     seen += &watch.rest().await;
     assert!(

@@ -83,20 +83,20 @@ async fn queued<'a>(server: &'a Server, lock: &'a str, body: Value) -> Request<'
 
 /// Runs background tasks until the condition holds.
 async fn eventually(holds: impl Fn() -> bool) {
-    let turns = async {
+    let polling = async {
         while !holds() {
             sleep(Duration::from_millis(1)).await;
         }
     };
-    tokio::time::timeout(TIMEOUT, turns).await.expect("the condition holds in time");
+    tokio::time::timeout(TIMEOUT, polling).await.expect("the condition holds in time");
 }
 
-async fn respond_in_time(request: Request<'_>) -> Reply {
+async fn await_response(request: Request<'_>) -> Reply {
     tokio::time::timeout(TIMEOUT, request).await.expect("a response in time")
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_free_lock_is_acquired_at_once_and_released() {
+async fn a_free_lock_is_acquired_immediately_and_released() {
     let server = with_sessions(2).await;
     let written = server.registry.written();
     let first = acquire(&server, "backup", json!({"session": "1", "owner": "w"})).await;
@@ -212,7 +212,7 @@ async fn a_release_with_an_idempotency_key_takes_effect_once() {
     assert_ok(&first);
     assert_eq!(first.json(), again.json());
     // A release that names only the session could also release a later acquisition when it is
-    // repeated. An idempotency key prevents that.
+    // retried. An idempotency key prevents that.
     acquired_token(&acquire(&server, "backup", json!({"session": "1"})).await);
     let all = |key| {
         let headers = [("content-type", "application/json"), ("idempotency-key", key)];
@@ -223,7 +223,7 @@ async fn a_release_with_an_idempotency_key_takes_effect_once() {
     assert_ok(&all("all").await);
     acquired_token(&acquire(&server, "backup", json!({"session": "1"})).await);
     assert_ok(&all("all").await);
-    assert_eq!(queue(&server, "backup"), (1, 0), "the later acquisition is kept");
+    assert_eq!(queue(&server, "backup"), (1, 0), "the later acquisition is still held");
 }
 
 #[tokio::test(start_paused = true)]
@@ -312,11 +312,7 @@ async fn a_wait_ends_when_its_owner_releases_the_lock_by_another_request() {
     assert_ok(&release(&server, "backup", json!({"session": "2", "owner": "w"})).await);
     let ended = waiting.await;
     assert_eq!(ended.problem(), (409, "lock-held".into()));
-    assert!(
-        ended.text().contains("another request of this owner left the queue"),
-        "{}",
-        ended.text()
-    );
+    assert!(ended.text().contains("removed that owner from the queue"), "{}", ended.text());
 }
 
 #[tokio::test(start_paused = true)]
@@ -333,7 +329,7 @@ async fn a_waiter_that_disconnects_leaves_the_queue() {
 
 /// A closed connection does not prove that the client gave up: a proxy may have closed it.
 #[tokio::test(start_paused = true)]
-async fn a_waiter_that_disconnects_keeps_its_place_if_it_repeats_the_request_soon() {
+async fn a_waiter_that_disconnects_keeps_its_place_if_it_retries_soon() {
     let server = with_sessions(3).await;
     let held = acquired_token(&acquire(&server, "backup", json!({"session": "1"})).await);
     let body = json!({"session": "2", "wait": "1m"});
@@ -349,12 +345,12 @@ async fn a_waiter_that_disconnects_keeps_its_place_if_it_repeats_the_request_soo
     eventually(|| server.registry.written() == written + 2).await;
     assert_eq!(queue(&server, "backup"), (1, 2), "the closed request has removed the waiter");
     assert_ok(&release(&server, "backup", json!({"fencing_token": held})).await);
-    acquired_token(&respond_in_time(second).await);
+    acquired_token(&await_response(second).await);
     assert!(poll!(&mut third).is_pending(), "it was behind the second one");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lock_is_released_if_the_client_disconnects_before_the_answer() {
+async fn a_lock_is_released_if_the_client_disconnects_before_the_response() {
     let server = with_sessions(2).await;
     let held = acquired_token(&acquire(&server, "backup", json!({"session": "1"})).await);
     let waiting = queued(&server, "backup", json!({"session": "2", "wait": "1m"})).await;
@@ -367,11 +363,11 @@ async fn a_lock_is_released_if_the_client_disconnects_before_the_answer() {
 #[tokio::test(start_paused = true)]
 async fn a_lock_is_released_if_the_client_disconnects_while_it_is_requested() {
     let server = with_sessions(1).await;
-    server.registry.responses_slowly.store(true, Ordering::Relaxed);
-    let mut asking = Box::pin(acquire(&server, "backup", json!({"session": "1"})));
-    assert!(poll!(&mut asking).is_pending());
-    assert_eq!(queue(&server, "backup"), (1, 0), "it holds the lock, but is not told yet");
-    drop(asking);
+    server.registry.responds_slowly.store(true, Ordering::Relaxed);
+    let mut acquiring = Box::pin(acquire(&server, "backup", json!({"session": "1"})));
+    assert!(poll!(&mut acquiring).is_pending());
+    assert_eq!(queue(&server, "backup"), (1, 0), "it holds the lock, but has no response yet");
+    drop(acquiring);
     // The three writes are the session, the lock request and the end of the lock request.
     eventually(|| server.registry.written() == 3).await;
     assert_eq!(queue(&server, "backup"), (0, 0));
@@ -380,11 +376,11 @@ async fn a_lock_is_released_if_the_client_disconnects_while_it_is_requested() {
 #[tokio::test(start_paused = true)]
 async fn a_lock_request_that_arrives_after_its_client_has_left_is_withdrawn() {
     let server = with_sessions(1).await;
-    server.registry.responses_slowly.store(true, Ordering::Relaxed);
+    server.registry.responds_slowly.store(true, Ordering::Relaxed);
     server.registry.delay_next.store(true, Ordering::Relaxed);
-    let mut asking = Box::pin(acquire(&server, "backup", json!({"session": "1"})));
-    assert!(poll!(&mut asking).is_pending());
-    drop(asking);
+    let mut acquiring = Box::pin(acquire(&server, "backup", json!({"session": "1"})));
+    assert!(poll!(&mut acquiring).is_pending());
+    drop(acquiring);
     eventually(|| server.registry.written() == 2).await;
     let late = server.registry.delayed.lock().take().expect("the lock request");
     server.registry.propose(late, None).await.expect("a response").result.expect("it is free");
@@ -393,10 +389,10 @@ async fn a_lock_request_that_arrives_after_its_client_has_left_is_withdrawn() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_repeated_request_that_disconnects_does_not_release_the_owners_lock() {
+async fn a_retried_request_that_disconnects_does_not_release_the_owners_lock() {
     let server = with_sessions(1).await;
     acquired_token(&acquire(&server, "backup", json!({"session": "1"})).await);
-    server.registry.responses_slowly.store(true, Ordering::Relaxed);
+    server.registry.responds_slowly.store(true, Ordering::Relaxed);
     let mut again = Box::pin(acquire(&server, "backup", json!({"session": "1", "wait": "1m"})));
     assert!(poll!(&mut again).is_pending());
     drop(again);
@@ -406,7 +402,7 @@ async fn a_repeated_request_that_disconnects_does_not_release_the_owners_lock() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn repeated_requests_of_an_owner_share_one_place_which_the_last_one_controls() {
+async fn retried_requests_of_an_owner_share_one_place_which_the_last_one_controls() {
     let server = with_sessions(2).await;
     let held = acquired_token(&acquire(&server, "backup", json!({"session": "1"})).await);
     let body = json!({"session": "2", "wait": "1m"});
@@ -425,10 +421,10 @@ async fn repeated_requests_of_an_owner_share_one_place_which_the_last_one_contro
     assert_eq!((acquired_token(&first), acquired_token(&second)), (fencing_token, fencing_token));
 }
 
-/// This happens after a node crashes: its waiting clients repeat their requests at another node
-/// with the remaining wait time, which may be zero.
+/// This happens after a node crashes: its waiting clients retry on another node with the remaining
+/// wait time, which may be zero.
 #[tokio::test(start_paused = true)]
-async fn a_repeated_request_without_a_wait_leaves_the_queue() {
+async fn a_retried_request_without_a_wait_leaves_the_queue() {
     let server = with_sessions(2).await;
     acquired_token(&acquire(&server, "backup", json!({"session": "1"})).await);
     let waiting = queued(&server, "backup", json!({"session": "2", "wait": "1m"})).await;
@@ -463,12 +459,12 @@ async fn a_lock_acquired_in_a_compacted_revision_is_found() {
     let mut third = queued(&server, "backup", json!({"session": "3", "wait": "10m"})).await;
     assert_ok(&release(&server, "backup", json!({"fencing_token": held})).await);
     server.registry.log.forget();
-    let fencing_token = acquired_token(&respond_in_time(waiting).await);
+    let fencing_token = acquired_token(&await_response(waiting).await);
     // The request of session 3 also missed the events that `forget` dropped. It rereads the lock,
     // finds itself still queued, and keeps waiting.
     assert!(poll!(&mut third).is_pending());
     let release = release(&server, "backup", json!({"fencing_token": fencing_token}));
-    let (third, released) = join(respond_in_time(third), release).await;
+    let (third, released) = join(await_response(third), release).await;
     assert_eq!(third.json()["fencing_token"], released.json()["revision"]);
 }
 
@@ -479,7 +475,7 @@ async fn a_session_that_ended_in_a_compacted_revision_is_noticed() {
     let waiting = queued(&server, "backup", json!({"session": "2", "wait": "10m"})).await;
     assert_ok(&server.call("DELETE /v1/sessions/2", "").await);
     server.registry.log.forget();
-    let ended = respond_in_time(waiting).await;
+    let ended = await_response(waiting).await;
     assert_eq!(ended.problem(), (404, "unknown-session".into()));
 }
 
@@ -600,7 +596,7 @@ async fn a_candidate_that_disconnects_stays_in_the_queue_until_its_session_ends(
     assert!(poll!(&mut waiting).is_pending());
     eventually(|| server.registry.written() == 4).await;
     drop(waiting);
-    server.registry.responses_slowly.store(true, Ordering::Relaxed);
+    server.registry.responds_slowly.store(true, Ordering::Relaxed);
     let mut on_its_way = Box::pin(campaign(&server, "main", json!({"session": "2", "value": "b"})));
     assert!(poll!(&mut on_its_way).is_pending());
     drop(on_its_way);
@@ -882,7 +878,9 @@ async fn a_filter_by_app_includes_locks_and_elections_of_the_same_name() {
         changed.iter().map(line).collect::<Vec<_>>()
     };
     let app = "app pay";
-    let (lock, other, election) = ("lock pay", "lock other", "election pay");
+    let lock = "lock pay";
+    let other = "lock other";
+    let election = "election pay";
     assert_eq!(changed("").await, [app, election, other, lock]);
     assert_eq!(changed("app=pay").await, [app, election, lock]);
     assert_eq!(changed("app=pay&lock=other").await, [app, other]);
@@ -957,7 +955,7 @@ async fn polled(
     assert!(poll!(&mut waiting).is_pending(), "{path}");
     assert_ok(&unrelated.await);
     assert!(poll!(&mut waiting).is_pending(), "{path} returned too early");
-    let (response, written) = join(respond_in_time(waiting), own).await;
+    let (response, written) = join(await_response(waiting), own).await;
     assert_eq!(response.header("roster-revision"), written.header("roster-revision"), "{path}");
     response
 }

@@ -1,5 +1,5 @@
 //! Tests of the HTTP API, against a server with the real state machine but without Raft. All tests
-//! are in one program, since linking one program for each file would take longer.
+//! are in one binary, because linking a binary for each file would take longer.
 
 mod access;
 mod any_input;

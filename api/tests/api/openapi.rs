@@ -1,5 +1,5 @@
-//! The OpenAPI document matches the served API. In addition, `support/document.rs` checks every
-//! answer in the other tests of this directory against it.
+//! Checks that the OpenAPI document matches the served API. In addition, `support/document.rs`
+//! validates every response in the other tests of this directory against the document.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -35,7 +35,8 @@ fn the_document_has_exactly_the_routes_that_are_served() {
         document.operations().map(|it| (it.method.to_uppercase(), it.path.to_owned())).collect();
     let mut served = BTreeSet::new();
     for (method, path) in roster_compat::routes().operations() {
-        // Of a route for all methods, the document describes those that clients use.
+        // For a route that accepts all methods, the document describes only the methods that
+        // clients use.
         for method in method.map_or(vec!["GET", "POST"], |method| vec![method.as_str()]) {
             served.insert((method.to_owned(), path.replace("{*", "{")));
         }
@@ -75,7 +76,7 @@ fn the_document_names_the_api_and_its_version() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_cached_document_is_answered_with_304() {
+async fn a_cached_document_returns_304() {
     let server = Server::new();
     let served = server.get("/openapi.json").await;
     assert_eq!(served.header("content-type"), "application/json");
@@ -85,8 +86,8 @@ async fn a_cached_document_is_answered_with_304() {
     assert_eq!((again.status.as_u16(), again.body.len()), (304, 0));
 }
 
-/// Calls each operation with every query parameter of the whole API. The operation must answer
-/// `unknown-field` for exactly those parameters that its description does not list.
+/// Calls each operation with every query parameter of the whole API. The operation must return
+/// `unknown-field` for exactly the parameters that its description does not list.
 #[tokio::test(start_paused = true)]
 async fn operations_accept_exactly_the_described_query_parameters() {
     let server = Server::with_eureka(ApiOptions::default());
@@ -114,11 +115,11 @@ async fn operations_accept_exactly_the_described_query_parameters() {
     }
 }
 
-/// A node may apply further entries between reading the state and answering. The response, even a
-/// 404, must carry the revision that was read, or a client that watches from it would miss those
-/// entries.
+/// A node may apply further entries between reading the state and responding. The response, even a
+/// 404, must carry the revision that was read, or a client that watches from that revision would
+/// miss those entries.
 #[tokio::test(start_paused = true)]
-async fn every_answer_to_a_read_has_the_revision_that_was_read() {
+async fn every_read_response_has_the_revision_that_was_read() {
     let server = Server::new();
     let document = Document::get();
     server.registry.busy_writer.store(true, Ordering::Relaxed);
@@ -137,7 +138,7 @@ async fn every_answer_to_a_read_has_the_revision_that_was_read() {
             };
             *server.registry.read_at.lock() = None;
             let (status, headers) = match line.strip_prefix("GET ") {
-                // A watch has no end, so only the beginning of its response is read.
+                // A watch never ends, so only the start of its response is read.
                 Some(path) => {
                     let stream = server.stream(path, &[]).await;
                     (stream.status, stream.headers)
@@ -154,7 +155,7 @@ async fn every_answer_to_a_read_has_the_revision_that_was_read() {
             };
             statuses.insert((operation.id(), status.as_u16()));
             let revision: u64 =
-                headers["roster-revision"].to_str().expect("text").parse().expect(&line);
+                headers["roster-revision"].to_str().expect("a string").parse().expect(&line);
             // `listChanges` may report a newer revision: the one up to which it lists changes.
             let fits =
                 revision == read_at.0 || (operation.id() == "listChanges" && revision > read_at.0);
@@ -331,7 +332,7 @@ async fn example_requests_are_accepted() {
 
 /// The table of error codes in `docs/reference/http-api.md` equals the list in the OpenAPI document.
 #[test]
-fn the_manual_and_the_document_list_the_same_error_codes() {
+fn the_docs_and_the_openapi_document_list_the_same_error_codes() {
     let document = Document::get();
     let errors = HTTP_API.split("## Errors").nth(1).expect("a chapter");
     let table =
@@ -353,11 +354,11 @@ fn the_manual_and_the_document_list_the_same_error_codes() {
 
 /// `docs/reference/http-api.md` contains every path, complete or shortened with an ellipsis.
 #[test]
-fn the_manual_covers_every_path() {
+fn the_docs_cover_every_path() {
     let document = Document::get();
     let paths: BTreeSet<_> = document.operations().map(|operation| operation.path).collect();
     let missing: Vec<_> = paths.iter().filter(|path| !is_documented(path)).collect();
-    assert!(missing.is_empty(), "docs/reference/http-api.md lacks {missing:?}");
+    assert!(missing.is_empty(), "docs/reference/http-api.md is missing {missing:?}");
 }
 
 fn is_documented(path: &str) -> bool {
@@ -368,7 +369,7 @@ fn is_documented(path: &str) -> bool {
 
 /// Every operation named in `docs/reference/http-api.md` exists.
 #[test]
-fn the_manual_names_no_unknown_operation() {
+fn the_docs_name_no_unknown_operation() {
     let document = Document::get();
     let known: BTreeSet<_> =
         document.operations().map(|o| format!("{} {}", o.method.to_uppercase(), o.path)).collect();

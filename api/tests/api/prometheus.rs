@@ -14,7 +14,7 @@ async fn targets(server: &Server, query: &str) -> Vec<String> {
     assert_eq!(reply.header("content-type"), "application/json");
     let groups = reply.json();
     let groups = groups.as_array().expect("a list").iter();
-    groups.map(|group| group["targets"][0].as_str().expect("text").to_owned()).collect()
+    groups.map(|group| group["targets"][0].as_str().expect("a string").to_owned()).collect()
 }
 
 #[tokio::test(start_paused = true)]
@@ -28,7 +28,7 @@ async fn an_instance_is_a_target_with_labels_that_are_all_strings() {
 /// Prometheus 2 would reject all targets if the name of a single label had characters such as `-`
 /// or `.`.
 #[tokio::test(start_paused = true)]
-async fn names_of_metadata_are_cleaned_for_labels() {
+async fn metadata_keys_are_sanitized_for_use_as_labels() {
     let server = Server::new();
     let metadata = json!({"a-b": "1", "a.b": "2", "größe": "3", "": "4", "Up_9": "5"});
     let record = json!({"ip": "10.0.0.1", "port": 1, "metadata": metadata});
@@ -97,7 +97,7 @@ async fn targets_can_be_selected_by_app_and_filter_and_are_never_paged() {
 
 /// The node caches the list of targets, so every kind of change must invalidate that cache.
 #[tokio::test(start_paused = true)]
-async fn every_change_of_an_instance_is_in_the_next_answer() {
+async fn every_change_of_an_instance_is_in_the_next_response() {
     let server = Server::new();
     let path = "/v1/apps/pay/instances/a";
     for (line, body, expected) in [
@@ -117,7 +117,7 @@ async fn every_change_of_an_instance_is_in_the_next_answer() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn without_a_leader_targets_come_from_the_memory_of_the_node_which_says_so() {
+async fn without_a_leader_targets_come_from_memory_and_are_marked_stale() {
     let server = Server::new();
     server.call("PUT /v1/apps/pay/instances/a", r#"{"ip":"10.0.0.1","port":1}"#).await;
     assert_eq!(server.get(TARGETS).await.header("roster-consistency"), "linearizable");

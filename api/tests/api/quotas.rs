@@ -1,5 +1,5 @@
-//! A token uses no more than its quotas allow, and whatever it does, it can keep alive and give up
-//! what it has.
+//! Tests of quotas. A token cannot exceed its quotas, but it can always renew and delete the
+//! objects that it already owns.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -18,23 +18,24 @@ use tokio::task::yield_now;
 use tokio::time::{Instant, sleep};
 use tower::ServiceExt;
 
-use crate::access::{digest, secured, text_of};
+use crate::access::{digest, secured, token_string};
 use crate::support::{Reply, Server};
 
 const INSTANCE: &str = "/v1/apps/a-pay/instances/one";
 
 impl Server {
-    /// Creates a token that may operate the names that begin with its own, and returns its text.
+    /// Creates a token that may operate on all names prefixed with its own name, and returns the
+    /// token string.
     async fn team(&self, name: &str, quotas: Value) -> String {
         self.registry.sign_session_ids();
-        let text = text_of(name, "secret");
+        let token = token_string(name, "secret");
         let grants = [format!("operate {name}-*")];
-        let body = json!({"grants": grants, "quotas": quotas, "sha256": digest(&text)});
+        let body = json!({"grants": grants, "quotas": quotas, "sha256": digest(&token)});
         self.as_admin(&format!("PUT /v1/tokens/{name}"), body).await;
-        text
+        token
     }
 
-    /// Sends a request over the connection with this mark.
+    /// Sends a request over the connection identified by `in_use`, and returns the status.
     async fn status_on(&self, in_use: &InUse, token: &str, line: &str) -> http::StatusCode {
         let from = ClientConnection { address: [127, 0, 0, 1].into(), kind: ConnectionKind::Tls };
         let mut request = request(token, line, Body::empty());
@@ -49,7 +50,7 @@ impl Server {
         reply.json()
     }
 
-    /// Returns a response whose body is not read yet, as with a slow client.
+    /// Returns a response whose body has not been read yet, to simulate a slow client.
     async fn unread(&self, token: &str, path: &str) -> Response<Body> {
         let request = request(token, &format!("GET {path}"), Body::empty());
         self.service.clone().oneshot(request).await.expect("infallible")
@@ -77,7 +78,7 @@ fn request(token: &str, line: &str, body: Body) -> Request<Body> {
     request.header("authorization", format!("Bearer {token}")).body(body).expect("a request")
 }
 
-/// Lets a call run as far as it can, and returns whether it has no response yet.
+/// Drives a call until it blocks, and returns whether it is still pending.
 async fn is_waiting(call: &mut (impl Future + Unpin)) -> bool {
     for _ in 0..10 {
         if (&mut *call).now_or_never().is_some() {
@@ -99,7 +100,7 @@ fn assert_over(reply: &Reply, quota: &str) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_token_with_all_its_objects_keeps_renews_and_removes_them_but_gets_no_more() {
+async fn a_token_at_its_object_quota_can_renew_and_remove_objects_but_not_add_any() {
     let server = secured();
     let a = server.team("a", json!({"objects": 3})).await;
     let b = server.team("b", json!({})).await;
@@ -132,7 +133,7 @@ async fn a_token_with_all_its_objects_keeps_renews_and_removes_them_but_gets_no_
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_token_with_all_its_bytes_can_only_make_objects_smaller() {
+async fn a_token_at_its_byte_quota_can_only_shrink_objects() {
     let server = secured();
     let a = server.team("a", json!({"bytes": 20_000})).await;
     server.register_large(&a, 2).await;
@@ -157,7 +158,7 @@ async fn a_full_node_stores_no_more_even_without_tokens() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_token_with_all_its_watches_leaves_watches_to_others() {
+async fn a_token_at_its_watch_quota_does_not_affect_other_tokens() {
     let server = secured();
     let a = server.team("a", json!({"watches": 2})).await;
     let b = server.team("b", json!({})).await;
@@ -173,7 +174,7 @@ async fn a_token_with_all_its_watches_leaves_watches_to_others() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn unfinished_bodies_keep_out_neither_heartbeats_nor_other_tokens() {
+async fn unfinished_bodies_block_neither_heartbeats_nor_other_tokens() {
     let server = secured();
     let a = server.team("a", json!({"bytes_in_flight": 100_000})).await;
     let b = server.team("b", json!({})).await;
@@ -192,7 +193,7 @@ async fn unfinished_bodies_keep_out_neither_heartbeats_nor_other_tokens() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn answers_count_until_they_are_read_and_a_cached_list_counts_once() {
+async fn responses_count_until_they_are_read_and_a_cached_list_counts_once() {
     let server = secured();
     let a = server.team("a", json!({"bytes_in_flight": 250_000})).await;
     server.register_large(&a, 10).await;
@@ -209,7 +210,7 @@ async fn answers_count_until_they_are_read_and_a_cached_list_counts_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn small_answers_count_only_where_a_connection_can_have_many() {
+async fn small_responses_count_only_on_multiplexed_connections() {
     let server = secured();
     let a = server.team("a", json!({})).await;
     server.succeeds(&a, "PUT /v1/apps/a-pay", "{}").await;
@@ -237,7 +238,7 @@ async fn a_full_node_still_serves_small_requests_of_other_tokens_and_its_admin_s
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_answer_that_alone_is_over_the_quota_is_rejected() {
+async fn a_response_larger_than_the_quota_is_rejected() {
     let server = secured();
     let a = server.team("a", json!({"bytes_in_flight": 50_000})).await;
     server.register_large(&a, 10).await;
@@ -249,7 +250,7 @@ async fn an_answer_that_alone_is_over_the_quota_is_rejected() {
 async fn small_requests_count_with_the_memory_that_they_will_take() {
     let server = secured();
     let a = server.team("a", json!({"bytes_in_flight": 100_000})).await;
-    server.registry.responses_slowly.store(true, Ordering::Relaxed);
+    server.registry.responds_slowly.store(true, Ordering::Relaxed);
     let mut items = vec![json!(0); 999];
     items.push(json!({"op": "register", "app": "a-pay", "id": "one"}));
     let batch = Body::from(json!({"items": items}).to_string());
@@ -281,7 +282,7 @@ async fn unread_rejections_on_http_2_lose_their_bodies_when_they_become_too_many
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_token_pays_for_the_names_and_workers_in_its_shard_sets() {
+async fn a_token_is_charged_for_the_names_and_workers_in_its_shard_sets() {
     let server = secured();
     let a = server.team("a", json!({})).await;
     let long = format!("PUT /v1/apps/a-pay/instances/{}", "x".repeat(1_000));
@@ -295,7 +296,7 @@ async fn a_token_pays_for_the_names_and_workers_in_its_shard_sets() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_token_with_all_its_shard_sets_leaves_sets_to_others() {
+async fn a_token_at_its_shard_set_quota_does_not_affect_other_tokens() {
     let server = secured();
     let a = server.team("a", json!({"shard_sets": 1})).await;
     let b = server.team("b", json!({})).await;
@@ -313,7 +314,8 @@ async fn a_full_shard_set_stops_the_registrations_of_its_own_team_only() {
     let server = secured();
     let b = server.team("b", json!({})).await;
     let second = server.token("second", "secret", &["operate a-*"]).await;
-    let (a, grants) = (text_of("a", "secret"), ["operate a-*", "read b-*"]);
+    let a = token_string("a", "secret");
+    let grants = ["operate a-*", "read b-*"];
     let token = json!({"grants": grants, "quotas": {"bytes": 1}, "sha256": digest(&a)});
     server.as_admin("PUT /v1/tokens/a", token).await;
     server.succeeds(&second, "PUT /v1/apps/a-workers", "{}").await;
@@ -329,7 +331,7 @@ async fn a_full_shard_set_stops_the_registrations_of_its_own_team_only() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_ring_counts_with_its_departed_workers_and_stops_growing_whoever_pays_for_it() {
+async fn departed_ring_workers_count_against_the_quota_and_block_new_workers() {
     let server = secured();
     let a = server.team("a", json!({"bytes": 100_000})).await;
     let second = server.token("second", "secret", &["operate a-*"]).await;
@@ -354,7 +356,7 @@ async fn a_ring_counts_with_its_departed_workers_and_stops_growing_whoever_pays_
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_look_up_with_many_copies_runs_in_the_background_and_has_a_limit() {
+async fn a_lookup_with_many_replicas_runs_in_the_background_and_has_a_limit() {
     let server = Server::new();
     for id in 0..16 {
         server.call(&format!("PUT /v1/apps/work/instances/{id:01000}"), "{}").await;
@@ -368,7 +370,7 @@ async fn a_look_up_with_many_copies_runs_in_the_background_and_has_a_limit() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn lists_that_wait_for_a_thread_keep_no_more_of_earlier_states_than_the_state_may_have() {
+async fn queued_lists_pin_at_most_the_state_size_limit_in_old_versions() {
     let limits = NodeLimits { state_bytes: 150_000, ..NodeLimits::default() };
     let authentication = Authentication::Required;
     let server = Server::with(ApiOptions { limits, authentication, ..ApiOptions::default() });
@@ -389,7 +391,7 @@ async fn lists_that_wait_for_a_thread_keep_no_more_of_earlier_states_than_the_st
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_stalled_watch_keeps_no_lock_queue_and_pays_for_the_shards_that_it_keeps() {
+async fn a_stalled_watch_pins_no_lock_queue_and_is_charged_for_the_shards_it_pins() {
     let server = secured();
     let a = server.team("a", json!({})).await;
     let session = server.succeeds(&a, "POST /v1/sessions", "{}").await["session"].take();
@@ -426,7 +428,7 @@ async fn a_stalled_watch_keeps_no_lock_queue_and_pays_for_the_shards_that_it_kee
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_headers_of_http_2_and_consuls_tags_count_and_tags_are_few() {
+async fn http_2_headers_and_consul_tags_count_against_the_quota_and_tags_are_limited() {
     let server = secured();
     let a = server.team("a", json!({"bytes_in_flight": 30_000})).await;
     let mut many_headers = request(&a, "POST /v1/sessions", pending_body());
@@ -446,7 +448,7 @@ async fn the_headers_of_http_2_and_consuls_tags_count_and_tags_are_few() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_connection_counts_for_its_token_and_is_in_use_only_while_that_is_valid() {
+async fn a_connection_counts_for_its_token_and_is_in_use_only_while_the_token_is_valid() {
     let server = secured();
     let a = server.team("a", json!({"connections": 1})).await;
     server.succeeds(&a, &format!("PUT {INSTANCE}"), "{}").await;
@@ -464,7 +466,7 @@ async fn a_connection_counts_for_its_token_and_is_in_use_only_while_that_is_vali
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_flood_ends_the_turn_of_its_own_token_only() {
+async fn a_flood_exhausts_only_the_yield_budget_of_its_own_token() {
     let server = secured();
     let a = server.team("a", json!({})).await;
     let b = server.team("b", json!({})).await;
@@ -474,14 +476,15 @@ async fn a_flood_ends_the_turn_of_its_own_token_only() {
         server.status_on(in_use, token, "GET /v1/apps").await;
     }
     (0..100).for_each(|_| flood.count_request());
-    let is_served = |it: &InUse| it.in_turns(std::future::ready(())).now_or_never().is_some();
+    let is_served =
+        |it: &InUse| it.drive_cooperatively(std::future::ready(())).now_or_never().is_some();
     assert_eq!([&own, &other, &new].map(is_served), [false, true, true]);
-    own.in_turns(std::future::ready(())).await;
+    own.drive_cooperatively(std::future::ready(())).await;
     assert!(is_served(&flood));
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_searches_of_one_token_wait_for_each_other_and_not_for_those_of_another() {
+async fn searches_are_serialized_per_token() {
     let server = secured();
     let a = server.team("a", json!({})).await;
     let b = server.team("b", json!({})).await;
@@ -524,7 +527,7 @@ async fn large_writes_get_a_quarter_of_the_time_and_hold_up_no_other_write() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_token_has_only_so_many_records_on_their_way_and_what_it_gives_up_waits_for_its_turn() {
+async fn records_in_flight_are_limited_per_token_and_removals_queue_behind_them() {
     let server = secured();
     let a = server.team("a", json!({})).await;
     let b = server.team("b", json!({})).await;
@@ -539,12 +542,12 @@ async fn a_token_has_only_so_many_records_on_their_way_and_what_it_gives_up_wait
     assert!(is_waiting(&mut waiter).await);
     let item = |id: u32| json!({"op": "register", "app": "a-many", "id": id.to_string()});
     let batch = json!({"items": Vec::from_iter((0..512).map(item))}).to_string();
-    let mut on_their_way = Vec::new();
+    let mut in_flight = Vec::new();
     for _ in 0..8 {
         server.registry.delays_next_write.store(true, Ordering::Relaxed);
         let mut write = server.succeeds(&a, "POST /v1/instances:batch", &batch).boxed_local();
         assert!(is_waiting(&mut write).await);
-        on_their_way.push(write);
+        in_flight.push(write);
     }
     drop(waiter);
     sleep(Duration::from_secs(10)).await;
@@ -555,7 +558,7 @@ async fn a_token_has_only_so_many_records_on_their_way_and_what_it_gives_up_wait
     assert!(!is_waiting(&mut other).await);
     let waiting = async || server.succeeds(&a, "GET /v1/locks/a-lock", "").await["waiting"].take();
     assert_eq!(waiting().await, 1);
-    join_all(on_their_way.into_iter().chain([own])).await;
+    join_all(in_flight.into_iter().chain([own])).await;
     yield_now().await;
     assert_eq!(waiting().await, 0);
 }
@@ -574,7 +577,7 @@ async fn a_large_write_whose_client_has_gone_delays_the_next_one() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_search_stops_waiting_once_it_would_keep_a_whole_earlier_state() {
+async fn a_search_stops_waiting_once_it_would_pin_a_whole_old_state() {
     let limits = NodeLimits { state_bytes: 150_000, ..NodeLimits::default() };
     let authentication = Authentication::Required;
     let server = Server::with(ApiOptions { limits, authentication, ..ApiOptions::default() });
@@ -603,13 +606,13 @@ async fn filters_run_only_in_the_background() {
     server.registry.background_calls.lock().clear();
     watch.line().await;
     poll.await;
-    // The watch and the long poll look at the change, and then the list is filtered.
+    // The watch and the long poll each evaluate the change, and then the list is filtered.
     let calls = server.registry.background_calls.lock().clone();
     assert_eq!(calls, [IfBusy::Wait, IfBusy::Wait, IfBusy::Reject]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_cursors_of_one_token_do_not_push_out_those_of_another() {
+async fn the_cursors_of_one_token_do_not_evict_the_cursors_of_another() {
     let server = secured();
     let a = server.team("a", json!({})).await;
     let b = server.team("b", json!({})).await;
@@ -623,11 +626,11 @@ async fn the_cursors_of_one_token_do_not_push_out_those_of_another() {
     for _ in 0..300 {
         server.unread(&a, "/v1/apps/a-x/instances?limit=1").await;
     }
-    server.succeeds(&b, &format!("{list}&cursor={}", cursor.as_str().expect("text")), "").await;
+    server.succeeds(&b, &format!("{list}&cursor={}", cursor.as_str().expect("a string")), "").await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn cursors_keep_no_more_of_earlier_states_than_the_state_may_have() {
+async fn cursors_pin_at_most_the_state_size_limit_in_old_versions() {
     let limits = NodeLimits { state_bytes: 150_000, ..NodeLimits::default() };
     let authentication = Authentication::Required;
     let server = Server::with(ApiOptions { limits, authentication, ..ApiOptions::default() });
@@ -637,7 +640,7 @@ async fn cursors_keep_no_more_of_earlier_states_than_the_state_may_have() {
     for _ in 0..3 {
         server.register_large(&a, 10).await;
         let cursor = server.succeeds(&a, list, "").await["next_cursor"].take();
-        next_pages.push(format!("{list}&cursor={}", cursor.as_str().expect("text")));
+        next_pages.push(format!("{list}&cursor={}", cursor.as_str().expect("a string")));
     }
     for (line, status) in next_pages.iter().zip([410, 200, 200]) {
         assert_eq!(server.call_as(&a, line, "").await.status, status);
@@ -662,14 +665,14 @@ async fn sessions_end_with_their_token_but_outlast_its_rotation() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_history_names_who_made_a_shard_set_although_its_client_left() {
+async fn the_history_names_the_creator_of_a_shard_set_even_if_the_client_disconnected() {
     let server = secured();
     let a = server.team("a", json!({})).await;
     server.succeeds(&a, &format!("PUT {INSTANCE}"), "{}").await;
-    server.registry.responses_slowly.store(true, Ordering::Relaxed);
+    server.registry.responds_slowly.store(true, Ordering::Relaxed);
     let set = r#"{"apps":["a-pay"],"workers":"a-pay"}"#;
     let mut write = server.call_as(&a, "PUT /v1/shard-sets/a-set", set).boxed_local();
-    // It yields once after its estimate, and once before its response.
+    // The write yields once after its cost is estimated, and once before its response.
     assert!((0..2).all(|_| (&mut write).now_or_never().is_none()));
     drop(write);
     let events = server.as_admin("GET /v1/events?kind=audit", Value::Null).await.json();

@@ -81,7 +81,7 @@ async fn heartbeats_have_no_span_unless_the_access_log_is_enabled() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn requests_are_counted_by_route_also_when_the_client_disconnects() {
+async fn requests_are_counted_by_route_even_if_the_client_disconnects() {
     let traffic = Traffic::default();
     let server = Server::with(ApiOptions { traffic: traffic.clone(), ..ApiOptions::default() });
     server.get("/v1/apps/one").await;
@@ -99,7 +99,7 @@ async fn requests_are_counted_by_route_also_when_the_client_disconnects() {
     let requests = traffic.requests();
     // Skips the request for the OpenAPI document, which the test helpers send themselves.
     let asked_here = requests.iter().filter(|r| r.route != "/openapi.json");
-    let seen: Vec<_> = asked_here.map(|r| (&*r.route, r.method, &*r.responded)).collect();
+    let seen: Vec<_> = asked_here.map(|r| (&*r.route, r.method, &*r.outcomes)).collect();
     let rejected = |count| vec![(RequestOutcome::ClientError, count)];
     assert_eq!(
         seen,

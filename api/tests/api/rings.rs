@@ -232,16 +232,16 @@ struct OwnersRequest<'a> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn text_and_bytes_are_the_same_key() {
+async fn strings_and_bytes_are_the_same_key() {
     let server = ring_of(9).await;
-    let text = keys(50);
-    let bytes = text.iter().map(|key| Bytes::new(key.as_bytes())).collect();
+    let strings = keys(50);
+    let bytes = strings.iter().map(|key| Bytes::new(key.as_bytes())).collect();
     let body =
         rmp_serde::to_vec_named(&OwnersRequest { keys: bytes, replicas: 3 }).expect("msgpack");
     let headers = [MSGPACK, ("accept", "application/json")];
     let reply = server.call_with(&format!("POST {RING}/owners"), &headers, body).await;
     let actual = reply.json()["results"].clone();
-    let expected = owners(&server, &text, 3).await;
+    let expected = owners(&server, &strings, 3).await;
     let expected: Vec<_> = expected.into_iter().map(|ids| json!({"owners": ids})).collect();
     assert_eq!(actual, Value::from(expected));
 }

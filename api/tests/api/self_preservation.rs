@@ -63,8 +63,8 @@ async fn the_status_shows_the_worst_scopes_and_counts_the_others() {
     let alarms = cluster["alarms"].as_array().expect("a list");
     let of_preserved_scopes = alarms.iter().filter(|alarm| alarm["code"] == "self-preservation");
     assert_eq!(of_preserved_scopes.count(), 101, "{cluster}");
-    let last = alarms.last().expect("some")["detail"].as_str().expect("text");
-    assert!(last.starts_with("50 more"), "{last}");
+    let last = alarms.last().expect("some")["detail"].as_str().expect("a string");
+    assert!(last.starts_with("50 other"), "{last}");
 
     ok(
         &server,
@@ -89,7 +89,7 @@ async fn the_status_shows_the_worst_scopes_and_counts_the_others() {
 }
 
 /// A watch that starts while an alarm is active must get the alarm in its initial state, because no
-/// later event repeats it.
+/// later event reports it again.
 #[tokio::test(start_paused = true)]
 async fn the_initial_state_of_a_watch_contains_active_alarms() {
     let server = Server::new();

@@ -171,7 +171,7 @@ async fn without_a_leader_heartbeats_and_pages_get_a_503() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn machines_are_sorted_by_ip_as_text_then_port_as_number() {
+async fn machines_are_sorted_by_ip_as_string_then_port_as_number() {
     let server = Server::new();
     for (ip, port) in [("10.0.0.9", 9), ("10.0.0.10", 80), ("10.0.0.9", 10), ("::1", 1)] {
         assert_eq!(heartbeat(&server, &format!("app=a&ip={ip}&port={port}")).await.text(), SUCCESS);
@@ -190,7 +190,7 @@ async fn machines_are_sorted_by_ip_as_text_then_port_as_number() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn other_instances_than_machines_are_not_shown() {
+async fn instances_that_are_not_machines_are_not_shown() {
     let server = Server::new();
     machine(&server, "a", 1).await;
     let body = r#"{"ip":"10.0.0.9","port":7}"#;
@@ -214,7 +214,7 @@ async fn other_instances_than_machines_are_not_shown() {
 async fn ends(server: &Server, app: &str) -> Vec<(String, String)> {
     let events = server.get(&format!("/v1/events?app={app}&kind=instance")).await.json();
     let events = events["events"].as_array().expect("events").iter();
-    let text = |value: &serde_json::Value| value.as_str().expect("text").to_owned();
+    let text = |value: &serde_json::Value| value.as_str().expect("a string").to_owned();
     let ended = events.filter(|event| event["event"] == "delete");
     ended.map(|event| (text(&event["reason"]), text(&event["detail"]))).collect()
 }
@@ -260,13 +260,13 @@ async fn a_machine_gets_the_default_ttl_of_an_app_that_does_not_allow_its_own() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_machine_ends_the_one_of_another_app_at_its_address() {
+async fn a_machine_replaces_another_apps_machine_at_the_same_address() {
     let server = Server::new();
     machine(&server, "a", 1).await;
     machine(&server, "a", 2).await;
     server.call("PUT /v1/apps/rest/instances/10.0.0.9:1", r#"{"ip":"10.0.0.9","port":1}"#).await;
     machine(&server, "b", 1).await;
-    let detail = "an instance of another app has its address now";
+    let detail = "an instance of another app took over this instance's address";
     assert_eq!(ends(&server, "a").await, [("replaced".into(), detail.into())]);
     assert_eq!(ends(&server, "rest").await, []);
     let names = server.get("/app/names.json").await.json();
@@ -283,10 +283,10 @@ async fn a_machine_ends_the_one_of_another_app_at_its_address() {
     assert_eq!((ends(&server, "a").await.len(), ends(&server, "b").await.len()), (1, 0));
 }
 
-/// Repeats a heartbeat until it is rejected. That may take a while, because the server only
-/// periodically looks for addresses that apps share.
+/// Resends a heartbeat until it is rejected. That may take a while, because the server checks only
+/// periodically for addresses that several apps share.
 async fn rejected(server: &Server, heartbeat: &str) -> Reply {
-    let repeating = async {
+    let resending = async {
         loop {
             let reply = server.call(heartbeat, "").await;
             if !reply.status.is_success() {
@@ -295,11 +295,11 @@ async fn rejected(server: &Server, heartbeat: &str) -> Reply {
             sleep(Duration::from_millis(10)).await;
         }
     };
-    timeout(Duration::from_secs(10), repeating).await.expect("it is rejected")
+    timeout(Duration::from_secs(10), resending).await.expect("it is rejected")
 }
 
 #[tokio::test(start_paused = true)]
-async fn heartbeats_by_others_are_told_apart_and_rejected_at_an_address_of_two_apps() {
+async fn observed_heartbeats_are_distinguished_and_rejected_if_two_apps_share_the_address() {
     let server = Server::new();
     machine(&server, "a", 1).await;
     let path = "/v1/apps/a/instances/10.0.0.9:1";
@@ -329,7 +329,7 @@ async fn heartbeats_by_others_are_told_apart_and_rejected_at_an_address_of_two_a
     server.call("PUT /v1/apps/b/instances/y", r#"{"ip":"10.0.0.9","port":1}"#).await;
     let rejected = rejected(&server, &observe).await;
     assert_eq!(rejected.problem(), (409, "address-reused".into()));
-    insta::assert_snapshot!(rejected.json()["detail"], @r#""instance \"y\" of app \"b\" has the same address, so the process there may not be instance \"10.0.0.9:1\" of app \"a\"; only the instance itself can send its heartbeats now""#);
+    insta::assert_snapshot!(rejected.json()["detail"], @r#""instance \"y\" of app \"b\" has the same address as instance \"10.0.0.9:1\" of app \"a\", so an observer cannot tell which of the two it reached; the instance must send its own heartbeats""#);
     assert_eq!(server.call(&format!("PUT {path}/heartbeat"), "").await.status.as_u16(), 200);
 
     let session = server.call("POST /v1/sessions", "{}").await.json()["session"].take();

@@ -47,7 +47,7 @@ async fn put_set(server: &Server, body: &str) {
 async fn held(server: &Server, worker: &str) -> Vec<(String, u64, bool)> {
     let view = server.get(&format!("{SET}/workers/{worker}")).await.json();
     let shards = view["shards"].as_array().expect("shards").iter();
-    let text = |value: &Value| value.as_str().expect("text").to_owned();
+    let text = |value: &Value| value.as_str().expect("a string").to_owned();
     let held = |shard: &Value| {
         let fencing_token = shard["fencing_token"].as_u64().expect("a grant");
         (text(&shard["shard"]), fencing_token, shard["revoking"].as_bool().expect("a flag"))
@@ -415,7 +415,7 @@ async fn a_long_poll_of_a_worker_waits_for_its_assignments() {
     assert_eq!(
         server.get(&path).await.text(),
         response.text(),
-        "returned at once, because it has changed since"
+        "returns immediately, because the assignment has already changed"
     );
     let epoch = response.json()["epoch"].clone();
     let unchanged = server.get(&format!("{SET}/workers/f1?index={epoch}&wait=20ms")).await;
@@ -440,7 +440,7 @@ async fn shards_without_any_worker_raise_an_alarm_until_one_is_in_service() {
     assert_eq!(alarm(&server).await, None, "another worker takes over");
     server.call("DELETE /v1/apps/fetchers/instances/f2", "").await;
     let raised = alarm(&server).await.expect("nobody takes over");
-    let detail = raised["detail"].as_str().expect("text");
+    let detail = raised["detail"].as_str().expect("a string");
     assert!(detail.contains("shard set main") && detail.contains("app fetchers"), "{detail}");
     register(&server, "pay", "s4").await;
     let later = alarm(&server).await.expect("it stays");
@@ -529,7 +529,7 @@ async fn a_dry_run_predicts_the_plan_and_changes_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_large_release_is_split_into_entries_and_answered_in_order() {
+async fn a_large_release_is_split_into_entries_and_its_results_keep_their_order() {
     let server = set_of(1, 3).await;
     let held = held(&server, "f1").await;
     let unknown = |n| json!({"shard": format!("pay/{n:0>250}"), "fencing_token": 1});
@@ -591,7 +591,7 @@ async fn scaling_returns_the_number_of_workers_and_which_to_stop() {
     let body = r#"{"workers":"fetchers","apps":["pay"],
         "scaling":{"shards_per_worker":2,"min":1,"max":5,"cooldown":"0s"}}"#;
     put_set(&server, body).await;
-    insta::assert_snapshot!(server.get(&path).await.text(), @r#"{"desired":3,"current":4,"min":1,"max":5,"reason":"6 shards at 2 per worker need 3; within the limits","victims":["f3"],"shards":6,"history":[{"since":"2026-11-21T20:36:17.350Z","desired":2}]}"#);
+    insta::assert_snapshot!(server.get(&path).await.text(), @r#"{"desired":3,"current":4,"min":1,"max":5,"reason":"the number of workers needed for 6 shards at 2 per worker is 3; within the limits","victims":["f3"],"shards":6,"history":[{"since":"2026-11-21T20:36:17.350Z","desired":2}]}"#);
     // A draining worker does not count in `current`, and is not among the workers to stop
     // (`victims`).
     let drained = "PUT /v1/apps/fetchers/instances/f1/override";
@@ -779,7 +779,7 @@ async fn a_worker_whose_id_was_taken_over_sees_no_shards_of_its_successor() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_poll_of_a_replaced_worker_ends_at_once_also_if_it_was_out_of_service() {
+async fn the_poll_of_a_replaced_worker_returns_immediately_even_if_it_was_out_of_service() {
     let server = set_of(1, 2).await;
     let register = "PUT /v1/apps/fetchers/instances/f2?takeover=true";
     let starting = r#"{"health":{"status":"starting"}}"#;
@@ -787,7 +787,7 @@ async fn the_poll_of_a_replaced_worker_ends_at_once_also_if_it_was_out_of_servic
     let poll = |index| format!("{SET}/workers/f2?incarnation={first}&wait=10m&index={index}");
     let began = Instant::now();
 
-    // It is replaced between the poll's first look and its wait.
+    // The worker is replaced after the poll's first read, but before the poll starts waiting.
     let takeover = server.registry.commands.lock().last().cloned();
     *server.registry.after_next_read.lock() = takeover;
     assert_eq!(server.get(&poll(&first)).await.problem(), (409, "stale-incarnation".into()));
@@ -829,7 +829,7 @@ async fn static_shards_that_are_too_many_or_named_twice_are_rejected() {
         (json!({"shards": 100_001}), "the limit is 100000"),
         (json!({"shards": too_many}), "the limit is 100000"),
         (json!({"shards": ["a", "b", "a"]}), r#""a" twice"#),
-        (json!({"shards": ["pay/a"]}), "only the shards of instances"),
+        (json!({"shards": ["pay/a"]}), "static shard names must not contain"),
         (json!({"shards": [""]}), "empty"),
         (json!({"shards": 1, "apps": ["pay"]}), "cannot be combined"),
     ];

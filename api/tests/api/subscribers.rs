@@ -1,4 +1,5 @@
-//! What a drain takes as proof from each kind of subscriber, and who may see subscribers.
+//! Tests of how a drain confirms that each kind of subscriber has seen a change, and of who may
+//! list subscribers.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -6,7 +7,7 @@ use std::time::Duration;
 use futures::FutureExt;
 use futures::future::{join, join_all};
 use roster_api::ApiOptions;
-use roster_api::subscribers::Question;
+use roster_api::subscribers::SubscriberQuery;
 use roster_registry::access::Readable;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
@@ -14,7 +15,7 @@ use tokio::time::{Instant, sleep};
 use crate::access::secured;
 use crate::support::Server;
 
-/// Returns a server that is no longer new, with the instances `a` in zone 1 and `b` in zone 2.
+/// Returns a server that has been up for 5 s, with the instances `a` in zone 1 and `b` in zone 2.
 async fn with_instances(app: &str) -> Server {
     let server = Server::with_eureka(ApiOptions::default());
     for (id, zone) in [("a", "1"), ("b", "2")] {
@@ -25,7 +26,7 @@ async fn with_instances(app: &str) -> Server {
     server
 }
 
-/// Drains the instance `a`. Returns the end of the wait, and its duration in tenths of a second.
+/// Drains the instance `a`. Returns the drain's result and how long it took, in tenths of a second.
 async fn drain(server: &Server, app: &str) -> (Value, u128) {
     sleep(Duration::from_millis(1)).await;
     let began = Instant::now();
@@ -39,7 +40,7 @@ fn complete() -> Value {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_watch_has_a_change_when_it_was_written_to_its_connection() {
+async fn a_watch_counts_as_updated_once_the_change_is_written_to_its_connection() {
     let server = with_instances("pay").await;
     let mut stream = server.lines("/v1/watch?app=pay&kind=instance").await;
     let read_late = async {
@@ -53,13 +54,14 @@ async fn a_watch_has_a_change_when_it_was_written_to_its_connection() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_watch_with_a_name_is_asked_only_by_a_drain_and_must_acknowledge() {
+async fn a_named_watch_gets_ack_requests_only_from_a_drain_and_must_acknowledge() {
     let server = with_instances("pay").await;
     let mut stream = server.lines("/v1/watch?app=pay&kind=instance&from=2&subscriber=s").await;
     server.call("DELETE /v1/apps/pay/instances/b", "").await;
     let subscriber = async {
         while !stream.some(1).await.contains(r#""state":"draining""#) {}
-        // It is asked again if it does not answer, and an earlier revision does not do.
+        // The request is resent until the subscriber responds, and acknowledging an earlier
+        // revision is not enough.
         for revision in [3, 4] {
             while stream.some(1).await.trim() != r#"{"event":"ack-request","revision":4}"# {}
             server.call("PUT /v1/subscribers/s", &json!({"revision": revision}).to_string()).await;
@@ -70,7 +72,7 @@ async fn a_watch_with_a_name_is_asked_only_by_a_drain_and_must_acknowledge() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_acknowledgement_sets_the_settling_times_of_only_so_many_watches() {
+async fn an_acknowledgement_sets_the_settling_times_of_a_limited_number_of_watches() {
     let wide: String = (0..1_000).map(|it| format!("&app=a-{it}")).collect();
     for (newer, seconds) in [(3, 9), (4, 0)] {
         let server = with_instances("pay").await;
@@ -89,7 +91,7 @@ async fn an_acknowledgement_sets_the_settling_times_of_only_so_many_watches() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_poll_gets_the_settling_time_of_its_protocol_or_of_the_app_after_its_answer() {
+async fn a_poll_gets_the_settling_time_of_its_protocol_or_app_after_its_response() {
     let polls = [
         ("/v1/apps/pay/instances?wait=1m&index=", 10),
         ("/v1/changes?app=pay&wait=1m&index=", 10),
@@ -113,21 +115,21 @@ async fn a_poll_gets_the_settling_time_of_its_protocol_or_of_the_app_after_its_a
                 let next = index(server.get(&format!("{poll}{first}")).await);
                 server.get(&format!("{poll}{next}")).await
             };
-            // A query over all apps is answered after a second at the earliest.
+            // A query for all apps returns after one second at the earliest.
             let drain_later = async {
                 sleep(Duration::from_secs(2)).await;
                 drain(&server, "pay").await
             };
             tokio::select! {
                 drained = drain_later => assert_eq!(drained, (complete(), tenths), "{poll}"),
-                _ = client => panic!("{poll} was answered twice"),
+                _ = client => panic!("{poll} returned twice"),
             }
         }
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_drain_whose_wait_is_over_says_how_long_subscribers_still_settle() {
+async fn a_drain_that_times_out_reports_the_remaining_settling_time() {
     let server = with_instances("pay").await;
     server.call("PUT /v1/apps/pay", r#"{"settle":"1m"}"#).await;
     let drain = async {
@@ -141,12 +143,12 @@ async fn a_drain_whose_wait_is_over_says_how_long_subscribers_still_settle() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_that_cannot_read_the_policy_takes_no_subscriber_for_settled() {
+async fn a_node_that_cannot_read_the_policy_treats_no_subscriber_as_settled() {
     let server = with_instances("pay").await;
     server.call("PUT /v1/apps/pay", r#"{"settle":"2m"}"#).await;
     let drain_at_a_lagging_node = async {
         sleep(Duration::from_millis(1)).await;
-        server.registry.lacks_state.store(true, Ordering::Relaxed);
+        server.registry.state_unavailable.store(true, Ordering::Relaxed);
         drain(&server, "pay").await
     };
     let poll = server.get("/v1/apps/pay/instances?index=3");
@@ -155,7 +157,7 @@ async fn a_node_that_cannot_read_the_policy_takes_no_subscriber_for_settled() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn nobody_is_waited_for_whom_the_change_does_not_concern() {
+async fn a_drain_does_not_wait_for_unaffected_subscribers() {
     let server = with_instances("pay").await;
     server.call("PUT /v1/apps/pay", r#"{"settle":"0s"}"#).await;
     let _of_others = server.lines("/v1/watch?app=cart&subscriber=s").await;
@@ -163,12 +165,12 @@ async fn nobody_is_waited_for_whom_the_change_does_not_concern() {
     server.get("/eureka/apps").await;
     tokio::select! {
         drained = drain(&server, "pay") => assert_eq!(drained, (complete(), 0)),
-        _ = server.get("/v1/apps/pay/instances?index=3&filter=zone=2") => panic!("answered"),
+        _ = server.get("/v1/apps/pay/instances?index=3&filter=zone=2") => panic!("the long poll returned"),
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_client_of_eureka_has_a_change_with_its_next_list_and_is_forgotten_after_45_seconds() {
+async fn a_eureka_client_is_updated_by_its_next_list_and_forgotten_after_45_seconds() {
     let server = with_instances("PAY").await;
     server.get("/eureka/apps").await;
     let next_poll = async {
@@ -189,7 +191,7 @@ async fn a_token_sees_the_subscribers_of_its_own_apps_and_acknowledges_only_for_
     let authorization = format!("Bearer {shop}");
     let path = "/v1/watch?app=pay&app=cart&subscriber=%3Cs%3E&subscriber_app=shop";
     let _watch = server.stream(path, &[("authorization", &authorization)]).await;
-    // Who may not read an app does not become its subscriber.
+    // A token that may not read an app does not become a subscriber of it.
     server.call_as(&pay, "GET /v1/watch?app=cart&subscriber_app=pay", "").await;
     server.call_as(&pay, "DELETE /v1/subscribers/%3Cs%3E", "").await;
     sleep(Duration::from_secs(1)).await;
@@ -209,7 +211,7 @@ async fn a_token_sees_the_subscribers_of_its_own_apps_and_acknowledges_only_for_
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_follows_all_apps_is_waited_for_but_shown_only_to_those_who_may_read_all() {
+async fn a_subscriber_of_all_apps_is_waited_for_but_shown_only_to_tokens_that_read_all() {
     let server = secured();
     let pay = server.token("pay", "s", &["join pay"]).await;
     let audit = server.token("audit", "s", &["read *"]).await;
@@ -237,7 +239,7 @@ async fn who_follows_all_apps_is_waited_for_but_shown_only_to_those_who_may_read
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_token_with_too_many_edges_pushes_only_its_own_out_of_the_graph() {
+async fn a_token_with_too_many_edges_evicts_only_its_own_from_the_graph() {
     let server = secured();
     let wide = server.token("wide", "s", &["read a-*"]).await;
     let shop = server.token("shop", "s", &["read pay"]).await;
@@ -265,14 +267,14 @@ async fn a_report_on_many_subscribers_lets_other_tasks_run_and_misses_none() {
     for _ in 0..1_100 {
         watches.push(server.lines("/v1/watch?app=pay").await);
     }
-    let question = Question::Dependencies(Readable::default());
-    assert!(server.registry.subscribers.report(1, &question).now_or_never().is_none());
+    let query = SubscriberQuery::Dependencies(Readable::default());
+    assert!(server.registry.subscribers.report(1, &query).now_or_never().is_none());
     let graph = server.get("/v1/dependencies").await.json();
     assert_eq!(graph["dependencies"][0]["subscribers"], 1_100);
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_drains_and_lists_of_one_token_ask_the_nodes_one_at_a_time() {
+async fn the_drains_and_lists_of_one_token_query_the_nodes_one_at_a_time() {
     let server = secured();
     let pay = server.token("pay", "s", &["join pay"]).await;
     server.call_as(&pay, "PUT /v1/apps/pay/instances/a", r#"{"ip":"10.0.0.1","port":80}"#).await;
@@ -283,7 +285,7 @@ async fn the_drains_and_lists_of_one_token_ask_the_nodes_one_at_a_time() {
     ];
     let calls = calls.repeat(5).into_iter().map(|(line, body)| server.call_as(&pay, line, body));
     assert!(join_all(calls).await.iter().all(|reply| reply.status == 200));
-    assert_eq!(server.registry.asking_max.load(Ordering::Relaxed), 1);
+    assert_eq!(server.registry.max_queries_in_flight.load(Ordering::Relaxed), 1);
 }
 
 #[tokio::test(start_paused = true)]

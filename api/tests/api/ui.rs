@@ -25,7 +25,7 @@ fn files() -> BTreeSet<String> {
                 dirs.push(path);
             } else {
                 let name = path.strip_prefix(dir()).expect("below the directory");
-                let parts = name.iter().map(|part| part.to_str().expect("text"));
+                let parts = name.iter().map(|part| part.to_str().expect("a string"));
                 found.insert(parts.collect::<Vec<_>>().join("/"));
             }
         }
@@ -83,7 +83,7 @@ async fn browsers_are_redirected_to_the_page() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_cached_file_is_answered_with_304_and_the_same_policy() {
+async fn a_cached_file_returns_304_with_the_same_policy() {
     let server = Server::new();
     let first = server.get("/ui/main.js").await;
     let tag = first.header("etag").to_owned();
@@ -153,7 +153,7 @@ const FORBIDDEN: [&str; 13] = [
 #[test]
 fn the_pages_never_turn_text_into_markup() {
     for name in files() {
-        let text = fs::read_to_string(dir().join(&name)).expect("text");
+        let text = fs::read_to_string(dir().join(&name)).expect("a string");
         for word in FORBIDDEN {
             assert!(!text.contains(word), "{name} has {word}");
         }
@@ -164,7 +164,7 @@ fn the_pages_never_turn_text_into_markup() {
 #[test]
 fn the_pages_load_nothing_from_elsewhere() {
     for name in files() {
-        let text = fs::read_to_string(dir().join(&name)).expect("text");
+        let text = fs::read_to_string(dir().join(&name)).expect("a string");
         let text = text.replace("http://www.w3.org/2000/svg", "");
         for word in ["http://", "https://", "//cdn", "@import", "url("] {
             assert!(!text.contains(word), "{name} has {word}");

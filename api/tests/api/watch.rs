@@ -51,8 +51,8 @@ async fn a_watch_reports_the_initial_state_and_then_changes() {
     register(&server, "cart", "c", BODY).await;
     server.call("DELETE /v1/apps/pay/instances/a", "").await;
     insta::assert_snapshot!(stream.some(2).await, @r#"
-    {"event":"delete","kind":"instance","revision":4,"time":"2026-11-21T20:36:17.354Z","app":"pay","id":"a","incarnation":1,"reason":"deregistered","detail":"left by itself","more":true}
-    {"event":"delete","kind":"shard","revision":4,"time":"2026-11-21T20:36:17.354Z","app":"pay","id":"pay/a","incarnation":1,"reason":"deregistered","detail":"left by itself"}
+    {"event":"delete","kind":"instance","revision":4,"time":"2026-11-21T20:36:17.354Z","app":"pay","id":"a","incarnation":1,"reason":"deregistered","detail":"deregistered itself","more":true}
+    {"event":"delete","kind":"shard","revision":4,"time":"2026-11-21T20:36:17.354Z","app":"pay","id":"pay/a","incarnation":1,"reason":"deregistered","detail":"deregistered itself"}
     "#);
 }
 
@@ -63,7 +63,8 @@ async fn only_the_last_event_of_a_revision_has_an_id_to_resume_from() {
     let mut stream = server.stream("/v1/watch?from=0&kind=instance,shard", &[]).await;
     assert_eq!(stream.headers["content-type"], "text/event-stream");
     let lines = stream.some(7).await;
-    let names: Vec<_> = lines.lines().map(|line| line.split("{").next().expect("text")).collect();
+    let names: Vec<_> =
+        lines.lines().map(|line| line.split("{").next().expect("a string")).collect();
     assert_eq!(names, ["event: put", "data: ", "", "event: put", "id: 1", "data: ", ""]);
 }
 
@@ -194,7 +195,7 @@ async fn a_stopping_node_ends_a_watch_with_its_last_revision() {
     register(&server, "pay", "a", BODY).await;
     assert_eq!(short_events(&mut stream, 1).await, ["put instance a r1"]);
     server.registry.log.stop();
-    insta::assert_snapshot!(stream.rest().await, @r#"{"event":"bye","revision":1,"detail":"this node is shutting down, has a full disk or is cut off; resume on another one"}"#);
+    insta::assert_snapshot!(stream.rest().await, @r#"{"event":"bye","revision":1,"detail":"this node is shutting down, has a full disk or cannot reach the leader; resume on another node"}"#);
 }
 
 #[tokio::test(start_paused = true)]
@@ -298,7 +299,7 @@ async fn a_long_poll_with_a_filter_ignores_instances_that_never_match() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_long_poll_returns_at_once_for_an_earlier_deletion() {
+async fn a_long_poll_returns_immediately_for_an_earlier_deletion() {
     let server = Server::new();
     register(&server, "pay", "a", BODY).await;
     server.call("DELETE /v1/apps/pay/instances/a", "").await;
@@ -330,7 +331,7 @@ async fn a_long_poll_of_a_session_returns_when_an_instance_changes_or_leaves_or_
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_long_poll_of_an_ended_session_returns_at_once() {
+async fn a_long_poll_of_an_ended_session_returns_immediately() {
     let server = Server::new();
     server.call("POST /v1/sessions", r#"{"ttl":"30s"}"#).await;
     server.call("DELETE /v1/sessions/1", "").await;
@@ -407,7 +408,7 @@ async fn a_long_poll_that_times_out_returns_the_current_state() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn changes_of_many_apps_fit_in_one_small_answer() {
+async fn changes_of_many_apps_fit_in_one_small_response() {
     let server = Server::new();
     register(&server, "pay", "a", BODY).await;
     register(&server, "cart", "b", BODY).await;

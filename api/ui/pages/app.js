@@ -2,7 +2,7 @@
 
 import { get, may, path, revisionOf } from '../api.js';
 import { actionMenu, actions } from '../dialogs.js';
-import { STATES, addressOf, ago, button, el, escaped, failingChecks, figure, fillIfChanged, link, name, number, route, state, time } from '../dom.js';
+import { STATES, addressOf, ago, button, el, escaped, failingChecks, fillIfChanged, link, name, number, route, stat, state, time } from '../dom.js';
 import { every, throttled, untilDeleted, watch } from '../live.js';
 import { sortedTable } from '../table.js';
 
@@ -14,10 +14,10 @@ const HEARTBEATS_EVERY = 5_000;
  *  is skipped, to spare the node. */
 const SLOW = 1_000;
 
-/** Maximum number of instances in memory. In larger apps, the others are found with the filter. */
+/** Maximum number of instances that the page loads. In larger apps, the user finds the rest with the filter. */
 const INSTANCES_MAX = 1_000;
 
-/** States in the order of the rows: first those that need attention. */
+/** Instance states in the order in which rows are sorted: states that need attention come first. */
 export const ORDER = ['suspect', 'unhealthy', 'maintenance', 'draining', 'starting', 'up'];
 
 /** Maximum number of metadata entries shown in a row. */
@@ -35,7 +35,7 @@ function metadata(instance) {
 }
 
 /** Shows an instance's state. If an operator has overridden the state, also shows why, since when and until when.
- *  Otherwise it shows the text of a health check that does not pass. */
+ *  Otherwise it shows the output of any failing health checks. */
 function stateCell({ state: value, override, health }) {
   if (!override) return [state(value), failingChecks(health)];
   return [state(value), el('span', { class: 'override' },
@@ -55,7 +55,8 @@ const COLUMNS = [
   { head: 'Metadata', kind: 'wide minor widest-only', cell: metadata },
 ];
 
-/** Returns the query for the text of the search field: a label selector if it looks like one, else a text search. */
+/** Converts the user's search text to query parameters. Text that looks like a label selector is sent as a filter.
+ *  Any other text is sent as a plain text search. */
 function searchQuery(text) {
   const isSelector = /[=!<>]|\s(in|notin)\s*\(|^metadata\./.test(text);
   return isSelector ? { filter: text } : { q: text };
@@ -72,7 +73,7 @@ export async function open({ parts: [app], query, root, signal }) {
   const progress = el('span', { class: 'quiet', role: 'status' });
   const selection = el('div', { class: 'tools selected', role: 'status', hidden: true });
   const selectAll = el('input', { type: 'checkbox', 'aria-label': 'Select all', on: { change: () => select(selectAll.checked ? rows.map((each) => each.id) : []) } });
-  /** The instances that match, and the ids of the selected ones. */
+  /** The instances that match the current filter. `selected` holds the ids of the ticked instances. */
   let rows = [];
   const selected = new Set();
   let counts = {};
@@ -116,8 +117,8 @@ export async function open({ parts: [app], query, root, signal }) {
       el('b', null, `${number(chosen.length)} selected`), actions(chosen, () => { select([]); read(); }), button('Clear', () => select([]))]);
   }
 
-  /** Reads the instances that match, up to `limit`. The node searches for at most a second per request, so several
-   *  requests may be needed to find rare instances. */
+  /** Fetches up to `limit` instances that match both `condition` and the search text. The node searches for at most a
+   *  second per request, so several requests may be needed if few instances match. */
   async function find(condition, limit) {
     const current = newestSearch;
     const text = search.value.trim();
@@ -127,9 +128,9 @@ export async function open({ parts: [app], query, root, signal }) {
     let found = [];
     let cursor;
     do {
-      const answer = await get(path`v1/apps/${app}/instances`, { cursor, limit: limit - found.length, q, filter, heartbeats: 'true' }, signal);
-      found = found.concat(answer.instances);
-      cursor = answer.next_cursor;
+      const response = await get(path`v1/apps/${app}/instances`, { cursor, limit: limit - found.length, q, filter, heartbeats: 'true' }, signal);
+      found = found.concat(response.instances);
+      cursor = response.next_cursor;
       if (current !== newestSearch) return found;
       progress.textContent = cursor && found.length < limit ? `Searching: ${number(found.length)} found so far …` : '';
     } while (cursor && found.length < limit);
@@ -163,10 +164,10 @@ export async function open({ parts: [app], query, root, signal }) {
   }
 
   const readApp = async () => {
-    const answer = await get(path`v1/apps/${app}`, null, signal);
-    counts = answer.counts;
-    fillIfChanged(summary, answer, () => figures(answer));
-    return revisionOf(answer);
+    const response = await get(path`v1/apps/${app}`, null, signal);
+    counts = response.counts;
+    fillIfChanged(summary, response, () => appStats(response));
+    return revisionOf(response);
   };
   const read = async () => {
     const revision = await readApp();
@@ -190,19 +191,19 @@ export async function open({ parts: [app], query, root, signal }) {
   });
 }
 
-function figures(app) {
-  return el('dl', { class: 'figures' },
-    STATES.map((each) => figure(state(each), number(app.counts[each]))),
-    app.kind === 0 ? null : figure('Kind for Sentinel', app.kind),
-    figure('DNS label', app.dns_label ? name(app.dns_label) : 'none', app.dns_label ? null : 'its name is not a label'),
-    figure('TTL', app.ttl ?? 'default', app.ttl_min || app.ttl_max ? `${app.ttl_min ?? 'any'} to ${app.ttl_max ?? 'any'}` : null),
-    figure('Deleted when empty', app.remove_when_empty_after ? `after ${app.remove_when_empty_after}` : 'never'),
-    app.self_preservation === null ? null : figure('Self-preservation', app.self_preservation ? 'on' : 'off'),
-    app.warm_up ? figure('Warm-up', app.warm_up) : null,
-    app.settle ? figure('Settling time', app.settle) : null,
-    app.own_zone_first ? figure('Own zone first', `from ${number(app.own_zone_first)} up`) : null,
-    app.failover ? figure('Failover', 'to other datacentres') : null,
-    figure('More', [
+function appStats(app) {
+  return el('dl', { class: 'stats' },
+    STATES.map((each) => stat(state(each), number(app.counts[each]))),
+    app.kind === 0 ? null : stat('Kind for Sentinel', app.kind),
+    stat('DNS label', app.dns_label ? name(app.dns_label) : 'none', app.dns_label ? null : 'its name is not a label'),
+    stat('TTL', app.ttl ?? 'default', app.ttl_min || app.ttl_max ? `${app.ttl_min ?? 'any'} to ${app.ttl_max ?? 'any'}` : null),
+    stat('Deleted when empty', app.remove_when_empty_after ? `after ${app.remove_when_empty_after}` : 'never'),
+    app.self_preservation === null ? null : stat('Self-preservation', app.self_preservation ? 'on' : 'off'),
+    app.warm_up ? stat('Warm-up', app.warm_up) : null,
+    app.settle ? stat('Settling time', app.settle) : null,
+    app.own_zone_first ? stat('Own zone first', `from ${number(app.own_zone_first)} up`) : null,
+    app.failover ? stat('Failover', 'to other datacentres') : null,
+    stat('More', [
       link(`#/events?app=${encodeURIComponent(app.app)}`, 'Events'), ' ',
       link(route('subscribers', app.app), 'Subscribers'), ' ',
       link(route('ring', app.app), 'Ring'), ' ',

@@ -1,12 +1,12 @@
-// All apps. Those with problems come first.
+// The list of all apps. Apps with problems come first.
 
 import { STATES, ago, el, link, name, number, route } from '../dom.js';
 import { every, throttled, watch } from '../live.js';
 import { sortedTable } from '../table.js';
 import { RecentChanges, bySeverity, readApps } from '../problems.js';
 
-/** Milliseconds between two redraws of the table. A timer is needed, because an expired instance stops counting as a
- *  problem after ten minutes, and no event marks that moment. */
+/** Milliseconds between two redraws of the table. The table reports an expired instance as a problem for ten minutes.
+ *  No event marks the end of that period, so a timer is needed. */
 const REFRESH_EVERY = 10_000;
 
 export function title() {

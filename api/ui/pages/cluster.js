@@ -3,7 +3,7 @@
 import { get, getLocal, may } from '../api.js';
 import { alarms, cluster, compareStates, health, lastBackup, leader, onCluster, role, roleMark, unreachableNodes, voters, whyNeeded } from '../cluster.js';
 import { EVICTIONS, changeButton, changeVoters, clearEvictionOverride, downloadBackup, nodeMenu, onlyWith, overrideEvictions, upgradeCluster } from '../dialogs.js';
-import { ago, card, el, empty, escaped, figure, fillIfChanged, name, number, plural, showRevision, time } from '../dom.js';
+import { ago, card, el, empty, escaped, fillIfChanged, name, number, plural, showRevision, stat, time } from '../dom.js';
 import { every, throttled } from '../live.js';
 import { rowTable } from '../table.js';
 import { createButton, tokenTable } from '../tokens.js';
@@ -34,11 +34,11 @@ export async function open({ root, signal }) {
   const table = rowTable({ caption: 'Nodes', columns: COLUMNS, key: (node) => node.id, emptyText: 'No nodes known.' });
   const readNode = async () => {
     const node = await getLocal('v1/node', signal);
-    fillIfChanged(nodeBox, [node, leader()], () => nodeFigures(node));
+    fillIfChanged(nodeBox, [node, leader()], () => nodeStats(node));
   };
   const readSelfPreservation = async () => {
-    const answer = await get('v1/cluster/evictions', null, signal);
-    fillIfChanged(selfPreservationBox, answer, () => showSelfPreservation(answer, refresh));
+    const response = await get('v1/cluster/evictions', null, signal);
+    fillIfChanged(selfPreservationBox, response, () => showSelfPreservation(response, refresh));
   };
   const readTokens = async () => tokens.show((await get('v1/tokens', null, signal)).tokens);
   const read = () => Promise.all([readNode(), may('read') && readSelfPreservation(), may('admin') && readTokens()]);
@@ -56,7 +56,7 @@ export async function open({ root, signal }) {
     table.show(status.nodes);
     const votes = [voters(status).length, status.nodes.length, status.voters];
     fillIfChanged(votersBox, votes, () => showVoters(...votes));
-    fillIfChanged(clusterBox, [status.cluster_id, leader(), status.term, status.level, status.can_upgrade, health(), compareStates(), status.heartbeats_per_second, lastBackup(), unreachableNodes()], () => showCluster(status));
+    fillIfChanged(clusterBox, [status.cluster_id, leader(), status.term, status.cluster_version, status.can_upgrade, health(), compareStates(), status.heartbeats_per_second, lastBackup(), unreachableNodes()], () => showCluster(status));
     const active = alarms();
     fillIfChanged(alarmsBox, active, () => (active.length > 0 ? el('ul', { class: 'lines' }, active.map(showAlarm)) : empty('No alarms.')));
   }, signal);
@@ -71,25 +71,25 @@ function showCluster(status) {
   const states = compareStates();
   return [
     el('p', null, el('span', { class: `health health-${level}` }, text), ' ', el('span', { class: 'quiet' }, escaped(reason))),
-    el('dl', { class: 'figures' },
-      figure('Leader', leader() ? `node ${leader()}` : 'none'),
-      figure('Term', number(status.term)),
-      figure('State hashes', states ? (states.equal ? 'equal' : 'different') : 'not compared yet', states ? [`${states.nodes} nodes at revision `, showRevision(states.revision)] : null),
-      figure('Heartbeats', number(status.heartbeats_per_second), 'per second'),
+    el('dl', { class: 'stats' },
+      stat('Leader', leader() ? `node ${leader()}` : 'none'),
+      stat('Term', number(status.term)),
+      stat('State hashes', states ? (states.equal ? 'equal' : 'different') : 'not compared yet', states ? [`${states.nodes} nodes at revision `, showRevision(states.revision)] : null),
+      stat('Heartbeats', number(status.heartbeats_per_second), 'per second'),
       showBackup(),
-      figure('Level', status.level, status.can_upgrade ? changeButton(['admin'], 'Upgrade', upgradeCluster) : null),
-      figure('Cluster id', el('code', null, escaped(status.cluster_id ?? '–')))),
+      stat('Cluster version', status.cluster_version, status.can_upgrade ? changeButton(['admin'], 'Upgrade', upgradeCluster) : null),
+      stat('Cluster id', el('code', null, escaped(status.cluster_id ?? '–')))),
   ];
 }
 
-/** Shows the last backup. Only the node that sent it knows of it. */
+/** Shows the last backup. Only the node that served a backup knows about it. */
 function showBackup() {
   const backup = lastBackup();
   const silent = unreachableNodes().map((id) => `node ${id}`).join(' or ');
   const [value, note] = backup
-    ? [ago(backup.last_backup), `by node ${backup.id}${silent && `, unless ${silent} sent a later one`}`]
-    : silent ? ['unknown', `${silent} may have sent one`] : ['none', 'since the nodes started'];
-  return figure('Last backup', value, [`${note} `, changeButton(['admin'], 'Download', downloadBackup, { 'aria-label': 'Download a backup' })]);
+    ? [ago(backup.last_backup), `by node ${backup.id}${silent && `, unless ${silent} served a later one`}`]
+    : silent ? ['unknown', `${silent} may have served one`] : ['none', 'since the nodes started'];
+  return stat('Last backup', value, [`${note} `, changeButton(['admin'], 'Download', downloadBackup, { 'aria-label': 'Download a backup' })]);
 }
 
 function showVoters(count, all, wanted) {
@@ -104,15 +104,15 @@ function showAlarm({ code, since, detail }) {
   return el('li', null, el('b', null, escaped(code)), since ? [' since ', time(since)] : null, ': ', name(detail, { class: 'sentence' }));
 }
 
-function nodeFigures(node) {
-  return el('dl', { class: 'figures' },
-    figure('Node', node.id),
-    figure('Role', role(node).text),
-    figure('Memory', `${number(Math.round(node.memory_bytes / 1e6))} MB`),
-    figure('CPU time', `${node.cpu_seconds.toFixed(1)} s`),
-    figure('Applied', showRevision(node.applied)),
-    figure('Version', node.version),
-    node.loading ? figure('Loading', escaped(node.loading)) : null);
+function nodeStats(node) {
+  return el('dl', { class: 'stats' },
+    stat('Node', node.id),
+    stat('Role', role(node).text),
+    stat('Memory', `${number(Math.round(node.memory_bytes / 1e6))} MB`),
+    stat('CPU time', `${node.cpu_seconds.toFixed(1)} s`),
+    stat('Applied', showRevision(node.applied)),
+    stat('Version', node.version),
+    node.loading ? stat('Loading', escaped(node.loading)) : null);
 }
 
 function showSelfPreservation({ scopes, overrides, settings, suspect }, onChange) {

@@ -1,5 +1,5 @@
-// The documents of apps: a list, and an editor that shows the difference before it saves. Earlier versions come from the
-// event history.
+// Pages for the documents of apps: a list, and an editor that shows a diff before saving. Earlier versions come from
+// the event history.
 
 import { get, may, path, put, remove, revisionOf, textOf } from '../api.js';
 import { changeButton, confirm } from '../dialogs.js';
@@ -39,7 +39,7 @@ function opener(label, verb, to) {
   return el('form', { class: 'tools', on: { submit } }, field, el('button', { type: 'submit' }, verb));
 }
 
-/** Lists the documents that changed last, from all apps. */
+/** Lists the most recently changed documents of all apps. */
 async function openRecent({ root, signal }) {
   const table = rowTable({
     caption: 'Documents changed last',
@@ -48,14 +48,14 @@ async function openRecent({ root, signal }) {
     emptyText: 'No recent changes of documents.',
   });
   const read = async () => {
-    const answer = await get('v1/events', { kind: 'document', limit: EVENTS_MAX }, signal);
+    const response = await get('v1/events', { kind: 'document', limit: EVENTS_MAX }, signal);
     const newest = new Map();
-    for (const { app, id, time: at, by, value } of answer.events) {
+    for (const { app, id, time: at, by, value } of response.events) {
       const key = `${app}\n${id}`;
       if (!newest.has(key)) newest.set(key, { app, name: id, changed_at: at, by: value?.by ?? by ?? '' });
     }
     table.show([...newest.values()]);
-    return revisionOf(answer);
+    return revisionOf(response);
   };
   const from = await read();
   root.replaceChildren(opener('App (full name)', 'Show its documents', (app) => route('documents', app)), card('Changed last', null, table.node));
@@ -71,13 +71,13 @@ async function openApp({ parts: [app], root, signal }) {
   });
   const read = async () => {
     let documents = [];
-    let answer;
+    let response;
     do {
-      answer = await get(path`v1/apps/${app}/documents`, { cursor: answer?.next_cursor }, signal);
-      documents = documents.concat(answer.documents);
-    } while (answer.next_cursor);
+      response = await get(path`v1/apps/${app}/documents`, { cursor: response?.next_cursor }, signal);
+      documents = documents.concat(response.documents);
+    } while (response.next_cursor);
     table.show(documents);
-    return answer.revision;
+    return response.revision;
   };
   const from = await read();
   root.replaceChildren(
@@ -86,7 +86,7 @@ async function openApp({ parts: [app], root, signal }) {
   watch({ app, kind: 'document' }, from, { signal, onEvents: throttled(read, 700, signal), onCompacted: read });
 }
 
-/** Shows the lines that differ, and those around them. */
+/** Shows a diff of two strings, with a few lines of context around each change. */
 function difference(older, newer) {
   const lines = compare(older, newer);
   const isShown = lines.map(() => false);
@@ -106,10 +106,10 @@ function difference(older, newer) {
   ];
 }
 
-/** A document that does not exist. */
+/** Placeholder version for a document that does not exist. */
 const MISSING = { revision: null, text: '' };
 
-/** Unsaved texts by path, each with the version from which it was made. They are kept while the user visits other
+/** Unsaved drafts by API path, each with the version on which it is based. Drafts survive while the user visits other
  *  pages. */
 const drafts = new Map();
 
@@ -122,19 +122,19 @@ async function openDocument({ parts: [app, id], root, signal }) {
   const problem = el('p', { class: 'problem', role: 'alert', hidden: true });
   const editor = el('textarea', { 'aria-label': `Text of ${id}`, spellcheck: 'false', readonly: !mayChange, rows: 18, on: { input: () => { problem.hidden = true; showStatus(); } } });
   /**
-   * `newest` is the document's latest version on the server; `edited` is the version on which the editor's text is
-   * based.
+   * The document's latest version on the server. The editor's text may be based on an older version, which is stored
+   * in `edited`.
    */
   let newest = MISSING;
   let edited = drafts.get(to)?.edited ?? MISSING;
   editor.value = drafts.get(to)?.text ?? '';
 
   const read = async () => {
-    const answer = await get(to, null, signal).catch((error) => {
+    const response = await get(to, null, signal).catch((error) => {
       if (error.code !== 'unknown-document') throw error;
       return null;
     });
-    newest = answer ? { ...answer, text: indent(member(textOf(answer), 'value')) } : MISSING;
+    newest = response ? { ...response, text: indent(member(textOf(response), 'value')) } : MISSING;
     if (editor.value === edited.text) {
       edited = newest;
       editor.value = newest.text;
@@ -160,14 +160,14 @@ async function openDocument({ parts: [app, id], root, signal }) {
    * Shows how `text` differs from the newest version, and saves it if the user confirms. The save fails if somebody
    * else has changed the document meanwhile.
    */
-  async function review(text, texts) {
+  async function review(text, dialogOptions) {
     const base = newest;
     const isSaved = await confirm({
       subject: [name(app), ' / ', name(id)],
       preview: async () => difference(base.text, indent(text)),
       fields: [],
       grant: ['operate', app],
-      ...texts,
+      ...dialogOptions,
       run: () => guarded(() => put(to, new Blob([text]), base.revision === null ? { 'If-None-Match': '*' } : { 'If-Match': `"r${base.revision}"` })),
     });
     if (!isSaved) return;
@@ -175,7 +175,8 @@ async function openDocument({ parts: [app, id], root, signal }) {
     await readAll();
   }
 
-  /** Makes a change. If it is rejected because the document has changed in the meantime, the error explains that. */
+  /** Calls `change`, which writes the document. If someone else has modified the document in the meantime, reloads it
+   *  and throws an error that describes the conflict. */
   async function guarded(change) {
     try {
       await change();
@@ -203,7 +204,7 @@ async function openDocument({ parts: [app, id], root, signal }) {
     const isRemoved = await confirm({
       title: 'Delete this document',
       subject: [name(app), ' / ', name(id)],
-      text: 'Its readers lose it at once. It can be restored from its earlier versions, as long as the event history has them.',
+      text: 'Its readers lose it immediately. It can be restored from its earlier versions, as long as the event history retains them.',
       fields: [],
       verb: 'Delete',
       danger: true,
@@ -224,7 +225,7 @@ async function openDocument({ parts: [app, id], root, signal }) {
   watch({ app, kind: 'document', id }, from, { signal, onEvents: throttled(readAll, 300, signal), onCompacted: async () => (await readAll())[1] });
 }
 
-/** Creates a table of the versions in the event history. */
+/** Creates a table of a document's versions, read from the event history. */
 function versionTable(app, id, signal, onCompare) {
   const table = rowTable({
     caption: `Versions of ${id}`,
@@ -242,21 +243,21 @@ function versionTable(app, id, signal, onCompare) {
   let versions;
   let cursor;
 
-  /** Appends older versions to the list `known`, reading the event history from the cursor `from`. */
-  async function load(known, from) {
-    let found = known;
+  /** Appends older versions to the list `loaded`. Reads the event history, starting at the cursor `from`. */
+  async function load(loaded, from) {
+    let found = loaded;
     let next = from;
-    let answer;
+    let response;
     do {
-      answer = await get('v1/events', { app, kind: 'document', limit: EVENTS_MAX, cursor: next }, signal);
-      next = answer.next_cursor;
-      const texts = members(member(textOf(answer), 'events'));
-      found = found.concat(answer.events.flatMap((event, at) => (event.id === id ? [versionOf(event, texts[at])] : [])));
-    } while (next && found.length < known.length + VERSIONS_MAX);
+      response = await get('v1/events', { app, kind: 'document', limit: EVENTS_MAX, cursor: next }, signal);
+      next = response.next_cursor;
+      const sources = members(member(textOf(response), 'events'));
+      found = found.concat(response.events.flatMap((event, at) => (event.id === id ? [versionOf(event, sources[at])] : [])));
+    } while (next && found.length < loaded.length + VERSIONS_MAX);
     [versions, cursor] = [found, next];
     table.show(versions);
     older.hidden = cursor === null;
-    return revisionOf(answer);
+    return revisionOf(response);
   }
 
   return { node: el('div', null, table.node, older), read: () => load([], null) };

@@ -8,13 +8,13 @@ import { rowTable } from '../table.js';
 
 const PAGE_SIZE = 100;
 
-/** Milliseconds until the events are read again if the node did not answer. */
+/** Milliseconds before the events are read again if the node did not respond. */
 const RETRY = 3_000;
 
-/** Number of events per request while the browser, not the node, filters them. */
+/** Number of events per request when they are filtered in the browser rather than by the node. */
 const STEP = 2_000;
 
-/** Time limit for a search through the history, in milliseconds. The user can then ask for older events. */
+/** Timeout of a history search, in milliseconds. After a timeout, the user can choose to continue the search. */
 const SEARCH_MAX = 3_000;
 
 /** Maximum number of events in memory. */
@@ -23,7 +23,8 @@ const EVENTS_MAX = 5_000;
 /** Maximum number of apps named in a request. */
 const APPS_MAX = 100;
 
-/** Kinds that are shown if none is selected. Shards are left out, because each changes together with its instance. */
+/** The event kinds that are shown if the user selects no kind. Shard events are omitted: for a shard that represents an
+ *  instance, they would repeat that instance's events. */
 const KINDS = ['instance', 'app', 'document', 'ring', 'worker', 'lock', 'election', 'alarm'];
 
 const REASONS = ['expired', 'deregistered', 'health', 'operator', 'replaced', 'released', 'worker-left', 'evicted', 'recovered'];
@@ -42,7 +43,7 @@ export async function open({ root, signal, query }) {
   const field = (id, label, placeholder) => el('input', { type: 'search', value: query.get(id) ?? '', placeholder, 'aria-label': label, autocomplete: 'off', spellcheck: 'false' });
   const app = field('app', 'Events of apps with this text in their names', may('read') ? 'Part of the app' : 'App (full name)');
   const instance = field('instance', 'Events of instances with this text in their ids', 'Part of the instance');
-  const by = field('by', 'Changes under tokens with this text in their names', 'By token');
+  const by = field('by', 'Changes made with tokens with this text in their names', 'By token');
   const until = field('until', 'Until this revision or time', 'Until: revision or time');
   const kind = choice('Kind', 'all kinds', [...KINDS, ...(may('admin') ? ['token'] : []), 'shard'], query.get('kind'));
   const reason = choice('Reason', 'any reason', REASONS, query.get('reason'));
@@ -59,7 +60,7 @@ export async function open({ root, signal, query }) {
   let filter = {};
 
   /** Returns whether the app field holds an exact name rather than a substring. That is the case if the name came from
-   *  a link, or if the caller lacks the grant to search all apps. */
+   *  a link, or if the caller is not permitted to search all apps. */
   const isFullName = () => !may('read') || app.value === query.get('app');
   const includes = (text, part) => String(text ?? '').toLowerCase().includes(part.value.trim().toLowerCase());
   const matches = (event) => (isFullName() || includes(event.app ?? event.id, app))
@@ -67,8 +68,8 @@ export async function open({ root, signal, query }) {
     && (!reason.value || event.reason === reason.value)
     && includes(authorOf(event), by);
 
-  /** Builds the filter for the node. The node accepts only exact app names, so a substring is first resolved to the
-   *  names of the matching apps. */
+  /** Builds the event filter that is sent to the node. The node accepts only exact app names, so a substring is first
+   *  resolved to the names of the matching apps. */
   const prepare = async () => {
     const text = app.value.trim();
     const kinds = kind.value ? [kind.value] : instance.value ? ['instance'] : KINDS;
@@ -85,10 +86,10 @@ export async function open({ root, signal, query }) {
     const page = { events: [], next_cursor: from };
     do {
       const isSearch = instance.value || by.value || (app.value && filter.app.length === 0);
-      const answer = await get('v1/events', { ...filter, reason: reason.value, until: until.value.trim(), limit: isSearch ? STEP : PAGE_SIZE, cursor: page.next_cursor }, signal);
-      page.revision ??= revisionOf(answer);
-      page.searchedTo = answer.events.at(-1)?.time ?? page.searchedTo;
-      Object.assign(page, answer, { events: page.events.concat(answer.events.filter(matches)) });
+      const response = await get('v1/events', { ...filter, reason: reason.value, until: until.value.trim(), limit: isSearch ? STEP : PAGE_SIZE, cursor: page.next_cursor }, signal);
+      page.revision ??= revisionOf(response);
+      page.searchedTo = response.events.at(-1)?.time ?? page.searchedTo;
+      Object.assign(page, response, { events: page.events.concat(response.events.filter(matches)) });
     } while (page.next_cursor && page.events.length < PAGE_SIZE && Date.now() - startedAt < SEARCH_MAX);
     return page;
   };
@@ -101,21 +102,21 @@ export async function open({ root, signal, query }) {
     older.hidden = cursor === null || events.length >= EVENTS_MAX;
   };
   const read = async () => {
-    const answer = await readPage(null);
-    [events, pending, cursor] = [answer.events, [], answer.next_cursor];
+    const response = await readPage(null);
+    [events, pending, cursor] = [response.events, [], response.next_cursor];
     table.show(events);
     table.node.hidden = false;
-    showSummary(answer);
-    return answer.revision;
+    showSummary(response);
+    return response.revision;
   };
   async function readOlder() {
     older.disabled = true;
     try {
-      const answer = await readPage(cursor);
-      events = events.concat(answer.events);
-      cursor = answer.next_cursor;
+      const response = await readPage(cursor);
+      events = events.concat(response.events);
+      cursor = response.next_cursor;
       table.show(events);
-      showSummary(answer);
+      showSummary(response);
     } finally {
       older.disabled = false;
     }

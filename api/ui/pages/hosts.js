@@ -2,22 +2,22 @@
 
 import { get, may, path, put, remove } from '../api.js';
 import { REASON, actionMenu, changeButton, confirm, onlyWith } from '../dialogs.js';
-import { addressOf, card, el, empty, failingChecks, figure, fillIfChanged, link, name, number, plural, route, state, stateCounts, time } from '../dom.js';
+import { addressOf, card, el, empty, failingChecks, fillIfChanged, link, name, number, plural, route, stat, state, stateCounts, time } from '../dom.js';
 import { removalText } from '../events.js';
-import { keptFor, readHosts } from '../hosts.js';
+import { cacheTtl, readHosts } from '../hosts.js';
 import { every, throttled } from '../live.js';
 import { readInstanceEvents, total } from '../problems.js';
 import { sessionLink } from '../requests.js';
 import { sortedTable } from '../table.js';
 import { ORDER } from './app.js';
 
-/** Milliseconds between two polls. The pages poll because watches omit hosts. */
+/** Milliseconds between two polls. The host pages have to poll, because watches do not report hosts. */
 const READ_EVERY = 2_000;
 
-/** Number of events searched for the instances of a host that is gone. */
+/** Number of recent events to search when looking for the instances that ran on a host that no longer exists. */
 const EVENTS_MAX = 5_000;
 
-/** States of hosts in the order of the rows: first those that need attention. */
+/** Host states in the order in which rows are sorted: states that need attention come first. */
 const HOST_STATES = ['suspect', 'absent', 'draining', 'up'];
 
 export function title(parts) {
@@ -29,7 +29,7 @@ export function open(context) {
   return context.parts.length > 0 ? openHost(context) : listHosts(context);
 }
 
-/** Returns a number that is lower for a host that needs more attention. */
+/** Returns a host's sort key. Hosts that need more attention have lower keys. */
 function rank({ state: value, is_ambiguous: isAmbiguous, counts }) {
   return 2 * (isAmbiguous ? 0 : HOST_STATES.indexOf(value)) + (counts.unhealthy > 0 ? 0 : 1);
 }
@@ -76,7 +76,7 @@ async function listHosts({ root, signal, query }) {
     fillIfChanged(summary, [wanted.length, hosts.length], () => [wanted.length < hosts.length && `${number(wanted.length)} of `, plural(hosts.length, 'host')]);
   };
   const read = async () => {
-    if (Date.now() - readAt < keptFor(hosts)) return;
+    if (Date.now() - readAt < cacheTtl(hosts)) return;
     hosts = (await readHosts(signal)).sort((one, other) => rank(one) - rank(other));
     readAt = Date.now();
     show();
@@ -153,7 +153,7 @@ async function openHost({ parts: [host], root, signal }) {
   every(READ_EVERY, throttled(read, 0, signal), signal);
 }
 
-/** Reads the last deletion of each instance that was recently on a host. */
+/** Reads the most recent `delete` event for each instance that recently left a host. */
 async function readLeft(host, signal) {
   const { events } = await readInstanceEvents({}, EVENTS_MAX, signal);
   const deletions = events.filter(({ event, id }) => event === 'delete' && id.endsWith(`@${host}`));
@@ -168,11 +168,11 @@ function showHost(host, onChange) {
     drained ? el('p', { class: 'warning' }, el('b', null, 'Drained by an operator'), drained.reason ? [': ', name(drained.reason, { class: 'sentence' })] : '', ', since ', time(drained.since)) : null,
     host.state === 'suspect' ? el('p', { class: 'warning' }, el('b', null, 'No heartbeats'), ': self-preservation or an override delays the eviction of its instances. ', link(route('cluster'), 'Details')) : null,
     host.is_ambiguous ? el('p', { class: 'warning' }, el('b', null, 'Several machines use this name'), ': its agents have different addresses. Give each machine its own ', el('code', null, '--hostname'), '.') : null,
-    el('dl', { class: 'figures' },
-      figure('Address', name(host.address || '–')),
-      figure('Zone', name(host.zone || '–')),
-      figure('Version', name(host.version || '–')),
-      figure('Instances', stateCounts(counts))),
+    el('dl', { class: 'stats' },
+      stat('Address', name(host.address || '–')),
+      stat('Zone', name(host.zone || '–')),
+      stat('Version', name(host.version || '–')),
+      stat('Instances', stateCounts(counts))),
   ];
 }
 
@@ -191,7 +191,7 @@ function resume({ host }) {
   return confirm({
     title: 'Put this host back into service',
     subject: name(host),
-    text: 'Its instances are back in service at once. Those that have an override of their own keep it.',
+    text: 'Its instances return to service immediately, except for instances that have their own override.',
     fields: [],
     verb: 'Resume',
     run: () => remove(path`v1/hosts/${host}/drain`),

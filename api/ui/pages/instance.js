@@ -2,7 +2,7 @@
 
 import { get, may, path, revisionOf } from '../api.js';
 import { actions, onlyWith } from '../dialogs.js';
-import { addressOf, ago, button, card, el, empty, escaped, failingChecks, figure, fill, fillIfChanged, link, name, number, plural, route, shardLink, showRevision, state, time } from '../dom.js';
+import { addressOf, ago, button, card, el, empty, escaped, failingChecks, fill, fillIfChanged, link, name, number, plural, route, shardLink, showRevision, stat, state, time } from '../dom.js';
 import { INSTANCE_EVENT_COLUMNS, removalText, eventKey, merge } from '../events.js';
 import { hostOf } from '../hosts.js';
 import { every, throttled, watch } from '../live.js';
@@ -11,7 +11,7 @@ import { assignment } from './shards.js';
 
 const PAGE_SIZE = 100;
 
-/** Maximum number of events of the instance's history that the page keeps in memory. */
+/** Maximum number of past events that the page keeps in memory. */
 const EVENTS_MAX = 2_000;
 
 /** Maximum number of shards listed for a worker. */
@@ -39,12 +39,12 @@ export async function open({ parts: [app, id], root, signal }) {
   };
   const readShards = async () => fillIfChanged(shardsBox, ...await shardsOf(app, id, signal));
   const readHistory = async () => {
-    const answer = await get('v1/events', { app, instance: id, kind: 'instance', limit: PAGE_SIZE }, signal);
-    events = answer.events;
-    cursor = answer.next_cursor;
+    const response = await get('v1/events', { app, instance: id, kind: 'instance', limit: PAGE_SIZE }, signal);
+    events = response.events;
+    cursor = response.next_cursor;
     history.show(events);
-    showCoverage(answer);
-    return revisionOf(answer);
+    showCoverage(response);
+    return revisionOf(response);
   };
   const showCoverage = ({ covered: ranges, first_revision: begin }) => {
     const first = ranges[0]?.[0];
@@ -52,11 +52,11 @@ export async function open({ parts: [app, id], root, signal }) {
     older.hidden = cursor === null || events.length >= EVENTS_MAX;
   };
   const older = button('Older', async () => {
-    const answer = await get('v1/events', { app, instance: id, kind: 'instance', limit: PAGE_SIZE, cursor }, signal);
-    events = events.concat(answer.events);
-    cursor = answer.next_cursor;
+    const response = await get('v1/events', { app, instance: id, kind: 'instance', limit: PAGE_SIZE, cursor }, signal);
+    events = events.concat(response.events);
+    cursor = response.next_cursor;
     history.show(events);
-    showCoverage(answer);
+    showCoverage(response);
   });
   const refresh = throttled(() => Promise.all([readRecord(), readShards()]), 700, signal);
 
@@ -79,10 +79,10 @@ export async function open({ parts: [app, id], root, signal }) {
   });
 }
 
-/** Returns the response, or null if the object does not exist. */
-async function nullIfUnknown(answer) {
+/** Awaits a request and returns its response, or null if the object does not exist. */
+async function nullIfUnknown(request) {
   try {
-    return await answer;
+    return await request;
   } catch (error) {
     if (['unknown-instance', 'unknown-app', 'unknown-shard-set'].includes(error.code)) return null;
     throw error;
@@ -97,18 +97,18 @@ function showRecord(record, onChange) {
     override ? el('p', { class: 'warning' }, el('b', null, `${record.state} by an operator`),
       override.reason ? [': ', name(override.reason, { class: 'sentence' })] : '', ', since ', time(override.since), override.expires ? [', until ', time(override.expires)] : ', until the override is removed') : null,
     health ? showHealth(health) : null,
-    el('dl', { class: 'figures' },
-      figure('Address', record.ip ? name(addressOf(record)) : '–'),
-      hostOf(record) ? figure('Host', link(route('hosts', record.hostname), name(record.hostname))) : figure('Host name', name(record.hostname || '–')),
-      figure('Version', name(record.version || '–')),
-      figure('Zone', name(record.zone || '–')),
-      figure('Weight', number(record.weight)),
-      figure('Last heartbeat', ago(record.last_heartbeat)),
-      figure('TTL', record.persistent ? 'none: persistent' : record.ttl),
-      figure('Registered', time(record.registered_at)),
-      figure('Incarnation', showRevision(record.incarnation)),
-      figure('Session', link(route('sessions', record.session), showRevision(record.session))),
-      figure('Revision', showRevision(record.revision))),
+    el('dl', { class: 'stats' },
+      stat('Address', record.ip ? name(addressOf(record)) : '–'),
+      hostOf(record) ? stat('Host', link(route('hosts', record.hostname), name(record.hostname))) : stat('Host name', name(record.hostname || '–')),
+      stat('Version', name(record.version || '–')),
+      stat('Zone', name(record.zone || '–')),
+      stat('Weight', number(record.weight)),
+      stat('Last heartbeat', ago(record.last_heartbeat)),
+      stat('TTL', record.persistent ? 'none: persistent' : record.ttl),
+      stat('Registered', time(record.registered_at)),
+      stat('Incarnation', showRevision(record.incarnation)),
+      stat('Session', link(route('sessions', record.session), showRevision(record.session))),
+      stat('Revision', showRevision(record.revision))),
     record.tags ? el('dl', { class: 'pairs' }, el('dt', null, 'Tags'), el('dd', null, record.tags.map(tag => el('div', null, name(tag, { class: 'whole' }))))) : null,
     metadata.length > 0
       ? el('dl', { class: 'pairs' }, metadata.map(([key, value]) => [el('dt', null, name(key)), el('dd', null, name(value, { class: 'whole' }))]))
@@ -126,7 +126,8 @@ function notRegistered(last) {
   return el('p', null, el('b', null, 'Not registered'), last?.event === 'delete' ? [': ', removalText(last)] : null, '. This page updates when the instance registers.');
 }
 
-/** Reads in which shard sets the instance is a shard or a worker. Returns that data, and a function that shows it. */
+/** Reads the instance's role in each shard set. An instance can be a worker, or a shard that is assigned to a worker.
+ *  Returns the roles and a function that renders them. */
 async function shardsOf(app, id, signal) {
   if (!may('read')) return [null, () => empty(`Shown ${onlyWith('read')}.`)];
   const { shard_sets: sets } = await get('v1/shard-sets', null, signal);

@@ -1,15 +1,15 @@
-// Locks and elections: who holds them, since when, and who waits. An election is a lock whose holder leads.
+// Pages for locks and elections: their holders and waiters. An election is a lock whose holder is the leader.
 
 import { get, remove, segment } from '../api.js';
 import { REASON, changeButton, confirm } from '../dialogs.js';
 import { card, el, fillIfChanged, link, name, number, plural, route, showRevision, time } from '../dom.js';
 import { BY, CHANGE, TIME, eventKey } from '../events.js';
-import { ROWS_MAX, describer, followRequests, sessionLink } from '../requests.js';
+import { ROWS_MAX, describer, sessionLink, watchRequests } from '../requests.js';
 import { rowTable } from '../table.js';
 
 const EVENTS_MAX = 100;
 
-/** Groups requests by their lock. Locks for which somebody waits come first. */
+/** Groups lock requests by lock. Locks that have waiters come first. */
 function byLock(requests) {
   const locks = new Map();
   for (const request of requests) {
@@ -21,13 +21,13 @@ function byLock(requests) {
   return [...locks.values()].sort((one, other) => waits(other) - waits(one) || (one.name < other.name ? -1 : 1));
 }
 
-/** Creates the list and detail pages for either locks or elections. `texts` holds the texts that differ between
- *  them. */
-function pages(texts) {
-  const { kind, section, caption } = texts;
+/** Creates the list and detail pages for either locks or elections. `variant` holds the labels, messages and columns
+ *  that differ between the two. */
+function pages(variant) {
+  const { kind, section, caption } = variant;
   const columns = [
-    { head: texts.holder, kind: 'wide', quiet: true, cell: (request) => sessionLink(request.session, request.sessionName) },
-    ...texts.columns,
+    { head: variant.holder, kind: 'wide', quiet: true, cell: (request) => sessionLink(request.session, request.sessionName) },
+    ...variant.columns,
     { head: 'Fencing token', kind: 'number', cell: (request) => request.fencing_token && showRevision(request.fencing_token) },
     { head: 'Since', kind: 'number', quiet: true, cell: (request) => time(request.since) },
   ];
@@ -35,14 +35,14 @@ function pages(texts) {
   function revoke({ name: id, holders, waiters: [next, ...others] }) {
     const nameOf = (request) => name(request.sessionName || request.session);
     return confirm({
-      title: texts.title,
+      title: variant.title,
       subject: name(id),
-      text: texts.warning,
+      text: variant.warning,
       preview: async () => el('ul', null,
-        holders.map((each) => el('li', null, nameOf(each), ` ${texts.loses}.`)),
-        el('li', null, next ? [nameOf(next), ` ${texts.gains}${others.length > 0 ? `; ${plural(others.length, 'other')} in the queue` : ''}.`] : texts.nobody)),
+        holders.map((each) => el('li', null, nameOf(each), ` ${variant.loses}.`)),
+        el('li', null, next ? [nameOf(next), ` ${variant.gains}${others.length > 0 ? `; ${plural(others.length, 'other')} in the queue` : ''}.`] : variant.nobody)),
       fields: [REASON],
-      verb: texts.verb,
+      verb: variant.verb,
       danger: true,
       // Send the fencing tokens, so that only the holders shown in the dialog lose the lock, never a later holder.
       run: ({ reason }) => Promise.all([...new Set(holders.map((each) => each.fencing_token))]
@@ -52,7 +52,7 @@ function pages(texts) {
 
   function revokeButton(lock) {
     if (lock.holders.length === 0) return null;
-    return changeButton(['operate', lock.name], texts.verb, () => revoke(lock), { class: 'danger', 'aria-label': `${texts.verb}: ${lock.name}`, 'data-holders': lock.holders.map((each) => each.fencing_token) });
+    return changeButton(['operate', lock.name], variant.verb, () => revoke(lock), { class: 'danger', 'aria-label': `${variant.verb}: ${lock.name}`, 'data-holders': lock.holders.map((each) => each.fencing_token) });
   }
 
   async function list({ root, signal }) {
@@ -65,15 +65,15 @@ function pages(texts) {
     const table = rowTable({
       caption,
       columns: [
-        { head: texts.one, kind: 'wide', cell: ({ name: id, waiters }) => [
+        { head: variant.one, kind: 'wide', cell: ({ name: id, waiters }) => [
           link(route(section, id), name(id)),
-          waiters.length > 0 ? el('small', null, ` ${plural(waiters.length, texts.waiter)}`) : null,
+          waiters.length > 0 ? el('small', null, ` ${plural(waiters.length, variant.waiter)}`) : null,
         ] },
         ...columns.map(ofHolder),
         { head: 'Actions', kind: 'last', cell: revokeButton },
       ],
       key: (lock) => lock.name,
-      emptyText: texts.empty,
+      emptyText: variant.empty,
     });
     let locks = [];
     let shown = [];
@@ -87,7 +87,7 @@ function pages(texts) {
       summary.textContent = matching.length > shown.length ? `The first ${number(shown.length)} of ${number(matching.length)}.` : '';
     };
     search.addEventListener('input', show);
-    await followRequests({ kind }, signal, (requests) => {
+    await watchRequests({ kind }, signal, (requests) => {
       // The initial state of a watch contains both locks and elections, even if the filter names only one of these
       // kinds.
       locks = byLock(requests.filter((each) => each.kind === kind));
@@ -106,7 +106,7 @@ function pages(texts) {
       caption: `Queue of ${id}`,
       columns: [{ head: 'Place', cell: (request) => request.position }, { ...columns[0], head: 'Session' }, ...columns.slice(1)],
       key: (request) => `${request.session}\n${request.owner}`,
-      emptyText: texts.free,
+      emptyText: variant.free,
     });
     const history = rowTable({
       caption: `History of ${id}`,
@@ -114,7 +114,7 @@ function pages(texts) {
         TIME,
         CHANGE,
         { head: 'Session', quiet: true, cell: ({ value }) => sessionLink(value.session, sessionNames.get(value.session)) },
-        ...texts.columns.map((column) => ({ ...column, cell: (event) => column.cell(event.value) })),
+        ...variant.columns.map((column) => ({ ...column, cell: (event) => column.cell(event.value) })),
         { head: 'Details', kind: 'details', cell: (event) => event.detail && name(event.detail, { class: 'sentence' }) },
         BY,
       ],
@@ -124,7 +124,7 @@ function pages(texts) {
     const show = () => {
       const { holders, waiters } = lock;
       const places = [
-        ...holders.map((each) => ({ ...each, position: texts.holder.toLowerCase() })),
+        ...holders.map((each) => ({ ...each, position: variant.holder.toLowerCase() })),
         ...waiters.map((each, index) => ({ ...each, position: `${number(index + 1)} in the queue` })),
       ];
       places.forEach((each) => sessionNames.set(each.session, each.sessionName));
@@ -134,7 +134,7 @@ function pages(texts) {
       fillIfChanged(action, lock, () => revokeButton(lock));
     };
     const describe = describer(signal, show);
-    await followRequests({ [kind]: id }, signal, async (requests) => {
+    await watchRequests({ [kind]: id }, signal, async (requests) => {
       ({ events } = await get('v1/events', { [kind]: id, limit: EVENTS_MAX }, signal));
       lock = byLock(requests)[0] ?? { name: id, holders: [], waiters: [] };
       show();
@@ -159,7 +159,7 @@ export const locks = pages({
   columns: [{ head: 'Owner', cell: (request) => request.owner && name(request.owner) }, { head: 'Mode', kind: 'minor wide-only', cell: (request) => request.mode }],
   verb: 'Break',
   title: 'Break this lock',
-  warning: 'A holder loses the lock without notice and may go on working. Only the fencing token distinguishes it from the next holder.',
+  warning: 'A holder loses the lock without notice and may continue working. Only the fencing token distinguishes it from the next holder.',
   loses: 'loses the lock',
   gains: 'gets the lock',
   nobody: 'Nobody waits, so the lock is free afterwards.',
@@ -177,7 +177,7 @@ export const elections = pages({
   columns: [{ head: 'Value', cell: (request) => request.value && name(request.value) }],
   verb: 'Step down',
   title: 'Make the leader step down',
-  warning: 'The leader is not told and may go on working. Only the fencing token distinguishes it from the next leader.',
+  warning: 'The leader is not notified and may continue working. Only the fencing token distinguishes it from the next leader.',
   loses: 'steps down and is no longer a candidate',
   gains: 'becomes the leader',
   nobody: 'There is no other candidate, so nobody leads afterwards.',

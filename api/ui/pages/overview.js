@@ -1,12 +1,12 @@
-// The state of the whole cluster on one page: first what is wrong, then numbers.
+// The overview page: the state of the whole cluster, with problems first and statistics after them.
 
 import { get, may, revisionOf } from '../api.js';
 import { sparkline } from '../chart.js';
 import { NO_LEADER, alarms, cluster, health, leader, onCluster, roleMark } from '../cluster.js';
 import { onlyWith } from '../dialogs.js';
-import { STATES, button, card, duration, el, empty, escaped, figure, fillIfChanged, link, name, number, plural, route, stateCounts, time } from '../dom.js';
+import { STATES, button, card, duration, el, empty, escaped, fillIfChanged, link, name, number, plural, route, stat, stateCounts, time } from '../dom.js';
 import { EVENT_COLUMNS, eventKey, merge } from '../events.js';
-import { HostTroubles } from '../hosts.js';
+import { HostProblems } from '../hosts.js';
 import { every, throttled, watch } from '../live.js';
 import { rowTable } from '../table.js';
 import { RecentChanges, bySeverity, readApps } from '../problems.js';
@@ -18,8 +18,11 @@ const EVENTS = 15;
 /** Maximum number of apps shown. */
 const APPS_MAX = 15;
 
-/** Maximum number of hosts shown, and of the apps named for each. */
-const [HOSTS_MAX, NAMED_MAX] = [5, 3];
+/** Maximum number of hosts shown. */
+const HOSTS_MAX = 5;
+
+/** Maximum number of app names shown per host. */
+const NAMED_MAX = 3;
 
 /** The time spans of the charts in milliseconds, by button label. */
 const SPANS = { '10 min': 10 * 60_000, '24 h': 24 * 3_600_000 };
@@ -73,7 +76,7 @@ export async function open({ root, signal }) {
   const nodes = rowTable({ caption: 'Nodes', columns: NODE_COLUMNS, key: (node) => node.id, emptyText: 'No nodes known.' });
   const table = rowTable({ caption: 'Last events', columns: EVENT_COLUMNS, key: eventKey, emptyText: 'No recent events.' });
   const changes = new RecentChanges();
-  const troubles = new HostTroubles();
+  const hostProblems = new HostProblems();
   let events = [];
   let span = '10 min';
   const spans = Object.keys(SPANS).map((each) => button(each, () => { span = each; showCharts(); }, { 'aria-label': `Charts of the last ${each}` }));
@@ -106,10 +109,10 @@ export async function open({ root, signal }) {
     });
   };
   const readEvents = async () => {
-    const answer = await get('v1/events', { kind: KINDS, limit: EVENTS }, signal);
-    events = answer.events;
+    const response = await get('v1/events', { kind: KINDS, limit: EVENTS }, signal);
+    events = response.events;
     table.show(events);
-    return revisionOf(answer);
+    return revisionOf(response);
   };
   const readShards = async () => {
     const { shard_sets: sets } = await get('v1/shard-sets', null, signal);
@@ -117,8 +120,8 @@ export async function open({ root, signal }) {
   };
   const readProblems = async () => {
     const apps = await readApps(signal);
-    await Promise.all([changes.readLastEvents(apps, signal), troubles.read(apps, signal)]);
-    const { problems, explained } = troubles.assess(apps, changes);
+    await Promise.all([changes.readLastEvents(apps, signal), hostProblems.read(apps, signal)]);
+    const { problems, explained } = hostProblems.assess(apps, changes);
     showHosts(problems);
     showApps(apps, explained);
   };
@@ -158,7 +161,7 @@ export async function open({ root, signal }) {
     signal,
     onEvents: (newer) => {
       changes.add(newer);
-      troubles.add(newer);
+      hostProblems.add(newer);
       events = merge(newer.slice(-EVENTS), events, EVENTS);
       table.show(events);
       refresh();
@@ -172,8 +175,8 @@ function showHealth() {
   return [
     el('p', { class: `big health-${level}` }, text),
     el('p', { class: 'quiet' }, name(reason, { class: 'sentence' })),
-    el('dl', { class: 'figures' },
-      figure('Leader', leader() ? `node ${leader()}` : 'none')),
+    el('dl', { class: 'stats' },
+      stat('Leader', leader() ? `node ${leader()}` : 'none')),
   ];
 }
 
@@ -198,7 +201,7 @@ function chart(field, label, span) {
   return [sparkline(points, `${label}: ${range}`), el('small', null, range)];
 }
 
-/** Shows the alarms. A missing leader is left out, because the banner reports it. */
+/** Shows the alarms. Skips alarms about a missing leader, because the banner already reports that problem. */
 function showAlarms() {
   return alarms().filter(({ code }) => !NO_LEADER.includes(code)).map((alarm) =>
     el('p', { class: 'warning' }, el('b', null, escaped(alarm.code)), ': ', name(alarm.detail, { class: 'sentence' }), '. ', link(route('cluster'), 'Details')));
@@ -209,11 +212,11 @@ function showShards(sets) {
   const sum = (key) => sets.reduce((total, set) => total + set.counts[key], 0);
   return [
     el('p', { class: 'big' }, number(sum('shards')), el('small', null, ` in ${plural(sets.length, 'set')}`)),
-    el('dl', { class: 'figures' },
-      figure('Assigned', number(sum('assigned'))),
-      figure('Moving', number(sum('pending'))),
-      figure('Unassigned', number(sum('unassigned'))),
-      sum('suspect') > 0 ? figure('Held by suspects', el('span', { class: 'count-suspect' }, number(sum('suspect')))) : null,
-      figure('Workers', number(sum('available_workers')))),
+    el('dl', { class: 'stats' },
+      stat('Assigned', number(sum('assigned'))),
+      stat('Moving', number(sum('pending'))),
+      stat('Unassigned', number(sum('unassigned'))),
+      sum('suspect') > 0 ? stat('Held by suspects', el('span', { class: 'count-suspect' }, number(sum('suspect')))) : null,
+      stat('Workers', number(sum('available_workers')))),
   ];
 }

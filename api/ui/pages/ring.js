@@ -2,17 +2,17 @@
 
 import { ApiError, dryRun, get, path, revisionOf, send } from '../api.js';
 import { colourVars, palette, swatch } from '../colour.js';
-import { button, card, el, empty, escaped, figure, fill, fillIfChanged, link, name, number, percent, plural, route, showRevision, svg } from '../dom.js';
+import { button, card, el, empty, escaped, fill, fillIfChanged, link, name, number, percent, plural, route, showRevision, stat, svg } from '../dom.js';
 import { throttled, watch } from '../live.js';
 import { rowTable, sortedTable } from '../table.js';
 
 /** Maximum number of rings listed. */
 const RINGS_MAX = 500;
 
-/** Maximum number of ring slots for which the picture has one arc per slot. Larger rings get one arc per worker. */
+/** The ring diagram draws one arc per slot for up to this many slots. For larger rings, it draws one arc per worker. */
 const ARCS_MAX = 720;
 
-/** Maximum number of workers listed in the preview of who would gain keys if a worker left. */
+/** Maximum number of workers to list when previewing which workers would gain keys if one were removed. */
 const GAINS_MAX = 12;
 
 export function title([app]) {
@@ -91,7 +91,7 @@ async function readInitialState(signal) {
 }
 
 async function showRing({ parts: [app], query, root, signal }) {
-  const figuresBox = el('div');
+  const statsBox = el('div');
   const picture = el('div', { class: 'ring-picture' });
   const moves = el('div', { role: 'status' });
   const found = el('div', { role: 'status', class: 'found' });
@@ -114,7 +114,7 @@ async function showRing({ parts: [app], query, root, signal }) {
   const missing = el('div');
   const missingCard = card('Ring', link(route('apps', app), 'Instances'), missing);
   const ringCards = el('div', { class: 'columns' },
-    card('Ring', link(`#/events?app=${encodeURIComponent(app)}&kind=ring`, 'Changes'), picture, figuresBox),
+    card('Ring', link(`#/events?app=${encodeURIComponent(app)}&kind=ring`, 'Changes'), picture, statsBox),
     el('div', null,
       card('Look up a key', null, el('div', { class: 'tools' }, key), found),
       card('Workers', null, moves, table.node)));
@@ -140,7 +140,7 @@ async function showRing({ parts: [app], query, root, signal }) {
     const shares = await dryRun(path`v1/apps/${app}/ring/simulate`, {}, signal);
     const workers = workersOf(ring, shares);
     colours = palette(workers.map((worker) => worker.id));
-    fillIfChanged(figuresBox, [ring.epoch, workers.length], () => ringFigures(ring, workers, shares));
+    fillIfChanged(statsBox, [ring.epoch, workers.length], () => ringStats(ring, workers, shares));
     fillIfChanged(picture, [ring.epoch, workers], () => draw(ring, workers, colours));
     table.show(workers);
     if (key.value) await lookUp();
@@ -164,11 +164,11 @@ async function showRing({ parts: [app], query, root, signal }) {
   async function simulate(id) {
     fill(moves, 'Computing …');
     try {
-      const answer = await dryRun(path`v1/apps/${app}/ring/simulate`, { leave: [id] }, signal);
-      const gains = answer.workers.filter((each) => each.weight_after > 0).map((each) => ({ id: each.id, by: each.share_after - each.share_before })).sort((a, b) => b.by - a.by);
+      const response = await dryRun(path`v1/apps/${app}/ring/simulate`, { leave: [id] }, signal);
+      const gains = response.workers.filter((each) => each.weight_after > 0).map((each) => ({ id: each.id, by: each.share_after - each.share_before })).sort((a, b) => b.by - a.by);
       fill(moves,
         el('h3', null, 'Without ', name(id)),
-        el('p', null, `${percent(answer.moved / answer.keys)} of ${number(answer.keys)} sample keys would move, all of them owned by this worker. `,
+        el('p', null, `${percent(response.moved / response.keys)} of ${number(response.keys)} sample keys would move, all of them owned by this worker. `,
           link(route('apps', app, id), 'Drain or remove the instance')),
         gains.length > 0
           ? el('ul', { class: 'gains' }, gains.slice(0, GAINS_MAX).map((each) => el('li', null, swatch(colours.get(each.id)), ' ', name(each.id), ` +${percent(each.by)}`)))
@@ -203,8 +203,8 @@ function noRing(app) {
   ];
 }
 
-/** Returns the workers of a ring, each with its number of slots and its share of the keys. `shares` is the response of
- *  `ring/simulate` without any change, which measures the current shares with sample keys. */
+/** Returns a ring's workers, each with its number of slots and its share of the keys. `shares` holds the current
+ *  shares, as estimated from sample keys. To get it, call `ring/simulate` without adding or removing any workers. */
 function workersOf(ring, shares) {
   const slots = new Map();
   ring.slots.forEach((worker) => slots.set(worker, (slots.get(worker) ?? 0) + 1));
@@ -215,22 +215,22 @@ function workersOf(ring, shares) {
   }));
 }
 
-/** Minimum number of sample keys per ring slot for showing the figure "Deviation from fair shares". With fewer keys,
- *  the workers' measured shares are too noisy. */
+/** The statistic "Deviation from fair shares" is shown only if there are at least this many sample keys per ring slot.
+ *  With fewer keys, the estimate of each worker's share is too noisy. */
 const KEYS_PER_SLOT_MIN = 100;
 
-function ringFigures(ring, workers, shares) {
+function ringStats(ring, workers, shares) {
   const vacant = ring.slots.length - workers.reduce((sum, worker) => sum + worker.slots, 0);
   const deviations = workers.map((worker) => (worker.fairShare > 0 ? worker.share / worker.fairShare - 1 : 0));
   const extreme = (pick) => signedPercent(deviations.reduce((one, other) => pick(one, other)));
   return [
-    el('dl', { class: 'figures' },
-      figure('Epoch', showRevision(ring.epoch)),
-      figure('Slots', number(ring.slots.length), vacant > 0 ? `${number(vacant)} vacant` : null),
-      figure('Replicas', number(ring.replicas)),
-      figure('Seed', number(ring.seed)),
+    el('dl', { class: 'stats' },
+      stat('Epoch', showRevision(ring.epoch)),
+      stat('Slots', number(ring.slots.length), vacant > 0 ? `${number(vacant)} vacant` : null),
+      stat('Replicas', number(ring.replicas)),
+      stat('Seed', number(ring.seed)),
       shares.keys >= ring.slots.length * KEYS_PER_SLOT_MIN
-        ? figure('Deviation from fair shares', deviations.length > 0 ? `${extreme(Math.min)} to ${extreme(Math.max)} %` : '–') : null),
+        ? stat('Deviation from fair shares', deviations.length > 0 ? `${extreme(Math.min)} to ${extreme(Math.max)} %` : '–') : null),
     ring.left_out?.length > 0 ? el('p', { class: 'warning' }, `${plural(ring.left_out.length, 'instance')} not on the ring, because it has no slots left: use smaller weights.`) : null,
     el('p', { class: 'quiet' }, `Shares are measured with ${number(shares.keys)} sample keys. `, ring.slots.length > ARCS_MAX ? 'Each arc is the share of a worker, because there are too many slots to draw.' : 'Each arc is a slot. Keys of vacant slots belong to the other workers.'),
   ];
@@ -241,7 +241,7 @@ function signedPercent(part) {
   return rounded > 0 ? `+${rounded}` : String(rounded);
 }
 
-/** Returns the arcs of the ring's picture in order, as `{ worker, part }`. `part` is a fraction of the circle. */
+/** Returns the arcs of the ring diagram in order, as `{ worker, part }`. `part` is the arc's fraction of the circle. */
 function arcs(ring, workers) {
   if (ring.slots.length > ARCS_MAX) return workers.filter((worker) => worker.share > 0).map((worker) => ({ worker: worker.id, part: worker.share }));
   return ring.slots.map((worker) => ({ worker: ring.workers[worker]?.[0] ?? null, part: 1 / ring.slots.length }));
@@ -250,7 +250,9 @@ function arcs(ring, workers) {
 function draw(ring, workers, colours) {
   const all = arcs(ring, workers);
   if (all.length === 0) return empty('The ring is empty.');
-  const [size, outer, inner] = [320, 150, 96];
+  const size = 320;
+  const outer = 150;
+  const inner = 96;
   let position = 0;
   const paths = all.map(({ worker, part }) => {
     const [begin, end] = [position, position + part];
@@ -271,7 +273,8 @@ function draw(ring, workers, colours) {
     svg('text', { class: 'ring-caption', 'text-anchor': 'middle', y: 24 }, workers.length === 1 ? 'worker' : 'workers'));
 }
 
-/** Returns the point at a fraction of the circle, clockwise from the top. */
+/** Returns the coordinates of a point on a circle. `part` is the angle as a fraction of a full turn, measured clockwise
+ *  from the top. */
 function point(part, radius) {
   const angle = part * 2 * Math.PI - Math.PI / 2;
   return [Math.cos(angle) * radius, Math.sin(angle) * radius].map((value) => Number(value.toFixed(2)));

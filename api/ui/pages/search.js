@@ -14,10 +14,10 @@ const FOUND_MAX = 200;
 /** Maximum number of results per kind: apps, hosts, shard sets, locks, elections, removed instances. */
 const OTHERS_MAX = 50;
 
-/** Maximum number of locks, and of elections, whose names are searched. This is the API's largest page size. */
+/** Maximum number of lock names, and of election names, that are searched. This is the API's largest page size. */
 const NAMES_MAX = 10_000;
 
-/** Number of events searched for instances that left. */
+/** Number of recent events to search for removed instances. */
 const EVENTS_MAX = 5_000;
 
 export function title() {
@@ -32,13 +32,13 @@ const COLUMNS = [
 
 const hitOf = (kind, id, to, status) => ({ kind, name: id, to, status });
 
-/** Searches instances that left, the newest first. */
+/** Searches the event history for removed instances. Returns the most recently removed first. */
 async function findRemoved(text, signal) {
   const { events } = await get('v1/events', { kind: 'instance', limit: EVENTS_MAX }, signal);
   const seen = new Set();
   return events.filter((event) => {
     const key = `${event.app}\n${event.id}`;
-    // Events come newest first. Only an instance's newest event tells whether it is gone.
+    // Events come newest first. Only an instance's newest event shows whether it is gone.
     if (seen.has(key)) return false;
     seen.add(key);
     return event.event === 'delete' && key.toLowerCase().includes(text);
@@ -85,9 +85,9 @@ export async function open({ query, root, signal }) {
     const limit = instances.length + FOUND_MAX;
     // A short or empty page does not end the search; only a response without a cursor does.
     do {
-      const answer = await get('v1/instances', { q: text, limit: limit - instances.length, cursor }, signal);
-      instances = instances.concat(answer.instances.map((each) => ({ ...hitOf('instance', each.id, route('apps', each.app, each.id), state(each.state)), parent: each.app })));
-      cursor = answer.next_cursor;
+      const response = await get('v1/instances', { q: text, limit: limit - instances.length, cursor }, signal);
+      instances = instances.concat(response.instances.map((each) => ({ ...hitOf('instance', each.id, route('apps', each.app, each.id), state(each.state)), parent: each.app })));
+      cursor = response.next_cursor;
       progress.textContent = `${number(instances.length)} instances found so far …`;
       await sleep(0, signal);
     } while (cursor && instances.length < limit && !signal.aborted);

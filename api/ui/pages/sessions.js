@@ -1,8 +1,8 @@
-// Sessions, and the instances, locks and candidacies that belong to each and end with it.
+// Pages for sessions. Each session owns instances, locks and election candidacies, which end when the session does.
 
 import { get, may, path, remove } from '../api.js';
 import { changeButton, confirm, onlyWith } from '../dialogs.js';
-import { ago, card, el, empty, fillIfChanged, figure, link, name, number, plural, route, showRevision } from '../dom.js';
+import { ago, card, el, empty, fillIfChanged, link, name, number, plural, route, showRevision, stat } from '../dom.js';
 import { every, throttled } from '../live.js';
 import { ROWS_MAX, sessionLink } from '../requests.js';
 import { rowTable } from '../table.js';
@@ -26,7 +26,7 @@ function joined(links) {
   return links.map((each, index) => (index > 0 ? [', ', each] : each));
 }
 
-/** Returns links to locks or elections; those that the session only waits for are marked. */
+/** Returns links to a session's locks or elections, marking each one for which the session is still waiting. */
 function links(section, requests) {
   return joined(requests.map((each) => [link(route(section, each.name), name(each.name)), each.fencing_token === null ? el('span', { class: 'quiet' }, ' (waits)') : null]));
 }
@@ -89,11 +89,11 @@ async function openSession({ parts: [id], root, signal }) {
     const instance = first && await get(path`v1/apps/${first.app}/instances/${first.id}`, null, signal).catch(() => null);
     table.show(ownedResources(session));
     const close = changeButton(['operate', '*'], 'Close session', async () => { if (await closeSession(session)) read(); }, { class: 'danger' });
-    fillIfChanged(summary, [session, instance && Math.floor(Date.now() / READ_EVERY)], () => card('Session', close, el('dl', { class: 'figures' },
-      figure('Name', name(session.name || '–')),
-      session.host && figure('Host', link(route('hosts', session.host), name(session.host))),
-      figure('TTL', session.ttl),
-      figure('Last heartbeat', ago(instance?.last_heartbeat), instance ? null : 'known only if the session has an instance'))));
+    fillIfChanged(summary, [session, instance && Math.floor(Date.now() / READ_EVERY)], () => card('Session', close, el('dl', { class: 'stats' },
+      stat('Name', name(session.name || '–')),
+      session.host && stat('Host', link(route('hosts', session.host), name(session.host))),
+      stat('TTL', session.ttl),
+      stat('Last heartbeat', ago(instance?.last_heartbeat), instance ? null : 'known only if the session has an instance'))));
   };
   const reading = new AbortController();
   root.replaceChildren(summary, table.node);
@@ -101,7 +101,7 @@ async function openSession({ parts: [id], root, signal }) {
   every(READ_EVERY, throttled(read, 0, signal), AbortSignal.any([signal, reading.signal]));
 }
 
-/** Returns a row for everything that belongs to a session. */
+/** Returns one table row for each instance, lock and election that belongs to a session. */
 function ownedResources({ instances, locks, elections }) {
   return [
     ...instances.map(({ app, id }) => ({ kind: 'instance', name: `${app}/${id}`, to: route('apps', app, id), state: 'registered' })),
@@ -115,7 +115,7 @@ function closeSession({ session, name: text, instances, locks, elections }) {
   return confirm({
     title: 'Close this session',
     subject: name(text || session),
-    text: 'Everything that belongs to the session ends at once. Its process learns of it with its next heartbeat, and may go on working until then.',
+    text: 'Everything that belongs to the session ends immediately. Its process finds out at its next heartbeat, and may continue working until then.',
     preview: async () => el('ul', null,
       instances.length > 0 && el('li', null, `${plural(instances.length, 'instance')} deregistered`),
       held(locks) > 0 && el('li', null, `${plural(held(locks), 'lock')} released, each to its next waiter`),

@@ -2,8 +2,8 @@
 
 import { dryRun, get, path } from '../api.js';
 import { colourVars, palette, swatch } from '../colour.js';
-import { changeButton, forceRelease, hasNoTaker } from '../dialogs.js';
-import { button, card, el, empty, escaped, figure, fill, fillIfChanged, link, name, number, plural, route, showRevision, state } from '../dom.js';
+import { changeButton, forceRelease, leavesShardUnassigned } from '../dialogs.js';
+import { button, card, el, empty, escaped, fill, fillIfChanged, link, name, number, plural, route, showRevision, stat, state } from '../dom.js';
 import { every, throttled, untilDeleted, watch } from '../live.js';
 import { scalingCard } from '../scaling.js';
 import { rowTable, sortedTable } from '../table.js';
@@ -11,10 +11,11 @@ import { rowTable, sortedTable } from '../table.js';
 /** Number of shards on one page of the grid. */
 const PAGE_SIZE = 1_500;
 
-/** Maximum number of workers that are listed and get a colour. */
+/** Maximum number of workers that the page lists. Only the listed workers are assigned a colour. */
 const WORKERS_MAX = 500;
 
-/** Maximum number of workers listed in the preview of who would gain shards if a worker left. */
+/** Maximum number of workers to list when previewing the removal of a worker. The preview lists the workers that would
+ *  gain shards. */
 const GAINS_MAX = 12;
 
 export function title([set]) {
@@ -30,7 +31,7 @@ function coveredApps(set) {
   return set.apps.length === 1 && set.apps[0] === '*' ? 'all others' : set.apps.flatMap((app, index) => [index > 0 ? ', ' : '', name(app)]);
 }
 
-/** Shows the number of shards that nobody works on: they have no holder, or a suspect one. */
+/** Shows the number of shards that are unassigned, or whose holder is suspect (expired but not evicted yet). */
 function withoutWorker({ counts }) {
   const count = counts.unassigned + counts.suspect;
   return count > 0 ? el('b', { class: 'count-suspect' }, number(count)) : '0';
@@ -64,7 +65,7 @@ async function listSets({ root, signal }) {
 }
 
 async function showSet({ parts: [set], query, root, signal }) {
-  const figuresBox = el('div');
+  const statsBox = el('div');
   const grid = el('div', { class: 'cells', role: 'listbox', tabindex: '0', 'aria-label': 'Shards by holder' });
   const selection = el('div', { class: 'selection', role: 'status' });
   const errorBox = el('div');
@@ -72,7 +73,7 @@ async function showSet({ parts: [set], query, root, signal }) {
   const moves = el('div', { role: 'status' });
   const appFilter = el('input', { type: 'search', placeholder: 'App (full name)', 'aria-label': 'Shards of this app', autocomplete: 'off', spellcheck: 'false' });
   const workerFilter = el('select', { 'aria-label': 'Holder' }, el('option', { value: '' }, 'any holder'));
-  /** The worker by which the shards are filtered. The drop-down may not offer it yet, as its options load later. */
+  /** The worker selected in the filter. The drop-down loads its options later, so it may not list this worker yet. */
   let wantedHolder = query.get('worker') ?? '';
   const first = button('First', () => openPage([]));
   const previous = button('Previous', () => openPage(pages.slice(0, -1)));
@@ -103,29 +104,29 @@ async function showSet({ parts: [set], query, root, signal }) {
   });
 
   const readSet = async () => {
-    const answer = await get(path`v1/shard-sets/${set}`, null, signal);
-    workersApp = answer.workers;
+    const response = await get(path`v1/shard-sets/${set}`, null, signal);
+    workersApp = response.workers;
     const { workers } = await get(path`v1/shard-sets/${set}/workers`, { limit: WORKERS_MAX }, signal);
     const ids = workers.map((worker) => worker.id);
     colours = palette(ids);
     const heldMax = Math.max(0, ...workers.map((worker) => worker.held));
     table.show(workers.map((worker) => ({ ...worker, heldMax })));
-    fillIfChanged(figuresBox, answer, () => setFigures(answer));
+    fillIfChanged(statsBox, response, () => setStats(response));
     fillIfChanged(workerFilter, ids, () => [el('option', { value: '' }, 'any holder'), ids.map((id) => el('option', { value: id }, escaped(id)))]);
     workerFilter.value = ids.includes(wantedHolder) ? wantedHolder : '';
-    return answer;
+    return response;
   };
   const readShards = async () => {
     const parameters = { app: appFilter.value.trim(), worker: workerFilter.value, after: pages.at(-1), limit: PAGE_SIZE, deleted: 'true', standbys: 'true' };
-    const answer = await get(path`v1/shard-sets/${set}/shards`, parameters, signal);
-    shown = answer.shards;
+    const response = await get(path`v1/shard-sets/${set}/shards`, parameters, signal);
+    shown = response.shards;
     last = shown.at(-1)?.shard ?? null;
     first.disabled = previous.disabled = pages.length === 0;
-    next.disabled = answer.next_cursor === null;
+    next.disabled = response.next_cursor === null;
     fill(position, `Page ${number(pages.length + 1)}: ${plural(shown.length, 'shard')}`);
     fillIfChanged(grid, [shown.map((shard) => [shard.shard, shard.holder, shard.next, shard.deleted]), [...colours.keys()]], () => (shown.length > 0 ? shown.map(cell) : empty('No shards, or none that match.')));
     if (selected) select(shown.findIndex((shard) => shard.shard === selected), false);
-    return answer.revision;
+    return response.revision;
   };
   let shardSet;
   const read = async () => {
@@ -173,13 +174,13 @@ async function showSet({ parts: [set], query, root, signal }) {
   async function simulate(id) {
     fill(moves, 'Computing …');
     try {
-      const answer = await dryRun(path`v1/shard-sets/${set}/plan`, { leave: [id] }, signal);
-      const gains = answer.loads.filter((each) => each.after > each.before).sort((a, b) => b.after - b.before - (a.after - a.before));
+      const response = await dryRun(path`v1/shard-sets/${set}/plan`, { leave: [id] }, signal);
+      const gains = response.loads.filter((each) => each.after > each.before).sort((a, b) => b.after - b.before - (a.after - a.before));
       fill(moves,
         el('h3', null, 'Without ', name(id)),
-        hasNoTaker(answer)
-          ? el('p', { class: 'warning' }, `${plural(answer.moves.length + answer.moves_omitted, 'shard')} would have no worker, because no other one is in service.`)
-          : el('p', null, `${plural(answer.moves.length + answer.moves_omitted, 'shard')} would move, ${number(answer.voluntary)} of them from workers that stay (the minimum is ${number(answer.fewest)}).`),
+        leavesShardUnassigned(response)
+          ? el('p', { class: 'warning' }, `${plural(response.moves.length + response.moves_omitted, 'shard')} would have no worker, because no other one is in service.`)
+          : el('p', null, `${plural(response.moves.length + response.moves_omitted, 'shard')} would move, ${number(response.voluntary)} of them from workers that stay (the minimum is ${number(response.fewest)}).`),
         el('ul', { class: 'gains' }, gains.slice(0, GAINS_MAX).map((each) => el('li', null, swatch(colours.get(each.worker)), ' ', name(each.worker), `: ${number(each.before)} to ${number(each.after)}`))));
     } catch (error) {
       if (!signal.aborted) fill(moves, escaped(error.message));
@@ -216,7 +217,7 @@ async function showSet({ parts: [set], query, root, signal }) {
   const from = await read();
   select(-1);
   root.replaceChildren(
-    card('Shard set', null, figuresBox),
+    card('Shard set', null, statsBox),
     await scalingCard(shardSet, signal),
     card('Shards by holder', null,
       el('div', { class: 'tools' }, appFilter, workerFilter), selection, grid, errorBox,
@@ -242,18 +243,18 @@ function cellsPerRow(grid) {
   return nextRow === -1 ? grid.children.length : nextRow;
 }
 
-function setFigures(set) {
+function setStats(set) {
   const { counts } = set;
-  return el('dl', { class: 'figures' },
-    figure('Shards', number(counts.shards)),
-    figure('Assigned', number(counts.assigned)),
-    figure('Moving', number(counts.pending)),
-    figure('Unassigned', counts.unassigned > 0 ? el('span', { class: 'count-suspect' }, number(counts.unassigned)) : '0'),
-    figure('Held by suspects', counts.suspect > 0 ? el('span', { class: 'count-suspect' }, number(counts.suspect)) : '0', counts.suspect > 0 ? 'nobody works on them' : null),
-    figure('Deleted, not released', number(counts.deleted)),
-    figure('Imbalance', number(set.imbalance), set.imbalance === 0 ? 'even' : 'largest difference from an even share'),
-    figure('Workers', number(counts.available_workers), [' of ', link(route('apps', set.workers), name(set.workers))]),
-    figure('Shard apps', coveredApps(set)),
-    figure('Copies', number(set.copies), set.copies > 1 ? 'holder and standbys' : 'no standbys'),
-    figure('Epoch', showRevision(set.epoch)));
+  return el('dl', { class: 'stats' },
+    stat('Shards', number(counts.shards)),
+    stat('Assigned', number(counts.assigned)),
+    stat('Moving', number(counts.pending)),
+    stat('Unassigned', counts.unassigned > 0 ? el('span', { class: 'count-suspect' }, number(counts.unassigned)) : '0'),
+    stat('Held by suspects', counts.suspect > 0 ? el('span', { class: 'count-suspect' }, number(counts.suspect)) : '0', counts.suspect > 0 ? 'nobody works on them' : null),
+    stat('Deleted, not released', number(counts.deleted)),
+    stat('Imbalance', number(set.imbalance), set.imbalance === 0 ? 'even' : 'largest difference from an even share'),
+    stat('Workers', number(counts.available_workers), [' of ', link(route('apps', set.workers), name(set.workers))]),
+    stat('Shard apps', coveredApps(set)),
+    stat('Copies', number(set.copies), set.copies > 1 ? 'holder and standbys' : 'no standbys'),
+    stat('Epoch', showRevision(set.epoch)));
 }

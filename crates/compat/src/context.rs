@@ -1,19 +1,20 @@
-//! What the node gives to the protocols: their settings, and counters for its metrics.
+//! The settings and metrics counters that the node passes to the compatibility protocols.
 
 use std::sync::Arc;
 
 use crate::sentinel::machine_rejections::MachineRejections;
 use crate::sentinel::settings::SentinelSettings;
 
-/// The settings of all protocols, fixed at start.
+/// Settings for the compatibility protocols. They cannot change while the node is running.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Settings {
     pub sentinel: SentinelSettings,
-    /// True if the node serves clients of Eureka.
+    /// Whether the Eureka API is enabled on this node.
     pub eureka: bool,
 }
 
-/// The counters of all protocols since the node's start. Clones share them.
+/// Metrics counters for the compatibility protocols, counted since the node started. Clones share
+/// the same counters.
 #[derive(Clone, Default)]
 pub struct Counters {
     pub(crate) machine_rejections: Arc<MachineRejections>,
@@ -32,7 +33,7 @@ impl Counters {
     pub fn read(&self) -> Vec<Counter> {
         vec![Counter {
             name: "sentinel_heartbeats_rejected",
-            help: "Heartbeats of Sentinel's transports with invalid values, by reason. The log names \
+            help: "Sentinel heartbeats rejected because of invalid values, by reason. The log names \
                    the machines.",
             label: "reason",
             counts: self.machine_rejections.counts().map(|(why, n)| (why.as_str(), n)).collect(),

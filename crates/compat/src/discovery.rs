@@ -1,8 +1,9 @@
-//! Common parts of the protocols of other registries, such as Consul and Eureka.
+//! Shared code for serving the protocols of other registries, such as Consul and Eureka.
 //!
-//! Lists in these protocols have no pages, so each answer is complete. The encoded list of each app
-//! is cached, since most apps do not change between two requests. A response consists of these
-//! buffers themselves: it can have tens of megabytes, which serde would copy for each request.
+//! These protocols have no pagination, so every response lists all matching instances. Most apps do
+//! not change between two requests, so each app's encoded instance list is cached. A response can
+//! be tens of megabytes. It therefore references the cached buffers directly instead of going
+//! through serde, which would copy them for each request.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,11 +21,11 @@ use roster_registry::catalog::{App, Catalog};
 use roster_registry::names::AppName;
 pub(crate) use roster_wire::discovery::{Endpoint, Member, push_item};
 
-/// The apps that a list is about.
+/// Selects the apps to include in a response.
 #[derive(Clone, Debug)]
 pub(crate) enum Apps {
     One(AppName),
-    /// All that the caller may read.
+    /// All apps that the caller may read.
     Readable(Readable),
 }
 
@@ -47,8 +48,9 @@ impl Apps {
         }
     }
 
-    /// Returns the apps. An unknown app yields an empty list instead of an error, because after an
-    /// error clients would keep using their last list, with instances that are gone.
+    /// Returns the selected apps from the catalog. If the requested app does not exist, the result
+    /// is empty. Returning an error instead would make clients keep their previous response, which
+    /// lists instances that no longer exist.
     pub fn of<'a>(
         &'a self,
         catalog: &'a Catalog,
@@ -63,7 +65,7 @@ impl Apps {
     }
 }
 
-/// Returns the number of an app's instances; 0 for an unknown app.
+/// Returns the number of instances in an app, or 0 if the app does not exist.
 pub(crate) fn instance_count(catalog: &Catalog, name: &AppName) -> usize {
     catalog.app(name).map_or(0, |app| app.instances.len())
 }
@@ -78,7 +80,7 @@ pub(crate) fn object(lists: Vec<Bytes>) -> Body {
     joined("{", lists, ",", "}")
 }
 
-/// Joins encoded lists into a body without copying them, so that answers share the cached ones.
+/// Joins encoded lists into a body without copying them, so responses share the cached buffers.
 pub(crate) fn joined(
     open: impl Into<Bytes>,
     lists: Vec<Bytes>,
@@ -96,9 +98,9 @@ pub(crate) fn joined(
     Body::new(Frames::new(frames))
 }
 
-/// Returns the encoded instance list of each app. Lists that are
-/// missing from the cache are encoded and added. Encoding has no time limit: even if this request's
-/// client gives up, later requests find the lists in the cache.
+/// Returns the encoded instance list of each app. On a cache miss, the list is encoded and cached.
+/// Encoding has no timeout: even if this client gives up, later requests will find the lists in the
+/// cache.
 pub(crate) async fn cached_lists(cache: &ListCache, catalog: &Catalog, apps: &Apps) -> Vec<Bytes> {
     let mut timer = YieldTimer::within(Duration::MAX);
     let mut lists = Vec::new();

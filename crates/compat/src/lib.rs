@@ -1,7 +1,8 @@
-//! The protocols of other systems, one directory for each, on top of `roster-api`.
+//! Compatibility with other systems' protocols, built on `roster-api`. Each protocol has its own
+//! directory.
 //!
-//! [`service`] is the entry point: Roster's own API together with these protocols. The rest of the
-//! node knows none of them, except by their [`Settings`].
+//! [`service`] is the entry point: it serves Roster's own API together with these protocols. The
+//! rest of the node only knows about them through their [`Settings`].
 
 mod consul;
 mod context;
@@ -22,8 +23,9 @@ use roster_api::route::Routes;
 pub use sentinel::settings::SentinelSettings;
 use tower::util::MapRequest;
 
-/// The service for the whole API: a router, behind a step that rewrites the paths of foreign
-/// clients. A layer of the router itself would run too late for that. Clones share all state.
+/// The HTTP service for the whole API. It consists of the router, wrapped in middleware that
+/// rewrites the paths sent by Sentinel and Eureka clients. The middleware cannot be a layer on the
+/// router, because such layers run after routing. Clones share all state.
 pub type ApiService = MapRequest<Router, fn(Request) -> Request>;
 
 /// Creates the service for the whole API. See [`roster_api::router`].
@@ -43,7 +45,7 @@ pub fn service(
     MapRequest::new(roster_api::router(registry, options, routes()), with_routed_path)
 }
 
-/// Returns the routes of Roster's own API and of all these protocols.
+/// Returns the routes for Roster's own API and for all compatibility protocols.
 pub fn routes() -> Routes {
     Routes::from_iter([
         roster_api::routes(),
@@ -60,9 +62,9 @@ pub fn openapi_document() -> serde_json::Value {
     #[derive(utoipa::OpenApi)]
     #[openapi(tags(
         (name = "prometheus", description = "Targets for Prometheus."),
-        (name = "consul", description = "Reads of Consul's catalogue and health checks."),
-        (name = "eureka", description = "Paths of Eureka, for its clients. Only nodes with `--eureka` serve them."),
-        (name = "sentinel", description = "Paths of Sentinel's dashboard, for its transports."),
+        (name = "consul", description = "Read-only access to Consul's catalogue and health checks."),
+        (name = "eureka", description = "Eureka's REST API. Only served by nodes started with `--eureka`."),
+        (name = "sentinel", description = "The API of Sentinel's dashboard, as used by Sentinel clients (transports)."),
     ))]
     struct Tags;
 
@@ -70,7 +72,8 @@ pub fn openapi_document() -> serde_json::Value {
     roster_api::openapi::document(described.chain([<Tags as utoipa::OpenApi>::openapi()]))
 }
 
-/// Rewrites the path of a request from a client of Sentinel or Eureka to the one that has a route.
+/// Rewrites the path of a request from a Sentinel or Eureka client to the canonical path that the
+/// router knows.
 fn with_routed_path(mut request: Request) -> Request {
     let path = sentinel::paths::routed_path(&mut request)
         .or_else(|| eureka::routes::routed_path(request.uri().path()));
@@ -80,7 +83,7 @@ fn with_routed_path(mut request: Request) -> Request {
     request
 }
 
-/// Returns a URI with another path and the same query.
+/// Returns `uri` with its path replaced by `path`, keeping the query.
 fn with_path(uri: &Uri, path: &str) -> Option<Uri> {
     let query = uri.query().map(|query| format!("?{query}")).unwrap_or_default();
     let mut parts = uri.clone().into_parts();

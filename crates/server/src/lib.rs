@@ -1,19 +1,19 @@
-//! The server process: what `roster serve` runs.
+//! The Roster server, as run by `roster serve`.
 //!
-//! Each module uses only those that follow it:
+//! Each module depends only on the modules listed after it:
 //!
-//! - [`node`]: one node from its start to its stop, and its responses to the API and to its peers.
-//! - `metrics`: what `/metrics` shows.
-//! - `replica`: the node as a running member: its status, the membership, periodic maintenance.
-//! - `leader`: how a request reaches the leader, and what the leader does: it answers requests,
-//!   evicts expired sessions, and rebalances shards.
-//! - `leases`: the last heartbeat of each session, and which expired sessions may be evicted when.
+//! - [`node`]: the lifecycle of a node, and its handlers for the API and for its peers.
+//! - `metrics`: the metrics served at `/metrics`.
+//! - `replica`: the node as a running cluster member: status, membership and periodic maintenance.
+//! - `leader`: forwarding of requests to the leader, and the leader's work: serving requests,
+//!   evicting expired sessions and rebalancing shards.
+//! - `leases`: the last heartbeat of each session, and the policy for evicting expired sessions.
 //! - `watch`: the fan-out of changes to watchers, and the event history.
-//! - `raft`: the connections between nodes, elections, and how a cluster forms.
-//! - `listen`: the ports and the admin socket.
-//! - `tls`: the certificates of a node, and encrypted connections.
-//! - [`disk`]: the data directory: its identity and its free space.
-//! - [`config`], [`logging`], and [`runtime`]: the threads and the process.
+//! - `raft`: connections between nodes, elections and cluster bootstrap.
+//! - `listen`: the listening ports and the admin socket.
+//! - `tls`: the node's certificates, and encrypted connections.
+//! - [`disk`]: the data directory, its identity and its free space.
+//! - [`config`], [`logging`] and [`runtime`]: settings, log output, and threads and the process.
 //!
 //! The replicated state is in `roster-registry`, the HTTP API in `roster-api` and
 //! `roster-compat`.

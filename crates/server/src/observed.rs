@@ -1,31 +1,36 @@
-//! What a node shows to the checks of a simulation, with `observe!`. Applied entries are shown by
-//! [`roster_storage::disk::Applied`].
+//! Events that a node reports to the simulation's invariant checks with `observe!`. Applied entries
+//! are reported separately, as [`roster_storage::disk::Applied`].
 
 use roster_registry::command::EncodedCommand;
 use roster_registry::names::NodeId;
 use roster_storage::raft_types::{LogId, Vote};
 
-/// A step of this node on which other nodes or clients rely.
+/// An action of this node that other nodes or clients rely on, reported to the simulation's
+/// invariant checks.
 #[derive(Debug)]
 pub enum Observed {
-    /// It tells the leader with this vote that it has stored the log up to an entry.
+    /// The node acknowledges that it has stored the log up to the entry `upto`. The `vote` field
+    /// identifies the leader that receives the acknowledgement.
     Acknowledges { vote: Vote, upto: Option<LogId> },
-    /// It tells a candidate that it has its vote.
+    /// The node grants its vote to a candidate.
     Grants(Vote),
-    /// It takes a node for the leader of a term.
+    /// The node recognises `leader` as the leader of `term`.
     KnowsLeader { leader: NodeId, term: u64 },
-    /// It starts Raft on the disk with this id.
+    /// The node starts Raft. The string is the unique id of the node's data directory.
     UsesDisk(String),
-    /// It stands for election, or would once the leader is silent.
+    /// The node is either campaigning to become the leader, or is allowed to campaign if the
+    /// current leader stops responding.
     Stands,
-    /// It gets a response from this member.
+    /// The node receives a response from this member.
     Hears(NodeId),
-    /// It leads, and begins to count the TTLs of all sessions.
+    /// The node has become the leader, and starts the expiry timers for all sessions.
     OpensLeases { term: u64 },
-    /// It sends the writes of its clients to the leader, which may be itself.
+    /// The node submits these client writes to the leader. This is also reported if the node is the
+    /// leader.
     PassesOn(Vec<EncodedCommand>),
-    /// It leads, and takes such writes for its log.
+    /// The node is the leader, and is about to append these client writes to its log.
     Appends(Vec<EncodedCommand>),
-    /// It learns that it was removed, or that its disk is outdated.
+    /// The node learns that it was removed from the cluster, or that its disk was rolled back to an
+    /// earlier state (`is_outdated`).
     IsDismissed { is_outdated: bool },
 }

@@ -1,4 +1,4 @@
-//! Checks answers against the OpenAPI document.
+//! Checks responses against the OpenAPI document.
 
 use std::sync::OnceLock;
 
@@ -75,12 +75,13 @@ impl Document {
             assert!(undescribed.contains(&status) || takes_any, "{method} {path}: {status}");
             return;
         };
-        let response = operation.respond(status.as_u16());
+        let response = operation.response(status.as_u16());
         for (name, _) in response["headers"].as_object().into_iter().flatten() {
             let later = ["Roster-Consistency", "ETag", "Retry-After"].contains(&name.as_str());
             assert!(later || headers.contains_key(name), "{method} {path}: no {name}");
         }
-        let content_type = headers.get("content-type").map_or("", |v| v.to_str().expect("text"));
+        let content_type =
+            headers.get("content-type").map_or("", |v| v.to_str().expect("a string"));
         let media_type = content_type.split(';').next().unwrap_or_default();
         if body.is_empty() && response["content"].is_null() {
             return;
@@ -108,7 +109,7 @@ impl Document {
 }
 
 impl<'a> Operation<'a> {
-    fn respond(&self, status: u16) -> &'a Value {
+    fn response(&self, status: u16) -> &'a Value {
         let responses = &self.described["responses"];
         let response = &responses[status.to_string()];
         let method = self.method;
@@ -122,7 +123,7 @@ impl<'a> Operation<'a> {
     }
 
     pub fn statuses(&self) -> impl Iterator<Item = &'a str> + use<'a> {
-        let responses = self.described["responses"].as_object().expect("answers");
+        let responses = self.described["responses"].as_object().expect("responses");
         responses.keys().map(String::as_str)
     }
 

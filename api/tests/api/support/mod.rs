@@ -1,6 +1,6 @@
 //! A test server: the real router and state machine on a single node without a Raft log.
 
-#![allow(dead_code, reason = "each test file uses its part of it")]
+#![allow(dead_code, reason = "each test file uses only part of this module")]
 
 pub mod document;
 pub mod schema;
@@ -20,7 +20,7 @@ use http::{HeaderMap, Request, StatusCode};
 use http_body_util::BodyExt;
 use parking_lot::Mutex;
 use roster_api::registry::*;
-use roster_api::subscribers::{Asked, Question, Subscribers};
+use roster_api::subscribers::{QueryOutcome, SubscriberQuery, Subscribers};
 use roster_api::{ApiOptions, ClientConnection, InUse};
 use roster_compat::{ApiService, Counters, Settings, service};
 use roster_registry::access::{Access, Author, SessionKey};
@@ -54,40 +54,41 @@ pub const STARTED_MS: u64 = 1_795_293_377_350;
 #[derive(Default)]
 pub struct SingleNode {
     pub subscribers: Subscribers,
-    /// The number of questions about subscribers that are on their way, and its maximum.
-    asking: AtomicU64,
-    pub asking_max: AtomicU64,
+    /// Number of subscriber queries in flight.
+    queries_in_flight: AtomicU64,
+    /// High-water mark of `queries_in_flight`.
+    pub max_queries_in_flight: AtomicU64,
     version: Mutex<Arc<Version>>,
     heard: Mutex<BTreeMap<SessionId, LastHeartbeat>>,
     pub commands: Mutex<Vec<Command>>,
     pub fail: Mutex<Option<Unavailable>>,
     /// Number of written commands after which further commands fail with the error in `fail`.
     pub fail_after: AtomicU64,
-    /// If set, the next command is stored in `delayed` instead of being applied, and its caller is
-    /// told that the outcome is unknown.
+    /// If set, the next command is stored in `delayed` instead of being applied, and its caller
+    /// gets an "outcome unknown" error.
     pub delay_next: AtomicBool,
     pub delayed: Mutex<Option<Command>>,
-    /// If set, commands take effect at once, but their callers must wait a moment for the outcome.
-    pub responses_slowly: AtomicBool,
-    /// Makes the next write take a second on its way to the log.
+    /// If set, commands take effect immediately, but their callers wait briefly for the outcome.
+    pub responds_slowly: AtomicBool,
+    /// If set, the next write is delayed by one second before it is appended to the log.
     pub delays_next_write: AtomicBool,
     /// Number of commands that failed.
     pub failed: AtomicU64,
     pub not_ready: AtomicBool,
     /// If set, stale reads fail.
-    pub lacks_state: AtomicBool,
+    pub state_unavailable: AtomicBool,
     /// If set, another entry is applied right after each read, as may happen on a busy node.
     pub busy_writer: AtomicBool,
-    /// A command that is applied just after the next read has taken its state.
+    /// A command to apply right after the next read has taken its snapshot of the state.
     pub after_next_read: Mutex<Option<Command>>,
     /// Revision of the state that the last read returned.
     pub read_at: Mutex<Option<Revision>>,
     pub ago_ms: AtomicU64,
-    /// The time that the large writes of each token are said to have taken.
+    /// The apply time to report for the large writes of each token.
     pub apply_times: Mutex<BTreeMap<&'static str, Duration>>,
     /// The leader's wall clock at the first entry, if it is not [`STARTED_MS`].
     pub started_ms: Mutex<Option<u64>>,
-    /// Added to the revision in answers to heartbeats, to simulate a leader that is ahead of this
+    /// Added to the revision in heartbeat responses, to simulate a leader that is ahead of this
     /// node.
     pub ahead: AtomicU64,
     /// The `if_busy` argument of each call of `run_in_background`.
@@ -175,8 +176,8 @@ impl SingleNode {
         outcome.expect("a response").result.expect("a plan");
     }
 
-    /// Gives the state a key that signs session ids, as every real cluster has one. Without it,
-    /// session ids are plain numbers, which tests can write down.
+    /// Installs a key that signs session ids, as in every real cluster. Without a key, session ids
+    /// are plain numbers, which tests can hard-code.
     pub fn sign_session_ids(&self) {
         let mut version = self.version.lock();
         let mut builder = CatalogBuilder::default();
@@ -279,7 +280,7 @@ impl Store for SingleNode {
             tokio::time::sleep(Duration::from_secs(1)).await;
         }
         let outcome = self.append(command, author);
-        if self.responses_slowly.load(Ordering::Relaxed) {
+        if self.responds_slowly.load(Ordering::Relaxed) {
             tokio::task::yield_now().await;
         }
         outcome
@@ -295,8 +296,8 @@ impl Store for SingleNode {
                 assert_not_in_background();
                 self.check()?;
             }
-            Consistency::Stale if self.lacks_state.load(Ordering::Relaxed) => {
-                return Err(Unavailable::NotReady("it lacks the state".into()));
+            Consistency::Stale if self.state_unavailable.load(Ordering::Relaxed) => {
+                return Err(Unavailable::NotReady("the state is not loaded".into()));
             }
             Consistency::Stale => {}
         }
@@ -341,7 +342,7 @@ impl Heartbeats for SingleNode {
 
 #[async_trait]
 impl Events for SingleNode {
-    async fn follow(
+    async fn watch(
         &self,
         interest: EventFilter,
         after: Revision,
@@ -366,7 +367,7 @@ impl Events for SingleNode {
         let (mut changes, reached) = if query.newest_first {
             log.before(Revision(query.upto.0 + 1), 1)
         } else {
-            log.after(query.after.max(log.floor()), 1).expect("it is kept")
+            log.after(query.after.max(log.floor()), 1).expect("the revision is retained")
         };
         changes.retain(|change| {
             change.at.revision > query.after
@@ -388,7 +389,7 @@ impl HistoryIndex for SingleNode {
 
     async fn start_revision_for_time(&self, _: Kinds, wall_ms: u64) -> Revision {
         let log = self.log.log.lock();
-        let (changes, _) = log.after(log.floor(), usize::MAX).expect("they are kept");
+        let (changes, _) = log.after(log.floor(), usize::MAX).expect("the changes are retained");
         let found = changes.iter().take_while(|change| change.at.stamp.wall_ms <= wall_ms).last();
         found.map(|change| change.at.revision).unwrap_or_default()
     }
@@ -457,14 +458,14 @@ impl Health for SingleNode {
 
 #[async_trait]
 impl Monitoring for SingleNode {
-    async fn ask_all(&self, question: Question) -> Vec<(NodeId, Asked)> {
-        let asking = self.asking.fetch_add(1, Ordering::Relaxed) + 1;
-        self.asking_max.fetch_max(asking, Ordering::Relaxed);
+    async fn ask_all(&self, query: SubscriberQuery) -> Vec<(NodeId, QueryOutcome)> {
+        let in_flight = self.queries_in_flight.fetch_add(1, Ordering::Relaxed) + 1;
+        self.max_queries_in_flight.fetch_max(in_flight, Ordering::Relaxed);
         for _ in 0..10 {
             tokio::task::yield_now().await;
         }
-        self.asking.fetch_sub(1, Ordering::Relaxed);
-        vec![(1, Asked::Responded(self.subscribers.report(1, &question).await))]
+        self.queries_in_flight.fetch_sub(1, Ordering::Relaxed);
+        vec![(1, QueryOutcome::Responded(self.subscribers.report(1, &query).await))]
     }
 
     fn apply_time_of(&self, token: &TokenName) -> Duration {
@@ -634,7 +635,7 @@ impl Reply {
     }
 
     pub fn header(&self, name: &str) -> &str {
-        self.headers.get(name).map_or("", |value| value.to_str().expect("text"))
+        self.headers.get(name).map_or("", |value| value.to_str().expect("a string"))
     }
 
     /// Returns the status and code of an error, and checks that it is a complete problem document.
@@ -686,8 +687,8 @@ impl Server {
         Stream { status: parts.status, headers: parts.headers, body, read: Vec::new() }
     }
 
-    /// Returns the problem document if the response is an error. Other answers are not read, because
-    /// they may be endless.
+    /// Returns the problem document if the response is an error. Other responses are not read,
+    /// because they may never end.
     pub async fn problem_at(&self, line: &str) -> Option<Value> {
         let (method, path) = line.split_once(' ').expect("a method and a path");
         let request = Request::builder().method(method).uri(path).body(Body::empty());
@@ -718,7 +719,7 @@ impl Stream {
         loop {
             if let Some(end) = self.read.iter().position(|byte| *byte == b'\n') {
                 let line = self.read.drain(..=end).take(end).collect();
-                return Some(String::from_utf8(line).expect("text"));
+                return Some(String::from_utf8(line).expect("a string"));
             }
             let frame = self.body.frame().await?.expect("a frame");
             self.read.extend_from_slice(&frame.into_data().expect("data"));

@@ -9,7 +9,7 @@ use serde_json::Value;
 
 const DOCUMENT: &str = "http://roster.test/openapi.json";
 
-/// The schemas that any test has needed, with their indexes by their texts.
+/// The schemas compiled so far, and a map from each schema's JSON string to its index.
 static COMPILED: LazyLock<Mutex<(Schemas, HashMap<String, SchemaIndex>)>> =
     LazyLock::new(Mutex::default);
 

@@ -1,4 +1,4 @@
-//! The part of Consul's HTTP API that finds services.
+//! The service discovery subset of Consul's HTTP API.
 
 mod nodes;
 #[cfg(feature = "openapi")]

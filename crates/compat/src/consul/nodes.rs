@@ -1,7 +1,8 @@
-//! Consul's nodes. Each host is one, and so is each instance that is on none.
+//! Presents Roster's hosts as Consul nodes. An instance that does not belong to a host is presented
+//! as a node of its own.
 //!
-//! Only a token that may read all apps may list the hosts. Any other sees those with an instance that it
-//! may read.
+//! Listing all hosts requires a token that may read all apps. Other tokens see only the hosts that
+//! run an instance they may read.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -17,7 +18,7 @@ use roster_wire::host::HostLine;
 use super::routes::{Cluster, list};
 use crate::discovery::{Apps, push_item};
 
-/// A host, with the index of the last change to its agents.
+/// A host, and the Consul index of the last change to its agents.
 type Host = (HostLine, u64);
 
 fn host(catalog: &Catalog, apps: &Apps, name: &HostName) -> Option<Host> {
@@ -45,7 +46,9 @@ pub(super) async fn encode_members(cluster: Cluster<'_>, apps: &Apps) -> Bytes {
     list.into()
 }
 
-/// Encodes each node once. Of the instances of one that is no host, the first app's counts.
+/// Encodes the list of Consul nodes, without duplicates. Each Roster host is listed as a node. An
+/// instance that does not belong to one of these hosts also adds a node. If instances in several
+/// apps have the same node name, the node's details come from the first app.
 pub(super) async fn encode_nodes(cluster: Cluster<'_>, apps: &Apps) -> Vec<Bytes> {
     let Cluster { catalog, datacenter } = cluster;
     let hosts = hosts(catalog, apps).await;
@@ -64,7 +67,9 @@ pub(super) async fn encode_nodes(cluster: Cluster<'_>, apps: &Apps) -> Vec<Bytes
     lists
 }
 
-/// Returns false if an event is not about an instance of this node. Each has an id that ends with its name.
+/// Returns whether `event` might affect an instance on the given Consul node. The id of every
+/// instance on a node ends with the node's name, so this checks only that suffix and can return
+/// false positives.
 pub(super) fn may_be_on(event: &Event, node: &HostName) -> bool {
     let (Event::InstancePut { key, .. } | Event::InstanceDeleted { key, .. }) = event else {
         return false;
@@ -74,7 +79,8 @@ pub(super) fn may_be_on(event: &Event, node: &HostName) -> bool {
     id[id.len().saturating_sub(node.len())..].eq_ignore_ascii_case(node)
 }
 
-/// What is known of one node; nothing if there is no such node.
+/// The result of looking up a Consul node: the node's host and services. Both are empty if no such
+/// node was found.
 pub(super) struct Node<'a> {
     host: Option<Host>,
     services: Vec<Service<'a>>,
@@ -82,11 +88,12 @@ pub(super) struct Node<'a> {
 }
 
 impl<'a> Node<'a> {
-    /// Finds a node by its name in any case. Only for one that is no host, it looks at all instances.
+    /// Looks up a Consul node by name, ignoring case. First looks for a Roster host with that name.
+    /// If there is no such host, scans all instances for a matching Consul node name.
     pub async fn find(cluster: Cluster<'a>, apps: &'a Apps, name: &HostName) -> Self {
         let Cluster { catalog, datacenter } = cluster;
-        let is_it = |other: &str| other.eq_ignore_ascii_case(name.as_str());
-        let in_other_case = || catalog.hosts_after(None).find(|it| is_it(it.as_str()));
+        let matches_name = |other: &str| other.eq_ignore_ascii_case(name.as_str());
+        let in_other_case = || catalog.hosts_after(None).find(|it| matches_name(it.as_str()));
         let name = catalog.known_host(name).ok().map(|()| name).or_else(in_other_case);
         if let Some(name) = name {
             let services = catalog.instances_on(name).filter_map(|key| {
@@ -96,7 +103,7 @@ impl<'a> Node<'a> {
             });
             return Self {
                 host: host(catalog, apps, name),
-                services: services.filter(|it| is_it(it.node)).collect(),
+                services: services.filter(|it| matches_name(it.node)).collect(),
                 datacenter,
             };
         }
@@ -104,9 +111,10 @@ impl<'a> Node<'a> {
         let mut services = Vec::new();
         for (name, app) in apps.of(catalog) {
             let _ = timer.maybe_yield().await;
-            services.extend(cluster.services_of(name, app).filter(|it| is_it(it.node)));
+            services.extend(cluster.services_of(name, app).filter(|it| matches_name(it.node)));
         }
-        // The oldest tells the address, so that no newcomer can take a name in DNS.
+        // The oldest instance determines the address, so a new instance cannot take over a DNS
+        // name.
         services.sort_by_key(|it| it.member.instance.incarnation);
         Self { host: None, services, datacenter }
     }

@@ -1,26 +1,26 @@
-//! The parameters of Consul's queries, for the OpenAPI document.
+//! Describes the request parameters of the Consul API for the OpenAPI document.
 
 use roster_api::openapi::parameters::{path, query, reference, several, text};
 use roster_wire::scalar::Millis;
 use roster_wire::schemas::{Number, ShortText};
 
 roster_api::parameters! {
-    /// A blocking query of Consul.
+    /// The parameters of a Consul blocking query.
     ConsulPoll [
-        query("index", reference::<Number>(), "Answers when the list has changed after this `X-Consul-Index`, or unchanged when `wait` is over."),
+        query("index", reference::<Number>(), "Blocks until the list changes after this `X-Consul-Index`. Returns the unchanged list if `wait` elapses first."),
         query("wait", reference::<Millis>(), "Maximum wait, at most 10m [default: 5m]."),
-        query("dc", text(), "The datacentre. There is only that of the cluster."),
+        query("dc", text(), "The datacentre. Only the cluster's own datacentre is accepted."),
     ]
-    /// The status of Consul's checks.
+    /// The health check status to filter by.
     CheckStatus [
-        path::<ShortText>("state", "`passing`, `critical` or `any`. No check has another status."),
+        path::<ShortText>("state", "`passing`, `critical` or `any`. Checks never have any other status."),
     ]
-    /// Selects instances as Consul does.
+    /// Filters instances by tag, as in Consul.
     WhichServices [
-        query("tag", several(text()), "Only instances with this tag, in any case. If repeated, with all of them."),
+        query("tag", several(text()), "Returns only instances with this tag, ignoring case. If given several times, instances must have all the tags."),
     ]
-    /// Selects the instances whose check passes.
+    /// Selects only instances whose health check is passing.
     Passing [
-        query("passing", text(), "Only instances that may be called, unless `false`."),
+        query("passing", text(), "Returns only instances that may receive requests, unless the value is `false`."),
     ]
 }

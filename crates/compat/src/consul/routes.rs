@@ -1,8 +1,10 @@
-//! Reads of Consul's catalogue and health checks, at the paths that its clients expect.
+//! Read-only endpoints for Consul's catalogue and health checks, at the paths Consul clients
+//! expect.
 //!
-//! A parameter that narrows a list is honoured or rejected, because ignoring it would return
-//! instances that the client wants to exclude. Every list has an `X-Consul-Index` above 0, even if
-//! the request is not a blocking query, because several clients discard a list without an index.
+//! A filter parameter is either honoured or rejected, because ignoring it would return instances
+//! that the client wants to exclude. Every list response has an `X-Consul-Index` header greater
+//! than 0, even if the request is not a blocking query, because several clients discard a response
+//! without an index.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -23,7 +25,7 @@ use roster_api::http::response::{ApiResponse, HandlerResult};
 use roster_api::reads::background::YieldTimer;
 use roster_api::reads::lists::ListCache;
 use roster_api::reads::long_poll::Poll;
-use roster_api::reads::shared_responses::{Compression, Question};
+use roster_api::reads::shared_responses::{Compression, ListRequest};
 use roster_api::route::{Routes, routes};
 use roster_api::state::{Api, ApiState};
 use roster_api::subscribers::Protocol;
@@ -54,8 +56,8 @@ use {
 /// The header in which Consul's clients send a token.
 const TOKEN: HeaderName = HeaderName::from_static("x-consul-token");
 
-/// The first path segments after `/v1/` in Consul's API. None of Roster's own paths starts with one
-/// of them.
+/// The path segments that follow `/v1/` in Consul's API and identify a request as a Consul request.
+/// Roster's own API uses none of them in that position.
 const CONSUL_ONLY: [&str; 17] = [
     "acl",
     "agent",
@@ -78,8 +80,8 @@ const CONSUL_ONLY: [&str; 17] = [
 
 const PROTOCOL: Protocol = Protocol::waiting("consul", SETTLES_IN);
 
-/// Minimum duration of a blocking query over all apps. Its response can be tens of megabytes, so a
-/// client must not get a new one after every change.
+/// Minimum time before a blocking query for all apps returns. The response can be tens of
+/// megabytes, so this delay keeps clients from downloading it again after every change.
 const PAUSE: Duration = Duration::from_secs(1);
 
 pub(crate) fn routes() -> Routes {
@@ -101,7 +103,7 @@ pub(crate) fn routes() -> Routes {
     routes.or_else(is_consul_path, rejection).reading_tokens(token)
 }
 
-/// Caches of each app's encoded JSON, one for each kind of Consul list.
+/// Caches the encoded JSON for each app. There is one cache for each kind of Consul list response.
 struct ConsulLists {
     services: ListCache,
     checks: ListCache,
@@ -124,7 +126,7 @@ impl ConsulLists {
     }
 }
 
-/// All that a response is made from.
+/// The state from which Consul responses are built.
 #[derive(Clone, Copy)]
 pub(super) struct Cluster<'a> {
     pub catalog: &'a Catalog,
@@ -154,7 +156,8 @@ impl<'a> Cluster<'a> {
     }
 }
 
-/// Encodes instances as a fragment of a JSON array. `array` joins such fragments into a body.
+/// Encodes instances as a fragment of a JSON array. Use the [`array()`] function to join the
+/// fragments into a response body.
 pub(super) fn list<'a, T: Serialize + From<Service<'a>>>(
     services: impl Iterator<Item = Service<'a>>,
 ) -> Bytes {
@@ -163,8 +166,9 @@ pub(super) fn list<'a, T: Serialize + From<Service<'a>>>(
     list.into()
 }
 
-/// Encodes `"app":[tags]` with the Consul tags of all the app's instances. [`object`] joins these
-/// fragments. Returns no bytes for an app without instances, since Consul omits those.
+/// Encodes an app's entry in Consul's service list as `"app":[tags]`, where the tags are collected
+/// from all of the app's instances. [`object`] joins these entries. Returns an empty buffer for an
+/// app without instances, because Consul does not list such services.
 fn encode_tags(services: &mut dyn Iterator<Item = Service<'_>>) -> Bytes {
     let mut members = services.map(|service| service.member).peekable();
     let Some(name) = members.peek().map(|member| member.app) else { return Bytes::new() };
@@ -176,7 +180,8 @@ fn encode_tags(services: &mut dyn Iterator<Item = Service<'_>>) -> Bytes {
     list.into()
 }
 
-/// A request's [`Query`], and the compression that it accepts.
+/// The [`Query`] parameters of a Consul request, and the response compression that the client
+/// accepts.
 pub(crate) struct ConsulQuery {
     params: Query,
     compression: Compression,
@@ -207,8 +212,9 @@ impl ConsulQuery {
         }
     }
 
-    /// Returns what a blocking query waits for. Returns `None` if the query does not block, or if
-    /// its index is one of another cluster: the client then needs this cluster's list at once.
+    /// Returns the long poll for a blocking query, or `None` if the request should get an immediate
+    /// response. That is the case if the query is not blocking, or if its index was issued by
+    /// another cluster, which means that the client does not have this cluster's data yet.
     async fn poll(&self, api: &Api, subject: Subject<'_>) -> Result<Option<Poll>, ApiError> {
         if self.params.index == 0 {
             return Ok(None);
@@ -227,14 +233,14 @@ impl ConsulQuery {
     }
 }
 
-/// Returns a list with the `X-Consul-Index` of the revision `changed`.
+/// Builds a JSON response whose `X-Consul-Index` corresponds to the revision `changed`.
 fn indexed(version: &Version, changed: Revision, body: Body) -> ApiResponse {
     ApiResponse::json_body(body).header(INDEX, Indexes::of(&version.catalog).index(changed).into())
 }
 
-/// Adds the headers that tell how old a list may be. Without a leader, the last contact is taken to
-/// be the last change that this node has.
-fn dated(api: &Api, response: ApiResponse) -> ApiResponse {
+/// Adds the Consul headers that tell the client how stale the response may be. If the cluster has
+/// no leader, `X-Consul-LastContact` is the time since the last change that this node has applied.
+fn with_staleness_headers(api: &Api, response: ApiResponse) -> ApiResponse {
     let has_leader = api.registry.leader().is_some();
     let known_leader = HeaderValue::from_static(if has_leader { "true" } else { "false" });
     let age_ms = || wall_ms().saturating_sub(api.registry.newest().catalog.clock().wall_ms).max(1);
@@ -242,21 +248,25 @@ fn dated(api: &Api, response: ApiResponse) -> ApiResponse {
     response.header(KNOWN_LEADER, known_leader).header(LAST_CONTACT, last_contact_ms.into())
 }
 
-/// Returns the apps that make up the service `name` for this caller: those with this name in any
-/// case that it may read. The usual spellings are included even if no such app exists yet.
+/// Returns the apps that make up the Consul service `name`. Apps that the caller may not read are
+/// omitted.
+///
+/// Consul service names are case-insensitive, so several apps can match. The result also includes
+/// `name` as given, in upper case and in lower case, even if these apps do not exist yet.
 fn apps_of_service(api: &Api, name: &AppName) -> BTreeSet<AppName> {
     let mut names = api.registry.newest().catalog.case_variants(name);
     names.retain(|name| api.registry.authorize(Subject::from(name)).is_ok());
     names
 }
 
-/// Returns the revision of the last change to the instances of some apps; `None` if none exists.
+/// Returns the latest revision at which an instance changed in any of the given apps, or `None` if
+/// none of the apps exists.
 fn last_change(catalog: &Catalog, names: &BTreeSet<AppName>) -> Option<Revision> {
     names.iter().filter_map(|name| Some(catalog.app(name)?.record.members_changed)).max()
 }
 
-/// Returns whether an event changes a list of instances. A registration that repeats what is known
-/// does not.
+/// Returns whether an event changes a service's instance list. Registering an instance again with
+/// identical data does not count as a change.
 fn changes_instances(event: &Event) -> bool {
     match event {
         Event::InstancePut { now, before: Some(before), .. } => {
@@ -267,10 +277,10 @@ fn changes_instances(event: &Event) -> bool {
     }
 }
 
-/// Answers with a list of a service's instances. The `X-Consul-Index` is that of the last change to
+/// Responds with a list of a service's instances. The `X-Consul-Index` reflects the last change to
 /// these instances, so changes to other apps do not wake a blocking query.
 async fn of_service(api: Api, name: AppName, query: ConsulQuery, form: Form) -> HandlerResult {
-    api.registry.budget.take_turn().await;
+    api.registry.budget.yield_to_others().await;
     let names = apps_of_service(&api, &name);
     let readable = names.first().unwrap_or(&name).clone();
     api.registry.authorize(Subject::from(&readable))?;
@@ -288,19 +298,19 @@ async fn of_service(api: Api, name: AppName, query: ConsulQuery, form: Form) -> 
     let names = apps_of_service(&api, &name);
     let selection = query.params.selection.of(form);
     let count = names.iter().map(|name| instance_count(&version.catalog, name)).sum();
-    let text = format!("consul {form:?} {names:?} {selection:?}");
+    let cache_key = format!("consul {form:?} {names:?} {selection:?}");
     let response = move |api: Api, version: Arc<Version>| async move {
         let lists = encode_service(&api, &version.catalog, &names, &selection, form).await;
-        // The state does not record when an app was deleted, so for a missing app, the index is
-        // that of the newest revision.
+        // The state does not record when an app was deleted, so use the newest revision as the
+        // index if the app does not exist.
         let changed = last_change(&version.catalog, &names).unwrap_or(version.revision());
         Ok(indexed(&version, changed, array(lists)))
     };
-    let question = Question::about(count, text, query.compression);
+    let shared_request = ListRequest::about(count, cache_key, query.compression);
     let revision = version.revision();
-    let response = api.shared_response(question, version, response).await?;
-    subscription.into_iter().for_each(|it| it.responded(revision));
-    Ok(dated(&api, response))
+    let response = api.shared_response(shared_request, version, response).await?;
+    subscription.into_iter().for_each(|it| it.finish_at(revision));
+    Ok(with_staleness_headers(&api, response))
 }
 
 async fn encode_service(
@@ -322,7 +332,8 @@ async fn encode_service(
         }
         let mut list = Vec::new();
         for service in Cluster::new(api, catalog).services_of(name, app) {
-            // No cache has this list, so a client can ask for it again and again.
+            // This list is not cached, so yield: a client can make the node encode it over and
+            // over.
             let _ = timer.maybe_yield().await;
             if selection.matches(&service.member, is_whole) {
                 form.push(&mut list, service);
@@ -333,9 +344,9 @@ async fn encode_service(
     lists
 }
 
-/// Lists the instances of an app with their checks, in the format of Consul.
+/// Lists an app's instances with their health checks, in Consul's format.
 ///
-/// An app that does not exist has no instances.
+/// Returns an empty list if the app does not exist.
 #[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/v1/health/service/{app}",
@@ -351,7 +362,7 @@ async fn health_service(api: Api, App(name): App, query: ConsulQuery) -> Handler
     of_service(api, name, query, Form::Health).await
 }
 
-/// Lists the instances of an app without their checks, in the format of Consul.
+/// Lists an app's instances without their health checks, in Consul's format.
 #[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/v1/catalog/service/{app}",
@@ -367,7 +378,7 @@ async fn catalog_service(api: Api, App(name): App, query: ConsulQuery) -> Handle
     of_service(api, name, query, Form::Catalog).await
 }
 
-/// Lists the checks of an app's instances, in the format of Consul.
+/// Lists the health checks for an app's instances, in Consul's format.
 #[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/v1/health/checks/{app}",
@@ -383,22 +394,22 @@ async fn checks_of_service(api: Api, App(name): App, query: ConsulQuery) -> Hand
     of_service(api, name, query, Form::Checks).await
 }
 
-/// The lists that cover all apps.
+/// The kinds of Consul list responses that are built from all apps, rather than from a single app.
 #[derive(Debug)]
-enum Whole {
+enum GlobalList {
     Services,
     Nodes,
     AllChecks,
-    /// The checks with this status.
+    /// The health checks that have this status.
     Checks(String),
     Members,
-    /// The services, or the checks, of one node.
+    /// The services on one Consul node. For the node's health checks, see `NodeChecks`.
     Node(HostName),
     NodeChecks(HostName),
 }
 
-impl Whole {
-    /// Returns whether an event ends a blocking query.
+impl GlobalList {
+    /// Returns whether `event` may change this list, and so should wake a blocking query.
     fn is_changed_by(&self, event: &Event) -> bool {
         match self {
             Self::Services => changes_tags(event),
@@ -412,8 +423,9 @@ impl Whole {
     }
 }
 
-/// Answers a query over all apps.
-async fn of_all(api: Api, query: ConsulQuery, whole: Whole) -> HandlerResult {
+/// Handles a Consul query that needs data from all apps. Examples are the queries that list all
+/// services or all nodes.
+async fn of_all(api: Api, query: ConsulQuery, global_list: GlobalList) -> HandlerResult {
     let readable = api.registry.readable()?;
     let apps = Apps::Readable(readable.clone());
     let mut subscription = None;
@@ -421,36 +433,38 @@ async fn of_all(api: Api, query: ConsulQuery, whole: Whole) -> HandlerResult {
         let earliest = Instant::now() + PAUSE;
         let kinds = [Kind::App, Kind::Instance].into_iter().collect();
         let interest = EventFilter { kinds, readable, ..EventFilter::default() };
-        // The other lists do not say which instances may be called.
-        if matches!(whole, Whole::AllChecks | Whole::Checks(_)) {
+        // Only the lists of checks show which instances may receive requests.
+        if matches!(global_list, GlobalList::AllChecks | GlobalList::Checks(_)) {
             subscription = poll.subscribe(&api, PROTOCOL, &interest, None);
         }
-        api.await_change(poll, interest, |event| whole.is_changed_by(event), |_, _| None).await?;
+        api.await_change(poll, interest, |event| global_list.is_changed_by(event), |_, _| None)
+            .await?;
         sleep_until(earliest).await;
     }
     let version = query.read(&api, apps.subject()).await?;
-    let question = Question::long(format!("consul {whole:?} {apps:?}"), query.compression);
+    let shared_request =
+        ListRequest::long(format!("consul {global_list:?} {apps:?}"), query.compression);
     let response = move |api: Api, version: Arc<Version>| async move {
         let cache = ConsulLists::of(&api);
         let catalog = &version.catalog;
         let cluster = Cluster::new(&api, catalog);
-        let body = match whole {
-            Whole::Services => object(cached_lists(&cache.tags, catalog, &apps).await),
-            Whole::AllChecks => array(cached_lists(&cache.checks, catalog, &apps).await),
-            Whole::Checks(wanted) => array(encode_checks(cluster, &apps, &wanted).await),
-            Whole::Nodes => array(encode_nodes(cluster, &apps).await),
-            Whole::Members => array(vec![encode_members(cluster, &apps).await]),
-            Whole::Node(name) => Node::find(cluster, &apps, &name).await.encode().into(),
-            Whole::NodeChecks(name) => {
+        let body = match global_list {
+            GlobalList::Services => object(cached_lists(&cache.tags, catalog, &apps).await),
+            GlobalList::AllChecks => array(cached_lists(&cache.checks, catalog, &apps).await),
+            GlobalList::Checks(wanted) => array(encode_checks(cluster, &apps, &wanted).await),
+            GlobalList::Nodes => array(encode_nodes(cluster, &apps).await),
+            GlobalList::Members => array(vec![encode_members(cluster, &apps).await]),
+            GlobalList::Node(name) => Node::find(cluster, &apps, &name).await.encode().into(),
+            GlobalList::NodeChecks(name) => {
                 array(vec![Node::find(cluster, &apps, &name).await.encode_checks()])
             }
         };
         Ok(indexed(&version, version.revision(), body))
     };
     let revision = version.revision();
-    let response = api.shared_response(question, version, response).await?;
-    subscription.into_iter().for_each(|it| it.responded(revision));
-    Ok(dated(&api, response))
+    let response = api.shared_response(shared_request, version, response).await?;
+    subscription.into_iter().for_each(|it| it.finish_at(revision));
+    Ok(with_staleness_headers(&api, response))
 }
 
 async fn encode_checks(cluster: Cluster<'_>, apps: &Apps, wanted: &str) -> Vec<Bytes> {
@@ -464,7 +478,7 @@ async fn encode_checks(cluster: Cluster<'_>, apps: &Apps, wanted: &str) -> Vec<B
     lists
 }
 
-/// Lists the apps with the tags of all their instances, in the format of Consul.
+/// Lists all apps, each with the tags that its instances use, in Consul's format.
 #[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/v1/catalog/services",
@@ -477,11 +491,12 @@ async fn encode_checks(cluster: Cluster<'_>, apps: &Apps, wanted: &str) -> Vec<B
     ),
 ))]
 async fn services(api: Api, query: ConsulQuery) -> HandlerResult {
-    of_all(api, query, Whole::Services).await
+    of_all(api, query, GlobalList::Services).await
 }
 
-/// Returns whether an event may change the list of apps with their tags. This is the case if an
-/// instance appears or disappears, or if its tags or its address change.
+/// Returns whether an event may change Consul's service list, which contains the apps and their
+/// tags. This is true for events that add or remove an instance, or that change an instance's tags
+/// or address.
 fn changes_tags(event: &Event) -> bool {
     match event {
         Event::InstancePut { now, before: Some(before), .. } => {
@@ -496,7 +511,7 @@ fn changes_tags(event: &Event) -> bool {
     }
 }
 
-/// Lists the checks with a status, or all checks, in the format of Consul.
+/// Lists the health checks that have the given status, or all health checks, in Consul's format.
 #[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/v1/health/state/{state}",
@@ -509,14 +524,15 @@ fn changes_tags(event: &Event) -> bool {
     ),
 ))]
 async fn checks(api: Api, uri: Uri, query: ConsulQuery) -> HandlerResult {
-    let whole = match uri.path().rsplit('/').next().unwrap_or_default() {
-        "any" => Whole::AllChecks,
-        status => Whole::Checks(status.to_lowercase()),
+    let global_list = match uri.path().rsplit('/').next().unwrap_or_default() {
+        "any" => GlobalList::AllChecks,
+        status => GlobalList::Checks(status.to_lowercase()),
     };
-    of_all(api, query, whole).await
+    of_all(api, query, global_list).await
 }
 
-/// Lists the hosts, and the ids of instances without one, as nodes, in the format of Consul.
+/// Lists the Consul nodes. Each Roster host is listed as a node. An instance that does not belong
+/// to a host is listed as a separate node, named after the instance id.
 #[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/v1/catalog/nodes",
@@ -529,10 +545,10 @@ async fn checks(api: Api, uri: Uri, query: ConsulQuery) -> HandlerResult {
     ),
 ))]
 async fn nodes(api: Api, query: ConsulQuery) -> HandlerResult {
-    of_all(api, query, Whole::Nodes).await
+    of_all(api, query, GlobalList::Nodes).await
 }
 
-/// Reads a node, named in any case, with its services, in the format of Consul.
+/// Returns a node and its services, in Consul's format. The node name is case-insensitive.
 #[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/v1/catalog/node/{host}",
@@ -545,10 +561,10 @@ async fn nodes(api: Api, query: ConsulQuery) -> HandlerResult {
     ),
 ))]
 async fn node(api: Api, Host(name): Host, query: ConsulQuery) -> HandlerResult {
-    of_all(api, query, Whole::Node(name)).await
+    of_all(api, query, GlobalList::Node(name)).await
 }
 
-/// Lists the checks of a node and of its services, in the format of Consul.
+/// Lists the health checks for a node and its services, in Consul's format.
 #[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/v1/health/node/{host}",
@@ -561,10 +577,10 @@ async fn node(api: Api, Host(name): Host, query: ConsulQuery) -> HandlerResult {
     ),
 ))]
 async fn checks_of_node(api: Api, Host(name): Host, query: ConsulQuery) -> HandlerResult {
-    of_all(api, query, Whole::NodeChecks(name)).await
+    of_all(api, query, GlobalList::NodeChecks(name)).await
 }
 
-/// Lists the hosts as the members of Consul's cluster.
+/// Lists Roster's hosts in the format that Consul uses for cluster members.
 #[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/v1/agent/members",
@@ -577,7 +593,7 @@ async fn checks_of_node(api: Api, Host(name): Host, query: ConsulQuery) -> Handl
     ),
 ))]
 async fn members(api: Api, query: ConsulQuery) -> HandlerResult {
-    of_all(api, query, Whole::Members).await
+    of_all(api, query, GlobalList::Members).await
 }
 
 /// Describes the Consul agent. Clients read the name of their datacentre from it.
@@ -595,7 +611,7 @@ async fn agent(api: Api) -> ApiResponse {
     ApiResponse::json(&AgentSelf::new("", "", &api.options.datacenter))
 }
 
-/// Lists the datacentres. There is only that of the cluster.
+/// Lists the datacentres. The list contains only the cluster's own datacentre.
 #[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/v1/catalog/datacenters",
@@ -610,7 +626,7 @@ async fn datacenters(api: Api) -> ApiResponse {
     ApiResponse::json(&[&api.options.datacenter])
 }
 
-/// Returns the address at which other nodes reach the leader; empty if there is no leader.
+/// Returns the leader's peer address, or an empty string if there is no leader.
 #[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/v1/status/leader",
@@ -627,7 +643,7 @@ async fn leader(api: Api, _: ConsulQuery) -> ApiResponse {
     ApiResponse::json(&leader.map_or("", |node| &node.peer))
 }
 
-/// Lists the addresses at which the voters reach each other.
+/// Lists the peer addresses of the voters.
 #[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/v1/status/peers",
@@ -644,26 +660,28 @@ async fn peers(api: Api, _: ConsulQuery) -> ApiResponse {
     ApiResponse::json(&voters.map(|node| &node.peer).collect::<Vec<_>>())
 }
 
-/// Returns the token that a client sends in Consul's own header, unless it has the usual one, too.
+/// Returns the token in the `X-Consul-Token` header, unless the request also has an `Authorization`
+/// header.
 fn token(headers: &HeaderMap) -> Option<String> {
     let header = headers.get(TOKEN).filter(|_| !headers.contains_key(AUTHORIZATION))?;
     Some(header.to_str().unwrap_or_default().to_owned())
 }
 
-/// Returns whether a path is one of Consul's.
+/// Returns whether a path belongs to Consul's API.
 fn is_consul_path(path: &str) -> bool {
     let first = path.strip_prefix("/v1/").and_then(|rest| rest.split('/').next());
     first.is_some_and(|first| CONSUL_ONLY.contains(&first))
 }
 
-/// Rejects a Consul path that Roster does not serve. The status is 500 because Consul clients log
-/// the response body only for that status, and some of them retry a 404 in a tight loop.
+/// Rejects a request for a Consul endpoint that Roster does not implement. Responds with status 500
+/// instead of 404, because Consul clients log the response body only for a 500, and some clients
+/// retry a 404 in a tight loop.
 async fn rejection(_: Api, uri: Uri) -> Response {
-    let text = format!(
-        "This is Roster, not Consul, and has no {}. It answers reads of Consul's catalogue and \
-         health checks, and `roster agent` takes registrations: see \
+    let message = format!(
+        "This is Roster, not Consul, and it does not serve {}. It supports reads of Consul's \
+         catalogue and health checks, and `roster agent` accepts registrations: see \
          /usr/share/doc/roster/docs/guides/from-consul.md.\n",
         uri.path()
     );
-    (StatusCode::INTERNAL_SERVER_ERROR, ApiResponse::text(text)).into_response()
+    (StatusCode::INTERNAL_SERVER_ERROR, ApiResponse::text(message)).into_response()
 }

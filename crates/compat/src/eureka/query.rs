@@ -12,32 +12,32 @@ use {
     utoipa::openapi::{RefOr, Schema},
 };
 
-/// The other regions whose instances a client asks for.
+/// Query parameter with which a Eureka client requests instances from remote regions.
 #[derive(Default, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
 #[serde(default)]
 #[cfg_attr(feature = "openapi", into_params(parameter_in = Query))]
 pub(crate) struct RegionsParams {
-    /// Must be empty: Roster knows no other regions.
+    /// Must be empty, because Roster does not support remote regions.
     #[cfg_attr(feature = "openapi", param(value_type = Option<String>, max_length = 0))]
     pub regions: String,
 }
 
-/// The version of a client's own record.
+/// Query parameter that tells the server when a Eureka client last changed its own instance record.
 #[derive(Default, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
 #[serde(default)]
 #[serde(rename_all = "camelCase")]
 #[cfg_attr(feature = "openapi", into_params(parameter_in = Query))]
 pub(crate) struct DirtyParams {
-    /// When the client last changed its record. A heartbeat with a later time than the registered
-    /// one gets 404.
+    /// The time at which the client last changed its instance record. If this is later than the
+    /// timestamp of the stored record, the heartbeat is rejected with 404.
     #[serde(deserialize_with = "roster_wire::query::not_empty")]
     #[cfg_attr(feature = "openapi", param(value_type = Number))]
     pub last_dirty_timestamp: Option<u64>,
 }
 
-/// The status that overrides the one which an instance reports for itself.
+/// The status that overrides the instance's self-reported status.
 #[derive(Default, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
 #[serde(default)]
@@ -48,19 +48,20 @@ pub(crate) struct OverrideParams {
     pub value: String,
 }
 
-/// The status of an instance after its override has ended.
+/// Query parameters of the Eureka request that removes an instance's status override.
 #[derive(Default, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
 #[serde(default)]
 #[cfg_attr(feature = "openapi", into_params(parameter_in = Query))]
 pub(crate) struct EndOverrideParams {
-    /// The status until the instance registers again [default: `UNKNOWN`, which makes it do so
-    /// after its next heartbeat].
+    /// The instance's status after the override is removed. This status applies until the instance
+    /// registers again. Defaults to `UNKNOWN`, which causes the client to re-register after its
+    /// next heartbeat.
     #[cfg_attr(feature = "openapi", param(value_type = Status, inline))]
     pub value: Option<String>,
 }
 
-/// The schema of a status.
+/// The OpenAPI schema for a Eureka instance status.
 #[cfg(feature = "openapi")]
 enum Status {}
 
@@ -76,7 +77,7 @@ impl ToSchema for Status {}
 
 #[cfg(feature = "openapi")]
 roster_api::parameters! {
-    /// The name by which Eureka's clients look for instances.
+    /// The VIP address: a service name under which Eureka clients look up instances.
     EurekaVip [
         path::<Name>("vip", "The VIP address."),
     ]

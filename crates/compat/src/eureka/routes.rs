@@ -1,8 +1,9 @@
 //! Eureka's REST interface, for clients that register, send heartbeats and list other instances.
 //!
-//! Eureka clients see only apps with upper-case names, which is how Eureka writes them. This hides
-//! apps such as `pay` that Sentinel clients registered. Sentinel clients advertise their command
-//! port, which does not serve application requests.
+//! Eureka always writes app names in upper case, so Eureka clients are shown only apps with
+//! upper-case names. This also hides apps such as `pay` that were registered by Sentinel clients.
+//! Hiding them is intended: a Sentinel client advertises its command port, which does not serve
+//! application requests.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,7 +23,7 @@ use roster_api::http::query::{LenientQuery, form_pairs};
 use roster_api::http::response::ApiResponse;
 use roster_api::reads::background;
 use roster_api::reads::lists::ListCache;
-use roster_api::reads::shared_responses::{Compression, Question};
+use roster_api::reads::shared_responses::{Compression, ListRequest};
 use roster_api::registry::{
     Consistency, Heartbeat, HeartbeatTarget, HistoryQuery, IfBusy, Renewal,
 };
@@ -65,39 +66,43 @@ use {
     },
 };
 
-/// The time span that a delta covers. A delta is Eureka's list of recently changed instances, which
-/// clients fetch every 30 s to update their copy of the registry.
+/// How far back the changes in a delta go, in milliseconds. A delta is Eureka's list of recently
+/// changed instances, which clients fetch every 30 s to update their copy of the registry.
 const DELTA_MS: u64 = 3 * 60 * 1000;
 
-/// Maximum size of a registration in bytes. Decoded, it may take a hundred times as much.
+/// Maximum size of a registration body in bytes. The limit is low because a parsed body can take
+/// 100 times as much memory as the raw bytes.
 const REGISTRATION_BYTES_MAX: usize = 128 * 1024;
 
-/// Maximum number of attempts to change an instance that other requests change at the same time.
+/// Maximum number of attempts to update an instance when concurrent updates conflict.
 const ATTEMPTS_MAX: usize = 16;
 
-/// Maximum age of a cached delta (Eureka's list of recent changes) once newer changes exist. Must
-/// be far below the clients' polling interval of 30 s: a delta that is older than a client's copy
-/// of the registry would undo changes in that copy.
+/// How long a cached delta (Eureka's list of recent changes) may still be served after the registry
+/// has changed. This must be far shorter than the clients' polling interval of 30 s. Otherwise a
+/// client could receive a delta that is older than its own copy of the registry, and applying the
+/// delta would undo newer changes.
 const DELTA_AGE: Duration = Duration::from_secs(2);
 
-/// Maximum age of a cached delta (Eureka's list of recent changes) while nothing changes. Even then
-/// the delta has to be rebuilt, to drop the changes that have become older than [`DELTA_MS`].
+/// How long a cached delta (Eureka's list of recent changes) may be served while the registry does
+/// not change. The delta must still be rebuilt from time to time, to drop changes that are older
+/// than [`DELTA_MS`].
 const QUIET_DELTA_AGE: Duration = Duration::from_secs(30);
 
 /// Maximum time to spend reading the changes for `/eureka/apps/delta` from the event history,
 /// including the wait for the newest changes to be written there.
 const HISTORY_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// Maximum memory of the changes that are read for a delta, in bytes. Beyond it, clients are better
-/// off with the full list.
+/// Maximum number of bytes to read from the event history when building a delta (Eureka's list of
+/// recent changes). Above this size, it is cheaper for clients to fetch the full registry.
 const HISTORY_BYTES_MAX: u64 = 64 << 20;
 
-/// A value for `apps__hashcode`, the checksum with which a Eureka client verifies its copy of the
-/// registry. This value never matches, so the client fetches the full list. It is sent if this
-/// node's history lacks some of the recent changes.
+/// A deliberately invalid value for `apps__hashcode`, the checksum that a Eureka client uses to
+/// verify its copy of the registry. The mismatch makes the client fetch the full registry. The
+/// value is sent when this node cannot provide a complete list of recent changes.
 const NO_HASH: &str = "INCOMPLETE";
 
-/// Eureka's clients ask every 30 s, and use a response at once.
+/// Describes how Eureka clients learn about changes. They poll every 30 s and start using the new
+/// instance list as soon as they receive it.
 const PROTOCOL: Protocol = Protocol {
     name: "eureka",
     expected_back_within: Duration::from_secs(45),
@@ -108,7 +113,7 @@ const PROTOCOL: Protocol = Protocol {
 /// The common prefix of all paths of Eureka's API.
 const PATHS: &str = "/eureka/";
 
-/// Among the API's extensions if the node serves clients of Eureka.
+/// Marker that is present in the API's extensions if the Eureka API is enabled on this node.
 #[derive(Clone)]
 pub(crate) struct SwitchedOn;
 
@@ -132,16 +137,16 @@ pub(crate) fn routes() -> Routes {
 }
 
 /// Strips the `v2/` and the trailing slash that some Eureka clients add to their paths. Returns
-/// `None` if the path is not one of Eureka's or has neither.
+/// `None` if the path is not a Eureka path, or if there is nothing to strip.
 pub(crate) fn routed_path(path: &str) -> Option<String> {
-    let given = path.strip_prefix(PATHS)?;
-    let plain = given.strip_prefix("v2/").unwrap_or(given);
+    let original = path.strip_prefix(PATHS)?;
+    let plain = original.strip_prefix("v2/").unwrap_or(original);
     let plain = plain.strip_suffix('/').unwrap_or(plain);
-    (plain != given).then(|| format!("{PATHS}{plain}"))
+    (plain != original).then(|| format!("{PATHS}{plain}"))
 }
 
-/// Eureka's clients cannot send bearer tokens. They only support basic authentication, with a name
-/// and password from their URL, so the password carries the token.
+/// Extracts the token from the password of HTTP basic authentication. Eureka clients cannot send
+/// bearer tokens; they only support a name and password in their URL.
 fn token(headers: &HeaderMap) -> Option<String> {
     let (scheme, credentials) = headers.get(AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
     let credentials = scheme.eq_ignore_ascii_case("basic").then_some(credentials.trim())?;
@@ -161,7 +166,7 @@ impl FromRequestParts<Arc<ApiState>> for Eureka {
     ) -> Result<Self, ApiError> {
         let api = Api::from_request_parts(parts, state).await?;
         if api.options.extensions.get::<SwitchedOn>().is_none() {
-            let why = "this node does not serve clients of Eureka; start it with --eureka";
+            let why = "this node does not serve Eureka clients; start it with --eureka";
             return Err(ApiError::new(Code::UnknownRoute, why));
         }
         Ok(Self(api))
@@ -189,7 +194,7 @@ impl Format {
         if accepted.any(|value| value.contains("json")) { Self::Json } else { Self::Xml }
     }
 
-    /// Answers with `value` wrapped in an XML element, or in a JSON object's field, called `name`.
+    /// Builds a response with `value` wrapped in an XML element or JSON field called `name`.
     fn element(self, name: &str, value: Value) -> ApiResponse {
         match self {
             Self::Json => ApiResponse::json(&json!({name: value})),
@@ -220,19 +225,19 @@ impl Format {
         }
     }
 
-    /// Encodes an app as one item of Eureka's list of apps. Returns no bytes for an app without
-    /// instances, which leaves the app out.
+    /// Encodes an app as one item in Eureka's list of apps. Returns an empty buffer for an app
+    /// without instances, so that the app is omitted from the list.
     fn application(self, name: &AppName, instances: impl IntoIterator<Item = Value>) -> Bytes {
-        // A `Value` takes many times the memory of its text, so only one exists at a time.
+        // A `Value` uses far more memory than its encoded form, so hold only one at a time.
         let mut instances = instances.into_iter().peekable();
         if instances.peek().is_none() {
             return Bytes::new();
         }
         match self {
             Self::Json => {
-                let texts = instances.filter_map(|instance| to_raw_value(&instance).ok());
+                let encoded = instances.filter_map(|instance| to_raw_value(&instance).ok());
                 let mut json = Vec::new();
-                push_item(&mut json, &Application { instance: texts.collect(), name });
+                push_item(&mut json, &Application { instance: encoded.collect(), name });
                 json.into()
             }
             Self::Xml => {
@@ -244,7 +249,7 @@ impl Format {
         }
     }
 
-    /// Answers with one app that [`Self::application`] has encoded.
+    /// Builds a response for a single app that was encoded by [`Self::application`].
     fn one_application(self, app: Bytes) -> ApiResponse {
         match self {
             Self::Json => ApiResponse::json_body(joined(r#"{"application":"#, vec![app], ",", "}")),
@@ -253,7 +258,7 @@ impl Format {
     }
 }
 
-/// An app in Eureka's JSON.
+/// An app in Eureka's JSON format.
 #[derive(Serialize)]
 struct Application<'a> {
     instance: Vec<Box<RawValue>>,
@@ -266,7 +271,8 @@ struct EurekaLists {
     xml: EncodedLists,
     /// For each app, the number of its instances by status.
     counts: ListCache,
-    /// For each app, the VIP addresses of its instances, secure or not, separated by commas.
+    /// For each app, a comma-separated list of its instances' VIP addresses, including the secure
+    /// VIP addresses.
     vips: ListCache,
 }
 
@@ -306,11 +312,11 @@ impl Default for EurekaLists {
 struct Delta {
     read_at: Instant,
     revision: Revision,
-    /// The time at which this node first built a delta at `revision`. Rebuilding the delta at the
-    /// same revision keeps this time.
+    /// The time at which this node first built a delta for this revision. It is not updated when
+    /// the delta is rebuilt for the same revision.
     quiet_since: Instant,
     hash: String,
-    /// The encoded apps with their changed instances.
+    /// One encoded entry per app. Each entry lists only the instances that have changed.
     apps: Vec<Bytes>,
 }
 
@@ -320,15 +326,17 @@ impl Delta {
         self.read_at.elapsed() < age
     }
 
-    /// Returns how long the state is known to have stayed at `revision`: the time since this node
-    /// first built a delta at that revision, or zero if this delta is of another revision.
+    /// Returns how long the registry is known to have stayed at `revision`. The time is measured
+    /// from when this node first built a delta (Eureka's list of recent changes) for that revision.
+    /// Returns zero if `self` was built for a different revision.
     fn quiet(&self, revision: Revision) -> Duration {
         if self.revision == revision { self.quiet_since.elapsed() } else { Duration::ZERO }
     }
 }
 
-/// Returns an instance as Eureka's clients see it; `None` if its app's name is not in upper case,
-/// if a Sentinel client registered it, or if it has no address.
+/// Returns an instance as Eureka clients see it, or `None` if it is hidden from them. An instance
+/// is hidden if its app name is not in upper case, if a Sentinel client registered it, or if it has
+/// no address.
 fn member<'a>(
     catalog: &Catalog,
     app: &'a AppName,
@@ -372,8 +380,9 @@ fn all_vips(catalog: &Catalog, name: &AppName, app: &AppEntry) -> Bytes {
     Vec::from_iter(all).join(",").into()
 }
 
-/// Returns Eureka's `apps__hashcode`, with which clients verify their copy of the registry. It
-/// lists the number of instances in each status, as in `DOWN_1_UP_5_`.
+/// Computes Eureka's `apps__hashcode`, the checksum that clients use to verify their copy of the
+/// registry. The checksum is a string with the number of instances in each status, such as
+/// `DOWN_1_UP_5_`.
 fn hash(counts: &[Bytes]) -> String {
     let mut all: BTreeMap<String, u64> = BTreeMap::new();
     for of_app in counts {
@@ -391,8 +400,8 @@ fn upper_key(key: InstanceKey) -> Result<InstanceKey, Invalid> {
     Ok(InstanceKey::new(upper(key.app)?, key.id))
 }
 
-/// A client that asks for other regions must not take the instances of this cluster for all that
-/// there are.
+/// Rejects a request for remote regions. Otherwise the client would mistake this cluster's
+/// instances for the instances of all regions.
 fn reject_regions(params: RegionsParams) -> Result<(), Invalid> {
     if !params.regions.is_empty() {
         let why =
@@ -402,8 +411,9 @@ fn reject_regions(params: RegionsParams) -> Result<(), Invalid> {
     Ok(())
 }
 
-/// Records that a client which polls `apps` gets them as of `revision`.
-fn polled(api: &Api, apps: &Apps, revision: Revision) {
+/// Records the calling client as a subscriber of `apps`, and notes that it has received their
+/// instances as of `revision`.
+fn record_poll(api: &Api, apps: &Apps, revision: Revision) {
     let (apps, readable) = match apps {
         Apps::One(app) => (Some([app.clone()].into()), Readable::default()),
         Apps::Readable(readable) => (None, readable.clone()),
@@ -411,21 +421,22 @@ fn polled(api: &Api, apps: &Apps, revision: Revision) {
     let kinds = Kind::Instance.into();
     let interest = EventFilter { apps, kinds, readable, ..EventFilter::default() };
     if let Some(subscription) = api.subscribe(PROTOCOL, &interest, None, None) {
-        subscription.responded(revision);
+        subscription.finish_at(revision);
     }
 }
 
-/// Answers with a list of `apps` that requests share, and records the client as their subscriber.
+/// Responds with the instances of `apps`, and records the client as a subscriber of these apps.
+/// Identical requests share one response.
 async fn shared_list<F: Future<Output = Result<ApiResponse, ApiError>> + Send + 'static>(
     api: Api,
     apps: Apps,
-    question: Question,
+    shared_request: ListRequest,
     version: Arc<Version>,
     response: impl FnOnce(Api, Arc<Version>) -> F + Send + 'static,
 ) -> Result<ApiResponse, ApiError> {
     let revision = version.revision();
-    let response = api.shared_response(question, version, response).await?;
-    polled(&api, &apps, revision);
+    let response = api.shared_response(shared_request, version, response).await?;
+    record_poll(&api, &apps, revision);
     Ok(response)
 }
 
@@ -433,7 +444,7 @@ fn unknown_instance(key: &InstanceKey) -> ApiError {
     Rejection::UnknownInstance { app: key.app.clone(), id: key.id.clone() }.into()
 }
 
-/// Lists the instances of all apps, in the format of Eureka.
+/// Lists the instances of all apps, in Eureka's format.
 #[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/eureka/apps",
@@ -454,20 +465,21 @@ async fn list(
     reject_regions(params)?;
     let apps = Apps::readable(&api)?;
     let version = api.read_even_without_leader(apps.subject()).await?;
-    let question = Question::long(format!("eureka {format:?} {apps:?}"), compression);
-    let followed = apps.clone();
+    let shared_request = ListRequest::long(format!("eureka {format:?} {apps:?}"), compression);
+    let subscribed_apps = apps.clone();
     let response = move |api: Api, version: Arc<Version>| async move {
         let cache = api.cache::<EurekaLists>();
         let counts = cached_lists(&cache.counts, &version.catalog, &apps).await;
         let apps = cached_lists(&cache.encoded(format).apps, &version.catalog, &apps).await;
         Ok(format.applications(version.revision(), &hash(&counts), apps))
     };
-    shared_list(api, followed, question, version, response).await
+    shared_list(api, subscribed_apps, shared_request, version, response).await
 }
 
-/// Lists the instances with this name in their `vipAddress`, in the format of Eureka.
+/// Lists the instances whose `vipAddress` contains `vip`, in Eureka's format.
 ///
-/// A caller who may not read all apps gets only instances of the app of this name.
+/// If the caller may read all apps, all apps are searched. Otherwise, only the app whose name
+/// equals `vip` is searched.
 #[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/eureka/vips/{vip}",
@@ -490,9 +502,10 @@ async fn vip(
     with_vip(api, format, compression, "vipAddress", name).await
 }
 
-/// Lists the instances with this name in their `secureVipAddress`, in the format of Eureka.
+/// Lists the instances whose `secureVipAddress` contains the given name, in Eureka's format.
 ///
-/// A caller who may not read all apps gets only instances of the app of this name.
+/// If the caller does not have read access to all apps, only the app with the given name is
+/// searched.
 #[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/eureka/svips/{vip}",
@@ -515,8 +528,9 @@ async fn secure_vip(
     with_vip(api, format, compression, "secureVipAddress", name).await
 }
 
-/// Lists the instances that have `vip` among the names in their `field`. The list may be empty,
-/// because after an error clients would keep their last list.
+/// Lists the instances that have the VIP address `vip`. `field` selects whether `vipAddress` or
+/// `secureVipAddress` is searched. If no instance matches, returns an empty list rather than an
+/// error, because on an error clients would keep using their previous response.
 async fn with_vip(
     api: Api,
     format: Format,
@@ -527,8 +541,8 @@ async fn with_vip(
     let reads_all = api.registry.authorize(Subject::Everything).is_ok();
     let apps = if reads_all { Apps::readable(&api)? } else { Apps::One(upper(vip.clone())?) };
     let version = api.read_even_without_leader(apps.subject()).await?;
-    let text = format!("eureka {format:?} {field} {vip:?} {apps:?}");
-    let followed = apps.clone();
+    let cache_key = format!("eureka {format:?} {field} {vip:?} {apps:?}");
+    let subscribed_apps = apps.clone();
     let response = move |api: Api, version: Arc<Version>| async move {
         let catalog = &version.catalog;
         let of_apps = cached_lists(&api.cache::<EurekaLists>().vips, catalog, &apps).await;
@@ -539,7 +553,7 @@ async fn with_vip(
         let mut lists = Vec::new();
         for ((name, app), _) in apps.of(catalog).zip(of_apps).filter(|(_, all)| has_vip(all)) {
             let found: Vec<_> = members(catalog, name, app)
-                .filter(|member| vips(member, field).is_some_and(|own| has_vip(own.as_bytes())))
+                .filter(|member| vips(member, field).is_some_and(|names| has_vip(names.as_bytes())))
                 .collect();
             let instances = found.iter().map(|member| described(catalog, member));
             lists.push(format.application(name, instances));
@@ -547,10 +561,11 @@ async fn with_vip(
         }
         Ok(format.applications(version.revision(), &hash(&counts), lists))
     };
-    shared_list(api, followed, Question::long(text, compression), version, response).await
+    shared_list(api, subscribed_apps, ListRequest::long(cache_key, compression), version, response)
+        .await
 }
 
-/// Lists the instances that changed in the last three minutes, in the format of Eureka.
+/// Lists the instances that changed in the last three minutes, in Eureka's format.
 #[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/eureka/apps/delta",
@@ -569,7 +584,9 @@ async fn delta(
 ) -> Result<ApiResponse, ApiError> {
     reject_regions(params)?;
     if !api.registry.readable()?.is_all() {
-        // The delta is of all apps. This answer makes the client fetch the list of its own.
+        // The delta includes changes to all apps, but this client may read only some of them. Send
+        // an invalid checksum instead, which makes the client fetch the full list of the apps that
+        // it may read.
         let revision = api.registry.newest().revision();
         return Ok(format.applications(revision, NO_HASH, Vec::new()).at(revision));
     }
@@ -586,8 +603,8 @@ async fn delta(
         }
     };
     // After an incomplete delta, the client fetches the full list.
-    let known = if hash == NO_HASH { Revision(0) } else { revision };
-    polled(&api, &Apps::Readable(Readable::default()), known);
+    let delivered = if hash == NO_HASH { Revision(0) } else { revision };
+    record_poll(&api, &Apps::Readable(Readable::default()), delivered);
     let response = format.applications(revision, &hash, apps);
     Ok(response.at(revision).read(Consistency::Stale))
 }
@@ -616,13 +633,13 @@ async fn read_delta(api: &Api, format: Format, last: Option<&Delta>) -> Result<D
 /// Maps each changed instance to its last state if it was deleted, or to `None` if it still exists.
 type Changed = BTreeMap<InstanceKey, Option<InstanceState>>;
 
-/// Returns the instances that changed in the last [`DELTA_MS`] up to `version`, or `None` if this
-/// node's history lacks some of those changes. An incomplete result must not be sent: clients
-/// verify their copy of the registry only by instance counts, so they would not notice that one
-/// instance has replaced another.
+/// Returns the instances that changed in the last [`DELTA_MS`] milliseconds. The period ends at the
+/// current time, which is estimated by adding `quiet` (the time since the last change) to the
+/// timestamp of the last log entry in `version`.
 ///
-/// `quiet` is the time since the last change. The current time is estimated as the timestamp of the
-/// last log entry plus `quiet`.
+/// Returns `None` if some of the changes are missing from this node's event history. A partial
+/// result would be unsafe. Clients verify their copy of the registry only by counting instances, so
+/// they would not notice if one instance had replaced another.
 async fn changed(
     api: &Api,
     version: &Version,
@@ -685,7 +702,7 @@ fn encode_changes(format: Format, catalog: &Catalog, changed: &Changed) -> Vec<B
     of_apps.map(|app| format.application(&app[0].0.app, app.iter().filter_map(describe))).collect()
 }
 
-/// Lists the instances of an app, in the format of Eureka.
+/// Lists an app's instances, in Eureka's format.
 #[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/eureka/apps/{app}",
@@ -705,9 +722,10 @@ async fn app(
 ) -> Result<ApiResponse, ApiError> {
     let name = upper(name)?;
     let version = api.read_even_without_leader(Subject::from(&name)).await?;
-    let text = format!("eureka {format:?} app {name:?}");
-    let question = Question::about(instance_count(&version.catalog, &name), text, compression);
-    let followed = Apps::One(name.clone());
+    let cache_key = format!("eureka {format:?} app {name:?}");
+    let shared_request =
+        ListRequest::about(instance_count(&version.catalog, &name), cache_key, compression);
+    let subscribed_apps = Apps::One(name.clone());
     let render = move |api: Api, version: Arc<Version>| async move {
         let cache = api.cache::<EurekaLists>();
         let one = Apps::One(name.clone());
@@ -716,10 +734,10 @@ async fn app(
         let app = found.into_iter().find(|app| !app.is_empty());
         Ok(format.one_application(app.ok_or(Rejection::UnknownApp(name))?))
     };
-    shared_list(api, followed, question, version, render).await
+    shared_list(api, subscribed_apps, shared_request, version, render).await
 }
 
-/// Reads an instance, in the format of Eureka.
+/// Returns an instance, in Eureka's format.
 #[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/eureka/apps/{app}/{id}",
@@ -740,7 +758,7 @@ async fn read(Eureka(api): Eureka, Key(key): Key, format: Format) -> Result<ApiR
     Ok(format.element("instance", described(&version.catalog, &live)))
 }
 
-/// Reads the instance with this id in any app, in the format of Eureka.
+/// Searches all apps for an instance with the given id, and returns it in Eureka's format.
 #[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/eureka/instances/{id}",
@@ -765,8 +783,10 @@ async fn find(Eureka(api): Eureka, Id(id): Id, format: Format) -> Result<ApiResp
     Ok(format.element("instance", described(catalog, &found)))
 }
 
-/// Proposes the command that `decide` derives from the live instance, if any. The command must have
-/// the condition that `decide` is given: if the instance changes meanwhile, `decide` runs again.
+/// Updates an instance with optimistic concurrency control. The `decide` callback receives the
+/// current state and a precondition. It returns the command to propose, which must include that
+/// precondition, or `None` if there is nothing to change. If the instance is modified concurrently,
+/// the callback is called again with the new state.
 async fn change(
     api: &Api,
     key: &InstanceKey,
@@ -790,10 +810,10 @@ async fn change(
     Err(ApiError::overloaded("other requests keep changing this instance; try again"))
 }
 
-/// Registers an instance, or updates it, for a client of Eureka.
+/// Registers or updates an instance on behalf of a Eureka client.
 ///
-/// The body is JSON, or XML if `Content-Type` says so. A record with an older `lastDirtyTimestamp`
-/// than the registered one only renews the instance.
+/// The body is JSON, or XML if `Content-Type` says so. If the body's `lastDirtyTimestamp` is older
+/// than that of the registered instance, the request only renews the instance's lease.
 #[cfg_attr(feature = "openapi", utoipa::path(
     post,
     path = "/eureka/apps/{app}",
@@ -816,17 +836,18 @@ async fn register(
     let is_xml = media_type.is_some_and(|media_type| media_type.contains("/xml"));
     content.limit_to(REGISTRATION_BYTES_MAX, "send less metadata")?;
     let body = if is_xml { read_xml(&content.bytes)? } else { content.json()? };
-    let given = Registration::read(upper(name)?, &body)?;
+    let registration = Registration::read(upper(name)?, &body)?;
     drop(body);
     let register = |catalog: &Catalog, condition| {
-        let (profile, ttl_ms) = match catalog.instance(&given.key).map(Arc::as_ref) {
-            Some(live) if given.is_older_than(live) => {
-                (live.profile.clone(), catalog.session(live.session).map(|known| known.ttl_ms()))
-            }
-            live => (given.profile(live, wall_ms())?.into(), Some(given.ttl_ms)),
+        let (profile, ttl_ms) = match catalog.instance(&registration.key).map(Arc::as_ref) {
+            Some(live) if registration.is_older_than(live) => (
+                live.profile.clone(),
+                catalog.session(live.session).map(|session| session.ttl_ms()),
+            ),
+            live => (registration.profile(live, wall_ms())?.into(), Some(registration.ttl_ms)),
         };
         Ok(Some(Command::Register(Register {
-            key: given.key.clone(),
+            key: registration.key.clone(),
             profile,
             session: None,
             ttl_ms,
@@ -835,12 +856,13 @@ async fn register(
             condition,
         })))
     };
-    let revision = change(&api, &given.key, register).await?;
+    let revision = change(&api, &registration.key, register).await?;
     // Eureka clients treat any status but 204 as a failure and register again.
     Ok(ApiResponse::no_content().at(revision))
 }
 
-/// Renews an instance for a client of Eureka, which registers again after a 404.
+/// Renews the lease of an instance on behalf of a Eureka client. The client registers again if it
+/// receives a 404.
 #[cfg_attr(feature = "openapi", utoipa::path(
     put,
     path = "/eureka/apps/{app}/{id}",
@@ -865,10 +887,10 @@ async fn heartbeat(
     let is_outdated = |version: Arc<Version>| {
         version.catalog.instance(&key).is_some_and(|live| {
             Standing::of(live).status == "UNKNOWN"
-                || sent_ms.is_some_and(|sent| dirty_ms(live).is_some_and(|known| known < sent))
+                || sent_ms.is_some_and(|sent| dirty_ms(live).is_some_and(|stored| stored < sent))
         })
     };
-    // This node may lag behind the leader, so it catches up before it asks for a registration.
+    // This node may lag behind the leader, so catch up before telling the client to register again.
     let caught_up = ReadParams { consistency: Consistency::Stale, min_revision: Some(revision) };
     if is_outdated(api.registry.newest()) && is_outdated(api.registry.read(&key, caught_up).await?)
     {
@@ -879,7 +901,7 @@ async fn heartbeat(
     Ok(ApiResponse::empty().at(revision))
 }
 
-/// Deregisters an instance for a client of Eureka.
+/// Deregisters an instance on behalf of a Eureka client.
 #[cfg_attr(feature = "openapi", utoipa::path(
     delete,
     path = "/eureka/apps/{app}/{id}",
@@ -903,9 +925,9 @@ async fn deregister(Eureka(api): Eureka, Key(key): Key) -> Result<ApiResponse, A
     Ok(ApiResponse::empty().at(revision))
 }
 
-/// Overrides the status of an instance for a client of Eureka.
+/// Overrides the status of an instance on behalf of a Eureka client.
 ///
-/// An override that an operator has set in Roster is not affected.
+/// This does not affect any drain or maintenance that an operator has set in Roster.
 #[cfg_attr(feature = "openapi", utoipa::path(
     put,
     path = "/eureka/apps/{app}/{id}/status",
@@ -924,14 +946,14 @@ async fn override_status(
 ) -> Result<ApiResponse, ApiError> {
     let sent_ms = dirty.last_dirty_timestamp;
     let status = status_value(&params.value)?;
-    // As in Eureka, confirming the present status sets no override.
+    // As in Eureka, setting the status that the instance already has creates no override.
     let after = Standing { status, overridden: Some(status) };
     set_standing(&api, key, sent_ms, |before| (before.status != status).then_some(after)).await
 }
 
-/// Ends the override of an instance's status for a client of Eureka.
+/// Removes the status override of an instance on behalf of a Eureka client.
 ///
-/// An override that an operator has set in Roster is not affected.
+/// This does not affect any drain or maintenance that an operator has set in Roster.
 #[cfg_attr(feature = "openapi", utoipa::path(
     delete,
     path = "/eureka/apps/{app}/{id}/status",
@@ -959,7 +981,8 @@ fn status_value(value: &str) -> Result<&'static str, Invalid> {
     status_named(value).ok_or_else(unknown)
 }
 
-/// Changes an instance's standing to what `after` makes of it, unless that is `None`.
+/// Updates an instance's Eureka status. The `after` callback receives the current status and
+/// returns the new status, or `None` to leave it unchanged.
 async fn set_standing(
     api: &Api,
     key: InstanceKey,
@@ -984,9 +1007,9 @@ async fn set_standing(
     Ok(ApiResponse::empty().at(change(api, &key, patch).await?))
 }
 
-/// Sets entries of an instance's metadata for a client of Eureka.
+/// Sets metadata entries of an instance on behalf of a Eureka client.
 ///
-/// Each query parameter is an entry.
+/// Each query parameter sets one metadata entry.
 #[cfg_attr(feature = "openapi", utoipa::path(
     put,
     path = "/eureka/apps/{app}/{id}/metadata",
@@ -1006,7 +1029,7 @@ async fn put_metadata(
     let mut metadata = MetadataPatch::default();
     for (name, value) in form_pairs(uri.query().unwrap_or_default().as_bytes()) {
         if !is_plain_key(&name) {
-            let why = format!("cannot have the key {name:.64}, which is reserved");
+            let why = format!("cannot contain the key {name:.64}, which is reserved");
             return Err(Invalid::new("metadata", why).into());
         }
         metadata.entries.entry(name.into()).or_insert_with(|| Some(value.into()));
@@ -1033,7 +1056,7 @@ mod tests {
     /// cluster. Otherwise, after all services had started together, every delta would remain as
     /// large as the full list.
     #[test]
-    fn old_changes_leave_a_delta_also_while_nothing_changes() {
+    fn old_changes_expire_from_a_delta_even_while_nothing_changes() {
         let revision = Revision(7);
         let minutes = Duration::from_secs(4 * 60);
         let read_at = Instant::now() - minutes;

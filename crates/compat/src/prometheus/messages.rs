@@ -9,8 +9,8 @@ use serde::{Serialize, Serializer};
 
 use crate::discovery::{Endpoint, Member};
 
-/// An instance as a target for Prometheus. Prometheus rejects the whole list if an item has any
-/// field besides these two.
+/// An instance, represented as a Prometheus target group. Do not add fields: Prometheus rejects the
+/// whole response if a group has any field other than `targets` and `labels`.
 #[derive(Serialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[cfg_attr(feature = "openapi", schema(examples(json!({
@@ -50,7 +50,8 @@ impl Serialize for Labels<'_> {
             labels.serialize_entry(name, value)?;
         }
         if !profile.tags().is_empty() {
-            // With a comma at each end, as for Consul, a rule finds a tag at any place.
+            // As for Consul, add a comma at each end, so that a relabelling rule can match a tag in
+            // any position.
             let tags = format_args!(",{},", profile.tags().join(","));
             labels.serialize_entry("__meta_roster_tags", &tags)?;
         }
@@ -66,13 +67,13 @@ impl Serialize for Labels<'_> {
     }
 }
 
-/// Replaces all characters that Prometheus 2 does not accept in the name of a label. A single such
-/// character would make Prometheus reject the whole list.
+/// Replaces the characters that Prometheus 2 does not allow in label names. A single invalid
+/// character would make Prometheus reject the whole target list.
 fn label_part(key: &str) -> Cow<'_, str> {
-    let is_known = |c: char| c.is_ascii_alphanumeric() || c == '_';
-    if key.chars().all(is_known) {
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || c == '_';
+    if key.chars().all(is_allowed) {
         key.into()
     } else {
-        key.chars().map(|c| if is_known(c) { c } else { '_' }).collect()
+        key.chars().map(|c| if is_allowed(c) { c } else { '_' }).collect()
     }
 }

@@ -9,7 +9,7 @@ use roster_api::http::response::{ApiResponse, HandlerResult};
 use roster_api::reads::background::{TimedOut, YieldTimer};
 use roster_api::reads::filter::Wanted;
 use roster_api::reads::lists::ListCache;
-use roster_api::reads::shared_responses::{Compression, Question};
+use roster_api::reads::shared_responses::{Compression, ListRequest};
 use roster_api::route::{Routes, routes};
 use roster_api::state::Api;
 use roster_registry::catalog::{App, Catalog};
@@ -32,23 +32,24 @@ pub(crate) fn routes() -> Routes {
     }
 }
 
-/// Selects the targets.
+/// Query parameters that select which instances are returned as Prometheus targets.
 #[derive(Default, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
 #[serde(default)]
 #[cfg_attr(feature = "openapi", into_params(parameter_in = Query))]
 struct TargetsParams {
-    /// Only instances of this app [default: all apps].
+    /// Returns only instances of this app. By default, instances of all apps are returned.
     #[cfg_attr(feature = "openapi", param(value_type = Name))]
     app: Option<AppName>,
-    /// Only instances that match this label selector, as in lists.
+    /// Returns only instances that match this label selector. The syntax is the same as for listing
+    /// instances.
     filter: Option<String>,
 }
 
 /// Lists the instances of an app, or of all apps, as targets for Prometheus (`http_sd_configs`).
 ///
-/// The list is complete, without pages. An app that does not exist has no targets. Without a
-/// leader, the response comes from this node's memory.
+/// The list is not paginated. An app that does not exist has no targets. If there is no leader, the
+/// response is served from this node's local state.
 #[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/v1/prometheus/targets",
@@ -68,24 +69,24 @@ async fn targets(
     let wanted = Wanted::new(filter.as_deref(), None)?;
     let apps = app.map_or_else(|| Apps::readable(&api), |app| Ok(Apps::One(app)))?;
     let version = api.read_even_without_leader(apps.subject()).await?;
-    let text = format!("prometheus {apps:?} {filter:?}");
-    let question = match &apps {
+    let cache_key = format!("prometheus {apps:?} {filter:?}");
+    let shared_request = match &apps {
         Apps::One(app) if wanted.is_all() => {
-            Question::about(instance_count(&version.catalog, app), text, compression)
+            ListRequest::about(instance_count(&version.catalog, app), cache_key, compression)
         }
-        Apps::One(_) | Apps::Readable(_) => Question::long(text, compression),
+        Apps::One(_) | Apps::Readable(_) => ListRequest::long(cache_key, compression),
     };
     let response = move |api: Api, version: Arc<Version>| async move {
         let lists = if wanted.is_all() {
             cached_lists(&api.cache::<Targets>().0, &version.catalog, &apps).await
         } else {
             let too_long =
-                |_| ApiError::overloaded("the filter takes too long; ask for one app: ?app=");
+                |_| ApiError::overloaded("the filter takes too long; limit the request with ?app=");
             vec![matching(&version, &apps, &wanted).await.map_err(too_long)?]
         };
         Ok(ApiResponse::json_body(array(lists)))
     };
-    api.shared_response(question, version, response).await
+    api.shared_response(shared_request, version, response).await
 }
 
 /// A cache of each app's instances, encoded as Prometheus targets.

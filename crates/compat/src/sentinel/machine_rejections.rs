@@ -1,14 +1,15 @@
-//! Counts and logs rejected heartbeats from Sentinel's transports, the client libraries that report
-//! machines to Sentinel's dashboard. A rejection has HTTP status 200, which a transport treats as
-//! success. So only this node's log and metrics show why a machine is missing.
+//! Counts and logs rejected heartbeats from Sentinel clients. For compatibility, a rejection is
+//! sent with HTTP status 200, which the client treats as success. This node's log and metrics are
+//! therefore the only places that show why a client is not registered.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use roster_api::log_limiter::{LogLimiter, LogLimits};
+use roster_util::log_limiter::{LogLimiter, LogLimits};
 use smol_str::SmolStr;
 
-/// A rejected heartbeat is logged once an hour for the same Sentinel client and reason.
+/// Rate limit for logging rejected heartbeats: one line per hour for each combination of Sentinel
+/// client and reason.
 const LOG_LIMITS: LogLimits =
     LogLimits { lines_max: 1, period: Duration::from_secs(60 * 60), keys_max: 1_000 };
 
@@ -16,14 +17,14 @@ const LOG_LIMITS: LogLimits =
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum MachineRejection {
     InvalidApp,
-    /// The Sentinel client sent a host name, or some other text that is not an IP address.
+    /// The Sentinel client sent a host name, or some other string that is not an IP address.
     InvalidIp,
     InvalidPort,
-    /// The Sentinel client sent port -1, because it has not yet opened the port on which it takes
-    /// commands from dashboards.
+    /// The Sentinel client sent port -1, which means that it has not opened its command port yet.
+    /// The command port is where it receives commands from the dashboard.
     PortNotSet,
     TooLong,
-    /// A value that should be a number is not one.
+    /// A numeric parameter could not be parsed as a number.
     NotANumber,
 }
 
@@ -37,7 +38,7 @@ const ALL: [MachineRejection; 6] = [
 ];
 
 impl MachineRejection {
-    /// The value of the label `reason` in metrics.
+    /// Returns the value to use for the `reason` label in metrics.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::InvalidApp => "invalid-app",
@@ -49,13 +50,16 @@ impl MachineRejection {
         }
     }
 
-    /// Returns advice for the log on how to fix the Sentinel client's configuration.
+    /// Returns a hint on how to fix the Sentinel client's configuration. The hint is included in
+    /// the log message.
     fn remedy(self) -> &'static str {
         match self {
-            Self::InvalidApp => "set csp.sentinel.app.name to 1 to 256 printable characters",
+            Self::InvalidApp => {
+                "set csp.sentinel.app.name to a name of 1 to 256 printable characters"
+            }
             Self::InvalidIp => "set csp.sentinel.heartbeat.client.ip to its IP address",
             Self::InvalidPort | Self::NotANumber => {
-                "check csp.sentinel.api.port, and which program sends this"
+                "check csp.sentinel.api.port and find out which application is sending these heartbeats"
             }
             Self::PortNotSet => "its command port is not open yet; check csp.sentinel.api.port",
             Self::TooLong => "shorten its host name or version",
@@ -63,8 +67,8 @@ impl MachineRejection {
     }
 }
 
-/// Counts rejected heartbeats of Sentinel clients by reason. Logs each reason at most once per
-/// client and hour.
+/// Counts rejected heartbeats from Sentinel clients by reason. For each client, each reason is
+/// logged at most once per hour.
 pub(crate) struct MachineRejections {
     counts: [AtomicU64; ALL.len()],
     log: LogLimiter<(MachineRejection, SmolStr)>,

@@ -1,4 +1,4 @@
-//! Answers in the format of Sentinel's dashboard.
+//! Responses in the format of Sentinel's dashboard.
 
 use std::fmt::Display;
 
@@ -21,13 +21,13 @@ pub(crate) fn is_machine(instance: &Instance) -> bool {
     instance.profile.metadata().get(APP_TYPE).is_some()
 }
 
-/// The metadata keys that store the process id and start time of a Sentinel client. If the client's
-/// next heartbeat has another value for either, the process was restarted.
+/// The metadata keys that store the process id and start time of a Sentinel client. If a heartbeat
+/// reports a different process id or start time, the process has restarted.
 pub(crate) const PROCESS_KEYS: [&str; 2] = ["pid", "start_time"];
 
-/// Describes the process that a machine's record belongs to, using every field by which Sentinel's
-/// heartbeats identify their sender. Comparing this text with the one for a new heartbeat shows
-/// whether the sender has changed.
+/// Returns a string that identifies the process of a registered Sentinel client. The [`process`]
+/// function builds the same kind of string for an incoming heartbeat. If the strings differ, the
+/// heartbeat comes from a different process.
 pub(crate) fn machine_process(profile: &PackedProfile) -> SmolStr {
     let metadata = profile.metadata();
     let app_type = metadata.get(APP_TYPE).unwrap_or("0");
@@ -35,7 +35,8 @@ pub(crate) fn machine_process(profile: &PackedProfile) -> SmolStr {
     process(profile.hostname(), profile.version(), app_type, of_process)
 }
 
-/// Returns a text that identifies a heartbeat's sender. `of_process` is its pid and start time.
+/// Returns a string that identifies the process that sent a heartbeat. `of_process` holds the
+/// process id and start time.
 pub(crate) fn process(
     hostname: &str,
     version: &str,
@@ -53,8 +54,8 @@ pub(crate) fn process(
     )
 }
 
-/// The outer object of all JSON answers of Sentinel's dashboard. Fields without a value are written
-/// as null, not left out.
+/// The wrapper object that Sentinel's dashboard uses for all JSON responses. Fields without a value
+/// are written as null, not omitted.
 #[derive(Serialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub(crate) struct Envelope<T> {
@@ -94,7 +95,7 @@ impl<'a> BadRequest<'a> {
     }
 }
 
-/// An app in `briefinfos.json`.
+/// An app as listed in the response of Sentinel's `briefinfos.json` endpoint.
 #[derive(Serialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "camelCase")]
@@ -148,8 +149,9 @@ pub(crate) struct MachineInfo<'a> {
 }
 
 impl<'a> MachineInfo<'a> {
-    /// Creates the view. `heard` is the leader's record of the instance's last heartbeat, or `None`
-    /// if the instance has left in the meantime.
+    /// Creates the entry for an instance. `heard` describes the instance's last heartbeat as
+    /// recorded by the leader. It is `None` if the instance was removed before the leader was
+    /// asked.
     pub fn new(
         app: &'a str,
         instance: &'a Instance,
@@ -178,8 +180,9 @@ impl<'a> MachineInfo<'a> {
 
     /// Sets `app_type` and `dead`, which only the response to `briefinfos.json` includes.
     pub fn brief(mut self, instance: &Instance, kind: i32, settings: &SentinelSettings) -> Self {
-        let own = instance.profile.metadata().get(APP_TYPE).and_then(|text| text.parse().ok());
-        self.app_type = Some(own.unwrap_or(kind));
+        let reported =
+            instance.profile.metadata().get(APP_TYPE).and_then(|value| value.parse().ok());
+        self.app_type = Some(reported.unwrap_or(kind));
         self.dead = Some(settings.machine_dead(self.ago_ms));
         self
     }

@@ -1,4 +1,5 @@
-//! The machine registry of Sentinel's dashboard.
+//! Implements the Sentinel dashboard's API for registering and listing clients, which Sentinel
+//! calls machines.
 
 mod forms;
 pub(crate) mod machine_rejections;

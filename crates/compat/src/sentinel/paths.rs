@@ -5,13 +5,15 @@ use http::HeaderValue;
 use http::header::AUTHORIZATION;
 use roster_wire::token::PREFIX;
 
-/// The path of Sentinel's heartbeats.
+/// The default path to which Sentinel clients send heartbeats.
 const MACHINE: &str = "/registry/machine";
 
-/// Returns the path that has a route, if the request is a heartbeat with another one. Users set that
-/// with `csp.sentinel.heartbeat.api.path`. It has a prefix if the client was configured for a
-/// dashboard under a servlet context path. It may end with a token, since Sentinel's clients cannot
-/// be configured to send headers; this moves the token to the `Authorization` header.
+/// Returns the standard heartbeat path if the request is a Sentinel heartbeat sent to a custom
+/// path. Users configure such a path with `csp.sentinel.heartbeat.api.path`.
+///
+/// A custom path may have a prefix, if the client was set up for a dashboard under a servlet
+/// context path. It may also end with an access token, because Sentinel clients cannot be
+/// configured to send headers. This function moves such a token to the `Authorization` header.
 pub(crate) fn routed_path(request: &mut Request) -> Option<String> {
     let path = request.uri().path();
     let (path, token) = match path.rsplit_once('/') {

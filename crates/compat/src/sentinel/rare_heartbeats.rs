@@ -12,40 +12,46 @@ use roster_registry::limits::HEARTBEATS_PER_TTL;
 use roster_registry::names::InstanceKey;
 use tokio::time::Instant;
 
-/// Upper limit of the longer TTL given to a Sentinel machine (a client process) whose heartbeats
-/// are too far apart for the normal TTL.
+/// Maximum TTL that a Sentinel client can be given automatically. A client's TTL is extended if its
+/// heartbeats are too far apart for the normal TTL.
 const TTL_MAX: Duration = Duration::from_secs(10 * 60);
 
-/// Age at which a Sentinel machine's entry may be dropped from a full [`RareHeartbeats`] table.
+/// Minimum time for which [`RareHeartbeats`] remembers a Sentinel client's last registration. Older
+/// entries may be dropped when the table is full.
 const REMEMBERED: Duration = Duration::from_secs(60 * 60);
 
-/// Maximum number of machines whose last registration is tracked. At the limit, new machines are
-/// ignored until older entries expire after [`REMEMBERED`].
+/// Maximum number of Sentinel clients whose last registration is tracked. When the table is full,
+/// new clients are not tracked until existing entries become older than [`REMEMBERED`].
 const MACHINES_MAX: usize = 10_000;
 
-/// The last registration of each machine. This table need not be replicated: a Sentinel client
-/// always sends its heartbeats to the same node, so that node sees all of its registrations.
+/// Tracks when each Sentinel client last registered, to detect clients whose heartbeats are too far
+/// apart. The table is local to this node. A Sentinel client always sends its heartbeats to the
+/// same node, so that node sees all of the client's registrations.
 #[derive(Default)]
 pub(crate) struct RareHeartbeats(Mutex<HashMap<InstanceKey, LastRegistration>>);
 
 struct LastRegistration {
     at: Instant,
-    /// Time between the Sentinel machine's last two registrations; `None` after its first.
+    /// Time between the Sentinel client's last two registrations, or `None` if it has registered
+    /// only once.
     interval: Option<Duration>,
 }
 
-/// The heartbeat interval of a machine that keeps being evicted and registered again.
+/// A heartbeat interval that is too long for the TTL. A Sentinel client with such an interval is
+/// evicted between heartbeats, and each heartbeat registers the client again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct RareInterval {
     pub interval: Duration,
-    /// The TTL that is long enough for this interval; `None` if the interval is longer than
-    /// [`TTL_MAX`].
+    /// A TTL that is long enough to keep the client registered between heartbeats, or `None` if the
+    /// heartbeat interval exceeds [`TTL_MAX`].
     pub ttl: Option<Duration>,
 }
 
 impl RareHeartbeats {
-    /// Records that a heartbeat registered a machine that was not in the registry. Returns the
-    /// interval between the machine's registrations if the interval is regular, that is, if the
+    /// Records that a Sentinel client was added to the registry when its heartbeat arrived.
+    ///
+    /// A client whose heartbeats are too far apart expires and is added again each time. If this
+    /// happens at a regular interval, returns that interval. The interval counts as regular if the
     /// last two intervals differ by less than 10 %.
     pub fn registered(&self, key: &InstanceKey, now: Instant) -> Option<RareInterval> {
         let mut machines = self.0.lock();

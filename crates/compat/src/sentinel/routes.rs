@@ -1,16 +1,18 @@
-//! The part of the Sentinel dashboard's HTTP API that its web pages and Sentinel's transports use.
-//! A transport is the client inside a service that sends heartbeats to the dashboard. Sentinel
-//! calls an instance a machine.
+//! The part of the Sentinel dashboard's HTTP API that is used by the dashboard's web pages and by
+//! Sentinel clients. A Sentinel client (a "transport") runs inside a service and sends heartbeats
+//! to the dashboard. Sentinel's term for an instance is "machine".
 //!
-//! A transport sends its heartbeats to a single server and does not follow redirects, so every node
-//! accepts them. Like the dashboard, Roster reports a rejection with status 200 and an error code in
-//! the body. A heartbeat only causes a Raft log entry if the machine is new or has changed. If
-//! several machines report the same address, as behind a NAT, the record keeps describing one of
-//! them. Otherwise they would overwrite it with every heartbeat.
+//! A Sentinel client sends its heartbeats to a single server and does not follow redirects, so
+//! every node accepts heartbeats. Like the dashboard, Roster reports a rejection with status 200
+//! and an error code in the body. A heartbeat only causes a Raft log entry if the machine is new or
+//! has changed.
 //!
-//! A new process can get the address of an earlier one. A restarted process gets a new incarnation
-//! if its heartbeats have the process id or start time. If the new process belongs to another app,
-//! the machine that was registered at this address is removed.
+//! Several machines may report the same address, for example behind a NAT. Roster then keeps the
+//! details of only one of them, so that their heartbeats do not constantly overwrite the record.
+//!
+//! A new process may reuse the address of an earlier one. A restarted process gets a new
+//! incarnation (registration number) if its heartbeats include the process id or start time. If the
+//! new process belongs to another app, the machine that was registered at this address is removed.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -62,7 +64,7 @@ use {
     },
 };
 
-/// Length limits of Sentinel's dashboard, in UTF-16 code units.
+/// The length limits that Sentinel's dashboard applies to heartbeat fields, in UTF-16 code units.
 const APP_UNITS_MAX: usize = 256;
 const IP_UNITS_MAX: usize = 128;
 const HOSTNAME_UNITS_MAX: usize = 256;
@@ -70,7 +72,7 @@ const HOSTNAME_UNITS_MAX: usize = 256;
 /// Maximum time that a heartbeat request spends searching the event history in [`was_displaced`].
 const HISTORY_TIME_MAX: Duration = Duration::from_millis(500);
 
-/// The settings and counters, as handlers find them.
+/// The Sentinel settings and counters, which handlers read from the API's extensions.
 #[derive(Clone)]
 pub(crate) struct Context {
     pub settings: SentinelSettings,
@@ -84,8 +86,8 @@ impl Context {
 }
 
 pub(crate) fn routes() -> Routes {
-    // Accept every method on the first two paths, as Sentinel's dashboard does. The OpenAPI
-    // document only describes the methods that clients use.
+    // Like Sentinel's dashboard, accept any HTTP method on the first two paths. The OpenAPI
+    // document describes only the methods that clients use.
     routes! {
         ANY "/registry/machine" => heartbeat [is_priority, writes_on_get, is_frequent, takes_any_host];
         ANY "/app/{app}/machine/remove.json" => remove [writes_on_get];
@@ -96,14 +98,14 @@ pub(crate) fn routes() -> Routes {
     }
 }
 
-/// The failure of a request to the Sentinel API. The variant selects the format of the response:
-/// that of Sentinel's dashboard (`SentinelResponse`), of its web framework (`NotANumber`), or of
-/// Roster (`Error`).
+/// An error from a Sentinel API handler. The variant determines the response format.
+/// `SentinelResponse` uses the error format of Sentinel's dashboard, `NotANumber` uses that of the
+/// dashboard's web framework, and `Error` uses Roster's own format.
 enum Declined {
-    /// HTTP 200 with a `code` of -1 and this `msg`.
+    /// An error that is sent with HTTP status 200. In the body, `code` is -1 and `msg` is the given
+    /// string.
     SentinelResponse(MachineRejection, String),
-    /// HTTP 400, for a value that should be a number but is not, or for a missing required
-    /// parameter.
+    /// HTTP 400: a numeric parameter could not be parsed, or a required parameter is missing.
     NotANumber,
     Error(ApiError),
 }
@@ -133,11 +135,11 @@ fn success() -> ApiResponse {
     ApiResponse::json(&Envelope::<()>::success(None))
 }
 
-/// Parses a field that is a number. An empty one counts as missing.
+/// Parses a numeric field. An empty string is treated as missing.
 fn number<T: std::str::FromStr>(field: Option<&str>) -> Result<Option<T>, Declined> {
     match field.map(str::trim) {
         None | Some("") => Ok(None),
-        Some(text) => text.parse().map(Some).map_err(|_| Declined::NotANumber),
+        Some(value) => value.parse().map(Some).map_err(|_| Declined::NotANumber),
     }
 }
 
@@ -157,7 +159,7 @@ struct MachineHeartbeat {
 
 /// Validates a heartbeat as Sentinel's dashboard does, in the same order and with the same
 /// messages.
-fn checked(fields: &MachineForm, Origin(origin): &Origin) -> Result<MachineHeartbeat, Declined> {
+fn validate(fields: &MachineForm, Origin(origin): &Origin) -> Result<MachineHeartbeat, Declined> {
     let app_type: i32 = number(fields.app_type.as_deref())?.unwrap_or(0);
     let heartbeat_version: Option<i64> = number(fields.version.as_deref())?;
     let start_time: Option<u64> = number(fields.start_time.as_deref())?;
@@ -216,8 +218,8 @@ fn rejected(why: MachineRejection, msg: impl Into<String>) -> Declined {
     Declined::SentinelResponse(why, msg.into())
 }
 
-fn units(text: &str) -> usize {
-    text.encode_utf16().count()
+fn units(value: &str) -> usize {
+    value.encode_utf16().count()
 }
 
 /// Handles the heartbeat of a Sentinel client: registers its machine (Sentinel's term for an
@@ -238,7 +240,7 @@ fn units(text: &str) -> usize {
             description = "`code` 0 on success; otherwise the reason is in `msg`.",
             body = SentinelResponse,
         ),
-        (status = 400, description = "A value that should be a number is not one.", body = BadRequest),
+        (status = 400, description = "A numeric parameter could not be parsed as a number.", body = BadRequest),
         Rejected::<{
             UNAUTHENTICATED | FORBIDDEN | NO_LEADER | NOT_READY | OVERLOADED | READ_ONLY | TIMEOUT | TOO_LARGE | UNKNOWN_SESSION | STALE_INCARNATION
         }>,
@@ -246,7 +248,7 @@ fn units(text: &str) -> usize {
 ))]
 async fn heartbeat(api: Api, uri: Uri, origin: Origin, content: Content) -> Response {
     let fields = read_form(&uri, &content);
-    let result = take_heartbeat(&api, &fields, &origin).await;
+    let result = handle_heartbeat(&api, &fields, &origin).await;
     let why = match &result {
         Err(Declined::SentinelResponse(why, msg)) => Some((*why, msg.as_str())),
         Err(Declined::NotANumber) => Some((MachineRejection::NotANumber, "not a number")),
@@ -259,9 +261,9 @@ async fn heartbeat(api: Api, uri: Uri, origin: Origin, content: Content) -> Resp
     respond(&uri, result)
 }
 
-/// Describes the sender of a rejected heartbeat for the log, with the values that it sent.
+/// Formats the sender of a rejected heartbeat for the log, using the values from the heartbeat.
 fn sender_of(fields: &MachineForm, Origin(origin): &Origin) -> SmolStr {
-    /// Maximum number of characters that are shown of each value.
+    /// Maximum number of characters to log for each value.
     const SHOWN: usize = 64;
     let [app, ip, port] = [&fields.app, &fields.ip, &fields.port].map(|field| {
         let value = field.as_deref().unwrap_or_default();
@@ -270,16 +272,16 @@ fn sender_of(fields: &MachineForm, Origin(origin): &Origin) -> SmolStr {
     format_smolstr!("app {app:?} at {ip:?} port {port:?}, sent from {origin}")
 }
 
-async fn take_heartbeat(
+async fn handle_heartbeat(
     api: &Api,
     fields: &MachineForm,
     origin: &Origin,
 ) -> Result<ApiResponse, Declined> {
-    let mut machine = checked(fields, origin)?;
+    let mut machine = validate(fields, origin)?;
     // A stale read is good enough to detect whether the heartbeat's fields differ from the
     // registered instance.
-    let known = api.registry.read(&machine.key, STALE_READ).await;
-    let live = known.as_ref().ok().and_then(|version| version.catalog.instance(&machine.key));
+    let state = api.registry.read(&machine.key, STALE_READ).await;
+    let live = state.as_ref().ok().and_then(|version| version.catalog.instance(&machine.key));
     let has_restarted = live.is_some_and(|live| !machine.continues(live));
     let Renewal { revision: responded_at, result } =
         send(api, &machine, live.map(Arc::as_ref)).await?;
@@ -289,7 +291,7 @@ async fn take_heartbeat(
         Ok(renewed) if renewed.is_shared => responded_at,
         // The leader renewed the session. Update the instance if the heartbeat's fields differ from
         // it. A new node that has no state yet cannot compare them, and just reports success.
-        Ok(_) => match (&known, live) {
+        Ok(_) => match (&state, live) {
             (Ok(version), Some(live)) if has_restarted => {
                 sometimes!("a machine of Sentinel restarted");
                 begin(api, &machine, machine.restart(version, live)).await?
@@ -304,8 +306,9 @@ async fn take_heartbeat(
         },
         Err(HeartbeatError::UnknownApp(_) | HeartbeatError::UnknownInstance) => {
             let mut register = machine.registration(api);
-            // A machine from a backup keeps its weight and metadata, which heartbeats do not carry.
-            if let (Ok(version), Some(live)) = (&known, live)
+            // If the machine was restored from a backup, keep its weight and metadata, because
+            // heartbeats do not include them.
+            if let (Ok(version), Some(live)) = (&state, live)
                 && version.catalog.is_restored(live)
             {
                 register.profile = machine.profile(Some(live.profile.unpacked())).into();
@@ -317,7 +320,8 @@ async fn take_heartbeat(
     Ok(success().at(revision))
 }
 
-/// Sends the heartbeat to the leader. `live` is the registered instance, as this node knows it.
+/// Forwards a Sentinel client's heartbeat to the leader. `live` is the client's current
+/// registration as known to this node, or `None` if the client is not registered.
 async fn send(
     api: &Api,
     machine: &MachineHeartbeat,
@@ -336,8 +340,9 @@ async fn send(
     api.registry.heartbeat(heartbeat).await
 }
 
-/// Proposes the registration of a new incarnation of a machine, and returns its revision. The same
-/// command removes machines of other apps at this address.
+/// Registers a Sentinel client, and returns the revision of that change. This starts a new
+/// registration (incarnation) of the instance. If clients of other apps are registered at the same
+/// address, they are removed in the same write.
 async fn begin(
     api: &Api,
     machine: &MachineHeartbeat,
@@ -351,9 +356,11 @@ async fn begin(
     Ok(revision)
 }
 
-/// Proposes a registration, alone or as the last item of a batch. If the record was changed
-/// concurrently, the registration has no effect but counts as a success, because the next heartbeat
-/// repeats the update if it is still needed.
+/// Proposes the command `register` to Raft. Any commands in `items` are proposed in the same batch,
+/// before `register`.
+///
+/// If the instance was modified concurrently, the registration has no effect. The function returns
+/// success anyway, because the next heartbeat retries the registration if necessary.
 async fn propose(
     api: &Api,
     mut items: Vec<BatchItem>,
@@ -374,12 +381,14 @@ async fn propose(
     }
 }
 
-/// Returns batch items that remove other apps' machines (Sentinel instances) at the address of the
-/// new `machine`, which has presumably replaced them. Returns no items if `machine` was itself
-/// recently removed in this way. Both machines are then alive, as can happen behind a NAT, and
-/// would otherwise keep removing each other.
+/// Returns batch items that remove the Sentinel clients of other apps that are registered at the
+/// same address as `machine`. The new client has presumably replaced them.
+///
+/// Returns no items if `machine` was itself recently removed for this reason. In that case both
+/// clients are alive and share an address, as can happen behind a NAT, and they would otherwise
+/// keep removing each other.
 async fn displaced_by(api: &Api, machine: &MachineHeartbeat) -> Vec<BatchItem> {
-    api.registry.budget.take_turn().await;
+    api.registry.budget.yield_to_others().await;
     let version = api.registry.newest();
     let others = version.catalog.apps_after(None).filter(|(name, _)| **name != machine.key.app);
     let others = others.filter_map(|(name, app)| {
@@ -397,8 +406,9 @@ async fn displaced_by(api: &Api, machine: &MachineHeartbeat) -> Vec<BatchItem> {
     others
 }
 
-/// Returns whether the machine `key` was removed within the last TTL because a machine of another
-/// app took its address. Returns false if this node's event history cannot answer that.
+/// Returns whether the Sentinel client with this key was recently removed because a client of
+/// another app registered at its address. Only removals within the last TTL count. Returns false if
+/// this node's event history does not provide the answer.
 async fn was_displaced(api: &Api, version: &Version, key: &InstanceKey) -> bool {
     let now_ms = version.catalog.clock().wall_ms;
     let since_ms = now_ms.saturating_sub(Context::of(api).settings.ttl_ms());
@@ -430,22 +440,27 @@ impl MachineHeartbeat {
         machine_process(&live.profile) == self.process()
     }
 
-    /// Returns whether the heartbeat comes from the same process as the registered instance `live`.
-    /// Compares process id and start time, where both sides have them. If the process is the same,
-    /// also copies the values that the heartbeat lacks from `live`.
+    /// Returns whether this heartbeat comes from the same process as the registered instance
+    /// `live`.
+    ///
+    /// Compares the process id and the start time. A value that is missing on either side is not
+    /// compared. If the process is the same, this method also fills in the heartbeat's missing
+    /// values from the instance.
     fn continues(&mut self, live: &Instance) -> bool {
         let recorded = PROCESS_KEYS.map(|key| live.profile.metadata().get(key));
         let mut pairs = self.of_process.iter().zip(recorded);
-        if pairs.any(|(own, known)| own.is_some() && known.is_some() && own.as_deref() != known) {
+        if pairs
+            .any(|(sent, stored)| sent.is_some() && stored.is_some() && sent.as_deref() != stored)
+        {
             return false;
         }
-        for (own, known) in self.of_process.iter_mut().zip(recorded) {
-            *own = own.take().or_else(|| known.map(SmolStr::from));
+        for (sent, stored) in self.of_process.iter_mut().zip(recorded) {
+            *sent = sent.take().or_else(|| stored.map(SmolStr::from));
         }
         true
     }
 
-    /// Returns the registration of a new machine, or of one that was evicted.
+    /// Builds the command that registers a Sentinel client that is new or was evicted.
     fn registration(&self, api: &Api) -> Register {
         let ttl_ms = Context::of(api).settings.ttl_ms();
         let longer_ms = self.longer_ttl_ms(api, ttl_ms);
@@ -463,9 +478,9 @@ impl MachineHeartbeat {
         }
     }
 
-    /// Returns a TTL longer than `ttl_ms` for a machine whose heartbeats are at least `ttl_ms`
-    /// apart, so that it is not evicted between them. Returns `None` for other machines, or if the
-    /// app's policy forbids the longer TTL.
+    /// Returns an extended TTL for a Sentinel client whose heartbeats are at least `ttl_ms` apart,
+    /// so that the client is not evicted between heartbeats. Returns `None` if the normal TTL is
+    /// long enough, or if the app's policy does not allow the extended TTL.
     fn longer_ttl_ms(&self, api: &Api, ttl_ms: u64) -> Option<u64> {
         let rare = api.cache::<RareHeartbeats>().registered(&self.key, Instant::now());
         let rare = rare.filter(|rare| rare.interval >= Duration::from_millis(ttl_ms))?;
@@ -483,7 +498,7 @@ impl MachineHeartbeat {
         longer_ms
     }
 
-    /// Returns whether the policy of the machine's app allows this TTL.
+    /// Returns whether the app's policy allows this TTL for the Sentinel client.
     fn may_have_ttl(&self, version: &Version, ttl_ms: u64) -> bool {
         let policy = version.catalog.app(&self.key.app).map(|app| &app.record.policy);
         policy.is_none_or(|policy| {
@@ -492,8 +507,9 @@ impl MachineHeartbeat {
         })
     }
 
-    /// Returns the command that updates a live machine. The machine keeps its TTL, which may differ
-    /// from `--sentinel-ttl`, for example if it was registered through Roster's own API.
+    /// Builds the command that updates a registered Sentinel client. The client keeps its current
+    /// TTL. That TTL may differ from `--sentinel-ttl`, for example if the client was registered
+    /// through Roster's own API.
     fn update(&self, live: &Instance) -> Register {
         Register {
             key: self.key.clone(),
@@ -506,9 +522,10 @@ impl MachineHeartbeat {
         }
     }
 
-    /// Returns the command that registers a restarted machine as a new incarnation. If the machine
-    /// shares a session with other instances, it stays on that session. If it has a session of its
-    /// own, it gets a new one, with the same TTL if its app still allows that.
+    /// Builds the command that replaces the registration of a Sentinel client after the client has
+    /// restarted. A client that shares a session with other instances stays in that session. Any
+    /// other client gets a new session. The new session keeps the old TTL if the app's policy still
+    /// allows that TTL.
     fn restart(&self, version: &Version, live: &Instance) -> Register {
         let session = version.catalog.session(live.session);
         let private = session.filter(|session| session.is_private());
@@ -522,10 +539,10 @@ impl MachineHeartbeat {
         }
     }
 
-    /// Returns the instance's profile: the heartbeat's fields merged into the existing profile
-    /// `known`, or into a default one.
-    fn profile(&self, known: Option<Profile>) -> Profile {
-        let mut profile = known.unwrap_or(Profile { weight: 1, ..Profile::default() });
+    /// Builds the instance's profile by merging the heartbeat's fields into the existing profile,
+    /// or into a default profile if there is none.
+    fn profile(&self, existing: Option<Profile>) -> Profile {
+        let mut profile = existing.unwrap_or(Profile { weight: 1, ..Profile::default() });
         profile.ip = self.ip.clone();
         profile.port = self.port;
         profile.hostname = self.hostname.clone();
@@ -543,8 +560,8 @@ impl MachineHeartbeat {
     }
 }
 
-/// Returns the apps that the Sentinel API lists: those with an instance that a Sentinel client
-/// registered, and those without any instance.
+/// Returns the apps that are visible through the Sentinel API. An app is visible if at least one of
+/// its instances is a Sentinel client, or if it has no instances at all.
 fn apps<'a>(
     version: &'a Version,
     readable: &'a Readable,
@@ -558,8 +575,8 @@ fn machines_of(app: &AppEntry) -> impl Iterator<Item = (&InstanceId, &Arc<Instan
     app.instances.iter().filter(|(_, instance)| is_machine(instance))
 }
 
-/// Lists the names of the apps. Apps whose instances are all registered by other means than
-/// Sentinel are left out.
+/// Lists app names for Sentinel's dashboard. An app is omitted if it has instances but none of them
+/// is a Sentinel client.
 #[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/app/names.json",
@@ -580,8 +597,8 @@ async fn names(api: Api) -> Result<ApiResponse, ApiError> {
     api.run_in_background(render).await
 }
 
-/// Lists the apps with their Sentinel machines. Apps whose instances are all registered by other
-/// means are left out.
+/// Lists the apps with their Sentinel clients (machines). An app is omitted if it has instances but
+/// none of them is a Sentinel client.
 #[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/app/briefinfos.json",
@@ -608,8 +625,8 @@ fn sessions_of_all(version: &Version, readable: &Readable) -> Vec<SessionId> {
     machines.map(|(_, machine)| machine.session).collect()
 }
 
-/// Renders `briefinfos.json`. `heard` has the last heartbeat of each session from
-/// [`sessions_of_all`], in the same order.
+/// Renders `briefinfos.json`. `heard` must have one entry for each session that [`sessions_of_all`]
+/// returns, in the same order. Each entry is that session's last heartbeat.
 fn render_briefs(
     api: &Api,
     version: &Version,
@@ -641,7 +658,7 @@ async fn fetch_last_heartbeats(
     api.registry.last_heard(sessions).await.map_err(ApiError::of_read)
 }
 
-/// Lists the machines of an app.
+/// Lists an app's Sentinel clients, which Sentinel calls machines.
 #[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/app/{app}/machines.json",
@@ -689,7 +706,7 @@ fn by_address(version: &Version, app: &AppName) -> Vec<Arc<Instance>> {
     instances
 }
 
-/// Removes a machine.
+/// Deregisters a Sentinel client, which Sentinel calls a machine.
 ///
 /// Accepts any method. Parameters in the query take precedence over those in the form.
 #[cfg_attr(feature = "openapi", utoipa::path(
@@ -707,17 +724,17 @@ fn by_address(version: &Version, app: &AppName) -> Vec<Arc<Instance>> {
         ),
         (
             status = 400,
-            description = "A number or the app's name is missing or invalid.",
+            description = "A numeric parameter or the app name is missing or invalid.",
             content((BadRequest = "application/json"), (ProblemDocument = "application/problem+json")),
         ),
         Rejected::<{ UNAUTHENTICATED | FORBIDDEN | NO_LEADER | NOT_READY | OVERLOADED | READ_ONLY | TIMEOUT | TOO_LARGE }>,
     ),
 ))]
 async fn remove(api: Api, App(name): App, uri: Uri, content: Content) -> Response {
-    respond(&uri, take_removal(&api, name, &read_form(&uri, &content)).await)
+    respond(&uri, handle_removal(&api, name, &read_form(&uri, &content)).await)
 }
 
-async fn take_removal(
+async fn handle_removal(
     api: &Api,
     name: AppName,
     fields: &RemovedForm,

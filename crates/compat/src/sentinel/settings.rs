@@ -1,12 +1,15 @@
-//! The settings that Sentinel's dashboard has.
+//! Settings that mirror those of Sentinel's dashboard.
 
-/// TTL of instances registered by Sentinel's heartbeat, the same as `unhealthyMachineMillis` in
-/// Sentinel's dashboard. It spans several heartbeats, since Sentinel's clients never retry one.
+/// Default TTL for instances that are registered by a Sentinel heartbeat. It equals the default of
+/// `unhealthyMachineMillis` in Sentinel's dashboard. The TTL spans several heartbeat intervals,
+/// because Sentinel clients never retry a failed heartbeat.
 const SENTINEL_TTL_MS: u64 = 60_000;
 
-/// Settings for the routes that imitate Sentinel's dashboard, where instances are called machines.
-/// All are in milliseconds. Only `ttl_ms` removes silent machines; the others only affect
-/// responses.
+/// Settings for the endpoints that emulate Sentinel's dashboard. "Machine" is Sentinel's term for
+/// an instance.
+///
+/// All values are in milliseconds. Only `ttl_ms` controls when a machine without heartbeats is
+/// removed. The other settings affect only how machines and apps are reported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SentinelSettings {
     /// Time without a heartbeat after which a machine is reported as unhealthy. Sentinel's name:
@@ -15,11 +18,13 @@ pub struct SentinelSettings {
     /// Time without a heartbeat after which a machine is reported as dead; 0 means never.
     /// Sentinel's name: `sentinel.dashboard.autoRemoveMachineMillis`.
     auto_remove_machine_ms: u64,
-    /// Time without a heartbeat from any of an app's machines after which the app is reported as
-    /// hidden; 0 turns this off. Sentinel's name: `sentinel.dashboard.app.hideAppNoMachineMillis`.
+    /// An app is marked as hidden if none of its Sentinel clients has sent a heartbeat for this
+    /// long. If the value is 0, apps are never hidden. Sentinel calls this setting
+    /// `sentinel.dashboard.app.hideAppNoMachineMillis`.
     hide_app_no_machine_ms: u64,
-    /// Time without a heartbeat from any of an app's machines after which the app is reported as
-    /// dead; 0 turns this off. Sentinel's name: `sentinel.dashboard.removeAppNoMachineMillis`.
+    /// An app is marked as dead if none of its Sentinel clients has sent a heartbeat for this long.
+    /// If the value is 0, apps are never marked as dead. Sentinel calls this setting
+    /// `sentinel.dashboard.removeAppNoMachineMillis`.
     remove_app_no_machine_ms: u64,
     /// The TTL of machines that register through the API of Sentinel's dashboard.
     ttl_ms: u64,
@@ -32,8 +37,9 @@ impl Default for SentinelSettings {
 }
 
 impl SentinelSettings {
-    /// Creates the settings by the rules of Sentinel's dashboard: 0 selects a setting's default,
-    /// and other values below its minimum are raised to that minimum.
+    /// Creates the settings, normalizing the values as Sentinel's dashboard does. A value of 0
+    /// selects the setting's default. Any other value below the setting's minimum is raised to that
+    /// minimum.
     pub fn new(
         unhealthy_machine_ms: i64,
         auto_remove_machine_ms: i64,
@@ -89,8 +95,9 @@ impl SentinelSettings {
         self.auto_remove_machine_ms > 0 && ago_ms > self.auto_remove_machine_ms
     }
 
-    /// Returns true if Sentinel's dashboard would show an app. `newest_ago_ms` is the age of the
-    /// latest heartbeat of the app's machines, `None` if it has no machines.
+    /// Returns true if Sentinel's dashboard would show an app. `newest_ago_ms` is the time since
+    /// the most recent heartbeat from any of the app's machines, or `None` if the app has no
+    /// machines.
     pub fn app_shown(&self, newest_ago_ms: Option<u64>) -> bool {
         self.app_rule(newest_ago_ms, self.hide_app_no_machine_ms)
     }
@@ -99,8 +106,9 @@ impl SentinelSettings {
         !self.app_rule(newest_ago_ms, self.remove_app_no_machine_ms)
     }
 
-    /// Returns true if an app counts as active: one of its machines is healthy, or sent a heartbeat
-    /// within `threshold_ms`. If `threshold_ms` is 0, every app with a machine is active.
+    /// Returns true if an app counts as active, which means that at least one of its machines is
+    /// healthy or has sent a heartbeat within `threshold_ms`. If `threshold_ms` is 0, every app
+    /// that has a machine is active.
     fn app_rule(&self, newest_ago_ms: Option<u64>, threshold_ms: u64) -> bool {
         newest_ago_ms
             .is_some_and(|ago| threshold_ms == 0 || self.healthy(ago) || ago < threshold_ms)

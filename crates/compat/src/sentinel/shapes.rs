@@ -1,4 +1,4 @@
-//! Types that only describe answers in the OpenAPI document.
+//! Types that exist only to describe responses in the OpenAPI document.
 #![expect(dead_code, reason = "these types exist only for their schemas")]
 
 use utoipa::ToSchema;
@@ -17,7 +17,8 @@ pub(crate) struct SentinelResponse {
     data: Option<bool>,
 }
 
-/// Roster's version, in the format of Sentinel's dashboard.
+/// The response to a version request. It reports Roster's version, using the response format of the
+/// Sentinel dashboard.
 #[derive(ToSchema)]
 pub(crate) struct SentinelVersion {
     success: bool,
@@ -28,7 +29,8 @@ pub(crate) struct SentinelVersion {
     data: Option<String>,
 }
 
-/// The machines of an app, in the format of Sentinel's dashboard.
+/// The response that lists an app's Sentinel clients (machines), in the format of Sentinel's
+/// dashboard.
 #[derive(ToSchema)]
 pub(crate) struct Machines<'a> {
     success: bool,

@@ -1,4 +1,4 @@
-//! Reads settings from a TOML file. Errors show the line and what to write there.
+//! Reads settings from a TOML file. Errors show the offending line and how to fix it.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -15,14 +15,15 @@ impl Settings {
     /// Reads a TOML file. Unknown keys are errors.
     pub fn from_file(path: &Path) -> Result<Self, ConfigError> {
         let name = format!("--config {}", path.display());
-        let text = std::fs::read_to_string(path)
+        let source = std::fs::read_to_string(path)
             .map_err(|e| wrong(&name, format!("cannot read the file: {e}")))?;
-        Self::from_toml(&text).map_err(|problem| wrong(&name, problem))
+        Self::from_toml(&source).map_err(|problem| wrong(&name, problem))
     }
 
-    fn from_toml(text: &str) -> Result<Self, String> {
-        let describe = |e: toml::de::Error| describe(text, e.span(), e.message());
-        let keys: BTreeMap<Spanned<String>, IgnoredAny> = toml::from_str(text).map_err(describe)?;
+    fn from_toml(source: &str) -> Result<Self, String> {
+        let describe = |e: toml::de::Error| describe(source, e.span(), e.message());
+        let keys: BTreeMap<Spanned<String>, IgnoredAny> =
+            toml::from_str(source).map_err(describe)?;
         let known = Self::keys();
         let unknown: Vec<_> = keys
             .keys()
@@ -30,9 +31,9 @@ impl Settings {
             .map(|key| (key.span(), unknown_key(key.get_ref(), &known)))
             .collect();
         if !unknown.is_empty() {
-            return Err(describe_all(text, unknown));
+            return Err(describe_all(source, unknown));
         }
-        toml::from_str(text).map_err(describe)
+        toml::from_str(source).map_err(describe)
     }
 }
 
@@ -43,36 +44,41 @@ fn unknown_key(key: &str, known: &[String]) -> String {
     }
 }
 
-/// Joins the problems into one text, in the order of their lines.
-fn describe_all(text: &str, mut problems: Vec<(Range<usize>, String)>) -> String {
+/// Joins the problems into one message, sorted by line.
+fn describe_all(source: &str, mut problems: Vec<(Range<usize>, String)>) -> String {
     problems.sort_by_key(|(span, _)| span.start);
-    let all: Vec<_> =
-        problems.into_iter().map(|(span, problem)| describe(text, Some(span), &problem)).collect();
+    let all: Vec<_> = problems
+        .into_iter()
+        .map(|(span, problem)| describe(source, Some(span), &problem))
+        .collect();
     all.join("\n")
 }
 
-/// Formats a problem with its line of the file, and a `^` below the wrong text.
-fn describe(text: &str, span: Option<Range<usize>>, problem: &str) -> String {
-    let Some(before) = span.and_then(|span| text.get(..span.start)) else { return problem.into() };
+/// Formats an error message for the configuration file. The message shows the offending line, with
+/// a `^` under the position of the error.
+fn describe(source: &str, span: Option<Range<usize>>, problem: &str) -> String {
+    let Some(before) = span.and_then(|span| source.get(..span.start)) else {
+        return problem.into();
+    };
     let number = before.matches('\n').count() + 1;
     let column = before.rsplit('\n').next().unwrap_or_default().chars().count();
-    let line = text.lines().nth(number - 1).unwrap_or_default();
-    let mut describe = format!("line {number}: {}", problem.trim_end().replace('\n', ", "));
+    let line = source.lines().nth(number - 1).unwrap_or_default();
+    let mut message = format!("line {number}: {}", problem.trim_end().replace('\n', ", "));
     // The `^` would point to the wrong place if the line cannot be printed as it is.
     if !line.is_empty() && !line.contains(char::is_control) {
         // Writing to a string cannot fail.
-        let _ = write!(describe, "\n  {number} | {line}");
-        let _ = write!(describe, "\n  {:1$} | {2:column$}^", "", number.to_string().len(), "");
+        let _ = write!(message, "\n  {number} | {line}");
+        let _ = write!(message, "\n  {:1$} | {2:column$}^", "", number.to_string().len(), "");
     }
-    describe
+    message
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn problem(text: &str) -> String {
-        Settings::from_toml(text).expect_err(text)
+    fn problem(source: &str) -> String {
+        Settings::from_toml(source).expect_err(source)
     }
 
     #[test]

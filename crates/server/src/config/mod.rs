@@ -29,19 +29,19 @@ pub use self::settings::{ConfigError, Settings, flag, variable};
 use crate::logging;
 use crate::runtime::ThreadCounts;
 
-/// Maximum number and size of the changes queued for one watcher. A watcher that falls further
-/// behind catches up from the watch cache or the history.
+/// Maximum number of changes queued for one watcher. The next constant limits their total size. A
+/// watcher that falls further behind catches up from the watch cache or the on-disk event history.
 const WATCH_QUEUE_CHANGES_MAX: usize = 1_024;
 const WATCH_QUEUE_BYTES_MAX: u64 = 4 << 20;
 
-/// A watcher's queue is at least this many times smaller than the watch cache, so that a node with
-/// a small cache has small queues, too.
+/// Limits each watcher's queue to the size of the watch cache divided by this number. A node with a
+/// small watch cache therefore also has small queues.
 const WATCH_QUEUES_PER_CACHE: u64 = 16;
 
 /// Name of the admin socket in the data directory.
 const ADMIN_SOCKET: &str = "admin.sock";
 
-/// All settings, with defaults filled in and checked.
+/// The validated settings of a node, with all defaults filled in.
 #[derive(Clone, Debug)]
 pub struct Config {
     pub node_id: NodeId,
@@ -55,25 +55,27 @@ pub struct Config {
     pub host_names: Option<Vec<String>>,
     pub advertise_api: String,
     pub advertise_peer: String,
-    /// The nodes of a new cluster, or only this node if it joins a running cluster.
+    /// The initial nodes of a new cluster. If this node is joining a running cluster, the list
+    /// contains only this node.
     pub cluster: ClusterList,
-    /// In lower case.
+    /// The name of the cluster's datacentre, in lower case.
     pub datacenter: String,
-    /// Peer addresses from `--join`, through which this node finds a running cluster. Empty if this
-    /// node is on the `--cluster` list, unless `--replace-disk` is set.
+    /// Peer addresses from `--join`, which this node uses to find a running cluster. A node that is
+    /// listed in `--cluster` uses them only with `--replace-disk`. Without that flag, such a node
+    /// leaves this field empty.
     pub join: Vec<String>,
     pub replace_disk: bool,
-    /// The backup with which a new cluster begins.
+    /// The backup file from which a new cluster is restored.
     pub restore: Option<PathBuf>,
     pub restore_tokens: bool,
-    /// The grace period after a restore; `None` if the backup decides it.
+    /// The grace period after a restore; `None` to derive it from the backup.
     pub restore_grace: Option<Duration>,
     pub election_timeout: Duration,
-    /// Time for which a Raft voter may fail to answer before a standby takes its place.
+    /// How long a Raft voter may be unresponsive before a standby takes its place.
     pub replace_voter_after: Duration,
     pub self_preservation: SelfPreservationSettings,
     pub lease_reads: bool,
-    /// Heartbeats per second, over all nodes, above which the cluster raises an alarm.
+    /// Cluster-wide heartbeat rate, per second, above which an alarm is raised.
     pub max_heartbeats_per_second: u64,
     pub snapshot_every: u64,
     pub snapshot_every_bytes: u64,
@@ -87,7 +89,7 @@ pub struct Config {
     pub request_timeout: Duration,
     pub in_flight_bytes_max: u64,
     pub state_bytes_max: u64,
-    /// The settings of other systems' protocols.
+    /// Settings for the third-party protocols that Roster implements, such as Sentinel and Eureka.
     pub protocols: roster_compat::Settings,
     /// All settings, named as in the TOML file, for `roster diagnose`.
     pub settings: Map<String, Value>,
@@ -117,7 +119,7 @@ pub enum Security {
     Secured { certs: PathBuf },
 }
 
-/// Initial members of the cluster: id and peer address of each.
+/// The cluster's initial members, as a map from node id to peer address.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterList(pub BTreeMap<NodeId, String>);
 
@@ -138,9 +140,9 @@ impl fmt::Display for ClusterList {
 impl FromStr for ClusterList {
     type Err = String;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(input: &str) -> Result<Self, String> {
         let mut nodes = BTreeMap::new();
-        for entry in text.split(',').map(str::trim).filter(|e| !e.is_empty()) {
+        for entry in input.split(',').map(str::trim).filter(|e| !e.is_empty()) {
             let (id, address) =
                 entry.split_once('=').ok_or_else(|| format!("{entry:?} is not ID=HOST:PORT"))?;
             let id =
@@ -165,26 +167,25 @@ impl FromStr for ClusterList {
     }
 }
 
-fn host_and_port(text: &str) -> Result<String, String> {
-    let problem = || format!("{text:?} is not HOST:PORT");
-    let (host, port) = text.rsplit_once(':').ok_or_else(problem)?;
+fn host_and_port(input: &str) -> Result<String, String> {
+    let problem = || format!("{input:?} is not HOST:PORT");
+    let (host, port) = input.rsplit_once(':').ok_or_else(problem)?;
     let port: u16 = port.parse().map_err(|_| problem())?;
     if host.is_empty() || port == 0 || host.contains(['/', ' ', ',']) {
         return Err(problem());
     }
     if host.contains(':') && !(host.starts_with('[') && host.ends_with(']')) {
         return Err(format!(
-            "{text:?} is not HOST:PORT; an IPv6 address needs brackets: [{host}]:{port}"
+            "{input:?} is not HOST:PORT; an IPv6 address needs brackets: [{host}]:{port}"
         ));
     }
     let ip = host.trim_matches(['[', ']']).parse::<IpAddr>();
     if ip.is_ok_and(|ip| ip.to_canonical().is_unspecified()) {
         return Err(format!(
-            "{host} stands for all interfaces of a server; give the address at which others reach \
-             the node"
+            "{host} is the wildcard address; specify an address at which others can reach the node"
         ));
     }
-    Ok(text.into())
+    Ok(input.into())
 }
 
 impl Settings {
@@ -207,7 +208,7 @@ impl Settings {
             wrong("--node-id", "is missing; set it to this node's number on the --cluster list")
         })?;
         let data_dir = self.data_dir.clone().ok_or_else(|| {
-            wrong("--data-dir", "is missing; name a directory for this node's data")
+            wrong("--data-dir", "is missing; specify a directory for this node's data")
         })?;
         let admin_socket =
             self.admin_socket.get_or_insert_with(|| data_dir.join(ADMIN_SOCKET)).clone();
@@ -223,21 +224,22 @@ impl Settings {
             check_exposure("--listen", listen.ip(), allowed)?;
             check_exposure("--peer-listen", peer_listen.ip(), allowed)?;
             if self.listen_plain.is_some() {
-                let problem = "needs --certs; without it, the port of --listen has no TLS either";
+                let problem =
+                    "requires --certs; without it, the --listen port is already plain HTTP";
                 return Err(wrong("--listen-plain", problem));
             }
         }
-        for (flag, given) in
+        for (flag, address) in
             [("--advertise-peer", &self.advertise_peer), ("--advertise-api", &self.advertise_api)]
         {
-            given.as_deref().map(host_and_port).transpose().map_err(|e| wrong(flag, e))?;
+            address.as_deref().map(host_and_port).transpose().map_err(|e| wrong(flag, e))?;
         }
         let (cluster, join) = self.cluster_and_join(node_id, peer_listen)?;
         let entry = cluster.0.get(&node_id).cloned().unwrap_or_default();
         let advertise_peer = self.advertise_peer.get_or_insert(entry).clone();
         let advertise_api =
             self.advertise_api.get_or_insert_with(|| reachable(listen, &advertise_peer)).clone();
-        // Where a node asks for tokens, the names matter only on the port without TLS.
+        // If the node requires tokens, host names matter only on the port without TLS.
         let without_token = self.listen_plain.filter(|_| !allowed).unwrap_or(listen);
         Ok(Config {
             node_id,
@@ -317,26 +319,26 @@ impl Settings {
             Some(_) if join.is_empty() => {
                 let problem = format!(
                     "node {node_id} (--node-id) is not on the list; to add it to a running cluster, \
-                     name some of its nodes with --join"
+                     list some of the cluster's nodes in --join"
                 );
                 Err(wrong("--cluster", problem))
             }
             None if join.is_empty() => {
                 let problem = "is missing; list all nodes as 1=HOST:7500,2=HOST:7500,3=HOST:7500, or \
-                               name some nodes of a running cluster with --join";
+                               list some nodes of a running cluster in --join";
                 Err(wrong("--cluster", problem))
             }
             Some(_) | None => {
-                let own = match &self.advertise_peer {
-                    Some(given) => given.clone(),
+                let peer_address = match &self.advertise_peer {
+                    Some(address) => address.clone(),
                     None if !peer_listen.ip().is_unspecified() => peer_listen.to_string(),
                     None => {
-                        let problem = "is missing; name the address at which the other nodes reach this \
-                                       one, HOST:PORT";
+                        let problem = "is missing; specify the HOST:PORT at which the other nodes can \
+                                       reach this node";
                         return Err(wrong("--advertise-peer", problem));
                     }
                 };
-                Ok((ClusterList([(node_id, own)].into()), join))
+                Ok((ClusterList([(node_id, peer_address)].into()), join))
             }
         }
     }
@@ -358,14 +360,14 @@ impl Settings {
     /// Resolves the settings for Sentinel's dashboard. Treats the values as Sentinel itself does: 0
     /// means the default, and a value below the minimum is raised to the minimum.
     fn sentinel(&mut self) -> Result<SentinelSettings, ConfigError> {
-        let given = |span: Option<Span>| {
+        let ms_or_zero = |span: Option<Span>| {
             span.map_or(0, |span| i64::try_from(millis(span)).unwrap_or(i64::MAX))
         };
         let settings = SentinelSettings::new(
-            given(self.sentinel_unhealthy),
-            given(self.sentinel_dead),
-            given(self.sentinel_hide_app),
-            given(self.sentinel_remove_app),
+            ms_or_zero(self.sentinel_unhealthy),
+            ms_or_zero(self.sentinel_dead),
+            ms_or_zero(self.sentinel_hide_app),
+            ms_or_zero(self.sentinel_remove_app),
         )
         .with_ttl(millis(self.sentinel_ttl()?));
         let span = |ms| Span(Duration::from_millis(ms));
@@ -386,28 +388,32 @@ fn check_exposure(setting: &str, ip: IpAddr, allowed: bool) -> Result<(), Config
     Err(wrong(
         setting,
         format!(
-            "other machines can reach {ip}. Secure this node with certificates, which `roster cert \
-             create` makes: --certs DIR. If the network is trusted, add --allow-unauthenticated \
-             instead"
+            "other machines can reach {ip}. Secure this node with --certs DIR (`roster cert \
+             create` generates the certificates). If the network is trusted, add \
+             --allow-unauthenticated instead"
         ),
     ))
 }
 
-/// Parses `--host-names`. Without it, a node on a loopback address has no further names, and those
-/// of any other node are unknown.
-fn host_names(given: Option<&str>, listen: IpAddr) -> Result<Option<Vec<String>>, ConfigError> {
-    let Some(given) = given else { return Ok(listen.to_canonical().is_loopback().then(Vec::new)) };
-    let names = given.split(',').map(str::trim).filter(|name| !name.is_empty());
+/// Parses `--host-names`, the names under which clients may address this node. A result of `None`
+/// allows any name. An empty list allows only `localhost` and IP addresses.
+///
+/// The default is an empty list if `listen` is a loopback address. For other addresses, the default
+/// is `None`.
+fn host_names(list: Option<&str>, listen: IpAddr) -> Result<Option<Vec<String>>, ConfigError> {
+    let Some(list) = list else { return Ok(listen.to_canonical().is_loopback().then(Vec::new)) };
+    let names = list.split(',').map(str::trim).filter(|name| !name.is_empty());
     let names: Vec<_> = names.map(str::to_owned).collect();
     if let Some(name) = names.iter().find(|name| name.contains([':', '/', ' ', '*'])) {
-        let problem = format!("{name:?} is not a host name; write whole names, without a port");
+        let problem =
+            format!("{name:?} is not a host name; use full names, without wildcards or a port");
         return Err(wrong("--host-names", problem));
     }
     Ok(Some(names))
 }
 
-/// Returns the API address to advertise to clients. A wildcard address such as 0.0.0.0 is replaced
-/// by the host that the other nodes use.
+/// Returns the API address to advertise to clients. If `listen` is a wildcard address such as
+/// 0.0.0.0, the host is taken from `advertise_peer` instead.
 fn reachable(listen: SocketAddr, advertise_peer: &str) -> String {
     match advertise_peer.rsplit_once(':') {
         Some((host, _)) if listen.ip().is_unspecified() => format!("{host}:{}", listen.port()),
@@ -462,11 +468,11 @@ mod tests {
         }
     }
 
-    fn file(text: &str) -> Settings {
+    fn file(contents: &str) -> Settings {
         let dir = tempfile::tempdir().expect("a directory");
         let path = dir.path().join("roster.toml");
-        std::fs::write(&path, text).expect("written");
-        Settings::from_file(&path).unwrap_or_else(|e| panic!("{e}: {text}"))
+        std::fs::write(&path, contents).expect("written");
+        Settings::from_file(&path).unwrap_or_else(|e| panic!("{e}: {contents}"))
     }
 
     /// Parses [`EXAMPLE`] with its commented-out settings enabled. Unlike real comments, those
@@ -500,7 +506,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_knows_its_host_names_if_it_is_told_them_or_listens_on_loopback() {
+    fn a_node_knows_its_host_names_if_they_are_configured_or_it_listens_on_loopback() {
         let names =
             |given: Option<&str>, ip: &str| host_names(given, ip.parse().expect("an address"));
         for loopback in ["127.0.0.1", "::1", "::ffff:127.0.0.1"] {
@@ -540,7 +546,7 @@ mod tests {
                 None => word.to_owned(),
             });
             let help = words.collect::<Vec<_>>().join(" ");
-            assert!(example.contains(&help), "deploy/roster.toml lacks: {help}");
+            assert!(example.contains(&help), "deploy/roster.toml is missing: {help}");
         }
     }
 
@@ -551,7 +557,7 @@ mod tests {
     }
 
     #[test]
-    fn no_node_is_reached_at_the_address_that_stands_for_all_interfaces() {
+    fn the_wildcard_address_cannot_be_advertised() {
         for address in ["0.0.0.0:7500", "[::]:7500"] {
             for mut settings in [
                 Settings { advertise_api: Some(address.into()), ..given() },
@@ -559,7 +565,7 @@ mod tests {
                 Settings { cluster: Some(format!("1={address}")), ..given() },
             ] {
                 let error = settings.resolve().expect_err(address).to_string();
-                assert!(error.contains("at which others reach the node"), "{error}");
+                assert!(error.contains("at which others can reach the node"), "{error}");
             }
         }
     }

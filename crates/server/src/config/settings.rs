@@ -15,18 +15,19 @@ use serde_json::Value;
 use crate::logging::LogFormat;
 use crate::runtime::process::file_limit;
 
-/// Prefix of all environment variables of Roster.
+/// Prefix of all Roster environment variables.
 pub(super) const PREFIX: &str = "ROSTER_";
 
 /// Cap for numeric settings. A higher value effectively means "no limit" and is lowered to this
 /// cap, so that calculations with it cannot overflow.
 const COUNT_MAX: u64 = 1_000_000_000;
 
-/// File descriptors kept free of client connections: for the Raft log, snapshots, the history,
-/// peers, and the connections that are rejected because there are too many.
+/// Number of file descriptors that client connections may not use. They are reserved for the Raft
+/// log, snapshots, the event history and peer connections, and for rejecting excess client
+/// connections.
 const FILES_RESERVED: u64 = 512;
 
-/// Wrong or missing setting. The message names the setting and says what to do.
+/// An invalid or missing setting. The message names the setting and says how to fix it.
 #[derive(Debug, thiserror::Error)]
 #[error("{setting}: {problem}")]
 pub struct ConfigError {
@@ -38,12 +39,12 @@ pub(super) fn wrong(setting: &str, problem: impl fmt::Display) -> ConfigError {
     ConfigError { setting: setting.into(), problem: problem.to_string() }
 }
 
-/// Returns the flag of a setting, given its key in a file.
+/// Returns the command-line flag for the setting with the given TOML key.
 pub fn flag(key: &str) -> String {
     format!("--{}", key.replace('_', "-"))
 }
 
-/// Returns the environment variable of a setting, given its key in a file.
+/// Returns the environment variable for the setting with the given TOML key.
 pub fn variable(key: &str) -> String {
     format!("{PREFIX}{}", key.to_uppercase())
 }
@@ -51,11 +52,11 @@ pub fn variable(key: &str) -> String {
 /// Declares the settings. An entry such as
 ///
 /// ```text
-/// /// Time after which a request is answered 503 or 504
+/// /// Time after which a request fails with 503 or 504
 /// request_timeout: Span as "DURATION" = "5s", duration_in("100ms", None);
 /// ```
 ///
-/// gives the key in a TOML file, the flag `--request-timeout <DURATION>` with its help, and the
+/// defines the TOML key, the flag `--request-timeout <DURATION>` with its help, and the
 /// variable `ROSTER_REQUEST_TIMEOUT`. The method `request_timeout` fills in the default, checks the
 /// limits and returns the value. A default that is not constant is written as
 /// `"text for the help" => value`. [`Settings::resolve`] handles settings without a default.
@@ -67,7 +68,8 @@ macro_rules! settings {
         $key:ident: $type:ident as $value_name:literal
         $(= $default:literal $(=> $computed:expr)? $(, $limits:expr)?)?;
     )+)+) => {
-        /// Settings as given by one source; `None` if that source does not set them.
+        /// The settings from one source (file, environment or flags). A field is `None` if that
+        /// source does not set it.
         #[derive(Clone, Debug, Default, PartialEq, clap::Args, Serialize, Deserialize)]
         #[serde(deny_unknown_fields, default)]
         pub struct Settings {$($(
@@ -83,7 +85,8 @@ macro_rules! settings {
         )+)+}
 
         impl Settings {
-            /// Merges two sources: settings missing here are taken from `below`.
+            /// Merges two sources of settings. Values in `self` take precedence over values in
+            /// `below`.
             #[must_use]
             pub fn over(self, below: Self) -> Self {
                 Self { $($($key: self.$key.or(below.$key),)+)+ }
@@ -103,17 +106,17 @@ macro_rules! settings {
 }
 
 macro_rules! default {
-    ($type:ident, $text:literal) => {
-        concat!($text).parse::<$type>().map_err(|e| e.to_string())
+    ($type:ident, $default:literal) => {
+        concat!($default).parse::<$type>().map_err(|e| e.to_string())
     };
-    ($type:ident, $text:literal, $computed:expr) => {
+    ($type:ident, $default:literal, $computed:expr) => {
         Ok::<$type, String>($computed)
     };
 }
 
 settings! {
     ["This node"]
-    /// This node's id: a number that no other node has
+    /// This node's id: a number that is unique within the cluster
     node_id: NodeId as "ID";
     /// Directory for this node's data: Raft log, snapshots, history and identity
     data_dir: PathBuf as "DIR";
@@ -121,148 +124,154 @@ settings! {
     listen: SocketAddr as "ADDR" = "127.0.0.1:7400";
     /// Address on which this node serves the other nodes of the cluster
     peer_listen: SocketAddr as "ADDR" = "127.0.0.1:7500";
-    /// Address at which clients reach this node [default: the address of --listen; if that is
+    /// Address that clients use to reach this node [default: the --listen address; if that is
     /// 0.0.0.0, the host of --advertise-peer with the port of --listen]
     advertise_api: String as "HOST:PORT";
-    /// Address at which the other nodes reach this one [default: its entry on the --cluster list;
-    /// with --join, the address of --peer-listen]
+    /// Address that the other nodes use to reach this node [default: its entry in the --cluster
+    /// list; with --join, the --peer-listen address]
     advertise_peer: String as "HOST:PORT";
     /// Log level or filter, such as info or roster=debug
     log: String as "FILTER" = "info";
-    /// Format of the log lines: text or json
+    /// Log format: text or json
     log_format: LogFormat as "FORMAT" = "text" => LogFormat::Text;
 
     ["Cluster"]
-    /// All nodes of the cluster with their peer addresses, as ID=HOST:PORT,…; the same list on
-    /// every node. A node uses it to find the others while its data directory is empty
+    /// All nodes in the cluster with their peer addresses, as ID=HOST:PORT,… (use the same list on
+    /// every node). A node with an empty data directory uses this list to find the other nodes
     cluster: String as "LIST";
-    /// Name of the cluster's datacentre, as clients of Consul and the names in DNS have it; the same
-    /// on every node. Agents learn it from the nodes
-    datacenter: String as "NAME" = "dc1", |name: String| datacenter_name(&name);
-    /// Add this node to a running cluster, whose nodes have these peer addresses (HOST:PORT,…). The
-    /// node becomes a standby (non-voting member). Nodes on the --cluster list ignore this setting,
-    /// except with --replace-disk
+    /// Name of the cluster's datacentre, as shown to Consul clients and used in DNS names. Must be
+    /// the same on every node. Agents fetch it from the nodes
+    datacenter: String as "NAME" = "dc1",
+        |name: String| datacenter_name(&name).map_err(|e| e.to_string());
+    /// Join a running cluster through these peer addresses (HOST:PORT,…). This node becomes a
+    /// standby (non-voting member). Nodes in the --cluster list ignore this setting, unless
+    /// --replace-disk is set
     join: String as "ADDRESSES";
-    /// Rejoin the cluster under the same id, after a lost disk or at a new address. The data directory
-    /// must be empty; the node gets the data from the others. The cluster rejects the node's old
-    /// data directory from then on. Set this for one start only
+    /// Rejoin the cluster under the same id after losing a disk or moving to a new address. The
+    /// data directory must be empty; the node receives the data from the other nodes. From then on,
+    /// the cluster rejects the node's old data directory. Set this for one start only
     #[arg(num_args = 0..=1, default_missing_value = "true", value_parser = parse_bool)]
     replace_disk: bool as "BOOL";
-    /// Create a new cluster from this backup file. Start all nodes with empty data directories; only
-    /// the one with the lowest id needs this setting. Later starts ignore it
+    /// Create a new cluster from this backup file. Start all nodes with empty data directories;
+    /// only the node with the lowest id needs this setting. It is ignored on later starts
     restore: PathBuf as "FILE";
-    /// With --restore, keep the access tokens of the backup valid, including those that were
-    /// revoked after it was made
+    /// With --restore, keep accepting the access tokens from the backup. This includes tokens that
+    /// were revoked after the backup was made
     #[arg(num_args = 0..=1, default_missing_value = "true", value_parser = parse_bool)]
     restore_tokens: bool as "BOOL" = true;
-    /// With --restore, the time in which the new cluster grants no lock, election or shard, so that
-    /// the holders of the earlier cluster stop first. Without this setting: the longest TTL of a
-    /// holder in the backup, and at least 30s
+    /// With --restore, how long the new cluster waits before granting locks, elections or shards,
+    /// so that their holders in the old cluster have time to stop. Defaults to the longest TTL of
+    /// any holder in the backup, but at least 30s
     restore_grace: Span as "DURATION";
-    /// Time until a new leader is elected after the leader's process has exited. If the leader just
-    /// stops answering (machine down, network failure, overload), it takes four times as long.
-    /// Writes wait meanwhile. Use no less than three network round trips. While the nodes have
-    /// different values, the leader goes by the smallest
+    /// Time to elect a new leader after the leader's process exits. If the leader only stops
+    /// responding (machine down, network failure, overload), failover takes four times as long.
+    /// Writes wait during this time. Set it to at least three network round trips. If nodes have
+    /// different values, the leader uses the smallest
     election_timeout: Span as "DURATION" = "250ms", duration_in("50ms", Some("1m"));
     /// Time after which an unreachable voting node is replaced by a standby (non-voting member), if
     /// there is one
     replace_voter_after: Span as "DURATION" = "10m", duration_in("1s", None);
-    /// With true, the leader relies on its Raft leader lease to answer clients' heartbeats. With
-    /// false, a majority first confirms that it still leads, which is slower but correct even if
+    /// If true, the leader relies on its Raft leader lease to acknowledge client heartbeats. If
+    /// false, it first confirms its leadership with a majority, which is slower but correct even if
     /// clocks run at different speeds. Other requests are not affected
     #[arg(num_args = 0..=1, default_missing_value = "true", value_parser = parse_bool)]
     lease_reads: bool as "BOOL" = true;
 
     ["Security"]
-    /// Directory with this node's certificates: ca.crt, tls.crt and tls.key, as `roster cert create`
-    /// writes them. Both ports then require TLS, and clients need a token (see
-    /// `roster token create`). Optional api.crt and api.key give the client port its own
-    /// certificate. Changed files are reloaded without a restart
+    /// Directory with this node's certificates: ca.crt, tls.crt and tls.key, as generated by
+    /// `roster cert create`. When set, both ports require TLS, and clients need a token (see
+    /// `roster token create`). Add api.crt and api.key to use a separate certificate for the client
+    /// port. Changed files are reloaded without a restart
     certs: PathBuf as "DIR";
-    /// Additional address that serves clients without TLS. These clients need a token, too
+    /// Additional address on which to serve clients without TLS. Clients still need a token
     listen_plain: SocketAddr as "ADDR";
-    /// Unix socket with full access to the API without a token, for root and the user who runs the
-    /// node [default: admin.sock in --data-dir]
+    /// Path of the admin Unix socket, which gives full API access without a token. Only root and
+    /// the user who runs the node can connect to it [default: admin.sock in --data-dir]
     admin_socket: PathBuf as "PATH";
-    /// Serve requests without a token: anybody who reaches the ports can read and change
-    /// everything. With --certs, this also makes TLS optional. To secure a running cluster, restart
-    /// each node with both settings, then with --certs alone
+    /// Accept requests without a token: anyone who can reach the ports can read and change
+    /// everything. With --certs, this also makes TLS optional. To secure a running cluster, first
+    /// restart each node with --certs and this setting. Then remove this setting and restart each
+    /// node again
     #[arg(num_args = 0..=1, default_missing_value = "true", value_parser = parse_bool)]
     allow_unauthenticated: bool as "BOOL";
-    /// Names under which clients call this node, besides localhost and IP addresses. Requests
-    /// without a token are rejected other names, so that web pages cannot use DNS rebinding
-    /// [default: none if --listen is a loopback address, otherwise all]
+    /// Host names that clients use to reach this node, in addition to localhost and IP addresses.
+    /// Requests without a token are rejected if they use any other name, which protects against DNS
+    /// rebinding attacks from web pages [default: none if --listen is a loopback address, otherwise
+    /// any name]
     host_names: String as "NAME,…";
 
     ["Heartbeats and expiry"]
-    /// Heartbeats per second, over all nodes, above which the cluster raises the alarm
-    /// too-many-heartbeats. It rejects none because of this
+    /// Cluster-wide heartbeat rate, per second, above which the too-many-heartbeats alarm is
+    /// raised. Heartbeats above this rate are not rejected
     max_heartbeats_per_second: u64 as "COUNT" = 100_000, at_least(1);
-    /// Percentage of all instances that may expire (miss their heartbeats) in a short time. Beyond
-    /// it, the cluster assumes a network failure and removes them slowly, which is called
-    /// self-preservation
+    /// Percentage of all instances that may expire (miss their heartbeats) within the
+    /// self-preservation window. If more expire, the cluster assumes a network failure and enters
+    /// self-preservation, in which it evicts them slowly
     self_preservation_threshold: u64 as "PERCENT" = 25, between(1, 100);
-    /// Percentage of one app's instances that may expire in a short time, before self-preservation
-    /// begins for that app
+    /// Percentage of one app's instances that may expire within the self-preservation window before
+    /// that app enters self-preservation
     self_preservation_app_threshold: u64 as "PERCENT" = 50, between(1, 100);
     /// Period over which expired instances are counted for the self-preservation thresholds
     self_preservation_window: Span as "DURATION" = "1m", duration_in("1s", Some("24h"));
-    /// Number of sessions with instances of one app that may always expire without starting
-    /// self-preservation. For the whole cluster, the number is three times this
+    /// Number of sessions per app that can always expire without triggering self-preservation,
+    /// which slows down mass evictions. The percentage threshold applies only above this number.
+    /// For the cluster as a whole, the allowance is three times this number
     self_preservation_min_sessions: u64 as "SESSIONS" = 10, at_least(0);
-    /// Period over which self-preservation spreads the removal of expired instances
+    /// When many instances expire at once and trigger self-preservation, their removal is spread
+    /// over this period
     self_preservation_evict_within: Span as "DURATION" = "15m", duration_in("1s", Some("24h"));
 
     ["Disk"]
-    /// Raft log entries after which a new snapshot of the state is written
+    /// Write a new snapshot of the state after this many Raft log entries
     snapshot_every: u64 as "ENTRIES" = 100_000, at_least(10);
-    /// Also write a snapshot when the Raft log has grown by this many MiB or by the size of the
-    /// last snapshot, whichever is larger
+    /// Write a new snapshot when the Raft log has grown by this many MiB or by the size of the last
+    /// snapshot, whichever is larger. This applies in addition to --snapshot-every
     snapshot_every_mib: u64 as "MIB" = 128, at_least(1);
-    /// Free disk space, in MiB, below which this node accepts no writes. The cluster keeps working
-    /// while a majority of the nodes has space
+    /// Minimum free disk space in MiB. Below it, this node rejects writes. The cluster keeps
+    /// working as long as a majority of the nodes has enough space
     disk_reserve_mib: u64 as "MIB" = 256, at_least(0);
-    /// Size of the history of all changes, MiB; its files take about twice that. 0 keeps no history
+    /// Maximum size of the change history in MiB. Its files use about twice as much disk space. 0
+    /// disables the history
     history_mib: u64 as "MIB" = 512, at_least(0);
     /// Age after which changes are deleted from the history
     history_retention: Span as "DURATION" = "7d";
 
     ["Limits"]
-    /// Time after which a request is answered 503 or 504
+    /// Time after which a request fails with 503 or 504
     request_timeout: Span as "DURATION" = "5s", duration_in("100ms", None);
-    /// Maximum size of the requests that this node is serving and of the responses that it is
-    /// sending, MiB
+    /// Maximum total size in MiB of the requests and responses in flight on this node
     max_in_flight_mib: u64 as "MIB" = 256, at_least(1);
-    /// Size of the state, MiB, at which this node refuses to store more; an instance takes about
-    /// 700 bytes. Give all nodes the same value
+    /// Maximum size of the state in MiB. At this size, the node rejects writes that add data. An
+    /// instance uses about 700 bytes. Use the same value on all nodes
     max_state_mib: u64 as "MIB" = 2048, at_least(1);
     /// Maximum open client connections on this node
-    max_connections: u64 as "COUNT" = "50000, or what the limit of open files allows" =>
+    max_connections: u64 as "COUNT" = "50000, or what the open file limit allows" =>
         connections_max().min(50_000), connections;
     /// Maximum open watches and long polls on this node
     max_watchers: u64 as "COUNT" = 20_000, at_least(1);
-    /// Size of the watch cache: the number of changes kept in memory so that interrupted watches
-    /// can resume
+    /// Size of the watch cache: the number of recent changes held in memory so that interrupted
+    /// watches can resume
     watch_cache_size: u64 as "CHANGES" = "65536, at least 64" => 65_536, at_least(64);
-    /// Maximum size of the watch cache, MiB. Changes that are also in the history on disk take only
-    /// an eighth of it
+    /// Maximum size of the watch cache in MiB. Once the cache exceeds an eighth of this size, it
+    /// drops old changes that are already stored in the history on disk
     watch_cache_mib: u64 as "MIB" = 64, at_least(1);
 
     ["Alibaba Sentinel"]
-    /// Time without a heartbeat after which a machine (an instance that Sentinel's agent
-    /// registered) is removed
+    /// Time without a heartbeat after which a machine (an instance registered by a Sentinel client)
+    /// is removed
     sentinel_ttl: Span as "DURATION" = "1m", duration_in("1s", Some("24h"));
-    /// Time without a heartbeat after which Sentinel's dashboard shows a machine as unhealthy, if
-    /// --sentinel-ttl has not removed it before [default: 1m; minimum: 30s]
+    /// Time without a heartbeat after which Sentinel's dashboard shows a machine as unhealthy. Has
+    /// no effect if --sentinel-ttl is shorter [default: 1m; minimum: 30s]
     sentinel_unhealthy: Span as "DURATION";
-    /// Time without a heartbeat after which Sentinel's dashboard shows a machine as dead, if
-    /// --sentinel-ttl has not removed it before [default: never; minimum: 5m]
+    /// Time without a heartbeat after which Sentinel's dashboard shows a machine as dead. Has no
+    /// effect if --sentinel-ttl is shorter [default: never; minimum: 5m]
     sentinel_dead: Span as "DURATION";
-    /// Time without a healthy machine after which Sentinel's dashboard hides an app [default:
+    /// How long an app must have no healthy machines before Sentinel's dashboard hides it [default:
     /// never; minimum: 1m]
     sentinel_hide_app: Span as "DURATION";
-    /// Time without a healthy machine after which Sentinel's dashboard shows an app as dead. The
-    /// setting has its name from Sentinel; the app stays registered [default: never; minimum: 2m]
+    /// How long an app must have no healthy machines before Sentinel's dashboard shows it as dead.
+    /// Despite the name, which comes from Sentinel, the app is not removed [default: never;
+    /// minimum: 2m]
     sentinel_remove_app: Span as "DURATION";
 
     ["Netflix Eureka"]
@@ -273,7 +282,7 @@ settings! {
 }
 
 impl Settings {
-    /// Returns the settings that are set, by their key in a file.
+    /// Returns all settings that have a value, indexed by their TOML keys.
     pub fn given(&self) -> BTreeMap<String, Value> {
         let all = serde_json::to_value(self).unwrap_or_default();
         let fields = all.as_object().cloned().unwrap_or_default();
@@ -288,11 +297,11 @@ impl Settings {
 }
 
 /// Parses a boolean from a flag or variable. TOML files accept only `true` and `false`.
-fn parse_bool(text: &str) -> Result<bool, String> {
-    match text.to_lowercase().as_str() {
+fn parse_bool(input: &str) -> Result<bool, String> {
+    match input.to_lowercase().as_str() {
         "true" | "1" | "yes" => Ok(true),
         "false" | "0" | "no" => Ok(false),
-        _ => Err("write true or false, 1 or 0, yes or no".into()),
+        _ => Err("expected true or false, 1 or 0, yes or no".into()),
     }
 }
 
@@ -316,15 +325,17 @@ fn between(least: u64, most: u64) -> impl Fn(u64) -> Result<u64, String> {
     }
 }
 
-/// Checks that a duration is within limits, which are written as in a settings file.
+/// Returns a validator that checks that a duration is between `least` and `most`. Both bounds are
+/// duration strings, such as `"100ms"`.
 fn duration_in(least: &str, most: Option<&str>) -> impl Fn(Span) -> Result<Span, String> {
     move |span| {
+        let parse = |limit: &str| limit.parse::<Span>().map_err(|e| e.to_string());
         let is_too_long = match most {
-            Some(most) => span.0 > most.parse::<Span>()?.0,
+            Some(most) => span.0 > parse(most)?.0,
             None => false,
         };
         match most {
-            _ if span.0 >= least.parse::<Span>()?.0 && !is_too_long => Ok(span),
+            _ if span.0 >= parse(least)?.0 && !is_too_long => Ok(span),
             Some(most) => Err(format!("must be between {least} and {most}")),
             None => Err(format!("must be at least {least}")),
         }
@@ -341,8 +352,8 @@ fn connections(value: u64) -> Result<u64, String> {
     let possible = connections_max();
     if value > possible {
         return Err(format!(
-            "{value} is too high: this process may open {} files and keeps {FILES_RESERVED} for \
-             itself; use at most {possible}, or raise the limit of open files (ulimit -n)",
+            "{value} is too high: this process may open {} files and reserves {FILES_RESERVED} for \
+             itself; use at most {possible}, or raise the open file limit (ulimit -n)",
             file_limit().unwrap_or_default()
         ));
     }

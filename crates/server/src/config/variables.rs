@@ -1,11 +1,12 @@
 //! Warns about `ROSTER_…` environment variables that are not settings, since most of them are
-//! typos. They are not errors, because other programs may use such names, too.
+//! typos. They are not errors, because other applications may use such names too.
 
 use super::nearest::nearest;
 use super::settings::{PREFIX, Settings, variable};
 
-/// Variables of Roster that are not settings of a node: for the other commands, for programs that
-/// run under a lock or as elected leader, and for tests.
+/// Roster environment variables that are not node settings. They are used by other `roster`
+/// subcommands, by tests, and by the child processes that Roster runs while holding a lock or after
+/// winning an election.
 const OTHER_VARIABLES: [&str; 9] = [
     "ROSTER_CONFIG",
     "ROSTER_ENDPOINT",
@@ -38,9 +39,10 @@ pub fn unknown_variables(names: impl IntoIterator<Item = String>) -> Vec<String>
 
 fn warning(name: &str, settings: &[String]) -> String {
     // Compare the names without `ROSTER_`, which would make all of them look similar.
-    let own = |name: &'static str| name.trim_start_matches(PREFIX);
+    let without_prefix = |name: &'static str| name.trim_start_matches(PREFIX);
     let names = settings.iter().map(|name| name.trim_start_matches(PREFIX));
-    match nearest(name.trim_start_matches(PREFIX), names.chain(OTHER_VARIABLES.map(own))) {
+    match nearest(name.trim_start_matches(PREFIX), names.chain(OTHER_VARIABLES.map(without_prefix)))
+    {
         Some(near) => {
             format!("{name} is not a setting and is ignored; did you mean {PREFIX}{near}?")
         }
@@ -56,7 +58,7 @@ fn warning(name: &str, settings: &[String]) -> String {
 /// the namespace: for a service called `roster`, it sets `ROSTER_SERVICE_HOST`,
 /// `ROSTER_PORT_7400_TCP_ADDR` and so on.
 fn is_from_kubernetes(name: &str) -> bool {
-    let is_number = |text: &str| text.starts_with(|c: char| c.is_ascii_digit());
+    let is_number = |suffix: &str| suffix.starts_with(|c: char| c.is_ascii_digit());
     name.ends_with("_SERVICE_HOST")
         || name.contains("_SERVICE_PORT")
         || name.ends_with("_PORT")
@@ -90,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn settings_and_variables_of_other_programs_are_not_reported() {
+    fn settings_and_variables_of_other_applications_are_not_reported() {
         let settings: Vec<_> = Settings::keys().iter().map(|key| variable(key)).collect();
         assert_eq!(unknown_variables(settings), [""; 0]);
         assert_eq!(warnings(&OTHER_VARIABLES), [""; 0]);

@@ -1,13 +1,15 @@
-//! The node's identity on disk: `identity.json` in the data directory, written and fsynced before
-//! anything else. It binds the directory to a node id, a disk id and, once the cluster is created, a
-//! cluster id. So a node detects the directory of another node, an emptied disk and the data of
-//! another cluster (invariant S14).
+//! The node's identity, which is stored in `identity.json` in the data directory. This file is
+//! written and fsynced before anything else. It binds the directory to a node id and a disk id.
+//! Once the cluster has been created, the file also contains the cluster id.
 //!
-//! Every version keeps three fields of the file: `checksum`, `format` and `written_by`.
+//! These ids let a node detect that its disk was wiped, or that its data directory belongs to
+//! another node or cluster (invariant S14).
+//!
+//! Three fields of the file are the same in every version: `checksum`, `format` and `written_by`.
 
 use std::ffi::OsStr;
 use std::fs::{self, File, OpenOptions, Permissions};
-use std::io::{self, Read, Write};
+use std::io::{self, Read};
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
@@ -15,6 +17,7 @@ use roster_registry::binary::{Binary, OtherVersion};
 use roster_registry::names::NodeId;
 use roster_storage::disk::{LOG_DIR, SNAPSHOTS_DIR};
 use roster_storage::raft_types::PeerNode;
+use roster_util::atomic_file::{self, Durability, TEMPORARY_SUFFIX};
 use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -27,22 +30,24 @@ const LOCK: &str = "lock";
 const CHECKSUM: &str = "checksum";
 const WRITTEN_BY: &str = "written_by";
 
-/// The format of the whole directory. A version that reads another one touches nothing in it.
+/// The format version of the data directory. A binary that finds a different format leaves the
+/// directory untouched.
 const FORMAT: u32 = 1;
 
 /// Name of the directory for the event history, within the data directory.
 pub const HISTORY_DIR: &str = "history";
 
-/// Name of the directory for the files of the last unfit disk, within the data directory.
+/// Name of the subdirectory to which the node moves its data when it finds the data damaged or
+/// outdated. Only the most recently moved data is retained.
 pub const SET_ASIDE_DIR: &str = "set-aside";
 
-/// The directories with the data of the present disk.
+/// The subdirectories of the data directory that hold the data currently in use.
 const DISK_DIRS: [&str; 3] = [LOG_DIR, SNAPSHOTS_DIR, HISTORY_DIR];
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
     format: u32,
-    /// The newest binary that has run with this directory.
+    /// The newest Roster version that has run with this directory.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub written_by: Option<Binary>,
     pub node_id: NodeId,
@@ -51,30 +56,37 @@ pub struct Identity {
     pub disk_id: String,
     /// The cluster that this disk belongs to; `None` until the node has created or joined one.
     pub cluster: Option<ClusterIdentity>,
-    /// Set once the first file of the Raft log is durable, before it holds a vote or an entry. From
-    /// then on, a directory without a log counts as damaged, not as new.
+    /// Whether the Raft log has been created. The flag is set after the first log file is durable,
+    /// but before any vote or entry is written. If the flag is set and the log is missing, the data
+    /// directory is considered damaged rather than new.
     pub log_begun: bool,
-    /// The longest leader lease that this node may have granted lately, in milliseconds. After a
-    /// start, the node does not vote for that long.
+    /// The longest leader lease that this node may have granted recently, in milliseconds. After a
+    /// restart, the node waits this long before it votes, so that it cannot break such a lease.
     pub lease_ms: u64,
-    /// The members at the time when one came that the node would not know without its state. A node
-    /// with an unfit disk looks for a leader among them, too.
+    /// A saved copy of the cluster's member list. If the replicated state turns out to be damaged
+    /// or outdated, the node contacts these members to find the leader.
+    ///
+    /// The copy is updated when the replicated state lists a member that the node did not know
+    /// before.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub later_members: Option<ClusterList>,
-    /// The reason why this disk must not be used any more, see invariant S18.
+    /// The reason why this disk must no longer be used. It is set when the node finds that the data
+    /// on the disk is damaged or outdated. See invariant S18.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unfit: Option<String>,
-    /// Set if this disk replaces an unfit one, whose files the node has set aside.
+    /// The cluster to rejoin. Set if the node found its data damaged or outdated, moved the data
+    /// out of the way, and started again as if it had a new, empty disk.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub returns_to: Option<FormerCluster>,
 }
 
-/// The cluster to which a node returns with a new disk.
+/// The cluster that a node rejoins after it has moved its damaged or outdated data aside.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FormerCluster {
     pub id: String,
     pub members: ClusterList,
-    /// When the node set the unfit disk aside, in milliseconds since 1970, and why.
+    /// The time at which the node moved its damaged or outdated data aside, in milliseconds since
+    /// 1970. The `problem` field describes what was wrong with the data.
     #[serde(default)]
     pub left_at_ms: u64,
     #[serde(default)]
@@ -84,21 +96,25 @@ pub struct FormerCluster {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterIdentity {
     pub id: String,
-    /// This node as the Raft membership has it. The addresses of a disk never change.
+    /// This node's entry in the Raft membership. The addresses in this entry never change as long
+    /// as the node uses the same disk.
     pub member: PeerNode,
-    /// Nodes of the cluster when this node created or joined it: the `--cluster` list, or with
-    /// `--join` the members that a running node reported.
+    /// The cluster's nodes at the time when this node created or joined the cluster. This is the
+    /// `--cluster` list. If the node was started with `--join`, it is the member list that a
+    /// running node reported.
     pub made_from: ClusterList,
     /// Value of `--restore` when this node created or joined the cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restore: Option<PathBuf>,
-    /// True if the node created the cluster with this disk, and so may write the cluster's first
-    /// state. After a disk replacement the node must not do that again, because the cluster already
-    /// has entries.
+    /// True if this node created the cluster and still has the same disk. Only such a node may
+    /// write the cluster's initial state. A node whose disk was replaced must not write the initial
+    /// state again, because the cluster already has log entries.
     pub made_here: bool,
-    /// Log index of a Raft membership entry that lists this node with this disk; 0 for the
-    /// cluster's initial nodes. The node uses it to detect its removal: a membership that lacks the
-    /// node means a removal only if its log index is higher than this one.
+    /// The log index of a Raft membership entry that lists this node with its current disk id. It
+    /// is 0 for the cluster's initial nodes.
+    ///
+    /// If a later membership entry omits this node, the node has been removed from the cluster.
+    /// Earlier entries that omit the node do not count as a removal.
     pub joined_at: u64,
 }
 
@@ -118,8 +134,8 @@ impl Identity {
         })
     }
 
-    /// Reads the identity of a directory that another process may be using. `None` if the file cannot
-    /// be opened, or is a link.
+    /// Reads the identity of a directory that another process may be using. Returns `None` if the
+    /// file cannot be opened or is a symbolic link.
     pub fn read_unlocked(dir: &Path) -> Option<Result<Self, IdentityError>> {
         let path = dir.join(FILE);
         let flags = (OFlags::NOFOLLOW | OFlags::NONBLOCK).bits();
@@ -160,13 +176,14 @@ impl Identity {
         serde_json::to_vec_pretty(&fields)
     }
 
-    /// Returns the cluster id, or an empty text before the cluster is created.
+    /// Returns the cluster id, or an empty string before the cluster is created.
     pub fn cluster_id(&self) -> &str {
         self.cluster.as_ref().map_or("", |cluster| &cluster.id)
     }
 }
 
-/// Returns the XXH64 of the fields as JSON without spaces and with sorted keys, in hexadecimal.
+/// Returns the XXH64 hash of the fields, in hexadecimal. The hash is computed over compact JSON
+/// with sorted keys.
 fn checksum(fields: &Map<String, Value>) -> Value {
     let mut sorted = Value::Object(fields.clone());
     sorted.sort_all_objects();
@@ -182,20 +199,20 @@ pub struct DataDir {
 
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
-    #[error("--data-dir {path}: {source}; name a directory that this user can write to")]
+    #[error("--data-dir {path}: {source}; specify a directory that this user can write to")]
     Unusable { path: String, source: io::Error },
     #[error(
-        "--data-dir {0}: another roster process uses this directory; stop it or name another directory"
+        "--data-dir {0}: another roster process uses this directory; stop it or use another directory"
     )]
     Locked(String),
     #[error(
-        "--data-dir: {0} is a symbolic link, and Roster follows none in a data directory. Replace it \
-         with the file or directory itself, or name another directory"
+        "--data-dir: {0} is a symbolic link, which is not allowed in a data directory. Replace it \
+         with the file or directory itself, or use another directory"
     )]
     Link(String),
     #[error(
         "--data-dir {path}: this directory belongs to node {found}, not to node {wanted} (--node-id); \
-         name the right directory"
+         use the correct directory"
     )]
     OtherNode { path: String, found: NodeId, wanted: NodeId },
     #[error(
@@ -213,15 +230,16 @@ pub enum IdentityError {
 }
 
 impl DataDir {
-    /// Creates the directory if necessary and locks it. Rejects a directory with a symbolic link, by
-    /// which a user who can write to the directory could direct this process to other files.
+    /// Creates the directory if necessary and locks it. Rejects a directory that contains a
+    /// symbolic link, because anyone with write access could use one to redirect this process to
+    /// other files.
     pub fn open(path: &Path) -> Result<Self, IdentityError> {
         let unusable =
             |source| IdentityError::Unusable { path: path.display().to_string(), source };
         fs::create_dir_all(path).map_err(unusable)?;
-        let is_own =
-            |name: &OsStr| DISK_DIRS.iter().chain(&[SET_ASIDE_DIR]).any(|own| name == *own);
-        if let Some(link) = find_link(path, &is_own).map_err(unusable)? {
+        let is_data_dir =
+            |name: &OsStr| DISK_DIRS.iter().chain(&[SET_ASIDE_DIR]).any(|dir| name == *dir);
+        if let Some(link) = find_link(path, &is_data_dir).map_err(unusable)? {
             return Err(IdentityError::Link(link.display().to_string()));
         }
         let lock = private_file().truncate(false).open(path.join(LOCK)).map_err(unusable)?;
@@ -278,8 +296,9 @@ impl DataDir {
             .map_err(unusable)?;
         // The directory still counts as empty if it has only the lock file, a temporary file left by a
         // crash while the first identity was written, or the file system's `lost+found`.
-        let known = [LOCK.to_owned(), format!("{FILE}.tmp"), "lost+found".to_owned()];
-        if others.iter().any(|name| !known.iter().any(|k| name == k.as_str())) {
+        let allowed =
+            [LOCK.to_owned(), format!("{FILE}{TEMPORARY_SUFFIX}"), "lost+found".to_owned()];
+        if others.iter().any(|name| !allowed.iter().any(|k| name == k.as_str())) {
             return Err(IdentityError::Missing { path: path.clone() });
         }
         let identity = Identity::of_new_disk(node_id).map_err(unusable)?;
@@ -288,9 +307,14 @@ impl DataDir {
         Ok(identity)
     }
 
-    /// Moves the data of the disk `unfit` to a directory of its own, which is returned, and makes this
-    /// directory a new disk that returns to the cluster `former`. Deletes what was set aside of earlier
-    /// disks. Can be repeated after a crash, if [`Identity::unfit`] was saved before.
+    /// Moves damaged or outdated data to a separate directory, and returns the path of that
+    /// directory. Any data that an earlier call moved there is deleted. The data directory is then
+    /// given a new identity, so that the node can rejoin its cluster.
+    ///
+    /// `unfit` is the data directory's old identity. `former` describes the cluster to rejoin.
+    ///
+    /// This call is safe to retry after a crash, provided that the old identity was first marked as
+    /// unusable on disk (see [`Identity::unfit`]).
     pub fn set_aside(&self, unfit: &Identity, former: FormerCluster) -> io::Result<PathBuf> {
         let all = self.path.join(SET_ASIDE_DIR);
         let aside = all.join(&unfit.disk_id);
@@ -304,7 +328,7 @@ impl DataDir {
                 fs::rename(self.path.join(name), aside.join(name))?;
             }
         }
-        // The old log must be gone for good before the directory gets its new identity.
+        // The removal of the old log must be durable before the directory gets its new identity.
         File::open(&aside)?.sync_all()?;
         File::open(&self.path)?.sync_all()?;
         self.save(&Identity { returns_to: Some(former), ..Identity::of_new_disk(unfit.node_id)? })?;
@@ -315,27 +339,23 @@ impl DataDir {
         self.replace(FILE, &identity.to_bytes()?)
     }
 
-    /// Replaces a file atomically: temporary file, fsync, rename, fsync of the directory. Only the
-    /// node's own user can read it.
+    /// Replaces a file atomically: writes and fsyncs a temporary file, renames it, and fsyncs the
+    /// directory. The file is readable only by the user who runs the node.
     pub fn replace(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
-        let temporary = self.path.join(format!("{name}.tmp"));
-        let mut file = private_file().truncate(true).open(&temporary)?;
-        file.write_all(bytes)?;
-        file.sync_all()?;
-        fs::rename(&temporary, self.path.join(name))?;
-        File::open(&self.path)?.sync_all()
+        atomic_file::replace(&self.path.join(name), bytes, Durability::Fsync)
     }
 }
 
-/// Returns the options to write a file that only this user can read, and that is no symbolic link.
+/// Returns options for writing a file that only this user can read, without following symbolic
+/// links.
 fn private_file() -> OpenOptions {
     let mut options = File::options();
     options.write(true).create(true).mode(0o600).custom_flags(OFlags::NOFOLLOW.bits() as i32);
     options
 }
 
-/// Returns a symbolic link in `dir`, or anywhere below those of its directories whose names `enters`
-/// accepts.
+/// Returns the first symbolic link found in `dir`. The `enters` predicate selects, by name, which
+/// subdirectories are searched recursively.
 fn find_link(dir: &Path, enters: &dyn Fn(&OsStr) -> bool) -> io::Result<Option<PathBuf>> {
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
@@ -347,7 +367,7 @@ fn find_link(dir: &Path, enters: &dyn Fn(&OsStr) -> bool) -> io::Result<Option<P
         });
         match found {
             Ok(None) => {}
-            // A node that still runs has deleted it.
+            // A node that is still running has deleted the entry.
             Err(e) if e.kind() == io::ErrorKind::NotFound => {}
             found => return found,
         }
@@ -438,7 +458,11 @@ mod tests {
             Identity { format: 2, written_by, ..Identity::of_new_disk(1).expect("is made") };
         let read = Identity::parse(Path::new(FILE), &later.to_bytes().expect("is encoded"));
         let Err(IdentityError::OtherVersion(error)) = read else { panic!("{read:?}") };
-        for part in ["Roster 7.1.0 (level 9) wrote it", &Binary::this().to_string(), "format 2"] {
+        for part in [
+            "was written by Roster 7.1.0 (cluster version 9)",
+            &Binary::this().to_string(),
+            "format 2",
+        ] {
             assert!(error.to_string().contains(part), "{error}");
         }
     }

@@ -1,5 +1,5 @@
-//! The data directory of a node: whose it is, how much space it has, and how fast it is. The Raft log,
-//! the snapshots and the history in it belong to `roster-storage`.
+//! A node's data directory: its identity, owner, free space and write speed. The Raft log,
+//! snapshots and history inside it are managed by `roster-storage`.
 
 pub mod identity;
 pub mod owner;

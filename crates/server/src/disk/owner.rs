@@ -1,5 +1,6 @@
-//! Keeps other users, above all root, out of a node's data directory: the node could not read the
-//! files that they leave there, and its user decides what they find there.
+//! Prevents users other than the owner of a data directory, especially root, from running Roster on
+//! it. The node would be unable to read the files that such a user creates. It is also unsafe for
+//! root to trust files that the node's user can modify.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -10,26 +11,26 @@ use rustix::process::geteuid;
 
 use crate::config::ConfigError;
 
-/// Checks that this process is the user's who owns `dir`.
+/// Checks that this process runs as the user who owns `dir`.
 ///
 /// # Errors
-/// The directory is another user's.
+/// Fails if another user owns the directory.
 pub fn require_owner(dir: &Path) -> Result<(), ConfigError> {
     require(dir, geteuid().as_raw())
 }
 
 fn require(dir: &Path, user: u32) -> Result<(), ConfigError> {
     let owner_of = |path: &Path| fs::metadata(path).ok().map(|file| file.uid());
-    // The top directory of a volume may be root's although the node does not run as root. Then the
-    // log's directory decides, once there is one.
+    // The top directory of a volume may be owned by root even if the node does not run as root. In
+    // that case, use the owner of the log directory, if it exists.
     let owner = owner_of(dir).filter(|owner| *owner != 0);
     match owner.or_else(|| owner_of(&dir.join(LOG_DIR))) {
         Some(owner) if owner != user => Err(ConfigError {
             setting: format!("--data-dir {}", dir.display()),
             problem: format!(
-                "the directory belongs to user {owner}, and this is user {user}. Run this as user \
-                 {owner}, or on a copy that you make with `cp -r`, or give the directory to user \
-                 {user} with `chown -R`"
+                "the directory belongs to user {owner}, but this process runs as user {user}. \
+                 Either run the command as user {owner}, run it on a copy made with `cp -r`, or \
+                 transfer the directory to user {user} with `chown -R`"
             ),
         }),
         Some(_) | None => Ok(()),
@@ -46,14 +47,14 @@ mod tests {
     fn a_directory_is_only_for_the_user_of_its_node() {
         let data = tempfile::tempdir().expect("a directory");
         let data = data.path();
-        let own = geteuid().as_raw();
-        require(&data.join("new"), own + 1).expect("it has no owner yet");
+        let uid = geteuid().as_raw();
+        require(&data.join("new"), uid + 1).expect("it has no owner yet");
         fs::create_dir(data.join(LOG_DIR)).expect("made");
         require_owner(data).expect("the same user");
-        let rejected = require(data, own + 1).expect_err("another user").problem;
-        assert!(rejected.contains(&format!("Run this as user {own}")), "{rejected}");
+        let rejected = require(data, uid + 1).expect_err("another user").problem;
+        assert!(rejected.contains(&format!("run the command as user {uid}")), "{rejected}");
         // Only root can change the owner of a file.
-        if own == 0 {
+        if uid == 0 {
             let allowed = || [0, 1, 2].map(|user| require(data, user).is_ok());
             chown(data.join(LOG_DIR), Some(1), None).expect("another owner");
             assert_eq!(allowed(), [false, true, false]);

@@ -11,12 +11,13 @@ use tokio::time::sleep;
 
 const CHECK_EVERY: Duration = Duration::from_secs(5);
 
-/// Minimum number of Raft log writes over which the write duration is averaged, so that a single
-/// slow write causes no warning. If a check finds fewer new writes, they count towards the next
-/// check.
+/// Minimum number of Raft log writes needed to compute an average write duration, so that a single
+/// slow write does not cause a warning. The computation is postponed until this many new writes
+/// have accumulated.
 const WRITES_MIN: u64 = 3;
 
-/// Checks the disk until the node stops. `election` is the shortest election timeout.
+/// Monitors the duration of Raft log writes until the node stops, and logs a warning if the disk is
+/// too slow for elections. `election` is the shortest election timeout.
 pub async fn report(log: LogStore, data_dir: PathBuf, election: Duration) {
     let mut write_speed = WriteSpeed::default();
     loop {
@@ -39,8 +40,8 @@ pub async fn report(log: LogStore, data_dir: PathBuf, election: Duration) {
     }
 }
 
-/// Transition of the disk to too slow or back to fast enough, with the average duration of the
-/// latest Raft log writes.
+/// Reports that the disk has become too slow, or is fast enough again. Carries the average duration
+/// of the latest Raft log writes.
 #[derive(Debug, PartialEq, Eq)]
 enum SpeedChange {
     Slow(Duration),
@@ -55,15 +56,16 @@ struct WriteSpeed {
 }
 
 impl WriteSpeed {
-    /// Averages the writes since the last evaluation, and returns a change if the disk has become
-    /// slow or fast again. `all` holds the durations, in nanoseconds, of all writes since startup.
+    /// Computes the average write duration since the last evaluation. Returns a [`SpeedChange`] if
+    /// the disk has become too slow or has recovered. `all` holds the durations of all writes since
+    /// startup, in nanoseconds.
     fn measure(&mut self, all: &Distribution, election: Duration) -> Option<SpeedChange> {
         let writes = all.counts.iter().map(|(_, count)| count).sum::<u64>();
-        let lately = writes - self.writes;
-        if lately < WRITES_MIN {
+        let new_writes = writes - self.writes;
+        if new_writes < WRITES_MIN {
             return None;
         }
-        let mean = Duration::from_nanos((all.sum - self.nanoseconds) / lately);
+        let mean = Duration::from_nanos((all.sum - self.nanoseconds) / new_writes);
         (self.writes, self.nanoseconds) = (writes, all.sum);
         // The threshold for "fast again" is lower than the one for "too slow", so that a borderline
         // disk does not flap between the two.
@@ -94,7 +96,7 @@ mod tests {
             write_speed.measure(&all, ELECTION)
         };
         assert_eq!(after(0, 0), None, "nothing was written");
-        assert_eq!(after(1, 500), None, "one alone says nothing");
+        assert_eq!(after(1, 500), None, "one write is too few");
         assert_eq!(after(1_000, 3), None);
         assert_eq!(after(10, 300), Some(SpeedChange::Slow(Duration::from_millis(300))));
         assert_eq!(after(10, 300), None, "it was already reported");

@@ -1,7 +1,7 @@
 //! Keeps the node from filling its disk. When free space falls below a reserve, the node becomes
-//! read-only, raises an alarm and transfers leadership; when there is space again, it recovers by
-//! itself (invariant L4). The reserve is for the writes that a read-only node still makes: votes
-//! and a last snapshot.
+//! read-only, raises an alarm and transfers leadership. It recovers automatically when there is
+//! space again (invariant L4). The reserve is for the writes that a read-only node still makes:
+//! votes and a last snapshot.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -9,23 +9,23 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use roster_api::log_limiter::LogLimiter;
 use roster_api::registry::Alarm;
 use roster_registry::names::NodeId;
 use roster_storage::volume::Volume;
+use roster_util::log_limiter::LogLimiter;
 use roster_world::wall_ms;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-/// Interval at which free space is checked. Even writes of 500 MB/s need two intervals to use up a
-/// free-space reserve of 256 MiB, so the node notices before the disk is really full.
+/// Interval between checks of the free disk space. Even at 500 MB/s, it takes two intervals to use
+/// up a reserve of 256 MiB, so the node notices the shortage before the disk is completely full.
 pub const CHECK_EVERY: Duration = Duration::from_millis(250);
 
 /// Disk space that a snapshot must leave free, so that the node can still store its Raft votes.
 pub const VOTES_BYTES: u64 = 16 << 20;
 
-/// Upper limit for the recovery margin: the bytes that must be free on top of the reserve before a
-/// node with a full disk accepts writes again.
+/// Upper limit for the recovery margin, in bytes. After its disk was full, a node accepts writes
+/// again only when the free space exceeds the reserve by this margin.
 const RECOVERY_MARGIN_MAX: u64 = 32 << 20;
 
 #[derive(Debug)]
@@ -35,20 +35,21 @@ pub struct DiskGuard {
     path: PathBuf,
     reserve_bytes: u64,
     full: watch::Sender<FullDisks>,
-    /// Nodes whose last status answer reported a full disk. Updated only while this node leads.
+    /// Nodes that reported a full disk in their last status response. Updated only while this node
+    /// is the leader.
     full_nodes: Mutex<BTreeSet<NodeId>>,
-    /// Logs failures to check the free space, without repeating the same message.
+    /// Logs failures to check the free space, suppressing duplicate messages.
     warnings: LogLimiter,
 }
 
-/// Lack of disk space, on this node or across the cluster, that keeps this node from accepting
-/// writes.
+/// Records whether this node must reject writes because of full disks. The cause can be this node's
+/// own disk, or the disks of too many nodes in the cluster.
 #[derive(Clone, Debug, Default)]
 pub struct FullDisks {
     /// Set while the disk of this node is full.
     pub own: Option<Full>,
-    /// Set while no majority of the nodes has free disk space, so that no write can be committed.
-    /// The leader determines this, and the other nodes ask the leader.
+    /// Set while so many nodes have full disks that no write can be committed. The leader
+    /// determines this, and the other nodes learn it from the leader.
     pub majority: Option<Full>,
 }
 
@@ -75,13 +76,14 @@ impl DiskGuard {
         guard
     }
 
-    /// Returns `Ok` if this node accepts writes, or the reason why not and what to do.
+    /// Returns `Ok` if this node accepts writes. Otherwise, the error explains the cause and how to
+    /// fix it.
     pub fn writable(&self) -> Result<(), Full> {
         self.full.borrow().own.clone().map_or(Ok(()), Err)
     }
 
-    /// Returns `Ok` if this node accepts writes and a majority can store them, or the reason why
-    /// not and what to do.
+    /// Returns `Ok` if this node accepts writes and a majority of the nodes has disk space for
+    /// them. Otherwise, the error explains the cause and how to fix it.
     pub fn committable(&self) -> Result<(), Full> {
         let full = self.full.borrow();
         full.own.as_ref().or(full.majority.as_ref()).cloned().map_or(Ok(()), Err)
@@ -96,8 +98,8 @@ impl DiskGuard {
         self.full.subscribe()
     }
 
-    /// Waits until so many disks are full that no majority can store a write. Returns a message for
-    /// users that says so.
+    /// Waits until so many disks are full that a write can no longer be stored on a majority of the
+    /// nodes. Returns a user-facing message that describes the problem.
     pub async fn majority_is_full(&self) -> String {
         let mut changes = self.changes();
         loop {
@@ -111,8 +113,8 @@ impl DiskGuard {
     }
 
     /// Returns the nodes whose disks are full. `responses` has an entry for each node: whether its
-    /// disk is full, or `None` if the node did not answer in time. For such a node, its last response
-    /// counts.
+    /// disk is full, or `None` if the node did not respond in time, in which case its previous
+    /// response is used.
     pub fn find_full_nodes(
         &self,
         responses: impl Iterator<Item = (NodeId, Option<bool>)>,
@@ -125,8 +127,8 @@ impl DiskGuard {
         full_nodes.clone()
     }
 
-    /// Stores and logs whether the cluster can commit writes. `found` is set while no majority of
-    /// the nodes has free disk space.
+    /// Records whether full disks prevent the cluster from committing writes, and logs when this
+    /// changes. Pass `Some` if too many nodes have full disks, and `None` otherwise.
     pub fn set_majority(&self, found: Option<Full>) {
         self.full.send_if_modified(|full| {
             match (&full.majority, &found) {
@@ -147,14 +149,14 @@ impl DiskGuard {
         self.reserve_bytes
     }
 
-    /// Returns the free bytes on the disk, without those that are reserved for root.
+    /// Returns the free bytes on the disk, excluding the space reserved for root.
     pub fn free_bytes(&self) -> std::io::Result<u64> {
         self.volume.free_bytes(&self.path)
     }
 
-    /// Checks the free space and stores whether the disk is full. Once full, the disk counts as
-    /// full until a tenth more than the reserve is free (at most [`RECOVERY_MARGIN_MAX`] more), so
-    /// that the node does not flap.
+    /// Checks the free space and records whether the disk is full. To prevent flapping, a full disk
+    /// counts as full until the free space exceeds the reserve by 10% or by
+    /// [`RECOVERY_MARGIN_MAX`], whichever is smaller.
     pub fn measure(&self) {
         let free = match self.free_bytes() {
             Ok(free) => free,
@@ -167,8 +169,8 @@ impl DiskGuard {
         self.full.send_if_modified(|full| self.judge(free, &mut full.own));
     }
 
-    /// Sets `full` if the free space in bytes is too small, and clears it if there is enough again.
-    /// Returns whether `full` changed.
+    /// Updates the disk-full status in `full` from the number of `free` bytes. Returns whether the
+    /// status changed.
     fn judge(&self, free: u64, full: &mut Option<Full>) -> bool {
         let more =
             if full.is_some() { (self.reserve_bytes / 10).min(RECOVERY_MARGIN_MAX) } else { 0 };
@@ -184,10 +186,10 @@ impl DiskGuard {
             }
             (false, false) => {
                 let why = format!(
-                    "node {} accepts no writes, because its disk is nearly full: {} MiB are free \
-                     for {}, less than the reserve of {} MiB (--disk-reserve-mib). Free some space \
-                     on that disk, but delete nothing in this directory; the node then accepts writes \
-                     again by itself",
+                    "node {} is rejecting writes because its disk is nearly full: only {} MiB are \
+                     free in {}, which is less than the reserve of {} MiB (--disk-reserve-mib). \
+                     Free some space on that disk, but do not delete anything in the data \
+                     directory. The node will then accept writes again automatically",
                     self.node,
                     free >> 20,
                     self.path.display(),
@@ -209,7 +211,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_disk_of_a_node_that_does_not_answer_stays_full_until_it_says_otherwise() {
+    fn the_disk_of_a_node_that_does_not_respond_stays_full_until_it_reports_otherwise() {
         let guard = DiskGuard::new(1, Arc::new(FileSystem), PathBuf::from("/"), 0);
         let find = |responses: [Option<bool>; 3]| guard.find_full_nodes((1..).zip(responses));
         assert_eq!(find([Some(false), Some(true), None]), [2].into());

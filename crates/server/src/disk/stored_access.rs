@@ -5,11 +5,11 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use roster_api::log_limiter::LogLimiter;
 use roster_registry::access::Access;
 use roster_registry::names::Revision;
 use roster_registry::version::Version;
 use roster_storage::version::Published;
+use roster_util::log_limiter::LogLimiter;
 use tokio::time::{MissedTickBehavior, interval};
 
 use super::identity::DataDir;
@@ -32,7 +32,7 @@ pub fn load(data: &DataDir) -> Option<Arc<Access>> {
             let path = data.path().join(FILE);
             tracing::warn!(
                 "cannot read the stored tokens in {}: {e}; until this node has loaded its state, \
-                 it can check no token and rejects requests that need one",
+                 it cannot verify tokens and rejects requests that need one",
                 path.display()
             );
             None

@@ -1,8 +1,8 @@
-//! Batches requests that arrive while an earlier batch is being processed. So under load, batches
-//! become larger rather than more frequent.
+//! Batches requests that arrive while an earlier batch is being processed. Under load, batches
+//! therefore become larger rather than more frequent.
 //!
-//! The total size of the waiting requests is limited. A batch leaves out requests whose deadline
-//! has passed or whose caller has given up, so no work is done for clients that are gone.
+//! The total size of the queued requests is limited. Requests whose deadline has passed or whose
+//! caller has given up are dropped from the batch, so no work is done for clients that are gone.
 
 use std::panic::AssertUnwindSafe;
 use std::pin::{Pin, pin};
@@ -15,7 +15,8 @@ use roster_probes::{limit, may_stall, sometimes};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, Sleep, sleep};
 
-/// Maximum total size of all requests that wait or are being processed, in bytes; more are rejected.
+/// Maximum total size of all queued and in-flight requests, in bytes. Further requests are
+/// rejected.
 const WAITING_BYTES_MAX: usize = 64 << 20;
 
 /// Number of bytes added to the size of each request to account for its overhead.
@@ -25,7 +26,8 @@ const REQUEST_BYTES: usize = 256;
 /// waits for [`BatchLimits::pause`] to collect more requests.
 const LARGE_BATCH: usize = 4;
 
-/// Number of requests that end [`BatchLimits::gather`] early.
+/// Once a batch has this many requests, it is sent immediately, without waiting for the rest of the
+/// [`BatchLimits::gather`] delay.
 const GATHERED_ENOUGH: usize = 16;
 
 /// Limits for batches.
@@ -33,29 +35,33 @@ const GATHERED_ENOUGH: usize = 16;
 pub struct BatchLimits {
     /// Maximum number of batches processed at the same time.
     pub max_in_flight: usize,
-    /// Total size of the requests at which a batch is full, in bytes.
+    /// Maximum batch size in bytes. A batch is full once its requests add up to this size.
     pub bytes: usize,
-    /// Time for which the next batch waits for more requests after a large batch: the callers that
-    /// just got their responses are about to send more. After a small batch, requests do not wait.
+    /// How long to wait for more requests after a large batch, because the callers that just
+    /// received their responses are about to send more. There is no delay after a small batch.
     pub pause: Duration,
-    /// The longest time from one batch to the next in which requests gather. The first one after a
-    /// pause does not wait.
+    /// How long to collect requests before sending a batch. The delay is measured from the start of
+    /// the previous batch, so the first request after an idle period is sent immediately.
     pub gather: Duration,
-    /// Maximum number of callers that wait for a response; more are rejected.
+    /// Maximum number of callers waiting for a response. Further requests are rejected.
     pub waiting_max: usize,
 }
 
-/// Sends requests to be processed in batches. Clones share the queue.
+/// A queue that groups requests into batches for processing. Clones share the same queue.
 #[derive(Debug)]
 pub struct Batcher<Q, A> {
     queue: mpsc::UnboundedSender<QueuedRequest<Q, A>>,
-    room: Arc<Semaphore>,
+    capacity: Arc<Semaphore>,
     slots: Arc<Semaphore>,
 }
 
 impl<Q, A> Clone for Batcher<Q, A> {
     fn clone(&self) -> Self {
-        Self { queue: self.queue.clone(), room: self.room.clone(), slots: self.slots.clone() }
+        Self {
+            queue: self.queue.clone(),
+            capacity: self.capacity.clone(),
+            slots: self.slots.clone(),
+        }
     }
 }
 
@@ -65,14 +71,15 @@ struct QueuedRequest<Q, A> {
     bytes: usize,
     deadline: Instant,
     caller: oneshot::Sender<Result<A, BatchError>>,
-    /// Counts the request's size for as long as it is in memory.
-    room: OwnedSemaphorePermit,
+    /// The permit that counts this request's bytes against the queue's size limit. It is held for
+    /// as long as the request is in memory.
+    capacity: OwnedSemaphorePermit,
 }
 
-/// Reason that a request got no response.
+/// The reason why a batched request failed without a response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BatchError {
-    /// Too many requests wait, so this one was not processed.
+    /// The queue is full, so the request was not processed.
     Full,
     /// The deadline of the request passed before it was processed.
     Late,
@@ -95,8 +102,9 @@ impl From<BatchError> for Unavailable {
 }
 
 impl<Q: Send + 'static, A: Send + 'static> Batcher<Q, A> {
-    /// Starts the task that processes batches. `run` gets the requests of a batch and the earliest
-    /// of their deadlines. It must return one answer per request, in order, by that deadline.
+    /// Spawns the task that processes batches. `run` is called with the requests of a batch and the
+    /// earliest of their deadlines. It must return one response per request, in order, by that
+    /// deadline.
     pub fn start<F, R>(limits: BatchLimits, run: F) -> Self
     where
         F: Fn(Vec<Q>, Instant) -> R + Send + Sync + 'static,
@@ -131,31 +139,33 @@ impl<Q: Send + 'static, A: Send + 'static> Batcher<Q, A> {
         let slots = limit!(limits.waiting_max).min(Semaphore::MAX_PERMITS);
         Self {
             queue,
-            room: Arc::new(Semaphore::new(WAITING_BYTES_MAX)),
+            capacity: Arc::new(Semaphore::new(WAITING_BYTES_MAX)),
             slots: Arc::new(Semaphore::new(slots)),
         }
     }
 
-    /// Sends a request and waits for the response. The request fails if its deadline passes before
-    /// its batch begins. Once the batch has begun, meeting the deadline is up to the function that
-    /// processes it.
+    /// Queues a request and waits for the response. The request fails if its deadline passes while
+    /// it is still queued. Once the request has left the queue, the function that processes the
+    /// batch is responsible for meeting the deadline.
     pub async fn ask(&self, request: Q, bytes: usize, deadline: Instant) -> Result<A, BatchError> {
         let bytes = bytes + REQUEST_BYTES;
         let weight = u32::try_from(bytes).map_err(|_| BatchError::Full)?;
         let full = |_| BatchError::Full;
         sometimes!(self.slots.available_permits() == 0, "the queue for the leader was full");
-        // A caller that gives up frees its slot at once, as it frees its share of its token's limits.
+        // A caller that gives up frees its slot immediately, just as it frees its share of its
+        // token's limits.
         let _slot = self.slots.clone().try_acquire_owned().map_err(full)?;
-        let room = self.room.clone().try_acquire_many_owned(weight).map_err(full)?;
+        let capacity = self.capacity.clone().try_acquire_many_owned(weight).map_err(full)?;
         let (caller, response) = oneshot::channel();
         self.queue
-            .send(QueuedRequest { request, bytes, deadline, caller, room })
+            .send(QueuedRequest { request, bytes, deadline, caller, capacity })
             .map_err(|_| BatchError::Stopped)?;
         response.await.map_err(|_| BatchError::Stopped)?
     }
 }
 
-/// Adds the requests that arrive until `end`, unless there are enough.
+/// Adds arriving requests to `batch` until the timer `end` fires or the batch has
+/// [`GATHERED_ENOUGH`] requests.
 async fn gather<Q, A>(
     batch: &mut Vec<QueuedRequest<Q, A>>,
     waiting: &mut mpsc::UnboundedReceiver<QueuedRequest<Q, A>>,
@@ -170,7 +180,7 @@ async fn gather<Q, A>(
     }
 }
 
-/// Takes waiting requests until the batch is full.
+/// Moves queued requests into `batch` until it reaches `bytes_max` or the queue is empty.
 fn fill<Q, A>(
     batch: &mut Vec<QueuedRequest<Q, A>>,
     waiting: &mut mpsc::UnboundedReceiver<QueuedRequest<Q, A>>,
@@ -205,7 +215,7 @@ async fn respond<Q, A, R>(
         } else if !one.caller.is_closed() {
             deadline = Some(deadline.map_or(one.deadline, |d| d.min(one.deadline)));
             requests.push(one.request);
-            callers.push((one.caller, one.room));
+            callers.push((one.caller, one.capacity));
         }
     }
     let Some(deadline) = deadline else { return };
@@ -213,14 +223,14 @@ async fn respond<Q, A, R>(
     let Ok(responses) = AssertUnwindSafe(run(requests, deadline)).catch_unwind().await else {
         return tracing::error!(
             requests = callers.len(),
-            "a bug interrupted these requests, and their clients got an error; please report the \
-             panic message above"
+            "processing a batch of requests panicked, and their clients received an error; please \
+             report this bug with the panic message above"
         );
     };
-    may_stall!("the responses of a batch stood still");
-    for (response, (caller, room)) in responses.into_iter().zip(callers) {
+    may_stall!("the responses of a batch stalled");
+    for (response, (caller, capacity)) in responses.into_iter().zip(callers) {
         drop(caller.send(Ok(response)));
-        drop(room);
+        drop(capacity);
     }
 }
 
@@ -280,7 +290,8 @@ mod tests {
         }
 
         async fn wait_for_waiting(&self, count: usize) {
-            while self.batcher.room.available_permits() > WAITING_BYTES_MAX - count * REQUEST_BYTES
+            while self.batcher.capacity.available_permits()
+                > WAITING_BYTES_MAX - count * REQUEST_BYTES
             {
                 tokio::task::yield_now().await;
             }
@@ -288,7 +299,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn requests_that_arrive_during_a_batch_are_answered_by_the_next_one() {
+    async fn requests_that_arrive_during_a_batch_go_into_the_next_batch() {
         let mut doubling = Doubling::start(ONE_IN_FLIGHT);
         let first = doubling.ask(1, soon());
         assert_eq!(doubling.begins.recv().await, Some(1));
@@ -341,11 +352,11 @@ mod tests {
         doubling.go.add_permits(3);
         assert_eq!(first.await.expect("ran"), Ok(2));
         assert_eq!(second.await.expect("ran"), Ok(4));
-        assert_eq!(doubling.batcher.ask(3, 0, soon()).await, Ok(6), "there is room again");
+        assert_eq!(doubling.batcher.ask(3, 0, soon()).await, Ok(6), "the queue has space again");
     }
 
     #[tokio::test]
-    async fn callers_that_have_given_up_keep_nobody_out_of_the_queue() {
+    async fn callers_that_have_given_up_free_their_queue_slots() {
         let mut doubling = Doubling::start(BatchLimits { waiting_max: 2, ..ONE_IN_FLIGHT });
         let _first = doubling.ask(1, soon());
         assert_eq!(doubling.begins.recv().await, Some(1));
@@ -358,7 +369,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn requests_gather_except_after_a_pause() {
+    async fn requests_are_collected_into_batches_except_after_an_idle_period() {
         let limits = BatchLimits { gather: Duration::from_millis(40), ..ONE_IN_FLIGHT };
         let batcher =
             Batcher::start(
@@ -366,7 +377,7 @@ mod tests {
                 |batch: Vec<()>, _| async move { vec![batch.len(); batch.len()] },
             );
         let began = Instant::now();
-        // Returns the time of the response to a request that is sent at `ms`, and the size of its batch.
+        // Sends a request at `ms`. Returns the time of the response and the size of the batch.
         let ask = async |ms| {
             tokio::time::sleep_until(began + Duration::from_millis(ms)).await;
             let size = batcher.ask((), 0, soon()).await.expect("a response");
@@ -402,7 +413,7 @@ mod tests {
         assert_eq!(doubling.begins.recv().await, Some(2));
         assert_eq!(first.await.expect("ran"), Ok(2));
         for other in others {
-            other.await.expect("ran").expect("is answered");
+            other.await.expect("ran").expect("a response");
         }
     }
 }

@@ -1,5 +1,8 @@
-//! The times at which the nodes have last checked in with the leader. A node serves subscribers only
-//! for a moment after that, so a lease later they have all moved (rule 8 in ARCHITECTURE.md).
+//! Tracks when each node last checked in with the leader.
+//!
+//! Each check-in gives the node a short lease, during which it may serve subscribers (clients that
+//! watch an app). Once the lease has expired, the leader can assume that those clients have moved
+//! to other nodes. See rule 8 in ARCHITECTURE.md.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -15,18 +18,22 @@ use crate::raft::rpc::{CheckedIn, NotLeader};
 
 #[derive(Debug, Default)]
 pub(super) struct CheckIns {
-    /// The term in which this node led, and the members, when the times were last looked at.
+    /// The Raft term at the last call to `update`, or `None` if this node was not the leader then.
     term: Option<u64>,
+    /// The cluster's members at the last call to `update`.
     members: BTreeSet<NodeId>,
-    /// No check-in of a node was later than this. A removed node stays for a lease.
+    /// The latest time at which each node may have checked in with a leader. When a node is removed
+    /// from the cluster, its entry is kept until `LEASE` has passed since that time.
     latest: BTreeMap<NodeId, Instant>,
 }
 
 impl CheckIns {
-    /// `term` is that in which this node leads.
+    /// Updates the time at which each node last contacted the leader. Called after the leader or
+    /// the membership has changed. `term` is the current term if this node is the leader, and
+    /// `None` otherwise.
     fn update(&mut self, term: Option<u64>, members: BTreeSet<NodeId>, now: Instant) {
         if term.is_none() || term != self.term {
-            // They may have checked in with another leader until now.
+            // The members may have been checking in with another leader until now.
             self.latest.extend(self.members.iter().map(|node| (*node, now)));
         }
         self.latest.extend(members.difference(&self.members).map(|node| (*node, now)));
@@ -40,7 +47,9 @@ impl CheckIns {
 }
 
 impl Leader {
-    /// Confirms that this node leads, and records that `node` may serve subscribers.
+    /// Handles the periodic request that `node` sends to renew its lease. A node needs this short
+    /// lease to serve watches and long polls. The leader confirms its own leadership, and then
+    /// records the time of the request.
     pub async fn check_in(&self, node: NodeId) -> Result<CheckedIn, NotLeader> {
         let revision = self.heartbeats(&[], node).await?.revision;
         let before = self.check_ins().latest.insert(node, Instant::now());
@@ -48,9 +57,14 @@ impl Leader {
         Ok(CheckedIn { revision, last_ago, majority_full: self.disk.full().majority })
     }
 
-    /// Returns the nodes that may have served subscribers within the last lease. Only a leader with a
-    /// majority can leave out a member; the flag tells whether this node is one. Call it regularly on
-    /// every node, so that the next leader knows who was removed.
+    /// Returns the nodes that may still be serving subscribers (clients that watch an app). A node
+    /// is included until its subscribers' leases must have expired.
+    ///
+    /// The second return value is true if this node is the leader and has a quorum. If it is false,
+    /// nodes that are not in the set may also be serving subscribers.
+    ///
+    /// Every node must call this method regularly. Otherwise, a new leader would not know about
+    /// recently removed nodes.
     pub fn serving_nodes(&self) -> (BTreeSet<NodeId>, bool) {
         let check_ins = self.check_ins();
         (check_ins.serving(Instant::now()), check_ins.term.is_some() && self.has_quorum())

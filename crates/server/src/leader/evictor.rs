@@ -1,6 +1,8 @@
-//! Evicts expired sessions during one leadership. [`EvictionPolicy`] chooses the sessions, and
-//! slows evictions down while many sessions expire at once (self-preservation). Evictions are only
-//! proposed in the term of this leadership (invariant S5).
+//! Evicts expired sessions. An evictor belongs to one Raft term, and proposes evictions only during
+//! that term (invariant S5).
+//!
+//! [`EvictionPolicy`] chooses the sessions to evict. It slows down evictions when many sessions
+//! expire together, which is called self-preservation.
 //!
 //! A heartbeat can still renew an expired session until the policy has chosen the session and the
 //! lease table has marked it for eviction. The table rechecks the deadline when it sets the mark.
@@ -33,27 +35,34 @@ use crate::leases::clock::Ticks;
 use crate::leases::eviction_policy::{EvictionPolicy, Loss, SelfPreservationSettings, Transition};
 use crate::leases::{LateCount, LeaseState, LeaseTable, Leases, MarkOutcome, MarkedSession};
 
-/// Number of expired sessions checked for renewal per iteration of the leader's expiry loop. Each
-/// attachment of one that is still silent counts as one more.
-const RENEWAL_CHECKS_PER_TURN: usize = 1_024;
+/// Limits the work of checking expired sessions for renewals in one iteration of the leader's
+/// expiry loop.
+///
+/// Each session costs one unit of work. A session that has not been renewed costs one more unit for
+/// each attached object, such as an instance or a lock.
+const RENEWAL_CHECKS_PER_ITERATION: usize = 1_024;
 
 /// Number of sessions checked for missed heartbeats per iteration of the leader's expiry loop.
-const COUNTED_PER_TURN: usize = 100_000;
+const LATE_CHECKS_PER_ITERATION: usize = 100_000;
 
-/// Interval between counts of the sessions that missed a heartbeat. They are counted only while
-/// another node is unreachable, to see how many sessions its outage affects.
+/// Interval at which the leader counts the sessions that missed a heartbeat. It counts them only
+/// while another node is unreachable, to estimate how many sessions the outage affects.
 const COUNT_EVERY: Duration = Duration::from_millis(500);
 
-/// Maximum number of sessions that one call of [`Evictor::reconcile_suspects`] takes from each of
-/// its two lists: the sessions that the replicated state marks as suspect, and the sessions that
-/// this leader knows to be expired.
-const COMPARED_PER_TURN: usize = 1_024;
+/// Batch size for [`Evictor::reconcile_suspects`]. Each call checks up to this many sessions that
+/// are marked as suspect in the replicated state, and up to this many sessions that this leader has
+/// found expired.
+const SUSPECT_CHECKS_PER_ITERATION: usize = 1_024;
 
 /// Interval between updates of the self-preservation status in the replicated state.
 const REPORT_EVERY: Duration = Duration::from_millis(500);
 
-/// The replicated self-preservation status stores the peak number of lost instances. To save log
-/// entries, the leader updates it only once the peak has grown to this percentage of that number.
+/// How much the peak number of expired instances must grow before the leader records it again. A
+/// value of 110 means that the new peak must be at least 110 % of the recorded peak. Skipping
+/// smaller changes saves Raft log entries.
+///
+/// The peak is recorded in the replicated state during self-preservation, which slows down mass
+/// evictions.
 const REPORT_GROWTH_PERCENT: u64 = 110;
 
 pub struct Evictor {
@@ -63,25 +72,32 @@ pub struct Evictor {
     collector: ExpiryCollector,
     rng: Rng,
     responses: JoinSet<ProposalOutcome>,
-    /// For each node, the number of sessions that sent their last heartbeat through it and have
-    /// missed one since. This is the last complete count, or `counting` where that is higher.
+    /// Number of sessions that have missed a heartbeat, grouped by the node that received their
+    /// last heartbeat. Each count comes from the last complete scan of the lease table, or from the
+    /// scan in progress (`counting`) if that count is already higher.
     late: LateCount,
-    /// Unfinished count of the sessions that missed a heartbeat.
+    /// The number of sessions with a missed heartbeat that the current scan of the lease table has
+    /// found so far.
     counting: LateCount,
     counted_at: Instant,
     /// Nodes that were unreachable in the last iteration of the expiry loop.
     down: BTreeSet<NodeId>,
     /// Cursor of `check_renewals`: the last expired session that it checked.
     renewals_checked_to: Option<SessionId>,
-    /// Cursor of `reconcile_suspects`: the last session that it took from those marked as suspect.
+    /// The last suspect (expired but not yet evicted) session that `reconcile_suspects` checked.
+    /// The next call continues after this session.
     suspects_checked_to: Option<SessionId>,
-    /// Cursor of `reconcile_suspects`: the last expired session that it took.
+    /// The last expired session that `reconcile_suspects` checked. The next call continues after
+    /// this session.
     pending_checked_to: Option<SessionId>,
-    /// True while a command that marks sessions as suspect, or removes such marks, is in progress.
-    /// The next such command waits for its end.
+    /// True while a command is in flight that changes which sessions are suspect (expired but not
+    /// evicted yet). Only one such command is proposed at a time.
     updating_suspects: bool,
-    /// The reason why self-preservation ended for an app, a node's clients or all instances. An
-    /// entry stays until the replicated state has recorded that end.
+    /// Maps each scope to the reason why self-preservation ended there. An entry is retained until
+    /// the replicated state also shows that self-preservation has ended.
+    ///
+    /// Self-preservation slows down mass evictions. Its scope is one app, the clients of one node,
+    /// or all instances.
     left: BTreeMap<Scope, SelfPreservationEnd>,
     reported_at: Instant,
     since: Instant,
@@ -89,19 +105,20 @@ pub struct Evictor {
 
 /// Outcome of a proposal.
 enum ProposalOutcome {
-    /// The evictions were applied, or their outcome is unknown: the sessions stay marked for
-    /// eviction.
+    /// The evictions were applied or may have been applied. In both cases, the sessions stay marked
+    /// for eviction.
     Ended(Vec<SessionId>),
-    /// The evictions were certainly not appended to the log.
+    /// The evictions were definitely not appended to the log.
     NotAppended(Vec<MarkedSession>),
-    /// The command that marks sessions as suspect, or removes such marks, has ended. The state
-    /// shows whether the command was applied.
+    /// The leader is no longer waiting for its proposal to update which sessions are suspect
+    /// (expired but not evicted yet). The proposal may have failed; only the replicated state shows
+    /// whether it took effect.
     SuspectsUpdated,
 }
 
 impl Evictor {
-    /// Creates the evictor of a new leader. Takes over the self-preservation status and the
-    /// suspects from the replicated state.
+    /// Creates the evictor for a newly elected leader. Restores the self-preservation status and
+    /// the suspect sessions (expired but not evicted yet) from the replicated state.
     pub async fn resume(
         leader: &Arc<Leader>,
         table: &Arc<LeaseTable>,
@@ -146,11 +163,11 @@ impl Evictor {
         }
     }
 
-    /// Runs one turn (iteration) of the leader's expiry loop. Reads the clock before each step, so
-    /// that the later steps of a long turn do not use a stale time.
-    pub async fn turn(&mut self, clock: &mut Ticks<'_>) {
-        self.take_answers();
-        // Load the state only after `take_answers`, so that it contains the effects of the
+    /// Runs one iteration of the leader's expiry loop. Reads the clock before each step, so that
+    /// the later steps of a long iteration do not use a stale time.
+    pub async fn run_once(&mut self, clock: &mut Ticks<'_>) {
+        self.process_outcomes();
+        // Load the state only after `process_outcomes`, so that it contains the effects of the
         // proposals whose outcomes were just processed.
         let version = self.leader.published.load();
         self.update_overrides(&version);
@@ -164,8 +181,8 @@ impl Evictor {
         self.leader.leases.set_suspended_evictions(self.self_preservation.len());
     }
 
-    /// Returns true if there is nothing to do, such as an expired session, an unreachable node or a
-    /// proposal in flight.
+    /// Returns true if there is no pending work: no expired sessions, no unreachable nodes and no
+    /// proposals in flight.
     pub fn is_idle(&self) -> bool {
         let policy = &self.self_preservation;
         self.responses.is_empty()
@@ -175,7 +192,7 @@ impl Evictor {
             && policy.scopes().next().is_none()
     }
 
-    fn take_answers(&mut self) {
+    fn process_outcomes(&mut self) {
         while let Some(response) = self.responses.try_join_next() {
             match response.unwrap_or_else(|e| resume_unwind(e.into_panic())) {
                 ProposalOutcome::Ended(sessions) => {
@@ -200,13 +217,14 @@ impl Evictor {
     fn update_overrides(&mut self, version: &Version) {
         let overrides = version.catalog.eviction_overrides();
         self.self_preservation
-            .set_overrides(overrides.map(|(scope, given)| (scope.clone(), given.state)).collect());
+            .set_overrides(overrides.map(|(scope, entry)| (scope.clone(), entry.state)).collect());
     }
 
     // Methods for unreachable nodes.
 
-    /// Tells the eviction policy which nodes are unreachable. For each of these nodes, also passes
-    /// the number of sessions that sent their last heartbeat through it and have missed one since.
+    /// Tells the eviction policy which nodes are unreachable, and how many sessions each outage may
+    /// affect. A session counts as affected if its next heartbeat is overdue and its last heartbeat
+    /// arrived through the unreachable node.
     fn update_unreachable(&mut self, now: u64) {
         let down = self.unreachable_members();
         if !down.is_empty() {
@@ -218,24 +236,25 @@ impl Evictor {
         self.down = down;
     }
 
-    /// Returns the nodes that have not answered this leader's Raft heartbeats for longer than the
-    /// leader lease.
+    /// Returns the nodes that have not responded to this leader's Raft heartbeats for longer than
+    /// the leader lease.
     fn unreachable_members(&self) -> BTreeSet<NodeId> {
         let lease = self.leader.lease;
-        let own = *self.leader.raft.node_id();
+        let own_id = *self.leader.raft.node_id();
         let metrics = self.leader.data.borrow_watched();
         let mut silent = BTreeSet::new();
         for (node, acked) in metrics.heartbeat.iter().flatten() {
-            let for_long = acked.as_ref().map_or(self.since.elapsed(), |at| at.elapsed());
-            if *node != own && for_long > lease {
+            let silent_for = acked.as_ref().map_or(self.since.elapsed(), |at| at.elapsed());
+            if *node != own_id && silent_for > lease {
                 silent.insert(*node);
             }
         }
         silent
     }
 
-    /// Counts the next batch of sessions that missed a heartbeat. If `restart` is true, discards
-    /// the counts so far.
+    /// Continues the incremental scan that counts the sessions that have missed a heartbeat. Each
+    /// call checks at most one batch of sessions. If `restart` is true, the previous results are
+    /// discarded and the scan starts over.
     fn count_late(&mut self, restart: bool, now: u64) {
         if restart {
             self.counting = LateCount::default();
@@ -243,7 +262,7 @@ impl Evictor {
         } else if self.counted_at.elapsed() < COUNT_EVERY {
             return;
         }
-        if self.table.count_late(&mut self.counting, now, limit!(COUNTED_PER_TURN)) {
+        if self.table.count_late(&mut self.counting, now, limit!(LATE_CHECKS_PER_ITERATION)) {
             self.late = std::mem::take(&mut self.counting);
             self.counted_at = Instant::now();
         } else {
@@ -259,12 +278,14 @@ impl Evictor {
         collector.take_expired(table, self_preservation, || clock.tick(), describe);
     }
 
-    /// Checks whether expired sessions were renewed, and whether self-preservation still applies to
-    /// them. Each call checks up to [`RENEWAL_CHECKS_PER_TURN`] sessions, continuing where the last
+    /// Checks whether expired sessions have been renewed. If a session is still expired, also
+    /// rechecks whether it is eligible for self-preservation, which slows down mass evictions.
+    ///
+    /// Each call checks up to [`RENEWAL_CHECKS_PER_ITERATION`] sessions, continuing where the last
     /// call stopped.
     fn check_renewals(&mut self, catalog: &Catalog, now: u64) {
         let pending = self.self_preservation.pending_after(self.renewals_checked_to.take());
-        let pending = Vec::from_iter(pending.take(limit!(RENEWAL_CHECKS_PER_TURN)));
+        let pending = Vec::from_iter(pending.take(limit!(RENEWAL_CHECKS_PER_ITERATION)));
         let mut checks = 0;
         for session in pending {
             let was_heard = if self.self_preservation.is_overdue(session) {
@@ -275,7 +296,7 @@ impl Evictor {
                 }
             } else {
                 // An earlier leader marked the session as suspect, but this leader gave it a fresh
-                // TTL. So its deadline says nothing; only a heartbeat or registration since then
+                // TTL, so its deadline is meaningless. Only a heartbeat or registration since then
                 // shows that it is alive.
                 self.table.was_heard(session)
             };
@@ -288,7 +309,7 @@ impl Evictor {
                 None => self.self_preservation.on_ended(session),
             }
             checks += 1;
-            if checks >= limit!(RENEWAL_CHECKS_PER_TURN) {
+            if checks >= limit!(RENEWAL_CHECKS_PER_ITERATION) {
                 self.renewals_checked_to = Some(session);
                 return;
             }
@@ -301,9 +322,9 @@ impl Evictor {
     /// the replicated state.
     async fn report_status(&mut self, version: &Version, transitions: Vec<Transition>) {
         let changed = !transitions.is_empty();
-        for turn in transitions {
-            self.log(&turn, version.revision());
-            if let Transition::Left(scope, reason) = turn {
+        for transition in transitions {
+            self.log(&transition, version.revision());
+            if let Transition::Left(scope, reason) = transition {
                 self.left.insert(scope, reason);
             }
         }
@@ -323,25 +344,30 @@ impl Evictor {
         }
     }
 
-    /// Repairs the suspect marks in the replicated state, which flag sessions that are expired but
-    /// not evicted yet. A lost `Suspect` command could leave a live session marked forever, or an
-    /// expired one unmarked. So each call queues the next few marked sessions, and the next few
-    /// expired ones, for a check.
+    /// Corrects the replicated list of suspect sessions. A session is suspect if it has expired but
+    /// has not been evicted yet.
+    ///
+    /// If a `Suspect` command is lost, a live session could stay on the list forever, or an expired
+    /// session could be missing from the list. To catch both cases, each call schedules a recheck
+    /// for one batch of listed sessions and one batch of expired sessions.
     fn reconcile_suspects(&mut self, catalog: &Catalog) {
         let policy = &mut self.self_preservation;
         if policy.are_suspects_checked() {
             let suspects = catalog.suspects_after(self.suspects_checked_to);
-            let suspects: Vec<_> = suspects.take(limit!(COMPARED_PER_TURN)).collect();
-            self.suspects_checked_to = next_piece_start(&suspects);
+            let suspects: Vec<_> = suspects.take(limit!(SUSPECT_CHECKS_PER_ITERATION)).collect();
+            self.suspects_checked_to = next_cursor(&suspects);
             let pending = policy.pending_after(self.pending_checked_to);
-            let pending: Vec<_> = pending.take(limit!(COMPARED_PER_TURN)).collect();
-            self.pending_checked_to = next_piece_start(&pending);
+            let pending: Vec<_> = pending.take(limit!(SUSPECT_CHECKS_PER_ITERATION)).collect();
+            self.pending_checked_to = next_cursor(&pending);
             policy.recheck_suspects(suspects.into_iter().chain(pending));
         }
     }
 
-    /// Returns the changes that bring the self-preservation status in the replicated state up to
-    /// date. Each change is for one [`Scope`]: all instances, an app, or a node's clients.
+    /// Returns the updates that bring the replicated self-preservation status up to date.
+    ///
+    /// Self-preservation slows down mass evictions. Each update applies to one [`Scope`]: all
+    /// instances, the instances of one app, or the instances that send their heartbeats to one
+    /// node.
     fn outdated_status(&mut self, catalog: &Catalog) -> Vec<(Scope, SelfPreservationChange)> {
         let mut changes = Vec::new();
         for scope in self.self_preservation.scopes().filter(|scope| scope_exists(catalog, scope)) {
@@ -367,9 +393,9 @@ impl Evictor {
         changes
     }
 
-    fn log(&self, turn: &Transition, revision: Revision) {
+    fn log(&self, transition: &Transition, revision: Revision) {
         let term = self.table.term();
-        match turn {
+        match transition {
             Transition::Entered(scope, Loss { expired, total, .. }) => tracing::warn!(
                 scope = scope.kind_name(),
                 app = scope.app().map(AppName::as_str),
@@ -378,7 +404,7 @@ impl Evictor {
                 total,
                 term,
                 revision = revision.0,
-                "self-preservation started: many instances stopped sending heartbeats at once, \
+                "self-preservation started: many instances stopped sending heartbeats together, \
                  probably because the network or a node failed. They stay registered as suspect \
                  and are evicted slowly. Check the nodes and the network; if the instances are \
                  really gone, run `roster cluster evictions allow{}`",
@@ -432,7 +458,7 @@ impl Evictor {
     }
 
     /// Proposes one log entry that evicts the given sessions, and spawns a task that awaits the
-    /// outcome. If the proposal is rejected at once, returns the sessions to the caller.
+    /// outcome. If the proposal is rejected immediately, returns the sessions to the caller.
     async fn propose(
         &mut self,
         marked: Vec<MarkedSession>,
@@ -453,7 +479,7 @@ impl Evictor {
 
     /// Returns the time since the deadline of a session, in milliseconds.
     fn late_ms(&self, marked: &MarkedSession, version: &Version) -> u64 {
-        let ttl_ms = version.catalog.session(marked.session).map_or(0, |known| known.ttl_ms());
+        let ttl_ms = version.catalog.session(marked.session).map_or(0, |record| record.ttl_ms());
         marked.silent_ms.saturating_sub(ttl_ms)
     }
 
@@ -463,8 +489,8 @@ impl Evictor {
         if self.updating_suspects || !self.leader.may_propose() {
             return;
         }
-        let known = |session| version.catalog.session(session);
-        let suspect_state = |session| known(session).map(|known| (known.touched, known.suspect));
+        let suspect_state =
+            |session| version.catalog.session(session).map(|it| (it.touched, it.suspect));
         let mut sessions =
             self.self_preservation.suspect_changes(limit!(SUSPECT_CHANGES_MAX), suspect_state);
         let attachments = sessions.iter().scan(0, |attachments, change| {
@@ -495,10 +521,11 @@ impl Evictor {
 }
 
 fn attachments_of(catalog: &Catalog, session: SessionId) -> usize {
-    catalog.session(session).map_or(0, |known| known.attachments as usize)
+    catalog.session(session).map_or(0, |record| record.attachments as usize)
 }
 
-/// Records the delay of evictions once they are applied.
+/// Measures the delay between each session's deadline and its eviction. The delays are recorded
+/// after the evictions have been applied.
 struct EvictionDelays {
     leases: Arc<Leases>,
     /// Milliseconds between the deadline of each session and the proposal of its eviction.
@@ -519,11 +546,11 @@ async fn await_eviction(
     removed: EvictionDelays,
 ) -> ProposalOutcome {
     let since = Instant::now();
-    let responded = response.await;
-    if let Ok(Ok(_)) = &responded {
+    let result = response.await;
+    if let Ok(Ok(_)) = &result {
         removed.count(since);
     }
-    match responded {
+    match result {
         Ok(Err(ClientWriteError::ForwardToLeader(_))) => ProposalOutcome::NotAppended(marked),
         Ok(Err(e)) => {
             sometimes!("the outcome of an eviction was unknown");
@@ -537,13 +564,13 @@ async fn await_eviction(
 }
 
 /// Returns the cursor for the next call of [`Evictor::reconcile_suspects`]: the last session of
-/// `piece`, or `None` to start over if `piece` reached the end of its list.
-fn next_piece_start(piece: &[SessionId]) -> Option<SessionId> {
-    piece.last().copied().filter(|_| piece.len() == limit!(COMPARED_PER_TURN))
+/// `batch`, or `None` to start over if `batch` reached the end of its list.
+fn next_cursor(batch: &[SessionId]) -> Option<SessionId> {
+    batch.last().copied().filter(|_| batch.len() == limit!(SUSPECT_CHECKS_PER_ITERATION))
 }
 
-/// Returns false if `scope` is an app that was deleted. The replicated state accepts no
-/// self-preservation status for such an app.
+/// Returns false if `scope` refers to a deleted app. The state machine does not record whether a
+/// deleted app is in self-preservation (the mode that slows down mass evictions).
 fn scope_exists(catalog: &Catalog, scope: &Scope) -> bool {
     scope.app().is_none_or(|app| catalog.app(app).is_some())
 }
@@ -551,7 +578,8 @@ fn scope_exists(catalog: &Catalog, scope: &Scope) -> bool {
 /// Outcome of marking the chosen sessions for eviction.
 #[derive(Debug, Default)]
 struct MarkResults {
-    /// Sessions marked for eviction, in one group per log entry.
+    /// The sessions that were marked for eviction, split into batches. Each batch becomes one log
+    /// entry.
     entries: Vec<Vec<MarkedSession>>,
     /// Sessions that had ended already.
     gone: Vec<SessionId>,
@@ -604,8 +632,8 @@ mod tests {
         for session in 0..SESSIONS {
             table.touch(SessionId(session), 1_000, Revision(1), 0);
         }
-        let pieces = std::iter::from_fn(|| table.take_due(5_000, LEASES_PER_BATCH));
-        pieces.flatten().map(|overdue| overdue.session).collect()
+        let batches = std::iter::from_fn(|| table.take_due(5_000, LEASES_PER_BATCH));
+        batches.flatten().map(|overdue| overdue.session).collect()
     }
 
     #[test]
@@ -623,7 +651,7 @@ mod tests {
         assert!(sizes(100).iter().all(|size| size * 100 <= EVICTION_INSTANCES_MAX));
         assert!(
             sizes(2 * EVICTION_INSTANCES_MAX).iter().all(|size| *size == 1),
-            "one is never cut"
+            "a session is never split"
         );
     }
 

@@ -9,33 +9,37 @@ use roster_registry::names::{AppName, SessionId};
 use crate::leases::eviction_policy::{EvictionPolicy, ExpiredSession, InstanceCounts, LastContact};
 use crate::leases::{ExpiredLease, LeaseTable};
 
-/// Maximum number of leases to process before the clock is read again, so that the time used for
-/// them stays accurate.
+/// Number of leases processed per clock reading. Rereading the clock after each batch keeps the
+/// timestamp from becoming stale during a long scan.
 pub const LEASES_PER_BATCH: usize = 1_024;
 
-/// Maximum number of batches of [`LEASES_PER_BATCH`] leases examined per turn of the leader's
+/// Maximum number of batches of [`LEASES_PER_BATCH`] leases examined per iteration of the leader's
 /// expiry loop. If more sessions expire together, they reach the eviction policy over several
-/// turns.
-const BATCHES_PER_TURN: usize = 4;
+/// iterations.
+const BATCHES_PER_ITERATION: usize = 4;
 
-/// Maximum number of milliseconds that evictions are postponed while a backlog of expired sessions
-/// is passed to the eviction policy. This is enough for 400,000 sessions.
+/// Maximum time in milliseconds to postpone evictions while expired sessions are still being
+/// collected. The delay lets the eviction policy see how many sessions expired together. This limit
+/// is long enough to collect 400,000 sessions.
 const BEHIND_MS_MAX: u64 = 2_000;
 
-/// Passes expired sessions from the lease table to the eviction policy, a limited number per turn
-/// of the leader's expiry loop.
+/// Passes expired sessions from the lease table to the eviction policy, a limited number per
+/// iteration of the leader's expiry loop.
 #[derive(Debug, Default)]
 pub struct ExpiryCollector {
-    /// Time since which there has been a backlog of expired sessions; `None` if the last turn
-    /// passed on all of them.
+    /// When the current backlog of expired sessions began, or `None` if the last iteration left no
+    /// backlog.
     behind_since: Option<u64>,
 }
 
 impl ExpiryCollector {
-    /// Passes up to [`BATCHES_PER_TURN`] batches of expired sessions to the eviction policy. `tick`
-    /// returns the current time, and is called before each batch. `describe` collects the details
-    /// of a session. It returns `None` if the session has already ended in the replicated state,
-    /// which the lease table learns a little later.
+    /// Passes up to [`BATCHES_PER_ITERATION`] batches of expired sessions to the eviction policy.
+    ///
+    /// The `tick` callback returns the current time, and is called before each batch.
+    ///
+    /// The `describe` callback returns the details of a session, or `None` if the session has
+    /// already ended. This can happen because the lease table lags slightly behind the replicated
+    /// state.
     pub fn take_expired(
         &mut self,
         table: &LeaseTable,
@@ -44,7 +48,7 @@ impl ExpiryCollector {
         describe: impl Fn(ExpiredLease) -> Option<ExpiredSession>,
     ) {
         let mut now = 0;
-        for _ in 0..limit!(BATCHES_PER_TURN) {
+        for _ in 0..limit!(BATCHES_PER_ITERATION) {
             now = tick();
             let Some(batch) = table.take_due(now, limit!(LEASES_PER_BATCH)) else {
                 self.behind_since = None;
@@ -61,16 +65,19 @@ impl ExpiryCollector {
         self.behind_since.get_or_insert(now);
     }
 
-    /// Returns whether evictions may begin. They wait until the policy knows all sessions that
-    /// expired together, because the first part of a mass loss would look too small to trigger
-    /// self-preservation. They wait for at most [`BEHIND_MS_MAX`].
+    /// Returns whether evictions may begin.
+    ///
+    /// When many sessions expire together, they are collected in several batches. Evictions are
+    /// delayed until the last batch has been collected, but for at most [`BEHIND_MS_MAX`]. Without
+    /// the delay, the first batch could look too small to trigger self-preservation, which slows
+    /// down mass evictions.
     pub fn is_complete(&self, now: u64) -> bool {
         self.behind_since.is_none_or(|since| now >= since + BEHIND_MS_MAX)
     }
 }
 
-/// Collects what the eviction policy needs to know of an expired session. Returns `None` if the
-/// session has ended.
+/// Collects the information that the eviction policy needs about an expired session. Returns `None`
+/// if the session no longer exists.
 pub fn describe_expired(
     table: &LeaseTable,
     catalog: &Catalog,
@@ -98,8 +105,11 @@ pub fn describe_expired(
     })
 }
 
-/// Describes a session that an earlier leader marked as suspect in the replicated state, and that
-/// this leader has not found expired yet.
+/// Collects the information that the eviction policy needs about a suspect session (one that has
+/// expired but is not evicted yet).
+///
+/// An earlier leader marked the session as suspect in the replicated state. Each leader tracks the
+/// session's TTL separately, and the TTL has not run out yet on the current leader.
 pub fn describe_suspect(
     table: &LeaseTable,
     catalog: &Catalog,
@@ -112,7 +122,7 @@ pub fn describe_suspect(
     expired.map(|expired| ExpiredSession { by: LastContact::NoneYet, ..expired })
 }
 
-/// Returns the number of instances on a session by app, in the order of the apps.
+/// Returns the number of a session's instances in each app, sorted by app.
 fn count_by_app(catalog: &Catalog, session: SessionId) -> Vec<(AppName, u64)> {
     let mut count_by_app: Vec<(AppName, u64)> = Vec::new();
     for key in catalog.instances_of_session(session) {
@@ -215,7 +225,7 @@ mod tests {
             self.table.renew(session, None, 3, self.now).ok();
         }
 
-        fn turn(&mut self) {
+        fn run_once(&mut self) {
             self.now += SLOT_MS;
             let now = self.now;
             let live = &self.live;
@@ -265,7 +275,7 @@ mod tests {
         }
 
         fn pass(&mut self, ms: u64) {
-            (0..ms.div_ceil(SLOT_MS)).for_each(|_| self.turn());
+            (0..ms.div_ceil(SLOT_MS)).for_each(|_| self.run_once());
         }
 
         /// Completes the oldest proposed eviction. If `appended`, the eviction is applied.
@@ -303,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn a_session_that_only_others_kept_alive_may_belong_to_an_unreachable_node() {
+    fn a_session_renewed_only_by_other_processes_may_belong_to_an_unreachable_node() {
         let mut catalog = Catalog::default();
         let at = At { revision: Revision(1), term: 1, stamp: Stamp::default() };
         let open = OpenSession::default();
@@ -330,11 +340,11 @@ mod tests {
             ..SelfPreservationSettings::default()
         };
         world.self_preservation = EvictionPolicy::new(settings, 0);
-        let in_one_turn = (LEASES_PER_BATCH * BATCHES_PER_TURN) as u64;
-        let all = 6 * in_one_turn;
+        let per_iteration = (LEASES_PER_BATCH * BATCHES_PER_ITERATION) as u64;
+        let all = 6 * per_iteration;
         (0..all).for_each(|session| world.touch(SessionId(session)));
         while world.self_preservation.scopes().next().is_none() {
-            world.turn();
+            world.run_once();
             let few = world.chosen + world.self_preservation.len() as u64 <= all / 4;
             assert!(
                 few || world.self_preservation.scopes().next().is_some(),
@@ -349,18 +359,18 @@ mod tests {
         let table = LeaseTable::new(1);
         let mut self_preservation = EvictionPolicy::new(SelfPreservationSettings::default(), 0);
         let mut collector = ExpiryCollector::default();
-        let in_one_turn = (LEASES_PER_BATCH * BATCHES_PER_TURN) as u64;
-        (0..2 * in_one_turn).for_each(|s| table.touch(SessionId(s), TTL, Revision(1), 0));
+        let per_iteration = (LEASES_PER_BATCH * BATCHES_PER_ITERATION) as u64;
+        (0..2 * per_iteration).for_each(|s| table.touch(SessionId(s), TTL, Revision(1), 0));
         let begin = 2 * TTL;
         collector.take_expired(&table, &mut self_preservation, || begin, |_| None);
         assert!(!collector.is_complete(begin));
         assert!(!collector.is_complete(begin + BEHIND_MS_MAX - 1));
         assert!(collector.is_complete(begin + BEHIND_MS_MAX));
-        for turn in 1..=2 {
+        for iteration in 1..=2 {
             collector.take_expired(
                 &table,
                 &mut self_preservation,
-                || begin + turn * SLOT_MS,
+                || begin + iteration * SLOT_MS,
                 |_| None,
             );
         }
@@ -441,10 +451,10 @@ mod tests {
     }
 
     #[test]
-    fn suspects_are_listed_in_pieces_without_repetition() {
+    fn suspects_are_listed_in_batches_without_duplicates() {
         let (_, mut catalog, _) = twenty_sessions();
-        let suspicion = |(session, known): (SessionId, &roster_registry::catalog::Session)| {
-            SuspectChange { session, touched: known.touched, suspect: true }
+        let suspicion = |(session, record): (SessionId, &roster_registry::catalog::Session)| {
+            SuspectChange { session, touched: record.touched, suspect: true }
         };
         let sessions: Vec<_> = catalog.sessions().map(suspicion).collect();
         let all: Vec<_> = sessions.iter().map(|suspicion| suspicion.session).collect();
@@ -465,7 +475,7 @@ mod tests {
     enum Action {
         Touch(u64),
         Heartbeat(u64),
-        ApiResponse(bool),
+        Respond(bool),
         Pass(u64),
     }
 
@@ -473,7 +483,7 @@ mod tests {
         prop_oneof![
             2 => (0..4_u64).prop_map(Action::Touch),
             1 => (0..4_u64).prop_map(Action::Heartbeat),
-            1 => prop::bool::weighted(0.8).prop_map(Action::ApiResponse),
+            1 => prop::bool::weighted(0.8).prop_map(Action::Respond),
             2 => (1..3 * TTL).prop_map(Action::Pass),
         ]
     }
@@ -490,7 +500,7 @@ mod tests {
                 match action {
                     Action::Touch(session) => world.touch(SessionId(session)),
                     Action::Heartbeat(session) => world.heartbeat(SessionId(session)),
-                    Action::ApiResponse(appended) => world.respond(appended),
+                    Action::Respond(appended) => world.respond(appended),
                     Action::Pass(ms) => world.pass(ms),
                 }
             }

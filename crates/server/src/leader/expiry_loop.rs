@@ -18,13 +18,15 @@ use crate::observed::Observed;
 /// Maximum number of milliseconds that the loop sleeps while nothing is due.
 const PAUSE_MAX_MS: u64 = 200;
 
-/// Number of milliseconds before a session's deadline at which the expiry loop stops taking long
-/// sleeps and runs every [`SLOT_MS`] again. The loop notices a stall of this node only when it
-/// wakes up late, so it misses a stall that ends within a sleep. Just before a deadline, such a
-/// stall could delay a heartbeat and expire a live session.
+/// When a session's deadline is less than this many milliseconds away, the expiry loop stops taking
+/// long sleeps and runs every [`SLOT_MS`].
+///
+/// The loop detects a stall of this node by noticing that it woke up late. It therefore misses a
+/// stall that begins and ends within one long sleep. Such a stall still delays heartbeats, so a
+/// live session could expire if its deadline is close.
 const AWAKE_BEFORE_MS: u64 = 100;
 
-/// Delay between attempts to confirm a new leadership.
+/// Delay between a newly elected leader's attempts to confirm its leadership with a majority.
 const OPENING_RETRY: Duration = Duration::from_millis(10);
 
 /// Runs the expiry loop whenever this node leads, until the node stops.
@@ -35,14 +37,14 @@ pub async fn run(leader: Arc<Leader>, settings: SelfPreservationSettings) {
 async fn lead(leader: &Arc<Leader>, term: u64, settings: SelfPreservationSettings) {
     sometimes!("a node won an election");
     if first_read_index_applied(leader, term).await {
-        may_stall!("a new leader stood still before it opened its leases");
+        may_stall!("a new leader stalled before it opened its leases");
         maintain_leases(leader, term, settings).await;
         leader.leases.close();
     }
 }
 
-/// Opens the lease table, and evicts expired sessions until this leadership ends. The caller must
-/// first wait for [`first_read_index_applied`].
+/// Opens the lease table, and evicts expired sessions for as long as this node is the leader in
+/// `term`. The caller must first wait for [`first_read_index_applied`].
 async fn maintain_leases(leader: &Arc<Leader>, term: u64, settings: SelfPreservationSettings) {
     let leases = &leader.leases;
     let mut clock = leases.clock.ticks();
@@ -66,14 +68,14 @@ async fn maintain_leases(leader: &Arc<Leader>, term: u64, settings: SelfPreserva
     while still_leads() {
         ticks.tick().await;
         // Session TTLs run on `clock`, which pauses unless this loop ticks it. So time in which the
-        // leadership cannot be confirmed does not count towards TTLs (rule 5 in `leases`), nor does time
-        // in which heartbeats wait for a large write.
-        let asked = Instant::now();
+        // leadership cannot be confirmed does not count towards TTLs (rule 5 in `leases`), nor does
+        // time in which heartbeats wait for a large write.
+        let confirm_start = Instant::now();
         let Ok(confirmed) = leader.confirm_for_heartbeats().await else { continue };
         if confirmed.term != term {
             return;
         }
-        let confirmed_in = asked.elapsed();
+        let confirmed_in = confirm_start.elapsed();
         if leader.wait_applied(confirmed.revision).await.is_err() {
             continue;
         }
@@ -88,8 +90,8 @@ async fn maintain_leases(leader: &Arc<Leader>, term: u64, settings: SelfPreserva
         if !leader.may_propose() || leader.timing.is_any_node_stalled() {
             continue;
         }
-        may_stall!("the expiry loop stood still after the leadership was confirmed");
-        evictor.turn(&mut clock).await;
+        may_stall!("the expiry loop stalled after the leadership was confirmed");
+        evictor.run_once(&mut clock).await;
         propose_tick(leader, term).await;
         let pause_ms = pause_ms(leader, &table, clock.tick()).filter(|_| evictor.is_idle());
         // Tell `clock` when to expect its next tick, because it treats a late tick as a stall of
@@ -103,8 +105,8 @@ async fn maintain_leases(leader: &Arc<Leader>, term: u64, settings: SelfPreserva
     }
 }
 
-/// Returns how many milliseconds the expiry loop may sleep, or `None` if a session's deadline or a
-/// timer of the replicated state is near. A change of the state ends the sleep early.
+/// Returns how many milliseconds the expiry loop can sleep, or `None` if a session deadline or a
+/// state machine timer is due soon. The loop wakes up early if the replicated state changes.
 fn pause_ms(leader: &Leader, table: &LeaseTable, now: u64) -> Option<u64> {
     let until_lease = table.next_due().map(|due| due.saturating_sub(now + AWAKE_BEFORE_MS));
     let next_due_ms = leader.published.load().catalog.next_due_ms();
@@ -115,7 +117,7 @@ fn pause_ms(leader: &Leader, table: &LeaseTable, now: u64) -> Option<u64> {
 }
 
 /// Gets a Raft read index in `term` and waits until it is applied, so that the state contains all
-/// writes that earlier leaders committed. Returns false if the leadership ended before that.
+/// writes that earlier leaders committed. Returns false if this node stops being the leader first.
 async fn first_read_index_applied(leader: &Leader, term: u64) -> bool {
     while leader.raft.leading_term() == Some(term) {
         if let Ok(linearizer) = leader.first_read_index().await
@@ -129,8 +131,9 @@ async fn first_read_index_applied(leader: &Leader, term: u64) -> bool {
     false
 }
 
-/// Proposes a `Tick` command if a timer of the replicated state is due. Timers run on cluster time,
-/// which advances only when an entry is applied. So without writes, they need a `Tick` to fire.
+/// Proposes a `Tick` command if a state machine timer is due. These timers use cluster time, which
+/// advances only when a log entry is applied. In a cluster without writes, they would never fire
+/// without a `Tick`.
 async fn propose_tick(leader: &Leader, term: u64) {
     let Some(stamp) = leader.stamp() else { return };
     let next_due_ms = leader.published.load().catalog.next_due_ms();

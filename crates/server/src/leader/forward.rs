@@ -1,12 +1,12 @@
 //! Forwards requests to the leader in batches; the leader may be this node itself. A request is
-//! sent a second time only if the first attempt certainly had no effect, or if the request is
-//! harmless to repeat (reads, heartbeats). A write is sent only while its client still waits for it
-//! (invariant S19).
+//! retried only if the first attempt definitely had no effect, or if the request is idempotent
+//! (reads, heartbeats). A write is sent only while its client is still waiting for it (invariant
+//! S19).
 //!
-//! Heartbeats have their batches in [`super::heartbeat_queue`].
+//! Heartbeats are batched separately, in [`super::heartbeat_queue`].
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use roster_api::registry::{Heartbeat, LastHeartbeat, Unavailable};
@@ -15,6 +15,7 @@ use roster_registry::command::{EncodedCommand, Outcome};
 use roster_registry::names::{NodeId, Revision, SessionId};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::leader::Leader;
@@ -26,10 +27,12 @@ use crate::raft::peers::{Peers, Purpose, Series};
 use crate::raft::rpc::{self, CheckedIn, NotAppended, NotLeader, Proposed, Renewals, path};
 use crate::raft::{Raft, known_leader, leader_becomes};
 
-/// Limits for batches of writes. The writes of a batch share an fsync on each node, so larger
-/// batches are cheaper. Only one batch runs at a time, and after a large batch the next one waits a
-/// moment for more writes. With 64 writers over three nodes, a write costs a sixth less CPU than
-/// with two concurrent batches and no pause, at the same throughput.
+/// Limits for batches of writes. All writes in a batch share one fsync on each node, so larger
+/// batches are cheaper. Only one batch runs at a time, and a large batch is followed by a short
+/// pause to collect more writes.
+///
+/// In a benchmark with 64 writers and three nodes, this used a sixth less CPU per write than two
+/// concurrent batches without a pause, at the same throughput.
 const WRITES: BatchLimits = BatchLimits {
     max_in_flight: 1,
     bytes: 1 << 20,
@@ -38,10 +41,11 @@ const WRITES: BatchLimits = BatchLimits {
     waiting_max: usize::MAX,
 };
 
-/// Limits for batches of reads that need a read index. All reads of a batch share one read index,
-/// and after a large batch the next one waits a moment for more reads. With 64 clients over three
-/// nodes, the pause makes a batch serve 18 reads instead of 8, and listing 100 instances costs a
-/// fifth less CPU.
+/// Limits for batches of linearizable reads. All reads in a batch share one read index, and a large
+/// batch is followed by a short pause to collect more reads.
+///
+/// In a benchmark with 64 clients and three nodes, the pause raised the batch size from 8 to 18
+/// reads, and cut the CPU cost of listing 100 instances by a fifth.
 const READS: BatchLimits = BatchLimits {
     max_in_flight: 2,
     bytes: 8 << 20,
@@ -58,20 +62,22 @@ const RETRY: Duration = Duration::from_millis(10);
 /// unknown. The value is capped at a tenth of the request timeout.
 const ATTEMPT_MIN: Duration = Duration::from_millis(250);
 
-/// Time for which a node still waits for a leader's response to a write after another node became
-/// leader. The response may still arrive, but a former leader that hangs must not block later writes.
+/// How long a node keeps waiting for the old leader's response to a write after a leader change.
+/// The response may still arrive, but a former leader that hangs must not block later writes.
 const FORMER_LEADER_GRACE: Duration = Duration::from_millis(500);
 
-/// A command on its way to the leader.
+/// A write command that is queued for forwarding to the leader.
 struct Write {
     command: EncodedCommand,
-    /// Can be upgraded until the caller gives up.
-    caller: Weak<()>,
-    /// Time after which the command goes back to its caller instead of to the leader.
+    /// Closed once the caller has given up. Nothing is ever sent on it.
+    caller: oneshot::Sender<()>,
+    /// The deadline for sending the write to the leader. If the write is still queued at this time,
+    /// it is not sent, and the caller is notified.
     stale_at: Instant,
 }
 
-/// The result of a [`Write`]; `None` if it became stale, and was not appended.
+/// The result of a [`Write`], or `None` if the write was not appended to the log because it was
+/// still queued at its `stale_at` deadline.
 type Written = Option<Result<Outcome, Unavailable>>;
 
 /// Forwards requests to the leader.
@@ -81,7 +87,7 @@ pub struct Forward {
     read_indexes: Batcher<(), Result<u64, Unavailable>>,
 }
 
-/// Takes a batch to the node that Raft knows as the leader.
+/// Routes batches of requests to the current Raft leader.
 pub(super) struct LeaderRouter {
     id: NodeId,
     raft: Raft,
@@ -92,7 +98,7 @@ pub(super) struct LeaderRouter {
 }
 
 impl Forward {
-    /// Starts to batch and forward requests on the current runtime.
+    /// Starts batching and forwarding requests on the current runtime.
     pub fn new(
         id: NodeId,
         raft: Raft,
@@ -116,31 +122,32 @@ impl Forward {
                 let router = for_writes.clone();
                 async move { router.write(writes, deadline).await }
             }),
-            read_indexes: Batcher::start(READS, move |asked: Vec<()>, deadline| {
+            read_indexes: Batcher::start(READS, move |reads: Vec<()>, deadline| {
                 let router = for_reads.clone();
-                async move { vec![router.read_index(deadline).await; asked.len()] }
+                async move { vec![router.read_index(deadline).await; reads.len()] }
             }),
         }
     }
 
-    /// Proposes a command. Dropping the future gives it up, unless it was sent already.
+    /// Proposes a command through the leader. Dropping the future cancels the write, unless it has
+    /// already been sent.
     pub async fn propose(&self, command: EncodedCommand) -> Result<Outcome, Unavailable> {
         let deadline = self.router.deadline();
-        let waiting = Arc::new(());
-        let mut patience = self.router.leader.timing.late_after();
+        let mut stale_after = self.router.leader.timing.late_after();
         loop {
-            let caller = Arc::downgrade(&waiting);
-            let stale_at = Instant::now() + patience;
+            let (caller, _waiting) = oneshot::channel();
+            let stale_at = Instant::now() + stale_after;
             let write = Write { command: command.clone(), caller, stale_at };
             if let Some(result) = self.writes.ask(write, command.len(), deadline).await? {
                 return result;
             }
             sometimes!("a write became stale in the queue for the leader");
-            // This whole process may have stood still. During the pause, the HTTP server looks at
-            // its connections, and drops this future if the client has gone.
+            // The whole process may have stalled. Sleeping lets the HTTP server poll its
+            // connections and drop this future if the client has disconnected.
             sleep(RETRY).await;
-            // Or the queue is just slow, and the command must get through it in the end.
-            patience *= 2;
+            // The queue may also just be slow. Allow more time, so that the command gets through
+            // eventually.
+            stale_after *= 2;
         }
     }
 
@@ -149,14 +156,15 @@ impl Forward {
         self.read_indexes.ask((), 0, self.router.deadline()).await?
     }
 
-    /// Checks that a leader answers and has a majority, by sending it an empty batch of heartbeats.
-    /// This is cheaper than a read index: the leader contacts the other nodes only if its leader
-    /// lease is not fresh. Returns the leader's revision.
+    /// Checks that the leader is reachable and has a quorum, and returns the leader's revision. The
+    /// check sends an empty batch of heartbeats. That is cheaper than a read index, because the
+    /// leader does not need to contact the other nodes while its leader lease is fresh.
     pub async fn check_leader(&self) -> Result<Revision, Unavailable> {
         self.router.renew(&[], self.router.deadline()).await.map(|response| response.revision)
     }
 
-    /// Tells the leader that this node may serve subscribers, and asks for its revision.
+    /// Checks in with the leader, which records that this node may be serving subscribers. The
+    /// response contains the leader's revision.
     pub async fn check_in(&self) -> Result<CheckedIn, Unavailable> {
         let router = &*self.router;
         let ask = |leader, limit| async move {
@@ -181,7 +189,8 @@ impl Forward {
     }
 }
 
-/// Counts of this node's calls to leaders since its start. Each call carries a batch of requests.
+/// Counts the calls that this node has made to the leader since startup. Each call carries a batch
+/// of requests.
 #[derive(Debug, Default)]
 pub struct Forwarded {
     pub writes: ForwardedCalls,
@@ -209,8 +218,8 @@ impl ForwardedCalls {
     }
 }
 
-/// Retry state of a request. Each attempt goes to the node that is the leader at that moment, until
-/// the deadline.
+/// Retry state for a request to the leader. The request is retried until its deadline, and each
+/// attempt goes to the node that is the leader at that moment.
 struct Attempts {
     raft: Raft,
     deadline: Instant,
@@ -218,7 +227,7 @@ struct Attempts {
     needed: Duration,
     begun: bool,
     failed: usize,
-    /// Reason of the last failure.
+    /// The reason for the last failure.
     why: String,
 }
 
@@ -248,7 +257,7 @@ impl Attempts {
     fn into_error(self) -> Unavailable {
         Unavailable::NoLeader(match self.failed {
             0 if known_leader(&self.raft).is_some() => {
-                "the leader did not answer earlier requests in time, so this one was not sent"
+                "the leader did not respond to earlier requests in time, so this one was not sent"
                     .into()
             }
             0 | 1 => self.why,
@@ -281,16 +290,17 @@ impl LeaderRouter {
         &self,
         leader: NodeId,
         path: rpc::Path<Q, A>,
-        question: &Q,
+        request: &Q,
         left: Duration,
     ) -> Result<A, CallError> {
         let link = self.peers.link(&self.raft, leader, Purpose::Reads);
         let link = link.ok_or_else(|| no_member(leader))?;
-        let call = link.call(path, question, left);
+        let call = link.call(path, request, left);
         self.forwarded.reads.count(self.while_leading(&link, Duration::ZERO, call).await)
     }
 
-    /// Waits for a call, and gives up `grace` after the called node has ceased to be the leader.
+    /// Awaits a call to the leader. If the target node stops being the leader, waits only for the
+    /// `grace` period and then gives up.
     async fn while_leading<A, C>(
         &self,
         link: &Link<C>,
@@ -300,7 +310,7 @@ impl LeaderRouter {
         let no_longer_leads = async {
             // An error means that Raft stopped. Keep waiting for the call then, because its result
             // is more informative.
-            if leader_becomes(&self.raft, |known| known != Some(link.target)).await.is_err() {
+            if leader_becomes(&self.raft, |leader| leader != Some(link.target)).await.is_err() {
                 std::future::pending::<()>().await;
             }
             sleep(grace).await;
@@ -309,14 +319,14 @@ impl LeaderRouter {
             response = call => response,
             () = no_longer_leads => {
                 sometimes!("a call was given up because the leader had changed");
-                Err(CallError::Unanswered(format!("{link}, which is no longer the leader")))
+                Err(CallError::NoResponse(format!("{link}, which is no longer the leader")))
             }
         }
     }
 
     async fn write(&self, writes: Vec<Write>, deadline: Instant) -> Vec<Written> {
         let mut responses: Vec<Written> = vec![None; writes.len()];
-        // Indexes of the commands that are certainly not appended yet.
+        // Indexes of the commands that have definitely not been appended yet.
         let mut open: Vec<usize> = (0..writes.len()).collect();
         let mut attempts = self.attempts(deadline);
         while !open.is_empty()
@@ -324,10 +334,10 @@ impl LeaderRouter {
         {
             let now = Instant::now();
             sometimes!(
-                open.iter().any(|&at| writes[at].caller.strong_count() == 0),
+                open.iter().any(|&at| writes[at].caller.is_closed()),
                 "a write was dropped because its client had gone"
             );
-            open.retain(|&at| writes[at].caller.strong_count() > 0 && now < writes[at].stale_at);
+            open.retain(|&at| !writes[at].caller.is_closed() && now < writes[at].stale_at);
             if open.is_empty() {
                 break;
             }
@@ -336,8 +346,8 @@ impl LeaderRouter {
                 Ok(proposed) => {
                     for (at, proposed) in std::mem::take(&mut open).into_iter().zip(proposed) {
                         match classify(leader, proposed) {
-                            Ok(response) => responses[at] = Some(response),
-                            Err(why) => {
+                            Disposition::Respond(response) => responses[at] = Some(response),
+                            Disposition::Retry(why) => {
                                 sometimes!(
                                     "a write was rejected by a former leader, and sent again"
                                 );
@@ -361,31 +371,31 @@ impl LeaderRouter {
         leader: NodeId,
         commands: Vec<EncodedCommand>,
         left: Duration,
-    ) -> Result<Vec<Proposed>, String> {
+    ) -> Result<Vec<Proposed>, CallError> {
         observe!(Observed::PassesOn(commands.clone()));
         let count = commands.len();
         if leader == self.id {
             let proposing = self.leader.propose(commands);
             return Ok(timeout(left, proposing).await.unwrap_or_else(|_| {
-                vec![Proposed::Unknown("no majority of the nodes answered in time".into()); count]
+                vec![Proposed::Unknown("timed out waiting for a majority of nodes".into()); count]
             }));
         }
-        let question = rpc::Propose { commands };
-        let link = self.frames(leader, Series::Writes).map_err(|e| e.to_string())?;
+        let request = rpc::Propose { commands };
+        let link = self.frames(leader, Series::Writes)?;
         let call = self.while_leading(
             &link,
             FORMER_LEADER_GRACE,
-            link.call(path::PROPOSE, &question, left),
+            link.call(path::PROPOSE, &request, left),
         );
         match self.forwarded.writes.count(call.await) {
             Ok(proposed) => Ok(proposed),
-            Err(e @ (CallError::NotSent(_) | CallError::Rejected(_))) => Err(e.to_string()),
-            Err(e @ CallError::Unanswered(_)) => Ok(vec![Proposed::Unknown(e.to_string()); count]),
+            Err(e @ (CallError::NotSent(_) | CallError::Rejected(_))) => Err(e),
+            Err(e @ CallError::NoResponse(_)) => Ok(vec![Proposed::Unknown(e.to_string()); count]),
         }
     }
 
-    /// Calls `ask` until a node answers as leader. `ask` gets the node to call and a timeout. The
-    /// request must be safe to repeat.
+    /// Retries a request until it reaches the leader and gets a response. The `ask` callback makes
+    /// one attempt, given a target node and a timeout. The request must be safe to retry.
     async fn ask_leader<A, F>(
         &self,
         deadline: Instant,
@@ -426,8 +436,8 @@ impl LeaderRouter {
                 return Ok(self.leader.heartbeats(heartbeats, self.id).await);
             }
             let link = self.frames(leader, Series::Heartbeats)?;
-            let question = encode(heartbeats);
-            let call = link.call_encoded(path::HEARTBEATS, &question, limit);
+            let request = encode(heartbeats);
+            let call = link.call_encoded(path::HEARTBEATS, &request, limit);
             self.forwarded.heartbeats.count(self.while_leading(&link, Duration::ZERO, call).await)
         };
         self.ask_leader(deadline, ask).await
@@ -438,12 +448,12 @@ impl LeaderRouter {
         sessions: Vec<SessionId>,
         deadline: Instant,
     ) -> Result<Vec<Option<LastHeartbeat>>, Unavailable> {
-        let question = &rpc::LastHeard { sessions };
+        let request = &rpc::LastHeard { sessions };
         let ask = |leader, limit| async move {
             if leader == self.id {
-                return Ok(self.leader.last_heard(&question.sessions));
+                return Ok(self.leader.last_heard(&request.sessions));
             }
-            self.read(leader, path::LAST_HEARD, question, limit).await
+            self.read(leader, path::LAST_HEARD, request, limit).await
         };
         self.ask_leader(deadline, ask).await
     }
@@ -453,25 +463,35 @@ fn no_member(leader: NodeId) -> CallError {
     CallError::NotSent(format!("node {leader}, which is not a member"))
 }
 
-/// Encodes heartbeats without field names, which would be most of their bytes.
+/// Encodes heartbeats as MessagePack without field names, which would otherwise make up most of the
+/// size.
 pub(super) fn encode(heartbeats: &[Heartbeat]) -> Vec<u8> {
-    // This never fails: numbers and text can always be encoded into memory.
+    // This never fails: numbers and strings can always be encoded into memory.
     rmp_serde::to_vec(heartbeats).unwrap_or_default()
 }
 
-/// Classifies the reply of node `asked` to a proposed command. `Ok` has the final response for the
-/// client. `Err` says why nothing was appended; the command should then be sent again.
-fn classify(asked: NodeId, proposed: Proposed) -> Result<Result<Outcome, Unavailable>, String> {
+/// What to do with a write after the leader has replied.
+enum Disposition {
+    /// Return this final result to the client.
+    Respond(Result<Outcome, Unavailable>),
+    /// Send the command again. Nothing was appended, for the given reason.
+    Retry(String),
+}
+
+/// Classifies the reply of node `target` to a proposed command.
+fn classify(target: NodeId, proposed: Proposed) -> Disposition {
     match proposed {
-        Proposed::Decided(outcome) => Ok(Ok(outcome)),
-        Proposed::Unknown(why) => Ok(Err(Unavailable::Unknown(why))),
-        Proposed::NotAppended(NotAppended::ReadOnly(why)) => Ok(Err(Unavailable::ReadOnly(why))),
-        Proposed::NotAppended(NotAppended::NotLeader(leader)) => Err(match leader {
-            Some(leader) if leader == asked => {
-                format!("node {leader} leads, but a majority of the nodes does not acknowledge it")
+        Proposed::Decided(outcome) => Disposition::Respond(Ok(outcome)),
+        Proposed::Unknown(why) => Disposition::Respond(Err(Unavailable::Unknown(why))),
+        Proposed::NotAppended(NotAppended::ReadOnly(why)) => {
+            Disposition::Respond(Err(Unavailable::ReadOnly(why)))
+        }
+        Proposed::NotAppended(NotAppended::NotLeader(leader)) => Disposition::Retry(match leader {
+            Some(leader) if leader == target => {
+                format!("node {leader} is the leader, but has lost contact with a majority")
             }
             Some(leader) => format!("node {leader} may be the leader now"),
-            None => format!("node {asked} is no longer the leader"),
+            None => format!("node {target} is no longer the leader"),
         }),
     }
 }

@@ -1,5 +1,6 @@
-//! Checks the commands that another node forwards, before the leader appends them. A committed entry
-//! that cannot be stored, read or applied would stop every node, at each start.
+//! Validates commands that another node has forwarded, before the leader appends them. A committed
+//! entry that cannot be stored, read or applied would crash every node, and would crash it again
+//! after every restart.
 
 use roster_probes::limit;
 use roster_registry::command::{BatchItem, Command, EncodedCommand, Register, UnreadableCommand};
@@ -9,25 +10,28 @@ use tokio::task::yield_now;
 use super::Leader;
 use crate::raft::rpc::Proposed;
 
-/// Size of the commands that are checked before other tasks of the thread get a turn.
-const BYTES_AT_ONCE: usize = 64 * 1024;
+/// Number of command bytes to validate before yielding to other tasks.
+const BYTES_PER_YIELD: usize = 64 * 1024;
 
 /// The reason why the leader rejects a forwarded command.
 #[derive(Debug, thiserror::Error)]
 pub enum Unacceptable {
-    #[error("it has {0} bytes; the limit is {COMMAND_BYTES_MAX}")]
+    #[error("the command is {0} bytes long; the limit is {COMMAND_BYTES_MAX}")]
     TooLarge(usize),
     #[error(transparent)]
     Unreadable(#[from] UnreadableCommand),
-    #[error("it needs level {needed}, and the cluster has {cluster_version}")]
-    Level { needed: u32, cluster_version: u32 },
-    #[error("it has a TTL, a weight or a count that the API does not accept")]
+    #[error(
+        "the command needs cluster version {needed}, but the cluster is at version \
+         {cluster_version}"
+    )]
+    ClusterVersion { needed: u32, cluster_version: u32 },
+    #[error("the command has a TTL, a weight or a count that is out of range")]
     Numbers,
 }
 
 impl Leader {
-    /// Like [`Self::propose`], for commands that this node has not encoded itself. An error means
-    /// that none of them was appended.
+    /// Validates commands that another node has forwarded, then proposes them like
+    /// [`Self::propose`]. If this returns an error, none of them was appended.
     pub async fn propose_forwarded(
         &self,
         commands: Vec<EncodedCommand>,
@@ -36,7 +40,7 @@ impl Leader {
             self.published.peek(|version| version.catalog.clock().cluster_version);
         let mut bytes = 0;
         for command in &commands {
-            if bytes > limit!(BYTES_AT_ONCE) {
+            if bytes > limit!(BYTES_PER_YIELD) {
                 bytes = 0;
                 yield_now().await;
             }
@@ -47,14 +51,19 @@ impl Leader {
     }
 }
 
-/// Checks that all nodes of a cluster with this `cluster_version` can store, read and apply a command.
+/// Validates a forwarded command. The command must be within the size limit, decode successfully,
+/// contain only valid numbers, and be supported by `cluster_version`. This ensures that every node
+/// can store, read and apply it.
 fn check(encoded: &EncodedCommand, cluster_version: u32) -> Result<(), Unacceptable> {
     if encoded.len() > COMMAND_BYTES_MAX {
         return Err(Unacceptable::TooLarge(encoded.len()));
     }
     let command = encoded.decode()?;
     if command.cluster_version() > cluster_version {
-        return Err(Unacceptable::Level { needed: command.cluster_version(), cluster_version });
+        return Err(Unacceptable::ClusterVersion {
+            needed: command.cluster_version(),
+            cluster_version,
+        });
     }
     if !has_valid_numbers(&command) {
         return Err(Unacceptable::Numbers);
@@ -62,8 +71,9 @@ fn check(encoded: &EncodedCommand, cluster_version: u32) -> Result<(), Unaccepta
     Ok(())
 }
 
-/// Returns whether the numbers with which the state machine computes are within the limits. The API
-/// ensures this for the commands of its own node.
+/// Returns whether the command's TTLs, weights and counts are in range, so that the state machine
+/// can safely compute with them. For commands that originate on this node, the API has already
+/// checked this.
 fn has_valid_numbers(command: &Command) -> bool {
     let is_ttl = |ms: Option<u64>| ms.is_none_or(|ms| ms <= TTL_MS_MAX);
     let is_weight = |weight: u16| (1..=WEIGHT_MAX).contains(&weight);
@@ -89,11 +99,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_command_of_a_higher_level_than_the_cluster_has_is_rejected() {
+    fn a_command_that_needs_a_higher_cluster_version_is_rejected() {
         let encoded = EncodedCommand::new(&Command::Tick).expect("it is small");
         let cluster_version = Command::Tick.cluster_version();
-        check(&encoded, cluster_version).expect("the cluster has its level");
+        check(&encoded, cluster_version).expect("the cluster version is high enough");
         let why = check(&encoded, cluster_version - 1).expect_err("it is rejected");
-        assert!(matches!(why, Unacceptable::Level { needed: 1, .. }), "{why}");
+        assert!(matches!(why, Unacceptable::ClusterVersion { needed: 1, .. }), "{why}");
     }
 }

@@ -1,4 +1,4 @@
-//! The alarm for more heartbeats than `--max-heartbeats-per-second`.
+//! The alarm that is raised when the heartbeat rate exceeds `--max-heartbeats-per-second`.
 
 use std::time::Duration;
 
@@ -7,23 +7,25 @@ use roster_api::registry::Alarm;
 use roster_world::wall_ms;
 use tokio::time::Instant;
 
-/// Time for which the rate must be too high. Shorter peaks are normal, as after an election.
+/// How long the heartbeat rate must stay above the limit before the alarm is raised. Shorter peaks
+/// are normal, for example after an election.
 const RAISED_AFTER: Duration = Duration::from_secs(10);
 
-/// Compares the heartbeats that this node processes as the leader with the limit.
+/// Raises an alarm when the rate of heartbeats that this node processes as the leader exceeds the
+/// limit.
 #[derive(Debug)]
 pub struct HeartbeatAlarm {
     per_second_max: u64,
     excess: Mutex<Option<Excess>>,
 }
 
-/// A time in which the rate has always been too high.
+/// An ongoing period in which the heartbeat rate has been continuously above the limit.
 #[derive(Clone, Copy, Debug)]
 struct Excess {
     since: Instant,
-    /// The same moment, in milliseconds since 1970.
+    /// The start of the period, in milliseconds since the Unix epoch.
     since_ms: u64,
-    /// The latest rate.
+    /// The most recent rate, in heartbeats per second.
     per_second: u64,
     is_logged: bool,
 }
@@ -33,12 +35,13 @@ impl HeartbeatAlarm {
         Self { per_second_max, excess: Mutex::default() }
     }
 
-    /// Records the number of heartbeats in the last second. Logs the alarm's start and end.
+    /// Records the number of heartbeats in the last second. Logs when the alarm is raised or
+    /// cleared.
     pub fn record(&self, per_second: u64) {
         let mut excess = self.excess.lock();
         if per_second <= self.per_second_max {
             if excess.take().is_some_and(|ended| ended.is_logged) {
-                tracing::info!("the heartbeats are within --max-heartbeats-per-second again");
+                tracing::info!("the heartbeat rate is within --max-heartbeats-per-second again");
             }
             return;
         }
@@ -61,9 +64,9 @@ impl HeartbeatAlarm {
             return None;
         }
         let detail = format!(
-            "the cluster gets {} heartbeats per second, and --max-heartbeats-per-second is {}. Run \
-             an agent on each host, put the instances of a process on one session, or use longer \
-             TTLs. If the nodes have CPU to spare, raise the limit",
+            "the cluster receives {} heartbeats per second, but --max-heartbeats-per-second is {}. \
+             Run an agent on each host, put the instances of a process on one session, or use \
+             longer TTLs. If the nodes have CPU to spare, raise the limit",
             excess.per_second, self.per_second_max
         );
         Some(Alarm::new("too-many-heartbeats", excess.since_ms, detail))

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Threshold in milliseconds for late heartbeat calls, measured from a call's arrival at this node
-/// to the leader's response.
+/// A heartbeat call counts as late if it takes longer than this many milliseconds, measured from
+/// its arrival at this node until the leader responds.
 const LATE_MS: u64 = 500;
 
-/// Counts of the heartbeat calls to a node since its start.
+/// Counts of the heartbeat calls that a node has received since startup.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HeartbeatCalls {
     /// All calls, including rejected ones.
@@ -45,8 +45,9 @@ impl CallCounter {
     }
 }
 
-/// A guard for a heartbeat call in progress. Dropping it counts the call as late if the call was
-/// rejected or took longer than `LATE_MS`, even if the client has disconnected.
+/// A guard that tracks a heartbeat call in progress. When the guard is dropped, the call is counted
+/// as late if it took longer than `LATE_MS`. Rejected calls always count as late. Calls are counted
+/// even if the client has disconnected.
 #[derive(Debug)]
 pub struct CallInProgress<'a> {
     calls: &'a CallCounter,
@@ -60,7 +61,8 @@ impl CallInProgress<'_> {
         self.since
     }
 
-    /// Counts the call as rejected and thus as late, however quick the response was.
+    /// Marks the call as rejected. The metrics also count every rejected call as late, regardless
+    /// of how long the call took.
     pub fn rejected(mut self) {
         self.rejected = true;
     }

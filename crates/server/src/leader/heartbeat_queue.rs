@@ -1,5 +1,5 @@
-//! The way of every heartbeat from this node to the leader, which may be this node itself. The
-//! heartbeats of many requests go there in one batch, for which they gather some tens of milliseconds.
+//! Forwards heartbeats from this node to the leader, which may be this node itself. Heartbeats are
+//! collected for a few tens of milliseconds and then sent in one batch.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,13 +13,16 @@ use super::heartbeat_calls::{CallCounter, HeartbeatCalls};
 use crate::raft::peer_timing::PeerTiming;
 use crate::raft::rpc::Renewals;
 
-/// Limits for batches of heartbeats. The cost of a batch hardly depends on its size. So there is
-/// one batch at a time, and after a large batch the next one waits a moment for more heartbeats.
-/// With 64 clients over three nodes, this grows a batch from 7 to 20 heartbeats, and saves 10 to 20
-/// % of the cluster's CPU time for heartbeats.
+/// Limits for batches of heartbeats.
 ///
-/// Calls beyond `waiting_max` are rejected immediately, which costs little. If queued, they would
-/// not be answered before their clients give up and call again, which would add to the load.
+/// A large batch costs about as much as a small one, so these limits favour large batches. Only one
+/// batch is in flight at a time. After a large batch, the queue waits briefly for more heartbeats
+/// before it sends the next batch. With 64 clients and three nodes, this increases the batch size
+/// from 7 to 20 heartbeats. It saves 10% to 20% of the CPU time that the cluster spends on
+/// heartbeats.
+///
+/// Calls beyond `waiting_max` are rejected immediately, which is cheap. If they were queued, their
+/// clients would time out and retry before the response arrived, which would add to the load.
 const HEARTBEATS: BatchLimits = BatchLimits {
     max_in_flight: 1,
     bytes: 1 << 20,
@@ -32,17 +35,17 @@ const HEARTBEATS: BatchLimits = BatchLimits {
 /// in bytes.
 const HEARTBEAT_BYTES: usize = 96;
 
-/// Bytes that an encoded heartbeat needs for its sender, not counting the texts.
+/// Encoded size of a heartbeat's sender information in bytes, excluding its strings.
 const SENDER_BYTES: usize = 16;
 
-/// Upper limit of the timeout for heartbeats. Some clients give up after 3 s, and should
-/// get a response before then, even if it is an error.
+/// Maximum timeout for a heartbeat request. Some clients give up after 3 s, so the node must
+/// respond before then, even if only with an error.
 const HEARTBEAT_TIMEOUT_MAX: Duration = Duration::from_millis(2_500);
 
-/// The leader's response to a heartbeat, or the reason why there is none.
+/// The leader's response to a heartbeat, or the error that prevented a response.
 type RenewalResult = Result<Renewal, Unavailable>;
 
-/// Takes heartbeats to the leader in batches.
+/// A queue that forwards heartbeats to the leader in batches.
 pub struct HeartbeatQueue {
     batcher: Batcher<Heartbeat, RenewalResult>,
     calls: CallCounter,
@@ -50,8 +53,8 @@ pub struct HeartbeatQueue {
 }
 
 impl HeartbeatQueue {
-    /// Starts the queue on the runtime `clients`, on which heartbeats arrive. That avoids handing
-    /// them between threads, and keeps Raft's threads free.
+    /// Starts the queue on the `clients` runtime, which also receives the heartbeats. This avoids
+    /// passing heartbeats between threads, and keeps the work off Raft's threads.
     pub fn start(
         forward: &Forward,
         timing: Arc<PeerTiming>,
@@ -76,8 +79,11 @@ impl HeartbeatQueue {
         Self { batcher, calls: CallCounter::default(), timeout }
     }
 
-    /// Takes a heartbeat to the leader, and returns its response. One that finds no room in the queue pauses
-    /// no TTL, or any client could keep the dead registered.
+    /// Forwards a heartbeat to the leader and returns the response.
+    ///
+    /// If the queue is full, the heartbeat is rejected, and session TTLs keep running. If a full
+    /// queue paused the TTLs, any client could keep dead instances registered by flooding the
+    /// queue.
     pub async fn renew(&self, heartbeat: Heartbeat) -> RenewalResult {
         let call = self.calls.begin();
         let bytes = weight(&heartbeat);
@@ -106,7 +112,7 @@ fn weight(heartbeat: &Heartbeat) -> usize {
     HEARTBEAT_BYTES + names + sender
 }
 
-/// Splits the response to a batch of `count` heartbeats into one for each.
+/// Splits the response to a batch of `count` heartbeats into one result per heartbeat.
 fn split(response: Result<Renewals, Unavailable>, count: usize) -> Vec<RenewalResult> {
     match response {
         Ok(Renewals { revision, results }) => {

@@ -1,5 +1,6 @@
-//! Operations that a node performs as leader, for itself and for followers that forward requests to
-//! it. Each one first makes sure that this node leads; if not, it reports that and does nothing.
+//! Operations that a node performs as the leader, both for its own requests and for requests that
+//! followers forward. Each operation first checks that this node is the leader, and otherwise fails
+//! without any effect.
 
 pub mod batcher;
 mod check_ins;
@@ -52,9 +53,8 @@ use crate::raft::peer_timing::PeerTiming;
 use crate::raft::rpc::{NotAppended, NotLeader, Proposed, Renewals};
 use crate::raft::steering::transfer::Transfers;
 
-/// Limits for batches of reads that need a read index. All reads of a batch share one read index.
-/// Two batches may run concurrently, so that a read that arrives during a batch need not wait for
-/// its end.
+/// Limits for batches of linearizable reads. All reads in a batch share one read index. Two batches
+/// can run concurrently, so a new read does not have to wait for the current batch to finish.
 const READS: BatchLimits = BatchLimits {
     max_in_flight: 2,
     bytes: 8 << 20,
@@ -63,26 +63,26 @@ const READS: BatchLimits = BatchLimits {
     waiting_max: usize::MAX,
 };
 
-/// Number of heartbeats that are renewed before other tasks of the thread get a turn.
-const HEARTBEATS_AT_ONCE: usize = 1_024;
+/// Number of heartbeats to process before yielding to other tasks.
+const HEARTBEATS_PER_YIELD: usize = 1_024;
 
-/// Time for which heartbeats wait for a large write, unless the leader lease is longer.
+/// How long a heartbeat may wait for the leader's state machine to catch up, for example after a
+/// large write. If the leader lease is longer than this, the lease duration is used instead.
 const APPLY_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// Receiver for the outcome of a command that the leader proposed itself with [`Leader::submit`].
 pub type Submitted =
     alias::OneshotReceiverOf<TypeConfig, openraft::raft::ClientWriteResult<TypeConfig>>;
 
-/// Result of [`Leader::confirm`]: this node was still the leader after the call began.
+/// Proof that this node was still the leader at some point after [`Leader::confirm`] was called.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Confirmed {
     pub term: u64,
-    /// At least as high as the revision of every entry that was committed before
-    /// [`Leader::confirm`] was called.
+    /// An upper bound on the revisions that were committed before [`Leader::confirm`] was called.
     pub revision: Revision,
 }
 
-/// Subscription to changes of the replicated state and of the leadership.
+/// A subscription that is notified when the replicated state or the leader changes.
 pub struct Changes {
     applied: watch::Receiver<u64>,
     role: watch::Receiver<()>,
@@ -112,14 +112,14 @@ pub struct Leader {
     cluster_clock: ClusterClock,
     read_batches: Batcher<(), Result<LogId, NotLeader>>,
     timing: Arc<PeerTiming>,
-    /// False with `--lease-reads false`.
+    /// Whether the leader lease may be used to confirm the leadership. Set by `--lease-reads`.
     lease_reads: bool,
-    /// Raft's latest metrics of this node's role and term, and of the members.
+    /// Raft's latest metrics on this node's role, its term and the membership.
     server: alias::WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>>,
-    /// Raft's latest metrics of the log, and of the acknowledgements by other nodes.
+    /// Raft's latest metrics on the log and on acknowledgements from other nodes.
     data: alias::WatchReceiverOf<TypeConfig, RaftDataMetrics<TypeConfig>>,
     reported_commit: ReportedCommit,
-    /// Tracker of the proposals that have no outcome yet, so that shutdown can wait for them.
+    /// Tracks in-flight proposals, so that shutdown can wait for their outcomes.
     proposing: TaskTracker,
     pub transfers: Transfers,
     lease: Duration,
@@ -138,7 +138,7 @@ impl Leader {
     ) -> Self {
         let lease = timing.own_lease();
         let reader = raft.clone();
-        let read_batches = Batcher::start(READS, move |asked: Vec<()>, _| {
+        let read_batches = Batcher::start(READS, move |reads: Vec<()>, _| {
             let reader = reader.clone();
             async move {
                 let response = reader
@@ -146,7 +146,7 @@ impl Leader {
                     .await
                     .map(|linearizer| *linearizer.read_log_id().log_id())
                     .map_err(|e| not_confirmed(&reader, e, lease));
-                vec![response; asked.len()]
+                vec![response; reads.len()]
             }
         });
         Self {
@@ -168,13 +168,13 @@ impl Leader {
         }
     }
 
-    /// Returns the newest term that this node knows, whichever node leads in it.
+    /// Returns the highest Raft term that this node has seen, whether or not it is the leader.
     pub fn known_term(&self) -> u64 {
         self.server.borrow_watched().vote.leader_id.term
     }
 
-    /// Returns whether this node leads and has applied all entries of earlier leaders. Until then its
-    /// state may be outdated, or even empty while it loads a snapshot.
+    /// Returns whether this node is the leader and has applied all entries from earlier terms.
+    /// Until then, its state may be outdated, or even empty while a snapshot is loading.
     pub fn has_newest_state(&self) -> bool {
         self.leases.table().is_some_and(|table| Some(table.term()) == self.raft.leading_term())
     }
@@ -190,9 +190,9 @@ impl Leader {
         Changes { applied: self.leases.applied(), role: self.raft.role_changes() }
     }
 
-    /// Returns the timestamps for a command that is proposed now, or `None` if this node does not
-    /// lead. They are the wall-clock time and the cluster time, which advances only while there is
-    /// a leader.
+    /// Returns the timestamps for a command that is proposed now, or `None` if this node is not the
+    /// leader. A stamp holds the wall-clock time and the cluster time. Cluster time advances only
+    /// while the cluster has a leader.
     pub fn stamp(&self) -> Option<Stamp> {
         let term = self.raft.leading_term()?;
         let applied_ms = self.published.load().catalog.clock().cluster_ms;
@@ -218,11 +218,11 @@ impl Leader {
             return none(NotAppended::NotLeader(self.raft.current_leader().await));
         };
         if let Err(full) = self.disk.committable() {
-            sometimes!("the leader rejected a write for lack of disk space");
+            sometimes!("the leader rejected a write because disks were full");
             return none(NotAppended::ReadOnly(full.why));
         }
         observe!(Observed::Appends(commands.clone()));
-        may_stall!("a write stood still before it was appended");
+        may_stall!("a write stalled before it was appended");
         let proposals = commands.into_iter().map(|command| Proposal { stamp, command });
         let mut results = match self.raft.client_write_many(proposals, WriteOption::default()).await
         {
@@ -262,7 +262,7 @@ impl Leader {
 
     /// Proposes a command that the leader itself decided on, such as an eviction. The command is
     /// appended only if this node still leads in `term`, and is never forwarded to another leader
-    /// (invariant S5). Returns `None` if the command was certainly not appended.
+    /// (invariant S5). Returns `None` if the command was definitely not appended.
     pub async fn submit(&self, term: u64, command: &Command) -> Option<Submitted> {
         let stamp = self.stamp()?;
         self.disk.committable().ok()?;
@@ -274,7 +274,7 @@ impl Leader {
                 );
             })
             .ok()?;
-        may_stall!("a decision of the leader stood still before it was appended");
+        may_stall!("a decision of the leader stalled before it was appended");
         sometimes!(
             self.raft.leading_term() != Some(term),
             "a decision of the leader outlived its term"
@@ -290,14 +290,16 @@ impl Leader {
         match submitted {
             Ok(()) => Some(response),
             Err(fatal) => {
-                tracing::error!("Raft stopped because of an error, and this node exits: {fatal}");
+                tracing::error!(
+                    "Raft stopped because of an error, so this node is exiting: {fatal}"
+                );
                 None
             }
         }
     }
 
     /// Proposes a command as [`Self::submit`] does, and waits until it is applied or has failed.
-    /// Callers see in the replicated state whether it was applied.
+    /// To find out whether the command was applied, the caller must check the replicated state.
     pub async fn submit_and_wait(&self, term: u64, command: &Command) {
         if let Some(response) = self.submit(term, command).await {
             drop(response.await);
@@ -317,15 +319,15 @@ impl Leader {
         read.unwrap_or(Err(NotLeader::Busy))
     }
 
-    /// Returns the time for which an acknowledgement by a majority proves that this node still
-    /// leads, without asking the other nodes again. Zero with `--lease-reads false`: then Raft asks
-    /// a majority each time.
+    /// Returns the maximum age at which a majority's acknowledgement still counts as proof that
+    /// this node is the leader. With `--lease-reads false` this is zero, so that Raft contacts a
+    /// majority for every confirmation.
     fn confirm_within(&self) -> Duration {
         if self.lease_reads { self.timing.shortest_lease() / 2 } else { Duration::ZERO }
     }
 
-    /// Confirms that this node leads *now*, and in which term. Requests received before this call
-    /// may be acknowledged once it returns.
+    /// Confirms that this node is *currently* the leader, and returns its term. After a successful
+    /// call, it is safe to acknowledge the requests that were received before the call.
     async fn confirm(&self) -> Result<Confirmed, NotLeader> {
         let option =
             LinearizerOption::new(Some(self.confirm_within()), true).with_wait_timeout(self.lease);
@@ -335,8 +337,9 @@ impl Leader {
         Ok(Confirmed { term: read.committed_leader_id().term, revision: Revision(read.index()) })
     }
 
-    /// Returns the first read index of a new leadership. This node must apply the log up to that
-    /// index before it builds its table of session leases, so that the table misses no session.
+    /// Returns the first read index after this node has become the leader. The node must apply the
+    /// log up to that index before it builds its table of session leases, so that no session is
+    /// missing from the table.
     pub async fn first_read_index(&self) -> Result<Linearizer<TypeConfig>, NotLeader> {
         let transfers = self.transfers.begun();
         let linearizer = self.raft.get_read_linearizer(ReadPolicy::ReadIndex).await;
@@ -348,14 +351,15 @@ impl Leader {
     }
 
     /// Returns the time since a majority last acknowledged this node as leader, or `None` if that
-    /// has not happened in this leadership.
+    /// has not happened in the current term.
     pub fn acked_ago(&self) -> Option<Duration> {
         self.data.borrow_watched().last_quorum_acked.map(|acked| acked.elapsed())
     }
 
-    /// Returns whether a majority acknowledged this node as leader less than one leader lease ago.
-    /// A leader without a majority does not step down by itself, but it serves no reads and no
-    /// heartbeats, and nothing that it appends is committed.
+    /// Returns whether this node's leader lease is still valid, meaning that a majority has
+    /// recently acknowledged it as leader. A leader without a majority does not step down
+    /// automatically, but it serves no reads or heartbeats, and nothing that it appends is
+    /// committed.
     pub fn has_quorum(&self) -> bool {
         self.acked_ago().is_some_and(|ago| ago < self.lease)
             || QuorumStatus::of(&self.raft, self.lease).is_majority()
@@ -367,18 +371,21 @@ impl Leader {
         QuorumStatus::of(&self.raft, self.lease).blocked_by(full)
     }
 
-    /// Renews the sessions of heartbeats that arrived at the node `via`. The order matters
-    /// (invariant S4): this node first receives the heartbeats, then confirms that it leads, then
-    /// renews, then answers.
+    /// Renews the sessions for a batch of heartbeats. `via` is the node that received the
+    /// heartbeats from the clients.
+    ///
+    /// The order of the steps matters (invariant S4): the leader receives the heartbeats, confirms
+    /// its leadership, renews the leases, and only then responds.
     pub async fn heartbeats(
         &self,
         heartbeats: &[Heartbeat],
         via: NodeId,
     ) -> Result<Renewals, NotLeader> {
         let confirmed = self.confirm_for_heartbeats().await?;
-        may_stall!("heartbeats stood still after the leadership was confirmed");
+        may_stall!("heartbeats stalled after the leadership was confirmed");
         if !heartbeats.is_empty() {
-            // A follower may have shown that revision, and with it the end of a session (S12).
+            // A follower may already have served that revision to a client, and it may include the
+            // end of a session (invariant S12).
             self.wait_applied(confirmed.revision).await?;
         }
         let table = self.leases.table().filter(|table| table.term() == confirmed.term);
@@ -386,16 +393,16 @@ impl Leader {
         let table = table.ok_or(NotLeader::NotReady)?;
         let version = self.published.load();
         // Heartbeats are checked against `version`, which may be newer than the confirmed revision.
-        // The response's revision must cover any change that causes a rejection.
+        // The response's revision must include any change that causes a rejection.
         let revision = confirmed.revision.max(version.revision());
         let now = self.leases.clock.now();
         let renewer = Renewer { leases: &self.leases, table, version, via, now };
         let mut results = Vec::with_capacity(heartbeats.len());
-        for some in heartbeats.chunks(limit!(HEARTBEATS_AT_ONCE)) {
+        for chunk in heartbeats.chunks(limit!(HEARTBEATS_PER_YIELD)) {
             if !results.is_empty() {
                 yield_now().await;
             }
-            results.extend(some.iter().map(|heartbeat| renewer.renew(heartbeat)));
+            results.extend(chunk.iter().map(|heartbeat| renewer.renew(heartbeat)));
         }
         self.leases.count_heartbeats(heartbeats.len() as u64);
         Ok(Renewals { revision, results })
@@ -412,20 +419,21 @@ impl Leader {
         Ok(())
     }
 
-    /// Confirms that this node leads, so that heartbeats received before this call may be renewed.
-    /// Asks Raft only if its latest metrics do not already prove the leadership.
+    /// Confirms that this node is the leader, so that the heartbeats received before this call can
+    /// be processed. Calls into Raft only if the latest Raft metrics do not already prove that this
+    /// node is the leader.
     ///
-    /// No node has answered with a higher revision than both the returned one and this node's
-    /// applied revision (invariant S2). Followers answer only with revisions that this node reported
-    /// to them as committed. `reported_commit` includes those, and this node's own heartbeat answers
-    /// that were ahead of its applied revision.
+    /// The returned revision is at least `reported_commit`, the highest revision that this node has
+    /// reported as committed to a follower or in a heartbeat response. Followers never serve a
+    /// higher revision. So no client can have seen a revision that is above both the returned
+    /// revision and this node's applied revision (invariant S2 in ARCHITECTURE.md).
     async fn confirm_for_heartbeats(&self) -> Result<Confirmed, NotLeader> {
         if let Some(term) = self.lease_status().confirmed_within(self.confirm_within()) {
             return Ok(Confirmed { term, revision: self.reported_commit.highest() });
         }
         let confirmed = self.confirm().await?;
         sometimes!("a heartbeat was confirmed without the leader lease");
-        // The client gets this revision, so no later answer may have a lower one.
+        // The client receives this revision, so no later response may have a lower one.
         self.reported_commit.record(confirmed.revision);
         Ok(confirmed)
     }
@@ -439,8 +447,8 @@ impl Leader {
         }
     }
 
-    /// Returns the last heartbeats of sessions. For display only, so the leadership is not
-    /// confirmed.
+    /// Returns the last heartbeat of each of the given sessions. The result is for display only, so
+    /// the leadership is not confirmed.
     pub fn last_heard(
         &self,
         sessions: &[SessionId],
@@ -461,13 +469,13 @@ impl Leader {
     }
 }
 
-/// Leadership of this node according to Raft's latest metrics, which may be slightly old.
+/// This node's leadership status according to Raft's latest metrics, which may be slightly stale.
 #[derive(Clone, Copy, Debug)]
 struct LeaseStatus {
     /// Current term if this node leads, otherwise `None`.
     leads: Option<u64>,
-    /// True if this node may rely on its leader lease. False once it has begun to transfer its
-    /// current leadership to another node.
+    /// Whether this node may rely on its leader lease. False once it has begun a leadership
+    /// transfer in the current term.
     has_lease: bool,
     /// Time since a majority last acknowledged this node as leader. The true time may be shorter,
     /// because the metrics lag behind.
@@ -475,9 +483,10 @@ struct LeaseStatus {
 }
 
 impl LeaseStatus {
-    /// Returns the term in which this node leads, if a majority acknowledged it within `limit`.
-    /// That proves the leadership, because no other node can be elected during the leader lease.
-    /// Returns `None` once a leadership transfer has begun, since a transfer bypasses the lease.
+    /// Returns the current term if this node is the leader and a majority acknowledged it no more
+    /// than `limit` ago. A recent acknowledgement proves the leadership, because no other node can
+    /// be elected until the leader lease expires. Returns `None` once a leadership transfer has
+    /// begun, because a transfer bypasses the lease.
     fn confirmed_within(self, limit: Duration) -> Option<u64> {
         let term = self.leads.filter(|_| self.has_lease)?;
         self.acked_ago.is_some_and(|ago| ago < limit).then_some(term)
@@ -488,8 +497,8 @@ fn raft_stopped(fatal: &Fatal<TypeConfig>) -> Proposed {
     Proposed::Unknown(format!("Raft stopped on the leader: {fatal}"))
 }
 
-/// Translates the error of a write on this node, whose id is `own`.
-fn not_written(own: NodeId, error: ClientWriteError<TypeConfig>) -> Proposed {
+/// Converts Raft's error for a write into a [`Proposed`] result. `own_id` is this node's id.
+fn not_written(own_id: NodeId, error: ClientWriteError<TypeConfig>) -> Proposed {
     sometimes!(
         matches!(error, ClientWriteError::LogEntryDiscarded(_)),
         "a write was in the log of a leader that lost its term"
@@ -498,13 +507,14 @@ fn not_written(own: NodeId, error: ClientWriteError<TypeConfig>) -> Proposed {
         ClientWriteError::ForwardToLeader(to) => {
             let leader = match to.reason {
                 // No majority acknowledges this node, but it knows no other leader.
-                ForwardReason::LeaseExpired => Some(own),
+                ForwardReason::LeaseExpired => Some(own_id),
                 ForwardReason::NotLeader | ForwardReason::LeadershipTransfer => to.leader_id,
             };
             Proposed::NotAppended(NotAppended::NotLeader(leader))
         }
         ClientWriteError::LogEntryDiscarded(_) => Proposed::Unknown(
-            "the leader changed before a majority had the entry; the new leader may still apply it"
+            "the leader changed before a majority had stored the entry; the new leader may still \
+             apply it"
                 .into(),
         ),
         // These errors are only possible for membership changes, which are never proposed here.
@@ -513,12 +523,13 @@ fn not_written(own: NodeId, error: ClientWriteError<TypeConfig>) -> Proposed {
     }
 }
 
-/// Recent acknowledgements of a leader by the voters.
+/// A snapshot of which voters have recently acknowledged the leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct QuorumStatus {
-    /// The leader itself and the voters that acknowledged it less than one leader lease ago.
+    /// The ids of the leader and of the voters that have acknowledged it recently. An
+    /// acknowledgement counts for the duration of the leader lease.
     acked_by: BTreeSet<NodeId>,
-    /// One set of voters; two during a membership change.
+    /// The sets of voters: normally one, but two during a membership change (joint consensus).
     voters: Vec<BTreeSet<NodeId>>,
 }
 
@@ -558,9 +569,9 @@ impl QuorumStatus {
             format!(", and no response from {}", named(&silent))
         };
         Some(format!(
-            "the cluster accepts no writes: a majority of its {} nodes must store each one, but there \
-             is no disk space on {}{silent}. Free some space there, and the cluster accepts writes \
-             again by itself. Reads and heartbeats continue",
+            "the cluster accepts no writes: a majority of its {} nodes must store each write, but \
+             there is no disk space on {}{silent}. Free some space there, and writes will resume \
+             automatically. Reads and heartbeats still work",
             voters.len(),
             named(&full)
         ))
@@ -571,7 +582,7 @@ impl QuorumStatus {
     }
 }
 
-/// Formats node ids for messages.
+/// Formats node ids for a message, such as "node 1" or "nodes 1 and 2".
 pub fn named(nodes: &BTreeSet<NodeId>) -> String {
     let ids: Vec<_> = nodes.iter().map(NodeId::to_string).collect();
     format!("{} {}", if ids.len() == 1 { "node" } else { "nodes" }, ids.join(" and "))
@@ -599,7 +610,7 @@ fn not_confirmed(
     }
 }
 
-/// Clock of the leader for cluster time, which advances only while there is a leader. The clock
+/// The leader's clock for cluster time, which advances only while there is a leader. The clock
 /// starts from the cluster time of the last applied entry and adds the monotonic time since then.
 #[derive(Debug, Default)]
 struct ClusterClock(Mutex<Option<Base>>);
@@ -618,16 +629,17 @@ impl Base {
 }
 
 impl ClusterClock {
-    /// Returns the cluster time, which advances only while there is a leader. The clock jumps
-    /// forward to `applied_ms`, the time of the last applied entry, if that is ahead. This happens
-    /// while a new leader still applies entries of earlier leaders.
+    /// Returns the cluster time, which advances only while there is a leader. `applied_ms` is the
+    /// timestamp of the last applied entry. If that timestamp is ahead of the clock, the clock
+    /// jumps forward to it. This can happen while a new leader is still applying entries from
+    /// earlier terms.
     fn now(&self, term: u64, applied_ms: u64) -> u64 {
-        let mut known = self.0.lock();
-        let base = match *known {
+        let mut current = self.0.lock();
+        let base = match *current {
             Some(base) if base.term == term && base.now() >= applied_ms => base,
             Some(_) | None => Base { term, since: Instant::now(), applied_ms },
         };
-        *known = Some(base);
+        *current = Some(base);
         base.now()
     }
 }
@@ -749,8 +761,9 @@ mod tests {
         let published = disk.state_machine.published();
         let commit = ReportedCommit::default();
         let network = Network::new(Peers::of_new_disk(), commit.clone());
-        // A leader answers heartbeats without asking Raft only in the first half of its leader
-        // lease. A single node has no followers to renew that lease, so it must outlast the test.
+        // A leader responds to heartbeats without consulting Raft only in the first half of its
+        // leader lease. A single node has no followers to renew that lease, so it must outlast the
+        // test.
         let lease = Duration::from_secs(3_600);
         let heartbeat_interval = 50;
         let config = Arc::new(openraft::Config { heartbeat_interval, ..Default::default() });
@@ -768,11 +781,12 @@ mod tests {
         leader
     }
 
-    /// Revisions in answers never go back (invariant S2). A heartbeat that is confirmed through
-    /// Raft waits for a revision that is committed but not applied yet. A later heartbeat, for which
-    /// Raft is not asked, must not be answered with the lower, applied revision meanwhile.
+    /// Checks that the revisions in responses never decrease (invariant S2). The first heartbeat is
+    /// confirmed through Raft, and waits for a revision that is committed but not applied yet.
+    /// Meanwhile, a second heartbeat is confirmed by the leader lease. Its response must not carry
+    /// the older, applied revision.
     #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-    async fn heartbeat_answers_never_go_back_to_an_older_revision() {
+    async fn heartbeat_responses_never_go_back_to_an_older_revision() {
         let dir = tempfile::tempdir().expect("a directory");
         let held = BlockingObserver { leases: Arc::new(Leases::new()), held: Arc::default() };
         let leader = Arc::new(single_node(&held, dir.path()).await);
@@ -801,12 +815,12 @@ mod tests {
         let heartbeats = [heartbeat];
         let mut by_raft = pin!(leader.heartbeats(&heartbeats, 1));
         tokio::select! {
-            early = &mut by_raft => panic!("it is answered before the write is applied: {early:?}"),
+            early = &mut by_raft => panic!("response arrived before the write is applied: {early:?}"),
             () = wait_until(async || leader.reported_commit.highest() >= committed) => {}
         }
         leader.transfers.end(leader.transfers.begun());
         let mut by_lease = pin!(leader.heartbeats(&heartbeats, 1));
-        assert!(by_lease.as_mut().now_or_never().is_none(), "it is answered from the older state");
+        assert!(by_lease.as_mut().now_or_never().is_none(), "it was served from stale state");
         drop(holding);
         for response in [by_raft.await, by_lease.await] {
             let Renewals { revision, results } = response.expect("it leads");
@@ -814,7 +828,7 @@ mod tests {
             assert_eq!(revision, committed);
         }
         for write in [applied, waiting] {
-            let written = write.await.expect("it is answered");
+            let written = write.await.expect("the write completes");
             assert!(matches!(written.as_slice(), [Proposed::Decided(_)]), "{written:?}");
         }
         leader.raft.shutdown().await.expect("it stops");
@@ -840,7 +854,7 @@ mod tests {
         for (command, reason) in [
             (raw(b"\x01no command".to_vec()), "cannot be read"),
             (raw(vec![1; COMMAND_BYTES_MAX + 1]), "the limit is"),
-            (encoded(upgrade), "the cluster has level"),
+            (encoded(upgrade), "the cluster version is"),
             (open(Some(TTL_MS_MAX + 1)), "a TTL"),
         ] {
             let rejected = leader.propose_forwarded(vec![open(None), command]).await;

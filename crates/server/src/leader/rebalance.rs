@@ -1,7 +1,7 @@
 //! Runs on the leader, and proposes a rebalance of a shard set when its workers or shards changed.
 //! A rebalance computes a new assignment of the shards to the workers.
 //!
-//! A rebalance is delayed, so that a thousand registrations cost only one. The delay is shorter
+//! Rebalances are debounced, so that a thousand registrations cause only one. The delay is shorter
 //! if a worker dies and leaves shards unassigned, and longer if workers have only joined.
 //!
 //! This module only decides *when* to rebalance. The state machine computes the assignment, from
@@ -19,35 +19,44 @@ use tokio::time::{Instant, sleep};
 
 use super::Leader;
 
-/// Delay between the loss of a worker and the rebalance. Workers that leave within it are handled
-/// together.
+/// Delay between the loss of a worker and the rebalance. Workers that leave during the delay are
+/// handled in the same rebalance.
 const AFTER_LOSS: Duration = Duration::from_millis(200);
 
-/// Delay between the arrival of a further worker and the rebalance. In a rollout, an old worker
-/// leaves within it, and the new one gets exactly its shards instead of some from everybody.
+/// Delay between a new worker joining and the rebalance. During a rolling update, an old worker
+/// leaves within this delay. The new worker then takes over exactly the old worker's shards,
+/// instead of a few shards from every worker.
 const AFTER_JOIN: Duration = Duration::from_secs(5);
 
-/// Delay between the first change of any other kind, such as a new shard, and the rebalance.
+/// Delay before a rebalance when the set of workers is unchanged but something else has changed,
+/// for example when a shard was added. The delay starts at the first such change.
 const AFTER_CHANGE: Duration = Duration::from_secs(1);
 
-/// After a rebalance, all sets of its sets' tokens rest for this many times as long as it took, and at most
-/// [`AFTER_JOIN`]. All writes wait for a rebalance, so no token may cause one after the other.
-const REST_FACTOR: u32 = 3;
+/// Length of the cooldown after a rebalance, as a multiple of the time that the rebalance took. The
+/// cooldown is capped at [`AFTER_JOIN`].
+///
+/// A rebalance blocks all other writes, so one client must not be able to trigger rebalances back
+/// to back. The cooldown is therefore tracked per access token, and delays all shard sets that
+/// belong to that token.
+const COOLDOWN_FACTOR: u32 = 3;
 
-/// Maximum number of shards in the sets of one rebalance, unless it has only one set.
-const SHARDS_AT_ONCE: usize = 20_000;
+/// Maximum total number of shards in one rebalance. A shard set that is larger than this is
+/// rebalanced alone.
+const SHARDS_PER_REBALANCE: usize = 20_000;
 
-/// Delay between a change of the state and the next check for shard sets that need a rebalance.
-/// While a set waits for its rebalance, this is also the interval between checks.
+/// How long the leader waits before checking whether any shard set needs a rebalance. The leader
+/// checks after the replicated state changes, and keeps checking at this interval while a rebalance
+/// is pending.
 const CHECK_EVERY: Duration = Duration::from_millis(20);
 
-/// Proposes rebalances of shard sets whenever this node leads, until the node stops.
+/// Runs the task that proposes commands to rebalance shard sets. The task is active only while this
+/// node is the leader, and exits when the node stops.
 pub async fn run(leader: Arc<Leader>) {
     leader.raft.in_each_term(|term| lead(&leader, term)).await;
 }
 
-/// Proposes rebalances during one leadership. Waits for the outcome of each before it proposes the
-/// next.
+/// Proposes rebalances during one leader term. Waits for the outcome of each rebalance before
+/// proposing the next.
 async fn lead(leader: &Leader, term: u64) {
     let mut waiting = Waiting::default();
     let mut changes = leader.changes();
@@ -67,14 +76,15 @@ async fn lead(leader: &Leader, term: u64) {
             Some(Pending { name: name.clone(), token, shards, reason: set.table.rebalance_due()? })
         });
         let due = waiting.due(Instant::now(), pending);
-        // Or this thread would free all that the rebalance replaces.
+        // Drop the version now. Otherwise this thread would have to free all the data that the
+        // rebalance replaces.
         drop(version);
         if !due.is_empty() {
             sometimes!("shards were rebalanced");
             let sets = due.iter().map(|it| it.name.clone()).collect();
             let began = Instant::now();
             leader.submit_and_wait(term, &Rebalance { sets }.into()).await;
-            waiting.rest(due, Instant::now(), began.elapsed());
+            waiting.start_cooldown(due, Instant::now(), began.elapsed());
             // Check again in any case. If the command failed, the state has not changed, so nothing
             // else would wake this loop to retry.
             changes.mark_changed();
@@ -91,23 +101,27 @@ struct Pending {
     reason: RebalanceReason,
 }
 
-/// Shard sets that wait for a rebalance.
+/// The shard sets that are waiting to be rebalanced. Also tracks a cooldown per access token, which
+/// prevents one client from triggering rebalances back to back.
 #[derive(Debug, Default)]
 struct Waiting {
     due_at: BTreeMap<ShardSetName, Instant>,
-    resting_until: BTreeMap<Option<TokenName>, Instant>,
+    cooldown_until: BTreeMap<Option<TokenName>, Instant>,
 }
 
 impl Waiting {
-    /// Records a rebalance that has just ended. See [`REST_FACTOR`].
-    fn rest(&mut self, sets: Vec<Pending>, now: Instant, took: Duration) {
-        let until = now + AFTER_JOIN.min(took * REST_FACTOR);
-        self.resting_until.retain(|_, until| now < *until);
-        self.resting_until.extend(sets.into_iter().map(|set| (set.token, until)));
+    /// Starts a cooldown after `sets` have been rebalanced. Each shard set belongs to an access
+    /// token. The cooldown delays further rebalances for all shard sets that belong to the same
+    /// tokens as `sets`. See [`COOLDOWN_FACTOR`].
+    fn start_cooldown(&mut self, sets: Vec<Pending>, now: Instant, took: Duration) {
+        let until = now + AFTER_JOIN.min(took * COOLDOWN_FACTOR);
+        self.cooldown_until.retain(|_, until| now < *until);
+        self.cooldown_until.extend(sets.into_iter().map(|set| (set.token, until)));
     }
 
-    /// Returns the shard sets for the next rebalance, whose delay has passed, and forgets them. If such a
-    /// set still needs a rebalance at the next check, its delay starts again.
+    /// Returns the shard sets that are due for a rebalance because their delay has elapsed, and
+    /// clears their timers. If a set is passed in `pending` again on the next call, a new timer
+    /// starts for that set.
     fn due(&mut self, now: Instant, pending: impl Iterator<Item = Pending>) -> Vec<Pending> {
         let before = std::mem::take(&mut self.due_at);
         let due_at = |set: &Pending| {
@@ -117,16 +131,17 @@ impl Waiting {
                     RebalanceReason::PlanInputChanged => AFTER_CHANGE,
                     RebalanceReason::WorkerLost => AFTER_LOSS,
                 };
-            before.get(&set.name).map_or(at, |known| at.min(*known))
+            before.get(&set.name).map_or(at, |earlier| at.min(*earlier))
         };
         let mut pending = Vec::from_iter(pending);
         let mut due = Vec::new();
         let mut shards = 0;
         pending.sort_by_key(due_at);
         for set in pending {
-            let rests = self.resting_until.get(&set.token).is_some_and(|until| now < *until);
-            let fits = due.is_empty() || shards + set.shards <= SHARDS_AT_ONCE;
-            if due_at(&set) <= now && !rests && fits {
+            let is_cooling_down =
+                self.cooldown_until.get(&set.token).is_some_and(|until| now < *until);
+            let fits = due.is_empty() || shards + set.shards <= SHARDS_PER_REBALANCE;
+            if due_at(&set) <= now && !is_cooling_down && fits {
                 shards += set.shards;
                 due.push(set);
             } else {
@@ -143,7 +158,7 @@ mod tests {
 
     fn set(name: &str, token: &str, reason: RebalanceReason) -> Pending {
         let name = name.parse().expect("a name");
-        Pending { name, token: token.parse().ok(), shards: SHARDS_AT_ONCE, reason }
+        Pending { name, token: token.parse().ok(), shards: SHARDS_PER_REBALANCE, reason }
     }
 
     fn plan_times(at_ms: &[(u64, Option<RebalanceReason>)]) -> Vec<u64> {
@@ -181,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn large_sets_are_rebalanced_one_by_one_and_their_token_rests_in_between() {
+    fn large_sets_are_rebalanced_one_by_one_with_a_cooldown_per_token() {
         let sets = [("a1", "a"), ("a2", "a"), ("b", "b")];
         let mut pending =
             Vec::from(sets.map(|(name, token)| set(name, token, RebalanceReason::WorkerLost)));
@@ -193,7 +208,7 @@ mod tests {
             let due = waiting.due(now, pending.iter().cloned());
             pending.retain(|set| !due.contains(set));
             order.extend(due.iter().map(|set| format!("{} at {ms}", set.name)));
-            waiting.rest(due, now, Duration::from_millis(500));
+            waiting.start_cooldown(due, now, Duration::from_millis(500));
         }
         assert_eq!(order, ["a1 at 200", "b at 300", "a2 at 1700"]);
     }

@@ -1,8 +1,8 @@
-//! Renews the sessions of heartbeats. The caller must have confirmed this node's leadership after
-//! the heartbeats arrived.
+//! Processes heartbeats by renewing their sessions. The caller must have confirmed this node's
+//! leadership after the heartbeats arrived.
 //!
-//! The catalogue, which is the replicated state, says which session a heartbeat is for, or why it is
-//! rejected. The lease table then renews that session's lease.
+//! The catalogue (the replicated state) determines which session a heartbeat belongs to, or why it
+//! is rejected. The lease table then renews that session's lease.
 
 use std::sync::Arc;
 
@@ -14,8 +14,8 @@ use roster_world::wall_ms;
 
 use crate::leases::{LeaseTable, Leases, NotRenewed};
 
-/// Renews the sessions of a group of heartbeats. The leader creates a `Renewer` after it has
-/// confirmed that it still leads. Use it only for heartbeats that arrived before that confirmation
+/// Processes a group of heartbeats by renewing their sessions. The leader creates a `Renewer` after
+/// confirming its leadership. Use it only for heartbeats that arrived before that confirmation
 /// (invariant S4).
 pub struct Renewer<'a> {
     pub leases: &'a Leases,
@@ -23,21 +23,22 @@ pub struct Renewer<'a> {
     pub version: Arc<Version>,
     /// Node that received the heartbeats.
     pub via: NodeId,
-    /// Current time in milliseconds on the lease clock.
+    /// The current time in milliseconds, read from the clock that the leader uses to expire
+    /// sessions.
     pub now: u64,
 }
 
 impl Renewer<'_> {
-    /// Renews the session of one heartbeat. Does not update the heartbeat counter, so that callers
-    /// can add many heartbeats in one step.
+    /// Renews the session that a heartbeat is for. Does not update the heartbeat counter, so that
+    /// the caller can count a whole batch at once.
     pub fn renew(&self, heartbeat: &Heartbeat) -> Result<Renewed, HeartbeatError> {
         let session = self.session_of(&heartbeat.target)?;
         let ttl_ms = self.renew_lease(session, heartbeat)?;
         Ok(Renewed { session, ttl_ms, is_shared: self.is_shared(heartbeat, ttl_ms) })
     }
 
-    /// Looks up the session that a heartbeat is for. The lease table cannot tell whether a session
-    /// exists: the state machine publishes a version before it updates the table.
+    /// Looks up the session that a heartbeat is for. The lookup uses the catalogue rather than the
+    /// lease table, because the table is updated slightly later and may not have a new session yet.
     fn session_of(&self, target: &HeartbeatTarget) -> Result<SessionId, HeartbeatError> {
         match target {
             HeartbeatTarget::Session(session) => match self.version.catalog.session(*session) {
@@ -51,7 +52,7 @@ impl Renewer<'_> {
         }
     }
 
-    /// Returns the session of a live instance. Fails if `incarnation` is given and is not that of
+    /// Returns the session of a live instance. Fails if `incarnation` is given and does not match
     /// the instance's current registration.
     fn session_of_instance(
         &self,
@@ -67,10 +68,10 @@ impl Renewer<'_> {
         );
         match incarnation {
             Some(wanted) if wanted == live.incarnation => Ok(live.session),
-            // The record comes from a backup, and the process may have another address by now. Only
-            // a sender that has read the restored record knows its new incarnation.
-            // `UnknownInstance` makes all others register again; `StaleIncarnation` would stop them
-            // for good.
+            // The record was restored from a backup, and the process may have a different address
+            // by now. Only a sender that has read the restored record knows its new incarnation.
+            // `UnknownInstance` makes all other senders register again; `StaleIncarnation` would
+            // stop them permanently.
             _ if self.version.catalog.is_restored(live) => Err(HeartbeatError::UnknownInstance),
             None => Ok(live.session),
             Some(_) => Err(HeartbeatError::StaleIncarnation { current: live.incarnation }),
@@ -94,13 +95,13 @@ impl Renewer<'_> {
         // The session has no lease yet, so add one. This happens while a new leader fills its lease
         // table, or just after the session was opened.
         if renewed == Err(NotRenewed::Unknown)
-            && let Some(known) = version.catalog.session(session)
+            && let Some(record) = version.catalog.session(session)
         {
-            if known.is_persistent() {
-                return Ok(known.ttl_ms());
+            if record.is_persistent() {
+                return Ok(record.ttl_ms());
             }
             sometimes!("a heartbeat came before its session had a lease");
-            if table.fill(session, known.ttl_ms(), known.touched) {
+            if table.fill(session, record.ttl_ms(), record.touched) {
                 renewed = renew();
             }
         }
@@ -356,9 +357,9 @@ mod tests {
             name: usize,
             sent: Option<Incarnation>,
         ) -> Result<SessionId, HeartbeatError> {
-            let known = self.catalog.app(&key(NAMES[name]).app);
-            let known = known.ok_or_else(|| HeartbeatError::UnknownApp("pay".into()))?;
-            let live = known.instances.get(NAMES[name]).ok_or(HeartbeatError::UnknownInstance)?;
+            let app = self.catalog.app(&key(NAMES[name]).app);
+            let app = app.ok_or_else(|| HeartbeatError::UnknownApp("pay".into()))?;
+            let live = app.instances.get(NAMES[name]).ok_or(HeartbeatError::UnknownInstance)?;
             match sent {
                 Some(sent) if sent != live.incarnation => {
                     Err(HeartbeatError::StaleIncarnation { current: live.incarnation })
@@ -407,8 +408,9 @@ mod tests {
     }
 
     proptest! {
-        /// A heartbeat renews the instance that has its name in the replicated state. This holds
-        /// even while the lease table lags behind that state, or a new leader is still filling it.
+        /// Checks that a heartbeat renews the session that the named instance has in the replicated
+        /// state. This must hold even while the lease table lags behind that state, or while a new
+        /// leader is still filling the table.
         #[test]
         fn a_heartbeat_renews_only_the_session_of_the_live_instance(
             actions in prop::collection::vec(action(), 1..60),
@@ -418,7 +420,7 @@ mod tests {
             let mut to_fill = Vec::new();
             // The heartbeat times are this large so that they are later than all registrations,
             // which take their times from the real clock.
-            for (now, action) in (1..).map(|turn| turn * 1_000_000).zip(actions) {
+            for (now, action) in (1..).map(|step| step * 1_000_000).zip(actions) {
                 let command = match action {
                     Action::Register { name, on_named, takeover } => {
                         register(NAMES[name], named.filter(|_| on_named), takeover)
@@ -437,14 +439,14 @@ mod tests {
                         leader.leases = Leases::new();
                         leader.table = leader.leases.begin_table(1, &Published::default(), 0).0;
                         let sessions = leader.catalog.sessions();
-                        to_fill = sessions.map(|(id, known)| (id, known.clone())).collect();
+                        to_fill = sessions.map(|(id, record)| (id, record.clone())).collect();
                         continue;
                     }
                     Action::Fill(count) => {
-                        let some = to_fill.drain(..count.min(to_fill.len()));
-                        let some: Vec<_> = some.collect();
-                        let some = some.iter().map(|(id, known)| (*id, known));
-                        fill(&leader.table, some);
+                        let batch = to_fill.drain(..count.min(to_fill.len()));
+                        let batch: Vec<_> = batch.collect();
+                        let batch = batch.iter().map(|(id, record)| (*id, record));
+                        fill(&leader.table, batch);
                         if to_fill.is_empty() {
                             leader.table.finish_filling();
                         }

@@ -1,17 +1,19 @@
 //! Lease clock: the monotonic clock that session deadlines are measured with. The clock pauses
 //! while the leader itself is stalled.
 //!
-//! The leader's expiry loop ticks the clock in every iteration. A tick comes late if the node was
-//! stalled or could not confirm its leadership. Clients are not to blame for that time, so it must
-//! not count towards their TTLs. Instead of extending every deadline, the clock skips the stall,
-//! which makes all earlier heartbeats look more recent.
+//! The leader's expiry loop ticks the clock in every iteration. A tick is late if the node was
+//! stalled or could not confirm its leadership. Such a delay is not the clients' fault, so it must
+//! not count towards their TTLs. Instead of extending every deadline, the clock subtracts the delay
+//! from its own time.
 //!
-//! A stall is detected only by the tick that ends it. If the clock ran on until then, a heartbeat
-//! that arrives meanwhile would get a timestamp that includes the stall, and its session would
-//! expire too late. So while this node leads, the clock stops at a ceiling: the latest time at
-//! which the next tick would still be on time. The late tick then sets the clock back by at most
-//! [`LATE_MS`]. So the ceiling never shortens a TTL, and lengthens it by at most [`LATE_MS`]
-//! (invariants S4 and L1 in ARCHITECTURE.md).
+//! A stall is only detected when it is over, at the next tick. If the clock kept running during the
+//! stall, a heartbeat that arrived in the meantime would get a timestamp that is too high. Its
+//! session would then expire too late.
+//!
+//! To prevent this, the clock stops at a ceiling when a tick is [`LATE_MS`] overdue. When the late
+//! tick finally arrives, the clock is reset to the time at which the tick was due. The reset moves
+//! the clock back by at most [`LATE_MS`]. A session can therefore expire up to [`LATE_MS`] late,
+//! but never early (invariants S4 and L1 in ARCHITECTURE.md).
 //!
 //! Wall clocks are not used. The only assumption is that the monotonic clocks of the nodes run at
 //! nearly the same rate.
@@ -23,13 +25,16 @@ use tokio::time::Instant;
 
 use super::table::SLOT_MS;
 
-/// Stall threshold in milliseconds. If the leader's expiry loop ticks the clock more than this much
-/// later than expected, the leader itself was stalled, and the lost time does not count towards
+/// The threshold for detecting that the leader has stalled, in milliseconds. If a tick of the
+/// leader's expiry loop is late by more than this threshold, the lost time does not count towards
 /// session TTLs.
 pub const LATE_MS: u64 = 50;
 
-/// The value of `LeaseClock::ceiling` while this node does not lead, so that the clock runs freely.
-/// On the leader, the clock stops at the ceiling if the expiry loop stalls.
+/// The value of `LeaseClock::ceiling` that means "no limit". It is used while this node is not the
+/// leader.
+///
+/// The ceiling is the highest time that the clock may report. On the leader, it keeps the clock
+/// from advancing while the expiry loop is stalled.
 const NO_CEILING: u64 = u64::MAX;
 
 #[derive(Debug)]
@@ -39,13 +44,16 @@ pub struct LeaseClock {
     ceiling: AtomicU64,
 }
 
-/// Handle with which the leader's expiry loop ticks the clock during one leadership. If the loop
-/// stops ticking, the clock stops shortly after the next tick was due. Dropping the handle lets the
-/// clock run freely again.
+/// A handle that the leader's expiry loop uses to tick the [`LeaseClock`]. Regular ticks show that
+/// the loop is still running. Each Raft term has its own handle.
+///
+/// If the loop stops ticking, the clock soon pauses. After the handle is dropped, the clock runs
+/// without ticks.
 #[derive(Debug)]
 pub struct Ticks<'a> {
     clock: &'a LeaseClock,
-    /// Time of the last tick, in milliseconds since the clock was created, including stalls.
+    /// Time of the last tick, in milliseconds since the clock was created. This value includes any
+    /// time during which the leader was stalled.
     last_ms: u64,
     /// Expected number of milliseconds between the last tick and the next one.
     step_ms: u64,
@@ -60,7 +68,8 @@ impl LeaseClock {
         }
     }
 
-    /// Returns the milliseconds since the clock was created, not counting stalls of the leader.
+    /// Returns the milliseconds since the clock was created, excluding any time during which the
+    /// leader's expiry loop was stalled.
     pub fn now(&self) -> u64 {
         self.at(self.running_ms())
     }
@@ -97,9 +106,9 @@ impl<'a> Ticks<'a> {
         ticks
     }
 
-    /// Ticks the clock and returns the time to compare deadlines with. If the tick is more than
-    /// [`LATE_MS`] late, the clock advances only as far as if the tick had been on time. So a stall
-    /// of this node does not expire sessions.
+    /// Advances the clock and returns the time to compare deadlines with. If this call is more than
+    /// [`LATE_MS`] late, the delay is not added to the clock. This prevents sessions from expiring
+    /// because this node stalled.
     pub fn tick(&mut self) -> u64 {
         self.tick_at(self.clock.running_ms())
     }
@@ -118,8 +127,9 @@ impl<'a> Ticks<'a> {
         self.expect_next_within(SLOT_MS)
     }
 
-    /// Ticks the clock before a planned pause, and returns the time. The next tick is expected
-    /// within `step_ms` instead of the usual [`SLOT_MS`], so the pause is not mistaken for a stall.
+    /// Updates the clock before a planned pause, and returns the current time. The clock normally
+    /// expects an update every [`SLOT_MS`] milliseconds, and treats a late update as a stall. After
+    /// this call, it expects the next update within `step_ms` milliseconds instead.
     pub fn tick_before_pause(&mut self, step_ms: u64) -> u64 {
         self.tick();
         self.expect_next_within(step_ms)

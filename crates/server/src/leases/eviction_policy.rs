@@ -1,24 +1,25 @@
-//! Self-preservation slows evictions down while many sessions expire at once, and ends by itself.
-//! This module decides which expired sessions are evicted when. It is pure: the caller passes the
-//! randomness and the time. `now` is in milliseconds of the lease clock, the leader's monotonic
-//! clock for session deadlines.
+//! Decides which expired sessions are evicted, and when. Self-preservation slows evictions down
+//! when many sessions expire together, and ends automatically. This module is pure: the caller
+//! passes in the randomness and the time. `now` is in milliseconds on the lease clock, the leader's
+//! monotonic clock for session deadlines.
 //!
-//! # Dead clients or a fault of our own
+//! # Client failure or infrastructure failure
 //!
 //! When a client's heartbeats stop, either the client has died, or the network or a node between it
 //! and the leader has failed. For a single client the two cases look the same. But many clients
-//! seldom die together, while a failed network or node always silences many. So a mass loss is
-//! assumed to be our own fault until an operator overrides that or much time has passed. A mass
-//! loss is detected in two ways:
+//! rarely die together, while a network or node failure always silences many. So a mass loss is
+//! assumed to be an infrastructure failure until an operator overrides that or a long time has
+//! passed. A mass loss is detected in two ways:
 //!
-//! - **By percentage.** More than a set percentage of one app's instances, or of all instances, is
-//!   lost: evicted within the configured time window, or expired now. Deregistered instances do not
-//!   count, nor those whose eviction an operator allowed. A loss of only a few sessions never
-//!   counts, whatever its percentage: one machine takes a third of an app with three instances
-//!   with it, and all the instances of its agents, whose sessions count as one.
+//! - **By percentage.** More than a configured percentage of one app's instances, or of all
+//!   instances, is lost, meaning currently expired or evicted within the configured time window.
+//!   Deregistered instances do not count, nor do instances whose eviction an operator allowed. A
+//!   loss of only a few sessions never counts, whatever its percentage: a single machine failure
+//!   removes a third of an app with three instances. It also removes all instances of that
+//!   machine's agents, so their sessions count as one.
 //! - **By node.** The leader cannot reach a member. Clients that send their heartbeats to this
-//!   member may be alive, so sessions whose last heartbeat came through it are kept until one TTL
-//!   after it is back, even if they are a small share of their app.
+//!   member may be alive, so sessions whose last heartbeat came through it are retained until one
+//!   TTL after it is back, even if they are a small share of their app.
 //!
 //!   If only a few sessions are silent, they are evicted immediately. Their clients probably ran on
 //!   the member's machine and died with it: live clients switch to another node, if they know one,
@@ -32,23 +33,26 @@
 //!
 //! # Exemptions
 //!
-//! Self-preservation protects the lists that callers read. It is off for sessions whose work would
-//! stay undone, see [`ExpiredSession::may_preserve`]. They are evicted at the ordinary rate, and
-//! count towards no loss.
+//! Self-preservation protects the instance lists that callers read. It does not apply to sessions
+//! whose work would be left undone while they wait for eviction (see
+//! [`ExpiredSession::may_preserve`]). These sessions are evicted at the ordinary rate, and do not
+//! count as losses.
 //!
 //! # Effect
 //!
 //! An expired session that is not evicted yet can still be renewed. If its eviction is slowed down
-//! or suspended, everyone sees it as `suspect`.
+//! or suspended, it is shown as `suspect`.
 //!
-//! Self-preservation applies to a [`Scope`]: all instances, those of one app, or those whose last
-//! heartbeat came through one node. The expired sessions of a scope in self-preservation are
-//! evicted at a steady rate, the last one after the configured time. All other sessions are evicted
-//! at the ordinary rate, the general limit on evictions per second. While the whole registry is in
-//! self-preservation, apps that lost only a few sessions still have them evicted immediately, but
-//! only up to a limit for all apps together: one lost instance in each of many tiny apps is a mass
-//! loss too. Apps with a mass loss of their own are also limited to their own rate, or the rate for
-//! the large apps would empty the small ones within seconds.
+//! Self-preservation applies to a [`Scope`]: all instances, the instances of one app, or the
+//! instances whose last heartbeat came through one node. The expired sessions of a scope in
+//! self-preservation are evicted at a steady rate that spreads them over the configured time. All
+//! other sessions are evicted at the ordinary rate, the general limit on evictions per second.
+//!
+//! While the whole registry is in self-preservation, apps that lost only a few sessions still have
+//! them evicted immediately, but only up to a combined limit for all apps: one lost instance in
+//! each of many tiny apps is a mass loss too. Apps with a mass loss of their own are also limited
+//! to their own rate. Otherwise the rate for the large apps would empty the small apps within
+//! seconds.
 //!
 //! A scope leaves self-preservation once its loss has been at most half of the threshold for a
 //! whole window.
@@ -76,37 +80,40 @@ use window::Window;
 
 /// Maximum number of [`Group`]s (expired sessions with the same app and rate limits) examined per
 /// iteration of the leader's expiry loop. The other groups follow in later iterations.
-const GROUPS_PER_TURN: usize = 2_000;
+const GROUPS_PER_ITERATION: usize = 2_000;
 
 /// Maximum number of sessions evicted per iteration of the leader's expiry loop, so that no
 /// iteration takes long.
-const SESSIONS_PER_TURN: usize = 2_000;
+const EVICTIONS_PER_ITERATION: usize = 2_000;
 
-/// Maximum number of sessions that a background scan examines per iteration of the leader's expiry
-/// loop. One scan updates the `suspect` flags (expired, but not evicted yet). Another revisits the
-/// sessions of a node that is reachable again.
-const EXAMINED_PER_TURN: usize = 1_000;
+/// Maximum number of sessions that each background scan examines per iteration of the leader's
+/// expiry loop.
+///
+/// There are two scans. One updates the sessions' `suspect` flags. The other runs after a node
+/// recovers from an outage, and rechecks the sessions that expired because of that outage.
+const SCANNED_PER_ITERATION: usize = 1_000;
 
-/// Interval in milliseconds between checks whether a [`Scope`] (an app, a node, or the whole
-/// registry) may leave self-preservation.
+/// How often the policy checks whether self-preservation can end for a [`Scope`] (an app, a node,
+/// or the whole registry), in milliseconds.
 const EXIT_CHECK_EVERY_MS: u64 = 500;
 
-/// Capacity of the token bucket that limits all evictions: it holds the tokens that accumulate in
-/// this many milliseconds.
+/// Sets the burst size of the rate limiter for all evictions. A burst may contain as many evictions
+/// as the rate limit allows in this many milliseconds.
 const ORDINARY_BURST_MS: u64 = 100;
 
-/// Counts registered instances, including those whose eviction is not applied yet.
+/// Provides the number of registered instances. An instance that is being evicted still counts
+/// until its eviction has been applied.
 pub trait InstanceCounts {
     fn instances(&self) -> u64;
     fn instances_of(&self, app: &AppName) -> u64;
 }
 
-/// Source of the last sign of life of a session.
+/// The kind of message that the leader most recently received from a session's client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LastContact {
     /// A heartbeat that the client sent to the node with this id.
     Node(NodeId),
-    /// A registration under this leader, without a heartbeat since.
+    /// The session registered with this leader, and has not sent a heartbeat since.
     Registration,
     /// This leader has received nothing from the session's own client yet. Heartbeats that other
     /// processes send on the session's behalf do not count.
@@ -116,22 +123,22 @@ pub enum LastContact {
 /// The name and the address of a host.
 pub type Machine = Arc<(HostName, String)>;
 
-/// Expired session: its deadline passed.
+/// A session whose deadline has passed, with the details that the eviction policy needs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ExpiredSession {
     pub session: SessionId,
-    /// Revision of the session's last registration, update or lock request that the leader has
-    /// seen. These requests renew a session, so the eviction is ignored if a newer one is in the
-    /// log.
+    /// Revision of the session's latest registration, update or lock request, as far as the leader
+    /// knows. If the log contains such a request with a higher revision, that request has renewed
+    /// the session, and the state machine ignores the eviction.
     pub touched: Revision,
     pub ttl_ms: u64,
     pub heard: u64,
     pub by: LastContact,
-    /// The machine of its agent, if it has one.
+    /// The machine on which the session's agent runs, or `None` if the session has no agent.
     pub machine: Option<Machine>,
     /// Number of the session's instances by app.
     pub instances_by_app: Vec<(AppName, u64)>,
-    /// False if self-preservation is off for the session, see
+    /// False if the session is exempt from self-preservation. See
     /// [`roster_registry::catalog::Catalog::may_preserve`].
     pub may_preserve: bool,
 }
@@ -147,7 +154,8 @@ impl ExpiredSession {
         self.instances().max(1)
     }
 
-    /// Iterates over the apps of the session's instances; yields one `None` if there are none.
+    /// Iterates over the apps that have instances in this session. If the session has no instances,
+    /// yields a single `None`.
     fn apps(&self) -> impl Iterator<Item = Option<&AppName>> {
         let none = self.instances_by_app.is_empty().then_some(None);
         self.instances_by_app.iter().map(|(app, _)| Some(app)).chain(none)
@@ -164,11 +172,11 @@ impl ExpiredSession {
 pub struct Loss {
     /// Number of expired instances.
     pub expired: u64,
-    /// Highest number of instances that were expired or already evicted since self-preservation
-    /// began. It determines the eviction rate.
+    /// Peak number of lost instances (expired or already evicted) since self-preservation began.
+    /// The eviction rate is derived from this number.
     pub peak: u64,
-    /// Number of instances before the evictions began: those of the app if the loss concerns one
-    /// app, otherwise those of the whole registry.
+    /// Total number of instances before the evictions began. If the scope is an app, this counts
+    /// the app's instances. Otherwise, it counts all instances in the registry.
     pub total: u64,
 }
 
@@ -187,28 +195,34 @@ struct ScopeInSelfPreservation {
     total: u64,
     removed: u64,
     recovered: u64,
-    /// Time since which the scope's number of lost instances has been at most half of the threshold
-    /// for self-preservation. If that lasts for the configured time window, self-preservation ends.
+    /// The time since which few instances have been lost (expired or recently evicted). "Few" means
+    /// at most half of the threshold that starts self-preservation, the mode that slows down mass
+    /// evictions. The mode ends once this has lasted for the configured window.
     quiet_since: Option<u64>,
     bucket: Bucket,
-    /// True for an app that entered self-preservation while the whole registry is in it. The app's
-    /// own eviction rate limit applies, but the app is not reported separately, so that one outage
-    /// raises one alarm.
+    /// True if self-preservation, which slows down mass evictions, started for this app while it
+    /// was already active for the whole registry. The app has its own eviction rate limit. However,
+    /// the app is not reported separately, so that a single outage raises only one alarm.
     is_hidden: bool,
 }
 
-/// What one app, or the whole registry, has lost.
+/// Counts the instances and sessions that have expired or were recently evicted. The counts cover
+/// either one app or the whole registry.
 #[derive(Clone, Debug)]
 struct Lost {
     instances: Losses,
-    /// Those without a machine, and those of each machine that has lost any.
+    /// Counts the expired or recently evicted sessions that are not associated with a machine.
+    /// Sessions that have a machine are counted in `machines` instead.
     sessions: Losses,
     machines: BTreeMap<Machine, Losses>,
     window_ms: u64,
 }
 
-/// The instances tell how much is at stake, and the sessions how many clients have fallen silent. Those
-/// of one machine count as one.
+/// Selects whether to count expired instances or expired sessions.
+///
+/// The instance count shows how much of the registry is affected. The session count shows how many
+/// clients have stopped sending heartbeats. For this purpose, all sessions on the same machine are
+/// counted as one.
 #[derive(Clone, Copy)]
 enum Unit {
     Instances,
@@ -221,7 +235,8 @@ impl Lost {
         Self { instances, sessions, machines: BTreeMap::new(), window_ms }
     }
 
-    /// Counts a session with this number of instances.
+    /// Calls the `count` callback on each counter that one session contributes to. `instances` is
+    /// the number of instances in that session.
     fn count(
         &mut self,
         machine: Option<&Machine>,
@@ -238,11 +253,12 @@ impl Lost {
         }
     }
 
-    /// Returns a figure of its losses in a unit.
-    fn get(&self, unit: Unit, figure: fn(&Losses) -> u64) -> u64 {
+    /// Returns a count of expired or recently evicted instances or sessions. `unit` chooses between
+    /// instances and sessions. `metric` extracts the count from a `Losses` value.
+    fn get(&self, unit: Unit, metric: fn(&Losses) -> u64) -> u64 {
         match unit {
-            Unit::Instances => figure(&self.instances),
-            Unit::Sessions => figure(&self.sessions) + self.machines.len() as u64,
+            Unit::Instances => metric(&self.instances),
+            Unit::Sessions => metric(&self.sessions) + self.machines.len() as u64,
         }
     }
 
@@ -259,16 +275,18 @@ impl Lost {
     }
 }
 
-/// Counts of expired and recently evicted instances, or of their sessions.
+/// Counters for instances that have expired or were recently evicted. The same type is also used to
+/// count sessions instead of instances.
 #[derive(Clone, Debug)]
 struct Losses {
-    /// Number of instances of expired sessions, excluding sessions attributed to an unreachable
-    /// node.
+    /// Number of instances whose sessions have expired. Sessions that probably expired because a
+    /// node is unreachable are not counted.
     overdue: u64,
-    /// Number of instances whose eviction is proposed and not applied yet.
+    /// Number of instances whose eviction is proposed but not applied yet.
     under_way: u64,
-    /// Number of instances recently chosen for eviction, whether or not the eviction is applied
-    /// yet. Excludes evictions that an operator allowed.
+    /// Number of instances recently chosen for eviction, including those whose eviction has not
+    /// been applied yet. Evictions that an operator permitted with `roster cluster evictions allow`
+    /// are not counted.
     removed: Window,
 }
 
@@ -281,8 +299,10 @@ impl Losses {
         self.overdue + self.removed.sum()
     }
 
-    /// Returns the number of instances before the recent evictions: `live` (registered now) plus
-    /// `removed`. Evictions that are not applied yet are in both, so they are subtracted once.
+    /// Returns the number of instances that existed before the recent evictions. This is the number
+    /// of currently registered instances (`live`) plus the number of recently evicted ones.
+    /// Instances whose eviction has not been applied yet appear in both numbers, but are counted
+    /// only once.
     fn out_of(&self, live: u64) -> u64 {
         (live + self.removed.sum()).saturating_sub(self.under_way)
     }
@@ -292,56 +312,61 @@ impl Losses {
     }
 }
 
-/// Expired session that waits for its eviction.
+/// An expired session that is waiting to be evicted.
 #[derive(Debug)]
 struct PendingEviction {
     expired: ExpiredSession,
     fault_of: Option<NodeId>,
-    /// True for a session that an earlier leader marked as suspect, and that this leader has not
-    /// found expired itself yet.
+    /// True if the session expired under an earlier leader, which marked it as suspect, and the
+    /// current leader's own timer for the session has not run out yet.
     inherited: bool,
 }
 
-/// Decides when each expired session is evicted. Tracks the expired sessions, and the [`Scope`]s
-/// (apps, nodes, or the whole registry) in self-preservation. Each new leader creates its own.
+/// Decides when each expired session is evicted. Tracks the expired sessions, and which [`Scope`]s
+/// (apps, nodes, or the whole registry) are in self-preservation. Each newly elected leader creates
+/// a new policy.
 #[derive(Debug)]
 pub struct EvictionPolicy {
     settings: SelfPreservationSettings,
     pending: BTreeMap<SessionId, PendingEviction>,
     waiting: EvictionQueue,
-    /// Sessions chosen for eviction whose outcome is not known yet.
+    /// Evictions that have been started but whose outcome is not known yet, keyed by session.
     under_way: BTreeMap<SessionId, ProposedEviction>,
     of_all: Lost,
-    /// Losses by app. Sessions without instances are under `None` and count as 1 each.
+    /// The number of expired instances and sessions in each app. A session without instances
+    /// belongs to no app. It is counted under the key `None`, as if it had one instance.
     of_apps: BTreeMap<Option<AppName>, Lost>,
     /// Apps that may have to enter self-preservation, usually because more of their instances
     /// expired since the last check.
     apps_to_check: BTreeSet<AppName>,
     preserved_scopes: BTreeMap<Scope, ScopeInSelfPreservation>,
-    /// Recent evictions that bypassed the self-preservation of the whole registry because their
-    /// apps had lost only a few sessions. Counted because their total is limited.
+    /// Counts recent evictions that were exempt from registry-wide self-preservation, which slows
+    /// down mass evictions. An eviction can be exempt if only a few of the app's sessions have
+    /// expired. This count is used to limit the number of exemptions.
     small_losses: Window,
     overrides: BTreeMap<Scope, EvictionMode>,
     faults: BTreeMap<NodeId, Fault>,
-    /// Grace periods as (end time, session). An expired session gets one if its silence is blamed
-    /// on a node's outage, and the node is reachable again. The period ends one TTL after the
-    /// node's return. From then on the session is treated like any other expired session.
+    /// Grace periods, as (end time, session) pairs. A session that expired because of a node outage
+    /// gets a grace period when the node recovers. The period lasts for one TTL. After that, the
+    /// session is treated like any other expired session.
     fault_ends: BTreeSet<(u64, SessionId)>,
-    /// Nodes that are reachable again, and whose expired sessions are still being added to
-    /// `fault_ends`, a batch at a time. Maps each node to the last session examined so far.
+    /// The progress of the session scan for each node that has recovered from an outage. The scan
+    /// runs incrementally and gives a grace period to each session that expired during the outage
+    /// (see `fault_ends`). The map's value is the last session that was scanned.
     returned_nodes: BTreeMap<NodeId, Option<SessionId>>,
-    /// Sessions whose `suspect` flag (expired, but not evicted yet) in the replicated state may
-    /// have to be set or cleared.
+    /// Sessions whose `suspect` flag in the replicated state may need to be updated. The flag marks
+    /// a session that has expired but has not been evicted yet.
     suspects_to_check: VecDeque<SessionId>,
     ordinary: Bucket,
     exit_checked_at: u64,
 }
 
-/// Session chosen for eviction.
+/// A session whose eviction has been proposed. The outcome of the proposal is not known yet.
 #[derive(Debug)]
 struct ProposedEviction {
     expired: ExpiredSession,
-    /// Rate limits that were charged for the eviction, kept to refund them if it is cancelled.
+    /// The rate limits that were charged for the eviction, so that they can be refunded if it is
+    /// cancelled.
     gate: Gate,
 }
 
@@ -367,8 +392,8 @@ impl EvictionPolicy {
         }
     }
 
-    /// Resumes a self-preservation that an earlier leader began, with the same eviction rate. Call
-    /// before [`Self::add_inherited_suspect`].
+    /// Resumes self-preservation that an earlier leader started, with the same eviction rate. Call
+    /// this before [`Self::add_inherited_suspect`].
     pub fn resume(&mut self, scope: Scope, loss: Loss, now: u64) {
         if let Scope::Node(node) = scope {
             // The node counts as unreachable until this leader learns otherwise.
@@ -378,8 +403,9 @@ impl EvictionPolicy {
             .insert(scope, ScopeInSelfPreservation::new(loss.peak, loss.total, now));
     }
 
-    /// Adds a session that expired under an earlier leader. It counts towards self-preservation,
-    /// but is not evicted until this leader also finds it expired.
+    /// Adds a session that a previous leader marked as expired. The session counts towards the
+    /// thresholds for self-preservation, which slows down mass evictions. It is not evicted until
+    /// the current leader's own timer for the session has also run out.
     pub fn add_inherited_suspect(&mut self, expired: ExpiredSession, now: u64) {
         let fault_of = self.fault_in(&expired, now);
         self.add_pending(PendingEviction { expired, fault_of, inherited: true });
@@ -387,10 +413,12 @@ impl EvictionPolicy {
 
     // Methods for expired sessions.
 
-    /// Adds an expired session. Returns false, and adds nothing, while an earlier eviction of the
-    /// session has no outcome yet. The caller must then add the session again later, because the
-    /// earlier eviction may have no effect: the state machine ignores it if a registration has
-    /// renewed the session since.
+    /// Adds an expired session to the eviction queue.
+    ///
+    /// Returns false without adding the session if an earlier eviction of it is still in flight.
+    /// The caller must then try again later, because the earlier eviction may have no effect. For
+    /// example, the state machine ignores it if a registration has renewed the session in the
+    /// meantime.
     #[must_use]
     pub fn add_expired(&mut self, expired: ExpiredSession, now: u64) -> bool {
         if self.under_way.contains_key(&expired.session) {
@@ -415,7 +443,7 @@ impl EvictionPolicy {
         true
     }
 
-    /// Removes a session that was renewed from those that wait for eviction.
+    /// Removes a renewed session from the eviction queue.
     pub fn on_renewed(&mut self, session: SessionId) {
         let Some(pending) = self.remove_pending(session) else { return };
         for scope in scopes_of(&pending) {
@@ -426,8 +454,8 @@ impl EvictionPolicy {
         self.suspects_to_check.push_back(session);
     }
 
-    /// Switches self-preservation on or off for a session that waits for its eviction, for example
-    /// because the policy of its app has changed.
+    /// Sets whether self-preservation, which slows down mass evictions, may delay the pending
+    /// eviction of `session`. Called, for example, when the policy of the session's app changes.
     pub fn set_may_preserve(&mut self, session: SessionId, may_preserve: bool) {
         let differs = |pending: &PendingEviction| pending.expired.may_preserve != may_preserve;
         if self.pending.get(&session).is_some_and(differs)
@@ -443,7 +471,7 @@ impl EvictionPolicy {
         }
     }
 
-    /// Removes a session that no longer exists, whether evicted or ended otherwise.
+    /// Removes a session that no longer exists, whether it was evicted or ended in another way.
     pub fn on_ended(&mut self, session: SessionId) {
         self.remove_pending(session);
         if let Some(ProposedEviction { expired, .. }) = self.under_way.remove(&session) {
@@ -464,9 +492,9 @@ impl EvictionPolicy {
         self.revert_eviction(session);
     }
 
-    /// Reverts everything that was counted for an eviction. Otherwise a session that is chosen
-    /// repeatedly but never evicted would count many times, and raise the eviction rate that
-    /// self-preservation allows.
+    /// Undoes all counter updates for a cancelled eviction. Without this, a session that is
+    /// repeatedly chosen but never evicted would be counted many times, which would inflate the
+    /// eviction rate during self-preservation.
     fn revert_eviction(&mut self, session: SessionId) {
         let Some(ProposedEviction { expired, gate }) = self.under_way.remove(&session) else {
             return;
@@ -492,15 +520,16 @@ impl EvictionPolicy {
         });
     }
 
-    /// Iterates over the sessions that wait for eviction, in order, starting after the given one.
+    /// Iterates over the sessions that are waiting to be evicted, in id order, starting after
+    /// `after`.
     pub fn pending_after(&self, after: Option<SessionId>) -> impl Iterator<Item = SessionId> + '_ {
         use std::ops::Bound::{Excluded, Unbounded};
         let from = after.map_or(Unbounded, Excluded);
         self.pending.range((from, Unbounded)).map(|(session, _)| *session)
     }
 
-    /// Returns whether the session waits for eviction and this leader has itself seen it expire.
-    /// Returns false if only an earlier leader has.
+    /// Returns whether the session is waiting for eviction and the current leader has seen it
+    /// expire. Returns false if only a previous leader found the session to be expired.
     pub fn is_overdue(&self, session: SessionId) -> bool {
         self.pending.get(&session).is_some_and(|pending| !pending.inherited)
     }
@@ -535,9 +564,15 @@ impl EvictionPolicy {
         Some(pending)
     }
 
-    /// Calls `count` on the [`Losses`] of the whole registry, then on those of each app of the
-    /// session. The second argument is the session's number of instances, in total or in that app.
-    /// Does nothing if self-preservation is off for the session.
+    /// Updates the counters of expired and evicted instances ([`Losses`]) for one expired session.
+    ///
+    /// The `count` callback performs the update. It receives the counters to update and a number of
+    /// instances. The first call passes the registry-wide counters and the session's total number
+    /// of instances. Each further call passes one app's counters and the number of instances that
+    /// the session has in that app.
+    ///
+    /// These counters drive self-preservation, which slows down mass evictions. They are not
+    /// updated for a session that is exempt from self-preservation.
     fn update_losses(&mut self, expired: &ExpiredSession, count: impl Fn(&mut Losses, u64)) {
         if !expired.may_preserve {
             return;
@@ -558,8 +593,9 @@ impl EvictionPolicy {
 
     // Methods for scopes in self-preservation.
 
-    /// Starts and ends self-preservation for apps, nodes and the whole registry. Returns these
-    /// changes.
+    /// Decides for each app, each node and the whole registry whether self-preservation (which
+    /// slows down mass evictions) should start or end. Applies the resulting transitions and
+    /// returns them.
     pub fn update_scopes(&mut self, sizes: &impl InstanceCounts, now: u64) -> Vec<Transition> {
         self.of_all.pass(now);
         let mut transitions = self.enter(sizes, now);
@@ -571,8 +607,8 @@ impl EvictionPolicy {
         transitions
     }
 
-    /// Forgets the evictions that have left the sliding time window, so that they no longer count
-    /// towards self-preservation.
+    /// Discards the evictions that are older than the sliding time window. They then no longer
+    /// count towards the threshold for slowing down evictions (self-preservation).
     fn pass(&mut self, now: u64) {
         self.small_losses.pass(now);
         self.of_all.forget_machines(now);
@@ -668,7 +704,8 @@ impl EvictionPolicy {
         }
         let quiet_since = *preserved.quiet_since.get_or_insert(now);
         let quiet = now >= quiet_since + self.settings.window_ms;
-        // Not all who are gone were counted: an earlier leader may have evicted them, or an operator.
+        // `removed` may be too low, because an earlier leader or an operator may have evicted some
+        // of the instances.
         let live = scope.app().map_or_else(|| sizes.instances(), |app| sizes.instances_of(app));
         let not_back = preserved.peak.saturating_sub(preserved.recovered);
         let gone = preserved.total.saturating_sub(live).min(not_back).max(preserved.removed);
@@ -694,9 +731,14 @@ impl EvictionPolicy {
         }
     }
 
-    /// Returns the size of the loss that decides whether self-preservation starts. For an app or
-    /// the whole registry, it counts what is expired or was recently evicted, in a `unit`. For a node,
-    /// it counts the silent sessions that are blamed on the node's outage.
+    /// Returns the number of losses in `scope`. Self-preservation compares this number with its
+    /// threshold to decide whether to slow down evictions.
+    ///
+    /// For an app or the whole registry, counts what has expired or was recently evicted. `unit`
+    /// selects whether instances or sessions are counted.
+    ///
+    /// For a node, counts the sessions that are assumed to have missed heartbeats because the node
+    /// was down.
     fn lost(&self, scope: &Scope, unit: Unit) -> u64 {
         match scope {
             Scope::All => {
@@ -711,8 +753,9 @@ impl EvictionPolicy {
         }
     }
 
-    /// Returns the total [weight](ExpiredSession::weight) of the expired sessions in a [`Scope`],
-    /// roughly their number of instances. The eviction rate is derived from it.
+    /// Returns the total [weight](ExpiredSession::weight) of the expired sessions in a [`Scope`]. A
+    /// session's weight is roughly the number of instances in the session. The total determines the
+    /// eviction rate.
     fn weight(&self, scope: &Scope) -> u64 {
         match scope {
             Scope::All => {
@@ -740,8 +783,8 @@ impl EvictionPolicy {
         self.of_apps.get(&Some(app.clone()))
     }
 
-    /// Returns how many instances of a [`Scope`] (an app, a node, or the whole registry) are
-    /// expired, and out of how many.
+    /// Returns the number of expired instances and the total number of instances in a [`Scope`] (an
+    /// app, a node, or the whole registry).
     pub fn loss(&self, scope: &Scope, sizes: &impl InstanceCounts) -> Loss {
         let preserved = self.preserved_scopes.get(scope);
         Loss {
@@ -751,9 +794,11 @@ impl EvictionPolicy {
         }
     }
 
-    /// Iterates over the [`Scope`]s (apps, nodes, or the whole registry) in self-preservation.
-    /// Leaves out apps that entered it while the whole registry was in it, so that one outage
-    /// raises one alarm.
+    /// Iterates over the [`Scope`]s (apps, nodes, or the whole registry) in which self-preservation
+    /// is slowing down evictions.
+    ///
+    /// An app is omitted if evictions were already slowed for the whole registry when its own
+    /// slowdown began. This way, a single outage raises only one alarm.
     pub fn scopes(&self) -> impl Iterator<Item = &Scope> {
         let reported = self.preserved_scopes.iter().filter(|(_, preserved)| !preserved.is_hidden);
         reported.map(|(scope, _)| scope)
@@ -768,29 +813,29 @@ impl EvictionPolicy {
     pub fn choose_evictions(&mut self, rng: &mut Rng, now: u64) -> Vec<SessionId> {
         self.fill(now);
         let may_evict = |group: &Group| self.may_evict(group);
-        let mut groups = self.waiting.random_groups(rng, limit!(GROUPS_PER_TURN), may_evict);
+        let mut groups = self.waiting.random_groups(rng, limit!(GROUPS_PER_ITERATION), may_evict);
         let mut chosen = Vec::new();
-        let mut turn = 0;
+        let mut index = 0;
         while !groups.is_empty()
-            && chosen.len() < limit!(SESSIONS_PER_TURN)
+            && chosen.len() < limit!(EVICTIONS_PER_ITERATION)
             && self.ordinary.holds(1)
         {
-            turn %= groups.len();
-            match self.waiting.random_session(&groups[turn], rng) {
+            index %= groups.len();
+            match self.waiting.random_session(&groups[index], rng) {
                 Some(session) if self.try_evict(session, now) => {
                     chosen.push(session);
-                    turn += 1;
+                    index += 1;
                 }
                 Some(_) | None => {
-                    groups.swap_remove(turn);
+                    groups.swap_remove(index);
                 }
             }
         }
         chosen
     }
 
-    /// Returns false if the rate limits certainly allow no eviction from this group now. This saves
-    /// examining its sessions, which may be many.
+    /// Returns whether the rate limits might allow evicting one of the sessions in `group` now. If
+    /// the result is false, the caller can skip the whole group, which may contain many sessions.
     fn may_evict(&self, group: &Group) -> bool {
         let holds_one = |scope: &Scope| {
             self.preserved_scopes.get(scope).is_none_or(|preserved| preserved.bucket.holds(1))
@@ -798,7 +843,7 @@ impl EvictionPolicy {
         if !group.may_preserve || !self.overrides.is_empty() {
             return true;
         }
-        let own = group.app.clone().map(Scope::App);
+        let by_app = group.app.clone().map(Scope::App);
         let by_node = group.fault_of.map(Scope::Node);
         let is_single = || {
             let lost = self
@@ -808,12 +853,12 @@ impl EvictionPolicy {
             lost <= self.settings.min_sessions
                 && self.small_losses.sum() < self.settings.min_sessions_of_all()
         };
-        own.iter().chain(&by_node).all(holds_one)
+        by_app.iter().chain(&by_node).all(holds_one)
             && (group.fault_of.is_some() || holds_one(&Scope::All) || is_single())
     }
 
-    /// Advances the token buckets that limit the eviction rate to `now`, without adding tokens.
-    /// Call while evictions are impossible; otherwise the tokens would accumulate, and a burst of
+    /// Skips the refill of the eviction rate limiters (token buckets) for the time up to `now`.
+    /// Call this while evictions are impossible. Otherwise tokens would accumulate, and a burst of
     /// evictions would follow.
     pub fn skip_refill(&mut self, now: u64) {
         self.ordinary.skip_refill(now);
@@ -832,8 +877,9 @@ impl EvictionPolicy {
         }
     }
 
-    /// Chooses the session for eviction and returns true, unless its eviction is suspended or a
-    /// rate limit of self-preservation has too few tokens.
+    /// Tries to choose a session for eviction, and returns whether it was chosen. Returns false if
+    /// an operator has suspended the eviction, or if a self-preservation rate limit does not allow
+    /// it yet.
     fn try_evict(&mut self, session: SessionId, now: u64) -> bool {
         let Some(pending) = self.pending.get(&session) else { return false };
         let Some(gate) = self.gate(pending) else { return false };
@@ -869,8 +915,9 @@ impl EvictionPolicy {
         self.under_way.insert(expired.session, ProposedEviction { expired, gate });
     }
 
-    /// Returns the limits on the eviction of a session, or `None` if an operator has suspended
-    /// evictions for one of its apps.
+    /// Returns the additional rate limits that apply to evicting this session. These limits come
+    /// from self-preservation, which slows down mass evictions. Returns `None` if an operator has
+    /// suspended evictions for one of the session's apps.
     fn gate(&self, pending: &PendingEviction) -> Option<Gate> {
         let modes = || pending.expired.apps().map(|app| self.override_mode(app));
         if modes().any(|override_mode| override_mode == Some(EvictionMode::Suspend)) {
@@ -898,9 +945,12 @@ impl EvictionPolicy {
         Some(Gate { scopes, single, counted: true })
     }
 
-    /// Returns whether a session may bypass the self-preservation of the whole registry. It may if
-    /// each of its apps has lost only a few sessions, and not too many evictions have bypassed it
-    /// recently.
+    /// Returns whether a session's expiry is an isolated failure. Such a session is exempt from
+    /// registry-wide self-preservation, which slows down mass evictions. Both of these conditions
+    /// must hold:
+    ///
+    /// - None of the session's apps has recently lost more than `min_sessions` sessions.
+    /// - The number of recent exemptions is below its limit.
     fn is_single(&self, pending: &PendingEviction) -> bool {
         let is_small = |app: Option<&AppName>| {
             let lost = self
@@ -913,23 +963,24 @@ impl EvictionPolicy {
             && self.small_losses.sum() < self.settings.min_sessions_of_all()
     }
 
-    /// Returns up to `limit` changes to the sessions' `suspect` flags in the replicated state. The
-    /// flag marks an expired session whose eviction is slowed down or suspended.
+    /// Returns up to `limit` updates that need to be made to the sessions' `suspect` flags in the
+    /// replicated state. A session is suspect if it has expired but its eviction is being delayed
+    /// or suspended.
     ///
-    /// `known` returns a session's stored revision of its last registration or update, and its
-    /// flag.
+    /// The `stored` callback looks up a session in the replicated state. It returns two values: the
+    /// revision of the session's last registration or update, and the current `suspect` flag.
     pub fn suspect_changes(
         &mut self,
         limit: usize,
-        known: impl Fn(SessionId) -> Option<(Revision, bool)>,
+        stored: impl Fn(SessionId) -> Option<(Revision, bool)>,
     ) -> Vec<SuspectChange> {
         let mut changes = BTreeMap::new();
-        for _ in 0..self.suspects_to_check.len().min(limit!(EXAMINED_PER_TURN)) {
+        for _ in 0..self.suspects_to_check.len().min(limit!(SCANNED_PER_ITERATION)) {
             if changes.len() >= limit {
                 break;
             }
             let Some(session) = self.suspects_to_check.pop_front() else { break };
-            let Some((touched, marked)) = known(session) else { continue };
+            let Some((touched, marked)) = stored(session) else { continue };
             let change = match self.pending.get(&session) {
                 Some(_) if marked => continue,
                 Some(pending) if self.gate(pending).is_some_and(|gate| gate.scopes.is_empty()) => {
@@ -947,14 +998,14 @@ impl EvictionPolicy {
         changes.into_values().collect()
     }
 
-    /// Queues sessions for [`Self::suspect_changes`], which sets or clears their `suspect` flag
-    /// (expired, but not evicted yet).
+    /// Queues sessions to have their `suspect` flag rechecked by [`Self::suspect_changes`]. The
+    /// flag marks a session that has expired but is not evicted yet.
     pub fn recheck_suspects(&mut self, sessions: impl IntoIterator<Item = SessionId>) {
         self.suspects_to_check.extend(sessions);
     }
 
-    /// Returns true if no session is left in the queue that [`Self::suspect_changes`] works
-    /// through.
+    /// Returns true if [`Self::suspect_changes`] has no sessions left to check. That method
+    /// determines which sessions to mark as suspect (expired, but not evicted yet).
     pub fn are_suspects_checked(&self) -> bool {
         self.suspects_to_check.is_empty()
     }
@@ -973,15 +1024,17 @@ impl ScopeInSelfPreservation {
     }
 }
 
-/// Limits that apply to the eviction of a session in addition to the ordinary rate limit.
+/// The self-preservation limits that apply to one session's eviction, in addition to the general
+/// eviction rate limit.
 #[derive(Debug, Default)]
 struct Gate {
-    /// The session's [`Scope`]s (apps, a node, or the whole registry) that are in
-    /// self-preservation, each with the number of tokens that the eviction takes from its rate
-    /// limit.
+    /// The rate limits that apply to this eviction, each with the number of tokens to take from its
+    /// bucket. Each limit belongs to a [`Scope`] (an app, a node, or the whole registry) where
+    /// self-preservation is slowing down evictions.
     scopes: Vec<(Scope, u64)>,
-    /// True if the session bypasses the self-preservation of the whole registry because its apps
-    /// have lost only a few sessions.
+    /// True if this eviction is exempt from the registry-wide rate limit that applies during
+    /// self-preservation. An eviction can be exempt if each app with instances on this session has
+    /// only a few expired sessions.
     single: bool,
     /// True if the eviction counts towards the thresholds for self-preservation. False if an
     /// operator allowed it, or if self-preservation is off for the session.
@@ -993,9 +1046,12 @@ fn group_of(pending: &PendingEviction) -> Group {
     Group { app: expired.first_app(), fault_of: *fault_of, may_preserve: expired.may_preserve }
 }
 
-/// Iterates over the self-preservation scopes of a session: its apps, and either the unreachable
-/// node blamed for its expiry or the whole registry. There are none if self-preservation is off for
-/// the session.
+/// Returns the [`Scope`]s affected by an expired session. Self-preservation counts expired sessions
+/// per scope to decide where to slow down evictions.
+///
+/// The result includes every app in which the session has instances. It also includes one more
+/// scope: the unreachable node that caused the expiry, or the whole registry if there is no such
+/// node. The result is empty if the session is exempt from self-preservation.
 fn scopes_of(pending: &PendingEviction) -> impl Iterator<Item = Scope> {
     let apps = pending.expired.instances_by_app.iter().map(|(app, _)| Scope::App(app.clone()));
     let node = pending.fault_of.map(Scope::Node);

@@ -4,19 +4,21 @@
 //! These three values share one atomic word. A heartbeat updates the word with a compare-exchange,
 //! which fails if the session is marked for eviction. So no heartbeat is acknowledged once the
 //! session's eviction may have been proposed (invariant S5). The eviction mark is also set with a
-//! compare-exchange, which expects the value of the word that was found expired. If a heartbeat has
-//! changed the word since, the session is not marked.
+//! compare-exchange. If a heartbeat has changed the word since the deadline was checked, that
+//! compare-exchange fails and the session is not marked.
 //!
-//! Touches (see docs/concepts/glossary.md) are rarer than heartbeats and change more than the
-//! word: the lease also stores the revision of the last touch, which goes into the eviction
-//! command. So a lock keeps a touch and a check of the deadline from running at the same time:
+//! A session is also renewed by a registration, an update or a lock request. Such a write is called
+//! a *touch*. Touches are rarer than heartbeats. Besides updating the atomic word, a touch stores
+//! its revision in the lease, and the eviction command includes that revision. Because a touch
+//! changes more than one value, a mutex prevents it from running concurrently with a deadline
+//! check:
 //!
 //! - If the touch comes first, the check uses the new deadline, and an eviction carries the
 //!   revision of this touch.
 //! - If the check comes first, the touch removes the eviction mark. The eviction carries the
 //!   revision of an older touch, so the state machine ignores it.
 //!
-//! A heartbeat never takes the lock.
+//! A heartbeat never takes the mutex.
 
 #[cfg(test)]
 mod interleavings;
@@ -29,16 +31,17 @@ use roster_registry::names::{Revision, SessionId};
 
 use super::sync::{Atomic, Lock};
 
-/// Eviction mark: the bit of [`Word`] that is set once the session's eviction may have been
-/// proposed. The other bits still hold the last heartbeat.
+/// The bit of [`Word`] that marks a session for eviction. While the bit is set, a command to evict
+/// the session may already have been proposed to Raft. The other bits still describe the last
+/// heartbeat.
 const ENDING: u64 = 1 << 63;
 
-/// Bit offset in [`Word`] of the [`Via`] number, which identifies the node that received the last
-/// heartbeat.
+/// Bit offset of a node id within the packed [`Word`]. This id (a [`Via`]) identifies the node that
+/// received the last heartbeat.
 const VIA_SHIFT: u32 = 56;
 
-/// Mask of the bits of [`Word`] that hold the time of the last heartbeat in milliseconds. They are
-/// enough for two million years.
+/// Mask for the bits of [`Word`] that hold the time of the last heartbeat, in milliseconds. 56 bits
+/// are enough for two million years.
 const HEARD: u64 = (1 << VIA_SHIFT) - 1;
 
 /// Value of `Lease::scheduled` while the lease is not in the timer wheel.
@@ -47,7 +50,8 @@ const UNSCHEDULED: u64 = u64::MAX;
 /// Value of `Lease::heartbeat_version` until the client sends a version number with a heartbeat.
 const NO_HEARTBEAT_VERSION: i64 = i64::MIN;
 
-/// Node that received a heartbeat, as a small number assigned by the lease table; 0 is none.
+/// A compact id for the node that received a heartbeat, assigned by the lease table. 0 means no
+/// node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Via(u8);
 
@@ -57,8 +61,8 @@ impl Via {
     /// Maximum number of different nodes that a `Via` can identify.
     pub const COUNT: u8 = 127;
 
-    /// Returns the `Via` for the node at index `number` in the lease table's list of nodes, or
-    /// [`Via::NONE`] if the index is [`Via::COUNT`] or higher.
+    /// Creates a compact node id from `number`, the node's index in the lease table's list of
+    /// nodes. Returns [`Via::NONE`] if the index is [`Via::COUNT`] or higher.
     pub fn numbered(number: usize) -> Self {
         match u8::try_from(number) {
             Ok(number) if number < Self::COUNT => Self(number + 1),
@@ -72,8 +76,12 @@ impl Via {
     }
 }
 
-/// Value of a lease's atomic word. From the highest bit down: the eviction mark (1 bit), the node
-/// that received the last heartbeat (7 bits), and the time of that heartbeat (56 bits).
+/// Lease state that is packed into 64 bits so that it can be updated atomically. The fields, from
+/// the highest bit down, are:
+///
+/// - whether the session is marked for eviction (1 bit),
+/// - the node that received the last heartbeat (7 bits),
+/// - the time of that heartbeat (56 bits).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Word(u64);
 
@@ -105,18 +113,23 @@ impl Word {
     }
 }
 
-/// Lease of a session; see the module documentation. Times are those of [`super::clock`]. Only tests
-/// set the type parameters, see [`super::sync`].
+/// The lease of a session. It stores the TTL, the time of the last heartbeat, and whether the
+/// session is being evicted. The module documentation explains how concurrent updates work.
+///
+/// Times are measured with a clock that pauses while the leader is stalled ([`super::clock`]). The
+/// type parameters exist only for tests; see [`super::sync`].
 #[derive(Debug)]
 pub struct Lease<A = AtomicU64, L = Mutex<Revision>> {
     word: A,
     /// The registered TTL.
     ttl_ms: A,
-    /// The session's last registration or update, as reported by the state machine. This mutex is
-    /// also held while the deadline is checked and while an eviction mark is removed, so that
-    /// neither races with a registration.
+    /// The revision of the session's last registration or update, as reported by the state machine.
+    ///
+    /// The mutex is also held while the lease's deadline is checked and while a pending eviction is
+    /// cancelled. This keeps both operations from racing with a registration.
     touched: L,
-    /// The last number that the client sent with a heartbeat, or [`NO_HEARTBEAT_VERSION`].
+    /// An opaque number that a client may attach to its heartbeats. Holds the last number received,
+    /// or [`NO_HEARTBEAT_VERSION`] if the client has not sent one.
     heartbeat_version: AtomicI64,
     /// Slot of the timer wheel in which the deadline is checked next, or [`UNSCHEDULED`].
     scheduled: AtomicU64,
@@ -128,7 +141,7 @@ pub enum DeadlineCheck {
     Alive {
         deadline: u64,
     },
-    /// The deadline of the lease passed.
+    /// The deadline has passed.
     Expired {
         touched: Revision,
         heard: u64,
@@ -141,11 +154,12 @@ pub enum DeadlineCheck {
 /// Outcome of marking a lease for eviction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LeaseMarkOutcome {
-    /// This call has marked the session.
+    /// This call marked the session for eviction.
     Marked(MarkedSession),
-    /// The session was not marked, because a heartbeat, registration or update moved its deadline.
+    /// The session was not marked for eviction, because a heartbeat, registration or update moved
+    /// its deadline.
     Alive { deadline: u64 },
-    /// An earlier call has marked the session.
+    /// An earlier call had already marked the session for eviction.
     AlreadyMarked,
 }
 
@@ -155,8 +169,9 @@ pub struct MarkedSession {
     pub session: SessionId,
     pub touched: Revision,
     pub silent_ms: u64,
-    /// Value of the lease's atomic word (its last heartbeat) before the eviction mark was set.
-    /// [`Lease::unmark`] restores it once the `Evict` command is known not to be in the log.
+    /// The state of the lease before the session was marked for eviction, including the time of the
+    /// last heartbeat. [`Lease::unmark`] restores this state if the `Evict` command did not reach
+    /// the Raft log.
     unmarked: Word,
 }
 
@@ -194,7 +209,8 @@ impl<A: Atomic, L: Lock<Revision>> Lease<A, L> {
         self.deadline_after(word.heard())
     }
 
-    /// Returns the deadline that the lease would have if its last heartbeat was at `heard`.
+    /// Returns the deadline that the lease would have if its last heartbeat had arrived at time
+    /// `heard`.
     pub fn deadline_after(&self, heard: u64) -> u64 {
         heard + self.ttl_ms.load(Ordering::Acquire)
     }
@@ -228,8 +244,8 @@ impl<A: Atomic, L: Lock<Revision>> Lease<A, L> {
         Some((self.ttl_ms.load(Ordering::Relaxed), Word(before).heard()))
     }
 
-    /// Renews the lease for a registration or update at revision `touched`, and returns the new
-    /// deadline.
+    /// Renews the lease because the session was registered or updated, and returns the new
+    /// deadline. `touched` is the revision of that write.
     ///
     /// If the session is marked for eviction, this removes the mark. An `Evict` command that was
     /// already proposed carries an older revision, so the state machine ignores it.
@@ -258,7 +274,8 @@ impl<A: Atomic, L: Lock<Revision>> Lease<A, L> {
         }
     }
 
-    /// Marks the lease, which is that of `session`, for eviction if its deadline passed.
+    /// Marks the lease for eviction if its deadline has passed. `session` is the session that owns
+    /// the lease.
     pub fn mark_for_eviction(&self, session: SessionId, now: u64) -> LeaseMarkOutcome {
         let touched = self.touched.lock();
         let unmarked = self.word();
@@ -291,9 +308,9 @@ impl<A: Atomic, L: Lock<Revision>> Lease<A, L> {
         }
     }
 
-    /// Undoes the [`Lease::mark_for_eviction`] call that returned `marked`, and returns the
-    /// deadline. Returns `None` and does nothing if that mark was already removed, or replaced by a
-    /// later one.
+    /// Removes the eviction mark that [`Lease::mark_for_eviction`] set, and returns the lease's
+    /// deadline. `marked` is the result of that earlier call. Does nothing and returns `None` if
+    /// the mark was already removed or has been replaced by a newer mark.
     pub fn unmark(&self, marked: &MarkedSession) -> Option<u64> {
         let touched = self.touched.lock();
         if *touched != marked.touched {
@@ -306,8 +323,8 @@ impl<A: Atomic, L: Lock<Revision>> Lease<A, L> {
             .then(|| self.deadline_of(marked.unmarked))
     }
 
-    /// Returns the time of the last heartbeat, and the last number that the client sent with a
-    /// heartbeat, if any.
+    /// Returns the time of the last heartbeat, and the last version number that the client sent
+    /// with a heartbeat, if any.
     pub fn last_heard(&self) -> (u64, Option<i64>) {
         let heartbeat_version = self.heartbeat_version.load(Ordering::Relaxed);
         (
@@ -321,9 +338,9 @@ impl<A: Atomic, L: Lock<Revision>> Lease<A, L> {
         self.word().via()
     }
 
-    /// Returns the node that received the last heartbeat if the session has missed a heartbeat
-    /// since. A heartbeat counts as missed after half of the TTL, by when a healthy client would
-    /// have sent one.
+    /// Returns the node that received the session's latest heartbeat, but only if the next
+    /// heartbeat is overdue. A heartbeat is overdue after half of the TTL, because a healthy client
+    /// sends heartbeats more often than that.
     pub fn late(&self, now: u64) -> Option<Via> {
         let word = self.word();
         let silent_ms = now.saturating_sub(word.heard());
@@ -331,14 +348,14 @@ impl<A: Atomic, L: Lock<Revision>> Lease<A, L> {
         (silent_ms > ttl_ms / 2).then(|| word.via())
     }
 
-    /// Schedules the lease for a slot of the timer wheel, unless it is in an earlier slot. Returns
-    /// whether the caller must add it to the wheel.
+    /// Schedules the lease for the given slot of the timer wheel, unless the lease is already
+    /// scheduled for an earlier slot. Returns true if the caller must add the lease to the wheel.
     pub fn schedule(&self, slot: u64) -> bool {
         slot < self.scheduled.fetch_min(slot, Ordering::AcqRel)
     }
 
-    /// Takes the lease out of this slot of the timer wheel. Returns false if the lease is not
-    /// scheduled for `slot`, which means that the wheel's entry is outdated.
+    /// Removes the lease from `slot` of the timer wheel. Returns false if the lease is not
+    /// scheduled for `slot`, which means that the wheel's entry is stale.
     pub fn take_out(&self, slot: u64) -> bool {
         self.scheduled
             .compare_exchange(slot, UNSCHEDULED, Ordering::AcqRel, Ordering::Acquire)

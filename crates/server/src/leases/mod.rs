@@ -1,18 +1,20 @@
-//! Session leases of the leader: the last heartbeat of each session ([`table`]), the clock that
-//! deadlines are compared with ([`clock`]), and the choice of expired sessions to evict
-//! ([`eviction_policy`]).
+//! Tracks session leases on the leader. [`table`] stores the last heartbeat of each session,
+//! [`clock`] provides the time for checking deadlines, and [`eviction_policy`] chooses which
+//! expired sessions to evict.
 //!
-//! Five rules keep heartbeats and evictions correct (ARCHITECTURE.md has them under the same
+//! Five rules keep heartbeats and evictions correct (ARCHITECTURE.md lists them under the same
 //! numbers):
 //!
-//! 1. The leader receives a heartbeat, then confirms its leadership, then renews, then answers.
-//! 2. A new leader first applies the log up to its first read index. Then it gives every session a
-//!    full TTL plus one leader lease.
-//! 3. A heartbeat is not acknowledged once the session's eviction may have been proposed.
-//! 4. An eviction carries the revision of the last registration that the leader saw. The state
-//!    machine ignores the eviction if the session has registered again since.
-//! 5. Time during which the leader, or a node's client threads, are stalled does not count towards
-//!    session deadlines.
+//! 1. The leader receives a heartbeat, then confirms its leadership, then renews the lease, and
+//!    then responds.
+//! 2. A new leader first applies the log up to its first read index. Then it restarts the TTL of
+//!    every session, and adds the duration of a Raft leader lease to each deadline.
+//! 3. If the leader may already have proposed to evict a session, it does not acknowledge that
+//!    session's heartbeats.
+//! 4. An eviction command includes the revision of the session's last registration, as seen by the
+//!    leader. If there is a newer registration, the state machine ignores the command.
+//! 5. Time does not count towards session deadlines while the leader is stalled, or while the
+//!    threads that serve a node's API are stalled.
 
 pub mod clock;
 pub mod eviction_policy;
@@ -45,25 +47,27 @@ pub use table::{
     SLOT_MS,
 };
 
-/// Number of sessions that are added to a new lease table before other tasks may run. Adding them
-/// takes well below a millisecond.
+/// Number of sessions to add to a new lease table before yielding to other tasks. Adding them takes
+/// well under a millisecond.
 const SESSIONS_PER_FILL: usize = 1_024;
 
-/// Histogram buckets, in milliseconds, for the time from a session's deadline to its eviction. That
-/// takes tens of milliseconds for a single session, and up to 15 minutes in self-preservation.
+/// Histogram buckets, in milliseconds, for the delay between a session's deadline and its eviction.
+/// The delay is tens of milliseconds for a single session. It can reach 15 minutes while
+/// self-preservation is slowing down mass evictions.
 const EVICTION_DELAY_BUCKETS_MS: &[u64] =
     &[20, 50, 100, 250, 500, 1_000, 2_500, 5_000, 10_000, 30_000, 60_000, 300_000, 900_000];
 
-/// Session leases of a node. The table exists only while the node leads.
+/// Holds the session leases on a node. The lease table exists only while the node is the leader.
 #[derive(Debug)]
 pub struct Leases {
     pub clock: LeaseClock,
     table: ArcSwapOption<LeaseTable>,
-    /// Locked while the state machine reports applied changes, and while a new lease table is
-    /// installed, so that the new table misses no change.
+    /// Ensures that no change is lost while a new lease table is being installed. The mutex is held
+    /// during the installation, and whenever the state machine reports the changes that it has
+    /// applied.
     opening: Mutex<()>,
-    /// Instance ids that several processes use at once, as their heartbeats reveal. Empty while the
-    /// node does not lead.
+    /// Instance ids that several processes use at the same time, as detected from their heartbeats.
+    /// Empty while the node is not the leader.
     pub shared_ids: SharedIds,
     applied: watch::Sender<u64>,
     heartbeats: EventCounter,
@@ -92,9 +96,9 @@ impl Leases {
         self.table.load_full()
     }
 
-    /// Tells the subscribers of [`Leases::applied`] the revision of the snapshot that was loaded at
-    /// startup. Without this, readers that wait for a revision in that snapshot would hang until
-    /// the next log entry is applied, which may take long.
+    /// Publishes the revision of the snapshot loaded at startup to the subscribers of
+    /// [`Leases::applied`]. Without this, readers waiting for a revision in that snapshot would
+    /// hang until the next log entry is applied, which may take a long time.
     pub fn begin(&self, revision: Revision) {
         self.applied.send_replace(revision.0);
     }
@@ -104,13 +108,14 @@ impl Leases {
         self.applied.subscribe()
     }
 
-    /// Opens the lease table of a new leadership. Every session gets its full TTL plus one leader
-    /// lease (`lease_ms`) from now on, because the old leader may acknowledge heartbeats until its
-    /// leader lease ends (rule 2 in the module documentation).
+    /// Opens the lease table when this node becomes the leader. Every session gets its full TTL
+    /// plus the leader lease duration (`lease_ms`), counted from now. The extra time is needed
+    /// because the old leader can still acknowledge heartbeats until its leader lease ends (rule 2
+    /// in the module documentation).
     ///
     /// Adding a million sessions takes up to two seconds, so heartbeats and the state machine
-    /// already use the table meanwhile. Stops early and returns `None` if the node loses its
-    /// leadership.
+    /// already use the table while it is being filled. Stops early and returns `None` if the node
+    /// loses its leadership.
     pub async fn open(
         &self,
         term: u64,
@@ -121,19 +126,20 @@ impl Leases {
         let (table, version) = self.begin_table(term, published, lease_ms);
         let mut sessions = version.catalog.sessions();
         while still_leads() {
-            let some = sessions.by_ref().take(limit!(SESSIONS_PER_FILL));
-            if fill(&table, some) < limit!(SESSIONS_PER_FILL) {
+            let batch = sessions.by_ref().take(limit!(SESSIONS_PER_FILL));
+            if fill(&table, batch) < limit!(SESSIONS_PER_FILL) {
                 table.finish_filling();
                 return Some(table);
             }
             yield_now().await;
-            may_stall!("a new leader stood still with a part of its leases");
+            may_stall!("a new leader stalled with a part of its leases");
         }
         None
     }
 
-    /// Installs an empty lease table. Returns it together with the current state, whose sessions
-    /// the caller must add. [`Observer::applied`] passes all later changes to the table.
+    /// Installs an empty lease table, and returns it together with the current state. The caller
+    /// must add all sessions in that state to the table. Later changes reach the table through
+    /// [`Observer::applied`].
     pub(crate) fn begin_table(
         &self,
         term: u64,
@@ -178,7 +184,8 @@ impl Leases {
     }
 }
 
-/// Adds existing sessions to a table that is being opened. Returns their number.
+/// Adds existing sessions to a new lease table, skipping persistent sessions. Returns the total
+/// number of sessions, including the skipped ones.
 pub(crate) fn fill<'a>(
     table: &LeaseTable,
     sessions: impl Iterator<Item = (SessionId, &'a Session)>,
@@ -223,8 +230,9 @@ impl Observer for Leases {
         self.applied.send_replace(version.revision().0);
     }
 
-    /// Announces the revision of an installed snapshot. There are no leases to update, because only
-    /// followers install snapshots.
+    /// Publishes the revision of an installed snapshot to the subscribers of [`Leases::applied`].
+    /// No leases need updating, because only the leader tracks leases and only followers install
+    /// snapshots.
     fn replaced(&self, version: &Arc<Version>) {
         self.applied.send_replace(version.revision().0);
     }
@@ -239,7 +247,7 @@ struct EventCounter {
     /// A pair: the index of the current second, counted from `origin`, and the number of events in
     /// the previous second.
     seconds: Mutex<(u64, u64)>,
-    /// Events in all seconds before the current one.
+    /// The total number of events before the start of the current second.
     past: AtomicU64,
 }
 
@@ -263,13 +271,13 @@ impl EventCounter {
         self.seconds.lock().1
     }
 
-    /// Returns the number of events since the start.
+    /// Returns the number of events since this counter was created.
     fn total(&self) -> u64 {
-        let _no_turn_meanwhile = self.seconds.lock();
+        let _no_rollover_meanwhile = self.seconds.lock();
         self.past.load(Ordering::Relaxed) + self.current.load(Ordering::Relaxed)
     }
 
-    /// Begins a new second if the current one is over.
+    /// Starts a new one-second counting window if the current window has ended.
     fn roll_over(&self) {
         let now = self.origin.elapsed().as_secs();
         let mut seconds = self.seconds.lock();

@@ -1,8 +1,9 @@
 //! Detects instance ids that several processes use at the same time, for example on machines behind
 //! a NAT that all report the same address. Only heartbeats that identify their sender are checked.
 //!
-//! The module reads no clock. Callers pass times in milliseconds of the leader's monotonic clock
-//! (see [`super::clock`]). Only the time at which an id became shared is wall-clock time.
+//! This module does not read the time itself. Callers pass it in, in milliseconds of the leader's
+//! monotonic clock (see [`super::clock`]). The one exception is the timestamp that records when
+//! several processes began to use an id, which is a wall-clock time.
 
 use std::collections::BTreeMap;
 
@@ -14,12 +15,12 @@ use roster_registry::names::InstanceKey;
 /// Maximum number of processes that are tracked and reported for one instance id.
 const PROCESSES_MAX: usize = 16;
 
-/// Maximum number of ids that are tracked. Beyond it, the one that has been silent longest is
-/// forgotten.
+/// Maximum number of tracked instance ids. When the limit is reached, the id with the oldest last
+/// heartbeat is dropped.
 const IDS_MAX: usize = 1_000;
 
-/// Maximum number of ids that [`SharedIds::describe`] describes individually. The rest are only
-/// counted.
+/// Maximum number of ids that [`SharedIds::describe`] lists when it reports instance ids used by
+/// several processes. Any further ids are only counted.
 const DESCRIBED_MAX: usize = 20;
 
 /// Instance ids that several processes might be using, because a heartbeat for them came from a
@@ -27,14 +28,15 @@ const DESCRIBED_MAX: usize = 20;
 #[derive(Debug, Default)]
 pub struct SharedIds(Mutex<BTreeMap<InstanceKey, Users>>);
 
-/// The processes that send heartbeats for one instance id. A process that was silent for a whole
-/// TTL is forgotten.
+/// Tracks the processes that send heartbeats with the same instance id. A process is removed if it
+/// sends no heartbeat for a full TTL.
 #[derive(Debug)]
 struct Users {
     processes: Vec<Process>,
     ttl_ms: u64,
-    /// The wall-clock time since which several processes use the id, in milliseconds since 1970;
-    /// `None` if each process only replaced the one before it.
+    /// The time since which several processes have been using the instance id concurrently, in
+    /// milliseconds since the Unix epoch. It is `None` if the processes have only used the id one
+    /// after another, as happens with restarts.
     shared_since: Option<u64>,
 }
 
@@ -65,7 +67,7 @@ impl SharedIds {
         let mut ids = self.0.lock();
         let Some(users) = ids.get_mut(key) else {
             if let Some(process) = sender.registered.clone() {
-                make_room(&mut ids);
+                evict_oldest_if_full(&mut ids);
                 // The registered process may still be running. Track it too, so that its next
                 // heartbeat reveals that the id is shared.
                 let earlier = Sender { process, address: "".into(), registered: None };
@@ -90,9 +92,9 @@ impl SharedIds {
         ids.values().filter(|users| users.shared_since.is_some()).count()
     }
 
-    /// Returns a human-readable description of each id that several processes use, with the
-    /// wall-clock time at which the sharing began. Ids beyond the first 20 are only counted, in one
-    /// last entry.
+    /// Returns a human-readable description of each instance id that is shared by several
+    /// processes, together with the wall-clock time at which the sharing began. After the first 20
+    /// ids, a final entry gives the number of remaining ids.
     pub fn describe(&self, now: u64) -> Vec<(u64, String)> {
         let mut ids = self.0.lock();
         forget_silent(&mut ids, now);
@@ -102,7 +104,10 @@ impl SharedIds {
         let mut described: Vec<_> = ids.iter().filter_map(shared).take(DESCRIBED_MAX).collect();
         let others = ids.values().filter_map(|users| users.shared_since).skip(DESCRIBED_MAX);
         if let Some(since_ms) = others.clone().min() {
-            described.push((since_ms, format!("{} more ids are used like this", others.count())));
+            described.push((
+                since_ms,
+                format!("{} more ids are shared by several processes", others.count()),
+            ));
         }
         described
     }
@@ -119,7 +124,7 @@ fn forget_silent(ids: &mut BTreeMap<InstanceKey, Users>, now: u64) {
     });
 }
 
-fn make_room(ids: &mut BTreeMap<InstanceKey, Users>) {
+fn evict_oldest_if_full(ids: &mut BTreeMap<InstanceKey, Users>) {
     let last = |users: &Users| users.processes.iter().map(|process| process.last).max();
     if ids.len() >= limit!(IDS_MAX)
         && let Some((key, _)) = ids.iter().min_by_key(|(_, users)| last(users))
@@ -142,8 +147,8 @@ impl Users {
     fn heard(&mut self, sender: &Sender, ttl_ms: u64, now: u64, wall_ms: impl FnOnce() -> u64) {
         self.ttl_ms = ttl_ms;
         self.processes.retain(|process| process.is_heard(ttl_ms, now));
-        let known = |process: &&mut Process| process.sender.process == sender.process;
-        let first = match self.processes.iter_mut().find(known) {
+        let is_sender = |process: &&mut Process| process.sender.process == sender.process;
+        let first = match self.processes.iter_mut().find(is_sender) {
             Some(process) => {
                 process.last = now;
                 process.sender.address = sender.address.clone();
@@ -173,7 +178,7 @@ impl Users {
         let processes: Vec<_> = self.processes.iter().map(named).collect();
         format!(
             "{} processes send heartbeats as instance {:?} of app {:?}: {}. Only one of them is \
-             registered. Give each an address of its own",
+             registered. Give each process its own address",
             processes.len(),
             key.id.as_str(),
             key.app.as_str(),
@@ -210,11 +215,11 @@ mod tests {
         assert!(heartbeat(&ids, "3", "2", 11_000), "it must not take the record");
         assert!(heartbeat(&ids, "2", "2", 12_000));
         let described = ids.describe(20_000);
-        let [(since_ms, text)] = described.as_slice() else { panic!("{described:?}") };
+        let [(since_ms, message)] = described.as_slice() else { panic!("{described:?}") };
         assert_eq!(*since_ms, 5_010_000);
-        assert!(text.starts_with("3 processes"), "{text}");
+        assert!(message.starts_with("3 processes"), "{message}");
         for host in ["1 from 10.0.0.1", "2 from 10.0.0.2", "3 from 10.0.0.3", "172.17.0.2:8719"] {
-            assert!(text.contains(host), "{host}: {text}");
+            assert!(message.contains(host), "{host}: {message}");
         }
         // Only process 3 still sends heartbeats. The id stops counting as shared, which allows
         // process 3 to replace the registered process.
@@ -225,10 +230,10 @@ mod tests {
     }
 
     #[test]
-    fn hosts_that_follow_each_other_do_not_share_an_id() {
+    fn hosts_that_replace_each_other_do_not_share_an_id() {
         let ids = SharedIds::default();
         let mut recorded = "0".to_owned();
-        for (now, host) in (1..).map(|turn| turn * 10_000).zip(["1", "2", "2", "3", "4", "4"]) {
+        for (now, host) in (1..).map(|step| step * 10_000).zip(["1", "2", "2", "3", "4", "4"]) {
             assert!(!heartbeat(&ids, host, &recorded, now), "{host} at {now}");
             recorded = host.into();
         }

@@ -1,5 +1,5 @@
-//! The atomic and the lock that a [`super::lease::Lease`] is made of. They are traits so that its
-//! tests can use those of the model checker loom, and explore every interleaving of threads.
+//! Traits for the atomic and the lock inside a [`super::lease::Lease`]. They let tests replace both
+//! with types from the loom model checker, which explores every interleaving of threads.
 
 use std::ops::DerefMut;
 use std::sync::atomic::Ordering;
@@ -26,7 +26,8 @@ pub trait Atomic {
     ) -> Result<u64, u64>;
 }
 
-/// Implements [`Atomic`] for a type by calling its own methods of the same names.
+/// Implements [`Atomic`] for a type by delegating each trait method to the inherent method with the
+/// same name.
 macro_rules! impl_atomic {
     ($atomic:ty) => {
         impl Atomic for $atomic {

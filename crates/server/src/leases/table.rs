@@ -1,19 +1,21 @@
-//! Lease table of a leader: records each session's last heartbeat, and finds the expired sessions.
-//! Pure: every call takes `now`, in milliseconds of the lease clock (see [`super::clock`]).
+//! The leader's lease table, which records each session's last heartbeat and finds expired
+//! sessions. The table never reads a clock. Instead, callers pass the time as `now`, in
+//! milliseconds on the lease clock (see [`super::clock`]).
 //!
-//! The leases ([`super::lease`]) are sharded by session id into [`PARTS`] hash maps, each with its
-//! own lock. A heartbeat locks its part for reading and changes one atomic word; opening or ending a
-//! session locks the part for writing.
+//! The leases ([`super::lease`]) are split by session id into [`PARTS`] partitions. Each partition
+//! is a hash map with its own lock. A heartbeat takes the partition's read lock and updates one
+//! atomic word. Opening or ending a session takes the write lock.
 //!
-//! Deadlines are kept in a lazy timer wheel: a heartbeat does not move its lease. A lease is
-//! examined when the slot of its last known deadline comes due, or after [`SCHEDULED_AHEAD_MS`] if
-//! that is earlier. If it was renewed, it is scheduled again. An expired lease leaves the wheel as
-//! [`ExpiredLease`]: it can still be renewed, and the caller decides when to
-//! [`LeaseTable::mark_for_eviction`] it, which checks the deadline once more.
+//! Deadlines are stored in a timer wheel, which heartbeats do not update. Instead, a lease is
+//! examined at its last known deadline, or after [`SCHEDULED_AHEAD_MS`] if that is earlier. If the
+//! lease was renewed in the meantime, it is scheduled again. If it has expired, it is removed from
+//! the wheel and returned as an [`ExpiredLease`]. An expired lease can still be renewed. The caller
+//! decides when to call [`LeaseTable::mark_for_eviction`], which checks the deadline once more.
 //!
-//! A new leader fills its table with the existing sessions step by step, while heartbeats and
-//! applied log entries already change the table. Until the table is complete, each part remembers
-//! the sessions that ended, so that filling does not bring them back. Session ids are never reused.
+//! A new leader loads the existing sessions into its table incrementally. Heartbeats and applied
+//! log entries can change the table during that time. Until loading is complete, each partition
+//! remembers which sessions have ended, so that they are not loaded again by mistake. Session ids
+//! are never reused.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::OnceLock;
@@ -25,23 +27,25 @@ use roster_registry::names::{NodeId, Revision, SessionId};
 pub use super::lease::MarkedSession;
 use super::lease::{DeadlineCheck, Lease, LeaseMarkOutcome, Via};
 
-/// Number of partitions of the lease table. A map that grows, or whose leases are all examined,
-/// blocks only the sessions of its own partition, and only briefly even at a million sessions.
+/// Number of partitions in the lease table. Resizing or scanning a partition blocks only the
+/// sessions in that partition, and only briefly, even with a million sessions.
 const PARTS: u64 = 256;
 
-/// Width of a timer wheel slot in milliseconds. A deadline is noticed at most this much late.
+/// Width of a timer wheel slot, in milliseconds. An expired deadline is detected with at most this
+/// much delay.
 pub const SLOT_MS: u64 = 20;
 
-/// Maximum number of milliseconds that a lease is scheduled ahead in the timer wheel. A lease with
-/// a later deadline is examined after this time and scheduled again. The limit ensures that the
-/// entries of ended sessions leave the wheel soon, even if their TTLs are long.
+/// How far ahead a lease may be scheduled in the timer wheel, in milliseconds. A lease with a later
+/// deadline is examined after this time and scheduled again. The limit ensures that the entries of
+/// ended sessions leave the wheel soon, even if their TTLs are long.
 const SCHEDULED_AHEAD_MS: u64 = 60_000;
 
-/// Session whose deadline has passed, but which can still be renewed.
+/// A session whose deadline has passed, but which can still be renewed.
 ///
-/// Its lease is out of the timer wheel until [`LeaseTable::put_back`], a registration or an update,
-/// or until [`LeaseTable::mark_for_eviction`] or [`LeaseTable::recheck`] finds it renewed. Once the
-/// lease is back, the table may report the same session as expired again.
+/// The session's lease has been removed from the timer wheel. It returns to the wheel if the caller
+/// calls [`LeaseTable::put_back`], if the session is registered or updated, or if
+/// [`LeaseTable::mark_for_eviction`] or [`LeaseTable::recheck`] finds that it was renewed. After
+/// that, the table can report the same session as expired again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ExpiredLease {
     pub session: SessionId,
@@ -50,36 +54,38 @@ pub struct ExpiredLease {
     /// Time of the last heartbeat, in milliseconds of the leader's monotonic clock
     /// ([`super::clock`]).
     pub heard: u64,
-    /// Node that received the last heartbeat; `None` before the first one under this leader.
+    /// The node that received the last heartbeat, or `None` if this leader has not seen a heartbeat
+    /// for the session yet.
     pub via: Option<NodeId>,
 }
 
 /// Outcome of marking a session for eviction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MarkOutcome {
-    /// The session is marked now, and no heartbeat renews it any more. The caller must propose its
-    /// eviction.
+    /// The session is now marked for eviction, and heartbeats no longer renew it. The caller must
+    /// propose the eviction.
     Marked(MarkedSession),
     /// The session was not marked, because a heartbeat, registration or update has renewed it. Its
     /// lease is in the timer wheel again.
     Alive,
-    /// The session is unknown, or was marked before.
+    /// The session is unknown, or was already marked for eviction.
     Gone,
 }
 
-/// Current state of a session that [`LeaseTable::take_due`] reported as expired earlier.
+/// The current state of a session that was previously reported as expired by
+/// [`LeaseTable::take_due`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LeaseState {
-    /// The session is still expired.
+    /// The session has not been renewed since it expired.
     Expired(ExpiredLease),
-    /// A heartbeat, registration or update has renewed the session, which is in the timer wheel
-    /// again.
+    /// The session was renewed by a heartbeat, registration or update. Its expiry is scheduled in
+    /// the timer wheel again.
     Alive,
     /// The session is unknown, or marked for eviction.
     Gone,
 }
 
-/// Reason that a session was not renewed.
+/// The reason why a session's lease was not renewed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NotRenewed {
     Unknown,
@@ -90,33 +96,35 @@ pub enum NotRenewed {
 /// do not count.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LastHeard {
-    /// Milliseconds since the session's own last heartbeat, or since this leader opened its lease
-    /// table if it has received none.
+    /// Milliseconds since the last heartbeat from the client that owns the session. If this leader
+    /// has not received such a heartbeat, this is the time since the leader's lease table was
+    /// opened.
     pub ago_ms: u64,
     pub heartbeat_version: Option<i64>,
-    /// True if the session is alive only because other processes send heartbeats on its behalf: its
-    /// own last heartbeat is older than its TTL, or unknown to this leader.
+    /// True if the session is kept alive only by heartbeats from third parties. The session's owner
+    /// has sent no heartbeat within the TTL, or this leader has not received any from the owner.
     pub is_observed: bool,
 }
 
-/// Last heartbeat that another process sent on behalf of a session (`observed=true`). A [`Lease`]
-/// stores only the time of the last heartbeat, whoever sent it. This record keeps such heartbeats
-/// apart from the session's own.
+/// Records the last heartbeat that a third party sent on behalf of a session (with
+/// `observed=true`). A [`Lease`] stores only the time of the last heartbeat, not its sender. This
+/// record is needed to tell third-party heartbeats from those of the session's own client.
 #[derive(Clone, Copy, Debug)]
 struct ObservedHeartbeat {
     at: u64,
-    /// Time of the last heartbeat that the session sent itself before this one; `None` if this
-    /// leader has received none.
+    /// The time of the last heartbeat from the session's owner, as known when this record was
+    /// created. It is `None` if this leader had not received a heartbeat from the owner.
     own: Option<u64>,
 }
 
 impl ObservedHeartbeat {
-    /// Returns whether this heartbeat, which another process sent on the session's behalf, is still
-    /// the session's latest. `heard` is the time of the session's last heartbeat from any sender.
-    /// `via` is the node that received the last heartbeat from the session's own client.
+    /// Returns whether this heartbeat, which a third party sent for the session, is still the
+    /// latest one.
     ///
-    /// Equal times alone do not prove it: just after an election, the leader records all heartbeats
-    /// with the same time, `LeaseTable::heard_at_least`.
+    /// `heard` is the time of the latest heartbeat from any sender. This time alone is not enough,
+    /// because a newly elected leader gives all heartbeats the same timestamp (see
+    /// `LeaseTable::heard_at_least`). The check therefore also uses `via`, the node that last
+    /// received a heartbeat from the session's owner.
     fn is_last(&self, heard: u64, via: Via) -> bool {
         self.at == heard && (self.own.is_some() || via == Via::NONE)
     }
@@ -128,24 +136,24 @@ pub struct LateCount {
     /// Number of partitions of the lease table that have been counted so far.
     parts: usize,
     by_node: BTreeMap<NodeId, u64>,
-    /// Number of sessions that missed a heartbeat and have never sent one to this leader. The node
-    /// that they send to is unknown, so they count for every node.
+    /// Number of overdue sessions that have not sent any heartbeat to this leader yet. The leader
+    /// does not know which node these sessions use, so this number is added to every node's count.
     by_nobody: u64,
 }
 
 impl LateCount {
-    /// Returns the number of sessions that missed a heartbeat and may be sending their heartbeats
-    /// to `node`. A broken link between `node` and the leader would explain their silence.
+    /// Returns the number of sessions that have an overdue heartbeat and may be connected to
+    /// `node`. Their heartbeats may be missing only because `node` cannot reach the leader.
     pub fn by(&self, node: NodeId) -> u64 {
         self.by_node.get(&node).copied().unwrap_or(0) + self.by_nobody
     }
 
-    /// Raises each counter to at least its value in `other`, which may cover only part of the lease
-    /// table.
+    /// Sets each counter to the maximum of its own value and its value in `other`. Counters never
+    /// decrease, so `other` may hold partial counts from an unfinished scan of the lease table.
     pub fn raise_to(&mut self, other: &Self) {
         for (node, late) in &other.by_node {
-            let known = self.by_node.entry(*node).or_default();
-            *known = (*known).max(*late);
+            let count = self.by_node.entry(*node).or_default();
+            *count = (*count).max(*late);
         }
         self.by_nobody = self.by_nobody.max(other.by_nobody);
     }
@@ -155,8 +163,9 @@ impl LateCount {
 #[derive(Debug)]
 pub struct LeaseTable {
     term: u64,
-    /// Time that counts as the last heartbeat of the sessions inherited from earlier leaders; see
-    /// [`LeaseTable::start_filling`]. No session gets an earlier time.
+    /// The lower bound for all heartbeat times in the table. A new leader uses this value as the
+    /// last heartbeat time of the sessions that it inherits from earlier leaders. See
+    /// [`LeaseTable::start_filling`].
     heard_at_least: u64,
     parts: Vec<RwLock<Part>>,
     receiving_nodes: ReceivingNodes,
@@ -169,13 +178,13 @@ struct Part {
     leases: HashMap<SessionId, Lease>,
     /// Sessions on whose behalf other processes sent heartbeats. Usually there are few or none.
     observed: Mutex<HashMap<SessionId, ObservedHeartbeat>>,
-    /// Sessions that ended while a new leader is still adding the existing sessions to the table,
-    /// kept so that they are not added again. `None` once the table is complete.
+    /// Tombstones for sessions that ended while a new leader is still filling the table, so that
+    /// they are not added again. `None` once the table is complete.
     ended: Option<HashSet<SessionId>>,
 }
 
 /// Maps the ids of the nodes that received heartbeats to small numbers ([`Via`]), because a lease
-/// has no room for a whole node id.
+/// has no space for a whole node id.
 #[derive(Debug)]
 struct ReceivingNodes([OnceLock<NodeId>; Via::COUNT as usize]);
 
@@ -186,12 +195,12 @@ impl Default for ReceivingNodes {
 }
 
 impl ReceivingNodes {
-    /// Returns the small number that stands for a node id in leases, and assigns one on first use.
-    /// Returns [`Via::NONE`] if all [`Via::COUNT`] numbers are taken, but a cluster never has that
-    /// many members during one leadership.
+    /// Returns the compact number that represents a node id in leases, assigning a new number on
+    /// first use. Returns [`Via::NONE`] if all [`Via::COUNT`] numbers are taken. In practice, a
+    /// cluster never has that many members within one term.
     fn number(&self, node: NodeId) -> Via {
-        let is_its = |known: &OnceLock<NodeId>| *known.get_or_init(|| node) == node;
-        self.0.iter().position(is_its).map_or(Via::NONE, Via::numbered)
+        let matches = |slot: &OnceLock<NodeId>| *slot.get_or_init(|| node) == node;
+        self.0.iter().position(matches).map_or(Via::NONE, Via::numbered)
     }
 
     fn node(&self, via: Via) -> Option<NodeId> {
@@ -199,11 +208,13 @@ impl ReceivingNodes {
     }
 }
 
-/// Timer wheel: sessions by the slot in which their leases are examined next. A lease is never
-/// scheduled later than the slot of its deadline, and is scheduled again if it turns out to have
-/// been renewed. A lease may have entries in several slots, but only the one in
-/// [`Lease::scheduled`] counts. The other entries, and those of ended sessions, are dropped when
-/// their slot comes due.
+/// A timer wheel that schedules expiry checks for session leases. Each lease is checked no later
+/// than the time slot in which it would expire. If the check finds that the lease was renewed, a
+/// new check is scheduled.
+///
+/// A lease can have entries in several slots, but only the entry in the slot stored in
+/// [`Lease::scheduled`] is valid. Stale entries, including those for ended sessions, are dropped
+/// when their slot comes due.
 #[derive(Debug, Default)]
 struct Wheel {
     slots: BTreeMap<u64, Vec<SessionId>>,
@@ -239,7 +250,7 @@ impl Wheel {
 }
 
 impl LeaseTable {
-    /// Returns an empty table for the leadership of `term`, with no sessions to inherit from
+    /// Returns an empty lease table for the given Raft term. The table inherits no sessions from
     /// earlier leaders.
     pub fn new(term: u64) -> Self {
         Self {
@@ -251,8 +262,9 @@ impl LeaseTable {
         }
     }
 
-    /// Returns an empty table, which a new leader fills with the existing sessions before it calls
-    /// [`LeaseTable::finish_filling`]. Their TTLs start at the time `heard`.
+    /// Returns an empty table for a new leader. The leader must add the existing sessions and then
+    /// call [`LeaseTable::finish_filling`]. The `heard` argument is the time at which the TTLs of
+    /// these sessions start.
     pub fn start_filling(term: u64, heard: u64) -> Self {
         let parts = (0..PARTS)
             .map(|_| RwLock::new(Part { ended: Some(HashSet::new()), ..Part::default() }));
@@ -267,8 +279,8 @@ impl LeaseTable {
         &self.parts[(session.0 % PARTS) as usize]
     }
 
-    /// Adds a session that existed when the leadership began, unless it is known already or has
-    /// ended. Returns whether it is in the table now. Adds nothing after
+    /// Adds a session that existed when this node became the leader, unless it is already in the
+    /// table or has ended. Returns whether it is in the table now. Does nothing after
     /// [`LeaseTable::finish_filling`].
     pub fn fill(&self, session: SessionId, ttl_ms: u64, touched: Revision) -> bool {
         let mut part = self.part(session).write();
@@ -309,21 +321,22 @@ impl LeaseTable {
         }
     }
 
-    /// Records that a session was opened, or had a registration or update. `touched` is the
-    /// revision of that change. The session's TTL restarts at the time `heard`.
+    /// Renews a session because it was opened, or because one of its instances was registered or
+    /// updated. `touched` is the revision of that write, and `heard` is the time at which the TTL
+    /// restarts.
     pub fn touch(&self, session: SessionId, ttl_ms: u64, touched: Revision, heard: u64) {
-        let touch_known = |part: &Part| {
+        let touch_existing = |part: &Part| {
             let Some(lease) = part.leases.get(&session) else { return false };
             let deadline = lease.touch(ttl_ms, touched, heard);
             self.schedule(session, lease, deadline, heard);
             true
         };
-        if touch_known(&self.part(session).read()) {
+        if touch_existing(&self.part(session).read()) {
             return;
         }
         let mut part = self.part(session).write();
         // Another thread may have added the session between the read lock and the write lock.
-        if !touch_known(&part) {
+        if !touch_existing(&part) {
             let heard = heard.max(self.heard_at_least);
             self.insert(&mut part, session, ttl_ms, touched, heard);
         }
@@ -339,9 +352,9 @@ impl LeaseTable {
         }
     }
 
-    /// Renews a session for a heartbeat that arrived at the node `via`, and returns the session's
-    /// registered TTL. The caller must have confirmed this node's leadership after the heartbeat
-    /// arrived.
+    /// Handles a heartbeat by renewing the session, and returns the session's TTL. `via` is the
+    /// node that received the heartbeat from the client. The caller must have confirmed this node's
+    /// leadership after the heartbeat arrived.
     pub fn renew(
         &self,
         session: SessionId,
@@ -415,8 +428,8 @@ impl LeaseTable {
         Some(overdue)
     }
 
-    /// Returns the time at which [`LeaseTable::take_due`] has something to do next, or `None` if
-    /// the timer wheel is empty.
+    /// Returns when the earliest slot in the timer wheel is due, or `None` if the wheel is empty.
+    /// Call [`LeaseTable::take_due`] at that time.
     pub fn next_due(&self) -> Option<u64> {
         self.wheel.lock().slots.first_key_value().map(|(slot, _)| slot * SLOT_MS)
     }
@@ -425,8 +438,8 @@ impl LeaseTable {
         ExpiredLease { session, touched, heard, via: self.receiving_nodes.node(via) }
     }
 
-    /// Checks again the deadline of a session that [`LeaseTable::take_due`] reported as expired,
-    /// and puts it back into the timer wheel if it was renewed.
+    /// Rechecks the deadline of a session that [`LeaseTable::take_due`] reported as expired, and
+    /// puts it back into the timer wheel if it was renewed.
     pub fn recheck(&self, session: SessionId, now: u64) -> LeaseState {
         let part = self.part(session).read();
         let Some(lease) = part.leases.get(&session) else { return LeaseState::Gone };
@@ -459,8 +472,8 @@ impl LeaseTable {
         }
     }
 
-    /// Returns whether a heartbeat, registration or update has renewed the session under this
-    /// leader; `None` if the session has ended.
+    /// Returns whether a heartbeat, registration or update has renewed the session since this node
+    /// became the leader. Returns `None` if the session has ended.
     pub fn was_heard(&self, session: SessionId) -> Option<bool> {
         let part = self.part(session).read();
         let lease = part.leases.get(&session)?;
@@ -468,15 +481,18 @@ impl LeaseTable {
         Some(lease.via() != Via::NONE || !self.is_initial_time(heard))
     }
 
-    /// Returns whether `heard` is the placeholder that a new leader records as the last heartbeat
-    /// of each session that it inherits.
+    /// Returns whether the timestamp `heard` is only a placeholder rather than a real heartbeat
+    /// time. A new leader assigns this placeholder to every session that it inherits.
     pub fn is_initial_time(&self, heard: u64) -> bool {
         heard == self.heard_at_least && heard > 0
     }
 
-    /// Returns whether all heartbeats that this leader has received for the session came from other
-    /// processes, the last one at the time `heard`. If so, the session's own heartbeats may be
-    /// going to a node that the leader cannot reach.
+    /// Returns true if this leader has received only indirect heartbeats for the session, and the
+    /// latest one arrived at the time `heard`. A heartbeat is indirect if another process sent it
+    /// on behalf of the session's client.
+    ///
+    /// Indirect heartbeats do not tell the leader which node the client itself uses. The client may
+    /// be sending heartbeats to a node that the leader cannot reach.
     pub fn was_only_observed(&self, session: SessionId, heard: u64) -> bool {
         let part = self.part(session).read();
         let observed = part.observed.lock();
@@ -518,9 +534,9 @@ impl LeaseTable {
         }
     }
 
-    /// Removes the eviction marks of these sessions, so that heartbeats renew them again. Call this
-    /// only if their eviction was certainly not appended to the log. The sessions return to the
-    /// timer wheel and are examined in its next slot, not in one that is already due.
+    /// Removes the eviction marks from the given sessions, so that heartbeats can renew them again.
+    /// Call this only if their eviction was definitely not appended to the Raft log. The sessions
+    /// are put back on the timer wheel, and their deadlines are checked again on its next tick.
     pub fn unmark(&self, sessions: impl IntoIterator<Item = MarkedSession>, now: u64) {
         for marked in sessions {
             let part = self.part(marked.session).read();
@@ -591,7 +607,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_leader_tells_heartbeats_by_others_apart_at_once() {
+    fn a_new_leader_immediately_recognises_heartbeats_from_other_processes() {
         let table = LeaseTable::start_filling(2, 500);
         assert!(table.fill(S, 1_000, Revision(1)));
         table.finish_filling();
@@ -980,7 +996,7 @@ mod tests {
         ]
     }
 
-    /// Session in the model, which is a plain map of deadlines.
+    /// A session in the reference model, which is a plain map of deadlines.
     #[derive(Clone, Copy, Debug)]
     struct Modelled {
         heard: u64,
@@ -1015,15 +1031,16 @@ mod tests {
 
     impl Model {
         fn schedule(&mut self, s: u64, from: u64) {
-            let schedule = |known: &mut Modelled| known.state = ModelState::Scheduled { from };
+            let schedule = |session: &mut Modelled| session.state = ModelState::Scheduled { from };
             self.sessions.entry(s).and_modify(schedule);
         }
 
         /// Returns whether the deadline passed, or `None` if there is no such session or it is
         /// being evicted.
         fn is_late(&self, s: u64) -> Option<bool> {
-            let known = self.sessions.get(&s)?;
-            (!matches!(known.state, ModelState::Ending(_))).then(|| known.deadline() <= self.now)
+            let session = self.sessions.get(&s)?;
+            (!matches!(session.state, ModelState::Ending(_)))
+                .then(|| session.deadline() <= self.now)
         }
 
         fn apply(&mut self, table: &LeaseTable, action: &Action, touched: Revision) {
@@ -1039,9 +1056,9 @@ mod tests {
                     let expected = match self.sessions.get_mut(&s) {
                         None => Err(NotRenewed::Unknown),
                         Some(_) if late.is_none() => Err(NotRenewed::Ending),
-                        Some(known) => {
-                            known.heard = now;
-                            Ok(known.ttl)
+                        Some(session) => {
+                            session.heard = now;
+                            Ok(session.ttl)
                         }
                     };
                     assert_eq!(table.renew(SessionId(s), None, VIA, now), expected);
@@ -1053,12 +1070,12 @@ mod tests {
                 Action::End(s) => {
                     match (table.mark_for_eviction(SessionId(s), now), self.is_late(s)) {
                         (MarkOutcome::Marked(marked), Some(true)) => {
-                            let known = self.sessions.get_mut(&s).expect("it is late");
+                            let session = self.sessions.get_mut(&s).expect("it is late");
                             assert_eq!(
                                 (marked.touched, marked.heard()),
-                                (known.touched, known.heard)
+                                (session.touched, session.heard)
                             );
-                            known.state = ModelState::Ending(marked);
+                            session.state = ModelState::Ending(marked);
                         }
                         (MarkOutcome::Alive, Some(false)) => self.schedule(s, 0),
                         (MarkOutcome::Gone, None) => {}
@@ -1089,22 +1106,22 @@ mod tests {
         }
 
         fn notice(&mut self, overdue: &ExpiredLease) {
-            let known = self.sessions[&overdue.session.0];
-            assert!(known.deadline() <= self.now, "returned before its deadline");
-            assert!(matches!(known.state, ModelState::Scheduled { .. }), "returned twice");
-            assert_eq!((overdue.touched, overdue.heard), (known.touched, known.heard));
-            let held = Modelled { state: ModelState::Held, ..known };
+            let session = self.sessions[&overdue.session.0];
+            assert!(session.deadline() <= self.now, "returned before its deadline");
+            assert!(matches!(session.state, ModelState::Scheduled { .. }), "returned twice");
+            assert_eq!((overdue.touched, overdue.heard), (session.touched, session.heard));
+            let held = Modelled { state: ModelState::Held, ..session };
             self.sessions.insert(overdue.session.0, held);
         }
 
         fn overlooked(&self) -> Option<u64> {
-            let overlooked = |known: &Modelled| match known.state {
+            let overlooked = |session: &Modelled| match session.state {
                 ModelState::Scheduled { from } => {
-                    known.deadline().max(from) + 2 * SLOT_MS <= self.now
+                    session.deadline().max(from) + 2 * SLOT_MS <= self.now
                 }
                 ModelState::Held | ModelState::Ending(_) => false,
             };
-            self.sessions.iter().find(|(_, known)| overlooked(known)).map(|(s, _)| *s)
+            self.sessions.iter().find(|(_, session)| overlooked(session)).map(|(s, _)| *s)
         }
     }
 

@@ -1,6 +1,6 @@
-//! The admin socket: a Unix socket that serves the HTTP API without a token to root and the node's
-//! own user. Operators use it to create the first token, and to regain access if all tokens are
-//! lost.
+//! The admin socket: a Unix socket that serves the HTTP API and requires no token. Only root and
+//! the user that runs the node may connect. Operators use the socket to create the first token, and
+//! to regain access if all tokens are lost.
 
 use std::fs::{self, File, Permissions};
 use std::io;
@@ -19,10 +19,10 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::config::ConfigError;
-use crate::listen::http_server::{ACCEPT_PAUSE, Caller, HttpService, serve_http};
+use crate::listen::http_server::{ACCEPT_PAUSE, HttpService, RemoteEnd, serve_http};
 
-/// Maximum length in bytes of a socket path that is bound directly; Linux allows 107. [`listen`]
-/// reaches longer paths through `/proc/self/fd`.
+/// Maximum length in bytes of a socket path that can be bound directly (Linux allows 107 bytes).
+/// For longer paths, [`listen`] binds through `/proc/self/fd` instead.
 const ADDRESS_BYTES_MAX: usize = 100;
 
 #[derive(Debug)]
@@ -41,7 +41,7 @@ impl AdminSocket {
             Err(e) => Err(ConfigError {
                 setting: format!("--admin-socket {}", path.display()),
                 problem: format!(
-                    "cannot create this socket: {e}; name a path on a local disk that no other \
+                    "cannot create this socket: {e}; use a path on a local disk that no other \
                      process uses"
                 ),
             }),
@@ -69,11 +69,11 @@ impl AdminSocket {
                         let address = Ipv4Addr::LOCALHOST.into();
                         let connection =
                             ClientConnection { address, kind: ConnectionKind::AdminSocket };
-                        let caller = Caller { connection, is_peer: false };
+                        let remote = RemoteEnd { connection, is_peer: false };
                         serve_http(
                             stream,
                             false,
-                            caller,
+                            remote,
                             InUse::default(),
                             &handler,
                             &stop,
@@ -83,7 +83,7 @@ impl AdminSocket {
                     });
                 }
                 Ok(_) => tracing::warn!(
-                    "refused a connection to the admin socket: only root and the node's own user \
+                    "rejected a connection to the admin socket: only root and the node's own user \
                      may use it"
                 ),
                 Err(e) => {
@@ -97,8 +97,9 @@ impl AdminSocket {
     }
 }
 
-/// Returns whether the caller is this process's own user or root. The file mode of the socket alone
-/// does not ensure this, because it is set only after the socket exists.
+/// Returns whether the connecting process runs as root or as the same user as this process. The
+/// socket's file mode alone does not guarantee this, because the mode is set only after the socket
+/// has been created.
 fn is_allowed(stream: &UnixStream) -> bool {
     let uid = stream.peer_cred().map(|caller| caller.uid());
     uid.is_ok_and(|uid| uid == 0 || uid == geteuid().as_raw())
@@ -114,8 +115,8 @@ fn listen(path: &Path) -> io::Result<StdListener> {
         path.to_owned()
     };
     let is_socket = fs::symlink_metadata(path).is_ok_and(|file| file.file_type().is_socket());
-    let rejects = |e: io::Error| e.kind() == io::ErrorKind::ConnectionRefused;
-    if is_socket && StdStream::connect(&address).is_err_and(rejects) {
+    let is_refused = |e: io::Error| e.kind() == io::ErrorKind::ConnectionRefused;
+    if is_socket && StdStream::connect(&address).is_err_and(is_refused) {
         fs::remove_file(path)?;
     }
     let listener = StdListener::bind(&address)?;

@@ -1,9 +1,13 @@
-//! A connection for the frequent calls between nodes, one call at a time. Unlike with HTTP, the caller's
-//! own task writes and reads the socket, and nothing is parsed but a head in MessagePack.
+//! A framed protocol for the frequent calls between nodes. Each connection carries one call at a
+//! time.
 //!
-//! A frame has the length of its rest, the length of its head, the head and a body. A length takes four
-//! bytes, big-endian. A node that stops sends an empty frame in place of its next response, and so tells that
-//! it has not begun that call.
+//! A frame has four parts: the length of the rest of the frame, the length of the header, a
+//! MessagePack header, and the body. Each length is four bytes, big-endian. The protocol is lighter
+//! than HTTP: the calling task reads and writes the socket directly, and only the header needs to
+//! be parsed.
+//!
+//! A node that is shutting down sends an empty frame instead of its next response. This tells the
+//! caller that the node has not started processing the call.
 
 use std::future::pending;
 use std::io;
@@ -18,17 +22,18 @@ use tokio_util::sync::CancellationToken;
 
 use super::CALL_BYTES_MAX;
 
-/// The most memory that is taken for a frame before its bytes have arrived.
+/// Maximum number of bytes to preallocate for an incoming frame before its data has arrived.
 const RESERVED_BYTES_MAX: u32 = 1 << 20;
 
-/// Returns the frame that answers a call; `None` if the caller expects none.
+/// Handles a call and returns the response frame, or `None` if the call expects no response.
 pub type Handler = Arc<dyn Fn(Vec<u8>) -> BoxFuture<'static, Option<Frame>> + Send + Sync>;
 
 pub trait Stream: AsyncRead + AsyncWrite + Unpin + Send + 'static {}
 
 impl<S: AsyncRead + AsyncWrite + Unpin + Send + 'static> Stream for S {}
 
-/// Returns whether a frame can begin with this byte. Neither HTTP nor TLS does.
+/// Returns whether a connection that starts with this byte uses the framed protocol. HTTP and TLS
+/// connections always start with other bytes.
 pub fn begin_with(first: u8) -> bool {
     usize::from(first) <= CALL_BYTES_MAX >> 24
 }
@@ -38,12 +43,12 @@ pub struct Frame(Vec<u8>);
 
 impl Frame {
     pub fn new(head: &impl Serialize, body: &[u8]) -> Self {
-        // This never fails: numbers and text can always be encoded into memory.
+        // This never fails: numbers and strings can always be encoded into memory.
         let head = rmp_serde::to_vec(head).unwrap_or_default();
         let length = |bytes| u32::try_from(bytes).unwrap_or(u32::MAX).to_be_bytes();
-        let of_all = length(4 + head.len() + body.len());
-        let of_head = length(head.len());
-        Self([&of_all[..], &of_head, &head, body].concat())
+        let total_length = length(4 + head.len() + body.len());
+        let head_length = length(head.len());
+        Self([&total_length[..], &head_length, &head, body].concat())
     }
 
     #[cfg(test)]
@@ -52,14 +57,16 @@ impl Frame {
     }
 }
 
-/// Returns the head and the body of a frame that was read; `None` if it has no such head.
+/// Splits a received frame into its decoded head and its body. Returns `None` if the head is
+/// truncated or cannot be decoded as `H`.
 pub fn split<'a, H: Deserialize<'a>>(frame: &'a [u8]) -> Option<(H, &'a [u8])> {
     let (length, rest) = frame.split_first_chunk()?;
     let (head, body) = rest.split_at_checked(u32::from_be_bytes(*length) as usize)?;
     Some((rmp_serde::from_slice(head).ok()?, body))
 }
 
-/// One end of a connection. Drop it if a read or a write has failed or was cancelled.
+/// One end of a framed connection. The connection must be dropped after a read or write fails or is
+/// cancelled.
 pub struct Frames(BufReader<Box<dyn Stream>>);
 
 impl Frames {
@@ -88,19 +95,21 @@ impl Frames {
         Ok(frame)
     }
 
-    /// Returns whether nothing has arrived, not even the end of the connection.
+    /// Returns whether the connection is idle: no data is waiting and the other end has not closed
+    /// it.
     pub fn is_quiet(&mut self) -> bool {
         self.0.fill_buf().now_or_never().is_none()
     }
 
-    /// Waits until the other end has closed the connection, without sending anything before.
+    /// Waits until the other end closes the connection. Never completes if data arrives first.
     async fn closed(&mut self) {
         if self.0.fill_buf().await.is_ok_and(|next| !next.is_empty()) {
             pending::<()>().await;
         }
     }
 
-    /// Answers calls until the connection ends or `stop` is cancelled. A call ends with its connection.
+    /// Serves calls until the connection closes or `stop` is cancelled. A call in progress is
+    /// cancelled if its connection closes.
     pub async fn serve(mut self, handler: &Handler, stop: &CancellationToken) -> io::Result<()> {
         let mut stopped = pin!(stop.cancelled());
         loop {
@@ -141,7 +150,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_frame_that_is_cut_off_or_too_long_or_lacks_its_head_is_rejected() {
+    async fn a_frame_that_is_cut_off_or_too_long_or_has_no_valid_head_is_rejected() {
         let Frame(whole) = Frame::new(&"head", b"body");
         let frame = read(&whole).await.expect("it is whole");
         assert_eq!(split(&frame), Some(("head", &b"body"[..])));

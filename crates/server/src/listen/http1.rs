@@ -1,16 +1,17 @@
-//! An HTTP/1 connection that takes hardly any memory between its requests.
+//! An HTTP/1 connection that uses almost no memory between requests.
 //!
-//! hyper keeps two buffers of 8 KiB and its state for as long as it has a connection, and nearly all
-//! connections of a fleet wait for their next heartbeat. So it gets a client's connection when a request
-//! begins to arrive, and gives it back after the response. A client must not notice: a property test
-//! compares the requests and responses with those of hyper alone.
+//! hyper keeps its state and two 8 KiB buffers for as long as it owns a connection, and nearly all
+//! connections from a fleet are idle, waiting for their next heartbeat. So this module hands a
+//! client's connection to hyper when a request starts to arrive, and takes it back after the
+//! response. In between, the connection is *resting*. Clients must not notice a difference: a
+//! property test compares the requests and responses with those of plain hyper.
 
 use std::convert::Infallible;
 use std::io::{self, IoSlice};
 use std::mem::{MaybeUninit, replace};
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -29,29 +30,67 @@ use tokio::time::{Instant, Sleep, sleep};
 /// Maximum size of the write buffer, which is also the maximum size of a request head.
 const BUFFER_BYTES: usize = 128 * 1024;
 
-/// Number of bytes that a resting connection reads at once. Most requests are shorter.
+/// Size of the first read on an idle connection, in bytes. Most requests are shorter.
 const FIRST_READ_BYTES: usize = 4 * 1024;
 
-/// A connection whose requests are closer together than this stays with hyper until it pauses as long,
-/// since giving it back and forth costs some microseconds for each request.
+/// A connection counts as busy if its requests arrive less than this far apart.
+///
+/// To save memory, a connection is normally handed to hyper for each request and taken back
+/// afterwards, which costs a few microseconds. To avoid that cost, a busy connection is not taken
+/// back until it has been idle for this long.
 const BUSY: Duration = Duration::from_millis(100);
 
-/// Counts the requests since hyper got the connection. Whatever is not finished holds a reference to
-/// it: the body of a request, a response, and a write that has to wait.
-type Activity = AtomicUsize;
+/// Tracks whether a connection is idle.
+#[derive(Default)]
+struct Activity {
+    /// Number of requests since the connection was handed to hyper.
+    requests: AtomicUsize,
+    /// Number of [`InProgress`] guards.
+    in_progress: AtomicUsize,
+}
 
-/// Serves a connection with `call`.
+impl Activity {
+    /// Marks the connection as active until the guard is dropped.
+    fn begin(self: &Arc<Self>) -> InProgress {
+        self.in_progress.fetch_add(1, Ordering::Relaxed);
+        InProgress(self.clone())
+    }
+
+    /// Returns the number of requests that this connection has completed so far, or `None` if a
+    /// request is still in progress.
+    fn finished(&self) -> Option<usize> {
+        let is_idle = self.in_progress.load(Ordering::Relaxed) == 0;
+        is_idle.then(|| self.requests.load(Ordering::Relaxed))
+    }
+}
+
+/// A guard that marks a connection as active, so that its hyper state and buffers are not freed.
+/// Every unfinished request body, unfinished response and blocked write holds such a guard.
+struct InProgress(Arc<Activity>);
+
+impl Drop for InProgress {
+    fn drop(&mut self) {
+        self.0.in_progress.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// A future that serves an HTTP/1 connection with the handler `F`, and frees hyper's buffers while
+/// the connection is idle.
 pub struct Http1<I, F: Call> {
     builder: Builder,
     state: State<I, F>,
     activity: Arc<Activity>,
-    /// The time for which it may rest, and its timer; `None` if it stays with hyper.
+    /// The idle timeout and its timer. If this field is set, hyper's connection state is normally
+    /// dropped between requests to save memory, and only the socket is kept. If this field is
+    /// `None`, hyper manages the socket until the connection ends.
     rest: Option<(Duration, Pin<Box<Sleep>>)>,
-    /// If its last rest was shorter than [`BUSY`], the number of requests when the timer was set.
+    /// The number of requests that had finished when the idle timer was last reset. This is `Some`
+    /// only if the connection is busy, which means that the last gap between requests was shorter
+    /// than [`BUSY`].
     busy: Option<usize>,
 }
 
-/// Answers a request.
+/// A function that handles a request and returns the response.
 pub trait Call: Fn(Request) -> <Self as Call>::Future + Unpin {
     type Future: Future<Output = Result<Response, Infallible>> + Send + 'static;
 }
@@ -71,20 +110,22 @@ enum State<I, F: Call> {
 }
 
 impl<I: AsyncRead + AsyncWrite + Unpin, F: Call> Http1<I, F> {
-    /// The caller has `idle_max` to begin a request, and as long to finish its head. Without this limit,
-    /// as for another node, the connection keeps its buffers.
+    /// Creates the connection. `idle_max` limits how long the client may take to start a request,
+    /// and also how long it may then take to send the request head. If `idle_max` is `None`, there
+    /// is no timeout and the connection never frees its buffers. Connections from other nodes use
+    /// that mode.
     pub fn new(stream: I, idle_max: Option<Duration>, call: F) -> Self {
         let mut builder = Builder::new();
         builder.timer(TokioTimer::new()).header_read_timeout(idle_max).max_buf_size(BUFFER_BYTES);
         let activity = Arc::<Activity>::default();
-        let weak = Arc::downgrade(&activity);
-        let stream = Stream { stream, unread: Bytes::new(), activity: weak.clone(), blocked: None };
-        let state = State::Resting(stream, Counted { call, activity: weak });
+        let stream =
+            Stream { stream, unread: Bytes::new(), activity: activity.clone(), blocked: None };
+        let state = State::Resting(stream, Counted { call, activity: activity.clone() });
         let rest = idle_max.map(|limit| (limit, Box::pin(sleep(limit))));
         Self { builder, state, activity, rest, busy: None }
     }
 
-    /// Finishes the current request, and accepts no other.
+    /// Finishes the current request and accepts no new ones.
     pub fn graceful_shutdown(&mut self) {
         self.rest = None;
         self.resume();
@@ -96,7 +137,7 @@ impl<I: AsyncRead + AsyncWrite + Unpin, F: Call> Http1<I, F> {
     fn resume(&mut self) {
         self.state = match replace(&mut self.state, State::Ended) {
             State::Resting(stream, service) => {
-                self.activity.store(0, Ordering::Relaxed);
+                self.activity.requests.store(0, Ordering::Relaxed);
                 let connection = self.builder.serve_connection(TokioIo::new(stream), service);
                 State::Serving(Box::new(connection))
             }
@@ -104,7 +145,8 @@ impl<I: AsyncRead + AsyncWrite + Unpin, F: Call> Http1<I, F> {
         };
     }
 
-    /// Takes the connection from hyper, with what that has read of the next request.
+    /// Takes the connection back from hyper, along with any bytes of the next request that hyper
+    /// has already read.
     fn begin_rest(&mut self) {
         let (State::Serving(connection), Some((limit, timer))) =
             (replace(&mut self.state, State::Ended), &mut self.rest)
@@ -113,16 +155,11 @@ impl<I: AsyncRead + AsyncWrite + Unpin, F: Call> Http1<I, F> {
         };
         let parts = connection.into_parts();
         let mut stream = parts.io.into_inner();
-        // This also lets go of hyper's buffer.
+        // Copying the bytes also releases hyper's buffer.
         stream.unread = [&parts.read_buf[..], &stream.unread].concat().into();
         timer.as_mut().reset(Instant::now() + *limit);
         self.state = State::Resting(stream, parts.service);
     }
-}
-
-/// Returns the number of requests if all of them are finished.
-fn finished(activity: &Arc<Activity>) -> Option<usize> {
-    (Arc::strong_count(activity) == 1).then(|| activity.load(Ordering::Relaxed))
 }
 
 impl<I: AsyncRead + AsyncWrite + Unpin, F: Call> Future for Http1<I, F> {
@@ -145,19 +182,20 @@ impl<I: AsyncRead + AsyncWrite + Unpin, F: Call> Future for Http1<I, F> {
                 },
                 (State::Serving(connection), None) => return connection.poll_unpin(cx),
                 (State::Serving(connection), Some((_, timer))) => {
-                    let before = finished(&this.activity);
+                    let before = this.activity.finished();
                     if let Poll::Ready(ended) = connection.poll_unpin(cx) {
                         return Poll::Ready(ended);
                     }
-                    let Some(count @ 1..) = finished(&this.activity) else { return Poll::Pending };
+                    let Some(count @ 1..) = this.activity.finished() else { return Poll::Pending };
                     if let Some(counted) = &mut this.busy {
                         if replace(counted, count) != count {
                             timer.as_mut().reset(Instant::now() + BUSY);
                         }
                         ready!(timer.poll_unpin(cx));
                     }
-                    // hyper needs one more turn. It may have to close the connection because of a body
-                    // that nobody has read, whose rest must not be taken for a request.
+                    // Poll hyper once more. It may have to close the connection because of an
+                    // unread request body, whose remaining bytes must not be mistaken for a
+                    // request.
                     if before != Some(count) {
                         continue;
                     }
@@ -172,10 +210,11 @@ impl<I: AsyncRead + AsyncWrite + Unpin, F: Call> Future for Http1<I, F> {
     }
 }
 
-/// Passes requests on, and lets them and their responses hold the [`Activity`].
+/// A service that counts requests, and attaches an [`InProgress`] guard to each request and
+/// response body.
 struct Counted<F> {
     call: F,
-    activity: Weak<Activity>,
+    activity: Arc<Activity>,
 }
 
 impl<F: Call> hyper::service::Service<Request<Incoming>> for Counted<F> {
@@ -184,35 +223,35 @@ impl<F: Call> hyper::service::Service<Request<Incoming>> for Counted<F> {
     type Future = BoxFuture<'static, Result<Response, Infallible>>;
 
     fn call(&self, request: Request<Incoming>) -> Self::Future {
-        let activity = self.activity.upgrade();
-        activity.as_ref().inspect(|count| _ = count.fetch_add(1, Ordering::Relaxed));
-        let response = (self.call)(request.map(|body| holding(body, activity.clone())));
-        Box::pin(async move { Ok(response.await?.map(|body| holding(body, activity))) })
+        self.activity.requests.fetch_add(1, Ordering::Relaxed);
+        let responding = self.activity.begin();
+        let response = (self.call)(request.map(|body| holding(body, self.activity.begin())));
+        Box::pin(async move { Ok(response.await?.map(|body| holding(body, responding))) })
     }
 }
 
-/// Returns the same body, which keeps `activity` until it is dropped.
-fn holding<B>(body: B, activity: Option<Arc<Activity>>) -> Body
+/// Wraps `body` so that `guard` stays alive until the returned body is dropped.
+fn holding<B>(body: B, guard: InProgress) -> Body
 where
     B: hyper::body::Body<Data = Bytes, Error: Into<axum::BoxError>> + Send + 'static,
 {
     Body::new(body.map_err(move |error| {
-        let _kept = &activity;
+        let _held = &guard;
         error
     }))
 }
 
-/// A stream that can be read ahead.
+/// A stream with a read-ahead buffer.
 struct Stream<I> {
     stream: I,
     unread: Bytes,
-    activity: Weak<Activity>,
-    /// Set while the last write has not been taken.
-    blocked: Option<Arc<Activity>>,
+    activity: Arc<Activity>,
+    /// Set while the last write is still pending.
+    blocked: Option<InProgress>,
 }
 
 impl<I: AsyncRead + AsyncWrite + Unpin> Stream<I> {
-    /// Waits until there are unread bytes. Returns false if the connection has ended.
+    /// Waits until there are unread bytes. Returns false if the connection has closed.
     fn poll_unread(&mut self, cx: &mut Context<'_>) -> Poll<bool> {
         if self.unread.is_empty() {
             let mut bytes = [MaybeUninit::uninit(); FIRST_READ_BYTES];
@@ -226,7 +265,7 @@ impl<I: AsyncRead + AsyncWrite + Unpin> Stream<I> {
 
     fn write<T>(&mut self, write: impl FnOnce(Pin<&mut I>) -> Poll<T>) -> Poll<T> {
         let written = write(Pin::new(&mut self.stream));
-        self.blocked = written.is_pending().then(|| self.activity.upgrade()).flatten();
+        self.blocked = written.is_pending().then(|| self.activity.begin());
         written
     }
 }
@@ -287,27 +326,28 @@ mod tests {
     const IDLE_MAX: Duration = Duration::from_secs(30);
     const MOMENT: Duration = Duration::from_millis(10);
 
-    /// Answers with the path; for `/long`, with more than the connection holds. Reads no body.
+    /// Responds with the request's path, without reading the body. For `/long`, the response is
+    /// larger than the connection's buffer.
     async fn respond(request: Request) -> Result<Response, Infallible> {
         let path = request.uri().path();
         Ok(Response::new(path.repeat(if path == "/long" { 100_000 } else { 1 }).into()))
     }
 
-    /// Sends the pieces with pauses, reads only then, and returns the bodies of the responses and the
-    /// time at which the server closed the connection.
+    /// Sends the pieces with pauses in between, and reads only after the last one. Returns the
+    /// response bodies and the time after which the server closed the connection.
     async fn exchange(pieces: &[&str]) -> (Vec<String>, Duration) {
         let (mut client, server) = duplex(4_096);
         let began = Instant::now();
-        tokio::spawn(Http1::new(server, Some(IDLE_MAX), response));
-        // So the connection is not busy, and rests as early as it can.
+        tokio::spawn(Http1::new(server, Some(IDLE_MAX), respond));
+        // Wait so that the connection does not count as busy, and rests as early as it can.
         sleep(BUSY).await;
         for piece in pieces {
             drop(client.write_all(piece.as_bytes()).await);
             sleep(MOMENT).await;
         }
-        let mut text = String::new();
-        client.read_to_string(&mut text).await.expect("text");
-        let responses = text.split("HTTP/1.1 ").skip(1);
+        let mut received = String::new();
+        client.read_to_string(&mut received).await.expect("text");
+        let responses = received.split("HTTP/1.1 ").skip(1);
         let body = |it: &str| it.split_once("\r\n\r\n").map(|(_, body)| body.to_owned());
         (responses.filter_map(body).collect(), began.elapsed())
     }
@@ -315,7 +355,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_connection_rests_after_a_response_and_a_busy_one_after_a_pause() {
         let (mut client, server): (DuplexStream, _) = duplex(4_096);
-        let mut served = Http1::new(server, Some(IDLE_MAX), response);
+        let mut served = Http1::new(server, Some(IDLE_MAX), respond);
         let mut wait = async |time| {
             select(&mut served, Box::pin(sleep(time))).await;
             matches!(served.state, State::Resting(..))
@@ -329,7 +369,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn requests_are_answered_wherever_they_are_cut() {
+    async fn requests_are_served_wherever_they_are_split() {
         let requests = "GET /a HTTP/1.1\r\n\r\nGET /b HTTP/1.1\r\n\r\nGET /c HTTP/1.1\r\n\r\n";
         for at in 0..requests.len() {
             let (first, second) = requests.split_at(at);
@@ -360,7 +400,7 @@ mod tests {
     }
 }
 
-/// Gives [`Http1`] and plain hyper the same bytes at the same times.
+/// Compares [`Http1`] with plain hyper by sending both the same bytes at the same times.
 #[cfg(test)]
 mod like_hyper {
     use std::fmt::Write as _;
@@ -379,14 +419,15 @@ mod like_hyper {
     /// Longer than any exchange. The timeouts differ on purpose, see [`Http1::new`].
     const IDLE_MAX: Duration = Duration::from_secs(3_600);
 
-    /// The time of a slow handler's steps, in which a connection could begin to rest.
+    /// Duration of each step of a slow handler, long enough for a connection to start resting.
     const SLOW: Duration = Duration::from_millis(133);
 
-    /// The bytes that the connection holds in each direction. Not more than [`FIRST_READ_BYTES`]:
-    /// hyper skips a body that nobody reads if one read gets all of it, and else closes.
+    /// The connection's buffer sizes, per direction. None exceeds [`FIRST_READ_BYTES`], because
+    /// hyper skips an unread body if a single read returns all of it, and otherwise closes the
+    /// connection.
     const CAPACITIES: [usize; 3] = [64, 700, FIRST_READ_BYTES];
 
-    /// A body that would show up as a request if it were taken for one.
+    /// A body that shows up in the log if the server mistakes it for a request.
     const SMUGGLED: &str = "GET /smuggled HTTP/1.1\r\n\r\n";
 
     /// Returns a request, whose path tells [`handle`] what to do.
@@ -405,9 +446,9 @@ mod like_hyper {
             Just("\r\n".to_owned()),
             chunk.clone().prop_map(|it| format!("content-length: {}\r\n\r\n{it}", it.len())),
             (vec(chunk, 0..3), select(&["", "trailer: 1\r\n"])).prop_map(|(chunks, trailer)| {
-                let mut text = "transfer-encoding: chunked\r\n\r\n".to_owned();
-                chunks.iter().for_each(|it| _ = write!(text, "{:x}\r\n{it}\r\n", it.len()));
-                text + "0\r\n" + trailer + "\r\n"
+                let mut encoded = "transfer-encoding: chunked\r\n\r\n".to_owned();
+                chunks.iter().for_each(|it| _ = write!(encoded, "{:x}\r\n{it}\r\n", it.len()));
+                encoded + "0\r\n" + trailer + "\r\n"
             }),
         ];
         (method, reading, response, ending, body).prop_map(
@@ -421,7 +462,7 @@ mod like_hyper {
     #[derive(Clone, Debug)]
     struct Step {
         pause_ms: u64,
-        /// The most bytes that it sends; `None` for the rest of the current request.
+        /// Maximum number of bytes to send; `None` to send the rest of the current request.
         sends: Option<usize>,
         reads: bool,
     }
@@ -440,7 +481,7 @@ mod like_hyper {
     #[derive(Clone, Debug)]
     struct Script {
         requests: Vec<String>,
-        /// A byte that is overwritten.
+        /// The position and new value of a byte to corrupt.
         damage: Option<(Index, u8)>,
         steps: Vec<Step>,
         capacity: usize,
@@ -463,7 +504,7 @@ mod like_hyper {
         )
     }
 
-    /// The heads and bodies that the handler has got.
+    /// The request heads and bodies that the handler has received.
     type Log = Arc<Mutex<Vec<String>>>;
 
     async fn handle(request: Request, log: Log) -> Result<Response, Infallible> {
@@ -482,7 +523,7 @@ mod like_hyper {
             "/hold" => drop(tokio::spawn(sleep(SLOW).map(|()| drop(body)))),
             _ => drop(body),
         }
-        let slowly = |text| sleep(SLOW).map(move |()| Ok::<_, Infallible>(text));
+        let slowly = |chunk| sleep(SLOW).map(move |()| Ok::<_, Infallible>(chunk));
         Ok(Response::new(match response {
             "empty" => Body::empty(),
             "long" => "long".repeat(1_500).into(),
@@ -501,7 +542,8 @@ mod like_hyper {
     }
 
     impl Client {
-        /// Sends and reads what it can without waiting. Returns whether that was anything.
+        /// Sends and reads as much as possible without blocking. Returns whether any bytes were
+        /// transferred.
         fn act(&mut self, sends: usize, reads: bool) -> bool {
             let piece = &self.unsent[..sends.min(self.unsent.len())];
             let sent = self.stream.write(piece).now_or_never().and_then(Result::ok).unwrap_or(0);
@@ -557,7 +599,8 @@ mod like_hyper {
                 break;
             }
         }
-        // hyper rejects a malformed request in the version of the one before, which a rest forgets.
+        // hyper rejects a malformed request using the previous request's HTTP version, which a
+        // resting connection forgets.
         let received = String::from_utf8_lossy(&client.received)
             .replace("1.1 400 Bad Request\r\nconnection: close", "1.0 400 Bad Request");
         let lines = received.lines().filter(|line| !line.starts_with("date: "));
@@ -565,8 +608,9 @@ mod like_hyper {
     }
 
     proptest! {
-        // The seed is fixed, since hyper alone stalls in about one of 20,000 cases, with requests in
-        // its buffer that `Http1` answers. PROPTEST_RNG_SEED and PROPTEST_CASES try other cases.
+        // The seed is fixed because plain hyper stalls in about one of 20,000 cases, leaving
+        // requests in its buffer that `Http1` serves. Set PROPTEST_RNG_SEED and PROPTEST_CASES to
+        // try other cases.
         #![proptest_config(ProptestConfig {
             rng_seed: RngSeed::Fixed(1),
             ..ProptestConfig::with_cases(1_000)

@@ -21,10 +21,10 @@ use hyper::server::conn::http2;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use parking_lot::Mutex;
-use roster_api::log_limiter::LogLimiter;
-use roster_api::{ClientConnection, ConnectionKind, InUse, Turns};
+use roster_api::{ClientConnection, ConnectionKind, InUse, YieldBudget};
 use roster_compat::ApiService;
 use roster_probes::sometimes;
+use roster_util::log_limiter::LogLimiter;
 use roster_world::{Listener, Socket, wall_ms};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::runtime::Handle;
@@ -42,24 +42,24 @@ use super::{FROM, KEEP_ALIVE_EVERY, KEEP_ALIVE_TIMEOUT};
 use crate::config::ConfigError;
 use crate::tls::{self, Certificates, Encryption};
 
-/// Time limit for a client to send the head of a request.
+/// Timeout for a client to send the head of a request.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Interval at which a connection checks that its token is still valid.
+/// Interval at which the server checks that a connection's access token is still valid.
 const TOKEN_CHECK_EVERY: Duration = Duration::from_secs(10);
 
-/// Time limit for a TLS handshake.
+/// Timeout for a TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Maximum number of connections on the peer port. Each other node needs about eight.
 const PEER_CONNECTIONS_MAX: usize = 256;
 
-/// Answer to a request without TLS on a port that requires it.
+/// The response to a plaintext request on a port that requires TLS.
 const NEEDS_HTTPS: &str = concat!(
     "HTTP/1.1 400 Bad Request\r\ncontent-type: application/problem+json\r\nconnection: close\r\n\r\n",
     r#"{"type":"urn:roster:problem:needs-https","title":"needs https","status":400,"#,
     r#""code":"needs-https","outcome":"none","retryable":false,"#,
-    r#""detail":"this port requires TLS: write https:// instead of http://"}"#,
+    r#""detail":"this port requires TLS: use https:// instead of http://"}"#,
     "\n"
 );
 
@@ -70,38 +70,43 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// acknowledging TCP segments.
 const STALLED: Duration = Duration::from_secs(60);
 
-/// Bytes that a client may send ahead on an HTTP/2 connection, and that are buffered for each of its
-/// answers.
+/// HTTP/2 flow control window for a client connection, and the send buffer size for each of its
+/// responses, in bytes.
 const CLIENT_WINDOW_BYTES: u32 = 128 * 1024;
 const CLIENT_STREAM_BUFFER_BYTES: usize = 64 * 1024;
 
-/// Maximum number of requests at once on a client's HTTP/2 connection; RFC 9113 recommends no fewer.
+/// Maximum number of concurrent requests on a client's HTTP/2 connection. RFC 9113 recommends at
+/// least 100.
 const CLIENT_STREAMS_MAX: u32 = 100;
 
-/// Number of attempts to make room for a new connection at the connection limit, before the
-/// connection is refused. Each attempt closes connections that have not sent an accepted request
-/// yet, then yields so that their tasks can end.
+/// How many times the server tries to free a slot for a new connection when it is at the connection
+/// limit. If all attempts fail, the new connection is rejected. Each attempt closes connections
+/// that have not had a request accepted yet, and then yields so that their tasks can exit.
 const YIELDS_AT_LIMIT: usize = 64;
 
-/// Time that a new connection gets to send its first accepted request (see [`InUse`]), including
-/// the TLS handshake. After that, it may be closed to make room for another connection.
+/// Grace period for a new connection to complete the TLS handshake and have its first request
+/// accepted (see [`InUse`]). If the connection is still unused after this time, the server can
+/// close it to free a slot for another connection.
 const UNUSED_MAX: Duration = Duration::from_secs(1);
 
-/// Time that a connection gets to finish its current response when the server closes it because
-/// none of its requests has passed authentication (see [`InUse`]).
+/// How long the server waits for the current response to finish when it closes an unauthenticated
+/// connection. A connection is unauthenticated until one of its requests passes authentication (see
+/// [`InUse`]).
 const LAST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Maximum number of connections that one call of [`Opening::close_oldest`] examines when it makes
-/// room at the connection limit.
+/// Maximum number of connections that one call of [`Opening::close_oldest`] examines when freeing
+/// slots at the connection limit.
 const CHECKED_AT_ONCE: usize = 64;
 
-/// Maximum number of over-limit connections that are being sent an error response at the same time.
-/// Further ones are closed without a response.
+/// Maximum number of excess connections to which the server sends an error response concurrently.
+/// Any further connections over the connection limit are closed without a response.
 const REJECTED_AT_ONCE: usize = 128;
 
-/// Limits for refusing a connection: the time to send the error response, and the number of request
-/// bytes that are read and discarded before the socket is closed.
+/// Timeout for sending the error response on a rejected connection.
 const REJECTION_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Maximum number of request bytes that are read and discarded before a rejected connection is
+/// closed.
 const REJECTED_BYTES_MAX: u64 = 64 * 1024;
 
 /// Delay after `accept` fails. If the process has run out of file descriptors, an immediate retry
@@ -126,8 +131,8 @@ pub fn bind(
     })
 }
 
-/// Limit on the number of open client connections, with the error response for connections beyond
-/// the limit. Clones share one count, so that a single limit can cover several ports.
+/// Limits the number of open client connections, and provides the error response for connections
+/// over the limit. Clones share the same counter, so a single limit can apply to several ports.
 #[derive(Clone)]
 pub struct ConnectionLimit {
     connections: usize,
@@ -149,13 +154,15 @@ impl ConnectionLimit {
     }
 }
 
-/// Kind of the callers on a port.
+/// Whether a port serves clients or other nodes.
 #[derive(Clone)]
-pub enum Callers {
+pub enum PortRole {
     Clients(ConnectionLimit),
-    /// Other nodes. Their idle connections stay open. If TLS is
-    /// required, a caller without a node certificate is rejected, and the reason is recorded in the
-    /// [`Rejections`]. Besides HTTP, they may send frames to the handler.
+    /// The port serves other nodes, and keeps their idle connections open. Nodes send either HTTP
+    /// requests or length-prefixed frames. The frames are passed to the `frames::Handler`.
+    ///
+    /// If TLS is required, a connection without a node certificate is rejected. The reason is
+    /// recorded in the [`Rejections`].
     Nodes(Arc<Rejections>, frames::Handler),
 }
 
@@ -175,26 +182,27 @@ impl HttpService for ApiService {}
 /// The routes of the peer port.
 impl HttpService for Router {}
 
-/// Serves until `stop` is cancelled, then lets unfinished requests end. Connections beyond the
+/// Serves until `stop` is cancelled, then lets in-flight requests finish. Connections beyond the
 /// limit are rejected immediately instead of being left to wait, so that the client can try another
 /// node.
 pub async fn serve(
     listener: Box<dyn Listener>,
     handler: impl HttpService,
-    callers: Callers,
+    role: PortRole,
     encryption: Encryption,
     stop: CancellationToken,
 ) {
-    let limit = match &callers {
-        Callers::Clients(limit) => limit.clone(),
-        Callers::Nodes(..) => {
+    let limit = match &role {
+        PortRole::Clients(limit) => limit.clone(),
+        PortRole::Nodes(..) => {
             ConnectionLimit::new(PEER_CONNECTIONS_MAX, TaskTracker::new(), Vec::new)
         }
     };
     let connections = limit.open.clone();
     let opening = limit.opening.clone();
-    let turns = Default::default();
-    let port = Arc::new(Port { handler, callers, encryption, opening, turns, stop: stop.clone() });
+    let yield_budgets = Default::default();
+    let port =
+        Arc::new(Port { handler, role, encryption, opening, yield_budgets, stop: stop.clone() });
     let rejected = TaskTracker::new();
     let warnings = LogLimiter::default();
     loop {
@@ -220,7 +228,7 @@ pub async fn serve(
                 // port requires TLS or is for nodes, or if `REJECTED_AT_ONCE` other connections are
                 // being rejected already.
                 let is_plain = !matches!(port.encryption, Encryption::Required(_));
-                let is_client = matches!(port.callers, Callers::Clients(_));
+                let is_client = matches!(port.role, PortRole::Clients(_));
                 if is_plain && is_client && rejected.len() < REJECTED_AT_ONCE {
                     rejected.spawn(reject(stream, (limit.rejection)()));
                 }
@@ -245,29 +253,33 @@ pub async fn serve(
 /// A port and the settings of its connections.
 struct Port<H> {
     handler: H,
-    callers: Callers,
+    role: PortRole,
     encryption: Encryption,
     opening: Arc<Opening>,
-    /// The turns of the clients that have shown no token, for HTTP/1 and for HTTP/2. One connection of
-    /// the latter can take a whole turn, so it would be long until a new one of the former had its own.
-    turns: [Arc<Turns>; 2],
+    /// The yield budgets (limits on the work done before yielding to other tasks) that all
+    /// unauthenticated clients share. HTTP/1 and HTTP/2 have separate budgets, because a single
+    /// HTTP/2 connection can exhaust a budget and would then delay new HTTP/1 connections.
+    yield_budgets: [Arc<YieldBudget>; 2],
     stop: CancellationToken,
 }
 
-/// Tracks new connections, and closes unused ones at the connection limit, so that unauthenticated
-/// callers cannot use it up. A client's connection is unused until the API accepts one of its
-/// requests (see [`InUse`]); a peer's connection is unused until a request says which node it is
-/// from.
+/// Tracks new connections. When the server reaches its connection limit, closes unused connections
+/// so that unauthenticated clients cannot take up all slots.
+///
+/// A client's connection counts as unused until the API accepts one of its requests (see
+/// [`InUse`]). A peer's connection counts as unused until a request identifies the sending node.
 struct Opening {
-    /// Arrival times and cancellation tokens of the open connections, in the order of their arrival.
-    /// Cancelling a token closes its connection, unless the connection is already [`InUse`].
+    /// The arrival time and cancellation token of each open connection, oldest first. Cancelling
+    /// the token closes an unused connection, but has no effect on a connection that is [`InUse`].
     newest: Mutex<BTreeMap<u64, (Instant, CancellationToken)>>,
     arrivals: AtomicU64,
-    /// The number of the newest connections that get their [`UNUSED_MAX`] even at the limit.
+    /// Number of connections that are protected from being closed early. The most recent
+    /// `protected` connections always get the full [`UNUSED_MAX`] grace period, even when the
+    /// server is at its connection limit.
     protected: usize,
 }
 
-/// A connection's place in [`Opening`].
+/// A guard that removes a connection from [`Opening`] when dropped.
 struct Arrival<'a> {
     opening: &'a Opening,
     number: u64,
@@ -297,8 +309,9 @@ impl Opening {
         }
     }
 
-    /// Tracks a new connection. The returned token is cancelled if others need its place. That
-    /// closes the connection, unless it is [`InUse`] by then.
+    /// Starts tracking a new connection, and returns a cancellation token for it. The token is
+    /// cancelled when the server needs to make room for another connection. Cancellation closes the
+    /// tracked connection only if it is not [`InUse`] yet.
     fn begin(&self, stop: &CancellationToken) -> (CancellationToken, Arrival<'_>) {
         let token = stop.child_token();
         let number = self.arrivals.fetch_add(1, Ordering::Relaxed);
@@ -307,8 +320,9 @@ impl Opening {
     }
 }
 
-/// Sends a response without looking at the request. Then reads the request for a moment: closing a
-/// socket with unread data resets the connection, and the client might lose the response.
+/// Rejects a connection by sending `response` without parsing the request. Afterwards, briefly
+/// reads and discards the request. Closing a socket with unread data would reset the connection,
+/// and the client might lose the response.
 async fn reject(mut stream: Box<dyn Socket>, response: Vec<u8>) {
     let respond = async {
         stream.write_all(&response).await?;
@@ -322,7 +336,7 @@ async fn reject(mut stream: Box<dyn Socket>, response: Vec<u8>) {
 /// First bytes of an HTTP/2 connection. No HTTP/1 method begins with them.
 const HTTP2: &[u8; 4] = b"PRI ";
 
-/// First bytes of an HTTP/1 request that changes nothing.
+/// First bytes of an HTTP/1 GET request, which is treated as read-only.
 const GET: &[u8; 4] = b"GET ";
 
 /// Delay before [`detect`] peeks again when only part of the [`HTTP2`] prefix has arrived.
@@ -340,9 +354,12 @@ enum Protocol {
 /// Detects the protocol without consuming bytes. This replaces hyper's own detection, which would
 /// cost each HTTP/1 connection a second read buffer.
 ///
-/// Fails if the client has closed the connection already, unless it only reads: it has given up on
-/// its write while this node stood still (invariant S19). hyper would notice that too late, since
-/// tokio reads a new connection without waiting for its events.
+/// A client may send a write while this node is stalled, and then give up and close the connection.
+/// The abandoned write must not be executed (invariant S19). This function therefore fails if the
+/// connection is already closed and the request is not a GET.
+///
+/// This check cannot be left to hyper. tokio reads from a new connection without waiting for
+/// readiness events, so hyper would get the request before it noticed the closed connection.
 async fn detect(stream: &dyn Socket) -> std::io::Result<Protocol> {
     let mut begin = [0; HTTP2.len()];
     loop {
@@ -362,9 +379,9 @@ async fn detect(stream: &dyn Socket) -> std::io::Result<Protocol> {
 }
 
 async fn connection(stream: Box<dyn Socket>, from: IpAddr, port: Arc<Port<impl HttpService>>) {
-    let is_peer = matches!(port.callers, Callers::Nodes(..));
+    let is_peer = matches!(port.role, PortRole::Nodes(..));
     if is_peer && let Err(e) = stream.keep_alive(KEEP_ALIVE_EVERY, KEEP_ALIVE_TIMEOUT) {
-        return tracing::debug!("connection closed at once: {e}");
+        return tracing::debug!("connection closed: cannot enable keep-alive: {e}");
     }
     let limit = match port.encryption {
         Encryption::Required(_) => HANDSHAKE_TIMEOUT,
@@ -385,7 +402,7 @@ async fn connection(stream: Box<dyn Socket>, from: IpAddr, port: Arc<Port<impl H
         Encryption::Off => ConnectionKind::Plaintext,
         Encryption::Optional(_) | Encryption::Required(_) => ConnectionKind::PlaintextOnTlsPort,
     };
-    let caller = Caller { connection: ClientConnection { address: from, kind }, is_peer };
+    let remote = RemoteEnd { connection: ClientConnection { address: from, kind }, is_peer };
     match (&port.encryption, protocol) {
         (
             Encryption::Optional(certificates) | Encryption::Required(certificates),
@@ -393,18 +410,18 @@ async fn connection(stream: Box<dyn Socket>, from: IpAddr, port: Arc<Port<impl H
         ) => {
             // Boxed, so that the large TLS future does not enlarge the task of every plain
             // connection.
-            Box::pin(serve_tls(stream, certificates, caller, &port, closed)).await;
+            Box::pin(serve_tls(stream, certificates, remote, &port, closed)).await;
         }
         (Encryption::Required(_), Protocol::Http1 | Protocol::Http2 | Protocol::Frames) => {
-            match &port.callers {
-                Callers::Clients(_) => reject(stream, NEEDS_HTTPS.into()).await,
-                Callers::Nodes(rejections, _) => {
+            match &port.role {
+                PortRole::Clients(_) => reject(stream, NEEDS_HTTPS.into()).await,
+                PortRole::Nodes(rejections, _) => {
                     rejections.record(rejected_caller(from, "it does not use TLS"));
                 }
             }
         }
         (Encryption::Off | Encryption::Optional(_), protocol) => {
-            serve_protocol(stream, protocol, caller, &port, closed).await;
+            serve_protocol(stream, protocol, remote, &port, closed).await;
         }
     }
 }
@@ -412,73 +429,80 @@ async fn connection(stream: Box<dyn Socket>, from: IpAddr, port: Arc<Port<impl H
 async fn serve_protocol(
     stream: impl frames::Stream,
     protocol: Protocol,
-    caller: Caller,
+    remote: RemoteEnd,
     port: &Port<impl HttpService>,
     closed: CancellationToken,
 ) {
-    if let (Protocol::Frames, Callers::Nodes(_, handler)) = (protocol, &port.callers) {
+    if let (Protocol::Frames, PortRole::Nodes(_, handler)) = (protocol, &port.role) {
         if let Err(e) = Frames::new(stream).serve(handler, &port.stop).await {
             tracing::debug!("connection closed: {e}");
         }
     } else {
         let http2 = protocol == Protocol::Http2;
-        let turns = (!caller.is_peer).then(|| port.turns[usize::from(http2)].clone());
-        let in_use = InUse::new(turns.unwrap_or_default());
-        serve_http(stream, http2, caller, in_use, &port.handler, &port.stop, closed).await;
+        let yield_budget =
+            (!remote.is_peer).then(|| port.yield_budgets[usize::from(http2)].clone());
+        let in_use = InUse::new(yield_budget.unwrap_or_default());
+        serve_http(stream, http2, remote, in_use, &port.handler, &port.stop, closed).await;
     }
 }
 
 async fn serve_tls(
     stream: Box<dyn Socket>,
     certificates: &Certificates,
-    mut caller: Caller,
+    mut remote: RemoteEnd,
     port: &Port<impl HttpService>,
     closed: CancellationToken,
 ) {
     let accepted = tokio::select! {
-        accepted = timeout(HANDSHAKE_TIMEOUT, certificates.accept(stream, caller.is_peer)) => {
+        accepted = timeout(HANDSHAKE_TIMEOUT, certificates.accept(stream, remote.is_peer)) => {
             accepted.unwrap_or(Err(tls::HandshakeError::TimedOut))
         }
         () = closed.cancelled() => return,
     };
-    match (accepted, &port.callers) {
+    match (accepted, &port.role) {
         (Ok(stream), _) => {
             let protocol = match stream.get_ref().1.alpn_protocol() {
                 Some(tls::HTTP2) => Protocol::Http2,
                 Some(tls::FRAMES) => Protocol::Frames,
                 _ => Protocol::Http1,
             };
-            caller.connection.kind = ConnectionKind::Tls;
-            serve_protocol(stream, protocol, caller, port, closed).await;
+            remote.connection.kind = ConnectionKind::Tls;
+            serve_protocol(stream, protocol, remote, port, closed).await;
         }
-        (Err(why), Callers::Nodes(rejections, _)) => {
-            rejections.record(rejected_caller(caller.connection.address, &why.to_string()));
+        (Err(why), PortRole::Nodes(rejections, _)) => {
+            rejections.record(rejected_caller(remote.connection.address, &why.to_string()));
         }
-        (Err(why), Callers::Clients(_)) => {
-            tracing::debug!(client = %caller.connection.address, "TLS connection refused: {why}");
+        (Err(why), PortRole::Clients(_)) => {
+            tracing::debug!(client = %remote.connection.address, "TLS connection rejected: {why}");
         }
     }
 }
 
 fn rejected_caller(from: IpAddr, why: &str) -> String {
-    format!("this node refuses a connection from {from} to its peer port: {why}")
+    format!("this node rejected a connection from {from} to its peer port: {why}")
 }
 
-/// The other end of a connection.
+/// Describes the remote end of an accepted connection.
 #[derive(Clone, Copy, Debug)]
-pub struct Caller {
+pub struct RemoteEnd {
     pub connection: ClientConnection,
     /// True for another node, false for a client.
     pub is_peer: bool,
 }
 
-/// Serves a connection until it ends. Once `stop` is cancelled, finishes the current requests and
-/// accepts no new ones. Closes the connection if it has had no accepted request (see [`InUse`])
-/// when `closed` is cancelled or [`HEAD_TIMEOUT`] has passed, and soon after its token has ended.
+/// Serves HTTP requests on a connection until it closes. The server closes the connection in these
+/// cases:
+///
+/// - `stop` is cancelled. Current requests finish, but no new ones are accepted.
+/// - The client has not sent a request that passes authentication (see [`InUse`]) within
+///   [`HEAD_TIMEOUT`].
+/// - `closed` is cancelled before the client has sent such a request. The server uses this to free
+///   a connection slot.
+/// - The client's access token has expired or was revoked.
 pub async fn serve_http(
     stream: impl AsyncRead + AsyncWrite + Send + 'static,
     http2: bool,
-    caller: Caller,
+    remote: RemoteEnd,
     in_use: InUse,
     handler: &impl HttpService,
     stop: &CancellationToken,
@@ -487,7 +511,7 @@ pub async fn serve_http(
     let mut stream = TimeoutStream::new(stream);
     stream.set_write_timeout(Some(STALLED));
     let stream = Box::pin(stream);
-    let Caller { connection, is_peer } = caller;
+    let RemoteEnd { connection, is_peer } = remote;
     let handler = RefCell::new(handler.clone());
     let mark = in_use.clone();
     let call = move |mut request: Request| {
@@ -544,34 +568,37 @@ pub async fn serve_http(
     }
 }
 
-/// Waits until a connection must be closed because it is not in use, or no longer is.
+/// Waits until a connection should be closed. This happens if the client takes too long to send an
+/// authenticated request, or if its access token is no longer valid.
 async fn until_unused(
     is_in_use: impl Fn() -> bool,
     closed: &CancellationToken,
     stop: &CancellationToken,
 ) -> Closing {
-    let needs_room = tokio::select! {
+    let needs_slot = tokio::select! {
         () = closed.cancelled() => !stop.is_cancelled(),
         () = sleep(HEAD_TIMEOUT) => false,
     };
-    if needs_room && !is_in_use() {
+    if needs_slot && !is_in_use() {
         return Closing::Immediately;
     }
     while is_in_use() {
-        // All connections wake at whole seconds, so that thousands of them wake the thread seldom.
+        // Align wake-ups to whole seconds, so that thousands of connections rarely wake the thread.
         sleep(TOKEN_CHECK_EVERY - Duration::from_millis(wall_ms() % 1_000)).await;
     }
     Closing::AfterResponse
 }
 
-/// The way in which an unused connection is closed.
+/// How to close an unused connection.
 enum Closing {
     Immediately,
     AfterResponse,
 }
 
-/// Drives a connection until it ends, or until `unused` resolves and says how to close it. Once
-/// `stop` is cancelled, the connection finishes its current requests and accepts no new ones.
+/// Drives a connection until it ends or is no longer in use. The future passed as `unused` resolves
+/// when the connection is no longer in use, and its output determines how the connection is closed.
+/// Once the `stop` token is cancelled, the connection finishes its current requests and accepts no
+/// new ones.
 async fn run_connection<C: Future<Output = hyper::Result<()>>>(
     mut served: Pin<&mut C>,
     graceful_shutdown: fn(Pin<&mut C>),
@@ -584,7 +611,7 @@ async fn run_connection<C: Future<Output = hyper::Result<()>>>(
     // cancellation tokens.
     let mut interrupted = FuturesUnordered::from_iter([stop.run_until_cancelled(unused)]);
     let ended = tokio::select! {
-        ended = in_use.in_turns(&mut served) => ended,
+        ended = in_use.drive_cooperatively(&mut served) => ended,
         Some(closing) = interrupted.next() => {
             graceful_shutdown(served.as_mut());
             match closing {
@@ -593,7 +620,7 @@ async fn run_connection<C: Future<Output = hyper::Result<()>>>(
                     timeout(LAST_RESPONSE_TIMEOUT, served).await.unwrap_or(Ok(()))
                 }
                 Some(Closing::Immediately) => {
-                    return tracing::debug!("unused connection closed to make room");
+                    return tracing::debug!("unused connection closed to free a slot");
                 }
             }
         }
@@ -611,7 +638,7 @@ mod tests {
 
     use super::*;
 
-    const ASK: &[u8] = b"GET / HTTP/1.1\r\nhost: roster\r\n\r\n";
+    const REQUEST: &[u8] = b"GET / HTTP/1.1\r\nhost: roster\r\n\r\n";
 
     /// Returns a service that accepts every request.
     fn accepting() -> Router {
@@ -619,8 +646,8 @@ mod tests {
     }
 
     /// Sends a request and returns the start of the response; empty if the connection was closed.
-    async fn ask(client: &mut Box<dyn Socket>) -> String {
-        client.write_all(ASK).await.expect("it is sent");
+    async fn send_request(client: &mut Box<dyn Socket>) -> String {
+        client.write_all(REQUEST).await.expect("it is sent");
         let mut begin = [0; 12];
         let length = client.read(&mut begin).await.expect("a response");
         String::from_utf8_lossy(&begin[..length]).into_owned()
@@ -629,27 +656,27 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn other_tasks_do_not_wait_for_all_requests_of_a_flood() {
         let begun = Arc::new(AtomicU64::new(0));
-        let turns = Arc::<Turns>::default();
+        let yield_budget = Arc::<YieldBudget>::default();
         let count = begun.clone();
         let routes =
             Router::new().fallback(async move || _ = count.fetch_add(1, Ordering::Relaxed));
         let address = [127, 0, 0, 1].into();
         let kind = ConnectionKind::Plaintext;
-        let caller = Caller { connection: ClientConnection { address, kind }, is_peer: false };
+        let remote = RemoteEnd { connection: ClientConnection { address, kind }, is_peer: false };
         let mut clients = Vec::new();
         let mut servers = Vec::new();
         for _ in 0..1_000 {
             let (mut client, server) = tokio::io::duplex(1_024);
-            client.write_all(ASK).await.expect("it is sent");
+            client.write_all(REQUEST).await.expect("it is sent");
             clients.push(client);
             servers.push(server);
         }
         for server in servers {
             let routes = routes.clone();
-            let in_use = InUse::new(turns.clone());
+            let in_use = InUse::new(yield_budget.clone());
             tokio::spawn(async move {
                 let stop = CancellationToken::new();
-                serve_http(server, false, caller, in_use, &routes, &stop, stop.clone()).await;
+                serve_http(server, false, remote, in_use, &routes, &stop, stop.clone()).await;
             });
         }
         let other = begun.clone();
@@ -670,15 +697,16 @@ mod tests {
         let limit = ConnectionLimit::new(1, TaskTracker::new(), move || rejection.clone());
         let stop = CancellationToken::new();
         let _stopped = stop.clone().drop_guard();
-        tokio::spawn(serve(listener, router, Callers::Clients(limit), Encryption::Off, stop));
+        tokio::spawn(serve(listener, router, PortRole::Clients(limit), Encryption::Off, stop));
 
         let connect =
             async || roster_world::connect(&[address], HEAD_TIMEOUT).await.expect("it is open");
         let mut first = connect().await;
-        assert_eq!(ask(&mut first).await, "HTTP/1.1 200");
-        assert_eq!(ask(&mut connect().await).await, "HTTP/1.1 503");
+        assert_eq!(send_request(&mut first).await, "HTTP/1.1 200");
+        assert_eq!(send_request(&mut connect().await).await, "HTTP/1.1 503");
         drop(first);
-        let ended_is_seen = async { while ask(&mut connect().await).await != "HTTP/1.1 200" {} };
+        let ended_is_seen =
+            async { while send_request(&mut connect().await).await != "HTTP/1.1 200" {} };
         timeout(Duration::from_secs(60), ended_is_seen).await.expect("it is seen that one ended");
     }
 
@@ -687,13 +715,13 @@ mod tests {
         let (mut client, server) = tokio::io::duplex(1 << 16);
         let connection =
             ClientConnection { address: [127, 0, 0, 1].into(), kind: ConnectionKind::Tls };
-        let caller = Caller { connection, is_peer: true };
+        let remote = RemoteEnd { connection, is_peer: true };
         let stop = CancellationToken::new();
         let routes = Router::new();
         let served =
-            serve_http(server, false, caller, InUse::default(), &routes, &stop, stop.clone());
+            serve_http(server, false, remote, InUse::default(), &routes, &stop, stop.clone());
         let stranger = async {
-            while client.write_all(ASK).await.is_ok() {
+            while client.write_all(REQUEST).await.is_ok() {
                 sleep(Duration::from_secs(1)).await;
             }
         };
@@ -709,7 +737,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_new_connection_is_closed_only_for_room_and_not_for_those_that_have_ended() {
+    async fn a_new_connection_is_closed_only_for_a_slot_and_closed_connections_do_not_count() {
         let opening = Opening::new(2);
         let stop = CancellationToken::new();
         let (closed, _slow) = opening.begin(&stop);
@@ -723,7 +751,7 @@ mod tests {
     }
 
     #[apply(simulated)]
-    async fn unused_connections_make_room_on_all_ports_that_share_a_limit() {
+    async fn unused_connections_free_their_slots_on_all_ports_that_share_a_limit() {
         let limit = ConnectionLimit::new(4, TaskTracker::new(), Vec::new);
         let stop = CancellationToken::new();
         let _stopped = stop.clone().drop_guard();
@@ -732,8 +760,8 @@ mod tests {
             let listener = bind("--listen", any_port, &Handle::current()).expect("a port");
             let address = listener.local_addr().expect("its address");
             let router = accepting();
-            let callers = Callers::Clients(limit.clone());
-            tokio::spawn(serve(listener, router, callers, Encryption::Off, stop.clone()));
+            let role = PortRole::Clients(limit.clone());
+            tokio::spawn(serve(listener, router, role, Encryption::Off, stop.clone()));
             address
         });
         let connect = async |port: usize| {
@@ -753,7 +781,7 @@ mod tests {
         let room = async {
             while used.len() < 4 {
                 let mut client = connect(0).await;
-                match ask(&mut client).await.as_str() {
+                match send_request(&mut client).await.as_str() {
                     "HTTP/1.1 200" => used.push(client),
                     _ => sleep(Duration::from_millis(10)).await,
                 }

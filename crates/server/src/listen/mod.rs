@@ -1,5 +1,5 @@
-//! The ports of a node and its admin socket. They accept connections, and pass the requests on to a
-//! service that they are given.
+//! A node's TCP ports and admin socket. They accept connections and pass the requests to a service
+//! supplied by the caller.
 
 pub mod admin_socket;
 pub mod frames;
@@ -11,7 +11,8 @@ use std::time::Duration;
 
 use http::HeaderName;
 
-/// Interval of keep-alive probes between nodes. HTTP/2 has probes of its own; frames use those of TCP.
+/// Interval between keep-alive probes between nodes. HTTP/2 connections use pings, and framed
+/// connections use TCP keep-alive.
 pub const KEEP_ALIVE_EVERY: Duration = Duration::from_secs(5);
 /// Time without a response to keep-alive probes after which a connection is closed. This detects a
 /// peer that lost power or network, and so could not close the connection itself.
@@ -20,6 +21,6 @@ pub const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The header in which a node sends its id with every call to a peer.
 pub const FROM: HeaderName = HeaderName::from_static("roster-from");
 
-/// Maximum size of a call between nodes, and of its response. Far above what even a batch of forwarded
-/// requests needs. Snapshots are streamed, and may be larger.
+/// Maximum size in bytes of a request or response between nodes. The limit is far above the size of
+/// any batch of forwarded requests. It does not apply to snapshots, which are streamed.
 pub const CALL_BYTES_MAX: usize = 64 << 20;

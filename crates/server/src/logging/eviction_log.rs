@@ -1,4 +1,4 @@
-//! Logs removed instances.
+//! Writes log messages when instances are removed from the registry.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -7,8 +7,8 @@ use roster_registry::events::{Change, Event};
 use roster_registry::names::Revision;
 use tracing::Level;
 
-/// Maximum number of removals in one Raft entry that are logged on a line each. An entry with more
-/// removals gets one summary line, because logging blocks the applying of entries.
+/// Maximum number of removals in one Raft entry that are logged individually. An entry with more
+/// removals gets one summary line, because logging blocks the apply loop.
 const LINES_PER_ENTRY_MAX: usize = 8;
 
 /// Logs removed instances at `info`, one line each. If a Raft entry removes many instances, only a
@@ -16,7 +16,8 @@ const LINES_PER_ENTRY_MAX: usize = 8;
 /// startup are logged only at `debug`.
 #[derive(Debug, Default)]
 pub struct EvictionLog {
-    /// Last index of the Raft log at the start of the process. Entries up to it are replayed.
+    /// Index of the last Raft log entry when this process started. Entries up to this index are
+    /// replayed at startup.
     replayed_to: AtomicU64,
 }
 
@@ -35,8 +36,8 @@ macro_rules! removed {
 }
 
 impl EvictionLog {
-    /// Sets the last index that is replayed at startup. Removals up to it were already logged, by
-    /// an earlier process or another node.
+    /// Sets the index of the last log entry that is replayed at startup. Instance removals up to
+    /// this index have already been logged, either before the restart or by another node.
     pub fn replayed_to(&self, end: Revision) {
         self.replayed_to.store(end.0, Ordering::Release);
     }
@@ -90,8 +91,7 @@ mod tests {
     use roster_registry::names::{AppName, Incarnation, InstanceId, InstanceKey, SessionId};
 
     use super::*;
-    use crate::logging::LogFormat;
-    use crate::logging::tests::logged_by;
+    use roster_logging::{LogFormat, capture};
 
     /// Returns the lines logged at `info` for an entry that removes `count` instances.
     fn logged(eviction_log: &EvictionLog, revision: u64, count: usize) -> Vec<String> {
@@ -111,7 +111,7 @@ mod tests {
         let stamp = Stamp { cluster_ms: 0, wall_ms: 0 };
         let at = At { revision: Revision(revision), term: 1, stamp };
         let change = Arc::new(Change::new(at, (0..count).map(one).collect()));
-        logged_by(LogFormat::Text, || eviction_log.report(&[change]))
+        capture(LogFormat::Text, || eviction_log.report(&[change]))
     }
 
     #[test]

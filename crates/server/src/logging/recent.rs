@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 
 const LINES_MAX: usize = 500;
 
-/// Maximum length in bytes of a log line kept in memory. Longer lines are truncated.
+/// Maximum length in bytes of a log line retained in memory. Longer lines are truncated.
 const LINE_BYTES_MAX: usize = 2_000;
 
 static LINES: Mutex<VecDeque<String>> = Mutex::new(VecDeque::new());
@@ -24,12 +24,12 @@ pub(super) struct Recent;
 impl io::Write for Recent {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         let shown = &line[..line.len().min(LINE_BYTES_MAX)];
-        let text = without_colours(String::from_utf8_lossy(shown).trim_end());
+        let plain = without_colours(String::from_utf8_lossy(shown).trim_end());
         let mut lines = LINES.lock();
         if lines.len() == LINES_MAX {
             lines.pop_front();
         }
-        lines.push_back(text);
+        lines.push_back(plain);
         Ok(line.len())
     }
 
@@ -38,11 +38,11 @@ impl io::Write for Recent {
     }
 }
 
-/// Removes the colour codes, which log lines have if standard error is a terminal.
+/// Removes the ANSI colour codes that log lines contain if standard error is a terminal.
 fn without_colours(line: &str) -> String {
     let mut parts = line.split('\x1b');
     let first = parts.next().unwrap_or_default().to_owned();
-    parts.fold(first, |text, part| text + part.split_once('m').map_or(part, |(_, rest)| rest))
+    parts.fold(first, |plain, part| plain + part.split_once('m').map_or(part, |(_, rest)| rest))
 }
 
 #[cfg(test)]
@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_lines_are_kept_without_colours() {
+    fn the_last_lines_are_retained_without_colours() {
         for number in 0..=LINES_MAX {
             let line =
                 format!("\x1b[2m{number}\x1b[0m \x1b[33m WARN\x1b[0m \x1b[3mterm\x1b[0m=3\n");

@@ -1,5 +1,5 @@
-//! Metrics of Raft, the registry and the leader. Before Raft runs, the metric families are written
-//! without values. Collecting the metrics never iterates over instances or sessions.
+//! Metrics for Raft, the registry and the leader. Until Raft is running, the metric families are
+//! written without values. Collecting the metrics never iterates over instances or sessions.
 
 use std::collections::BTreeMap;
 use std::fmt::Error;
@@ -44,11 +44,11 @@ pub fn write(source: &MetricsSource, to: &mut Families<'_>) -> Result<(), Error>
     to.gauge(
         family(
             "subscribers_stalled",
-            "Subscribers of this node that have left a change unacknowledged for 15 s, and that no drain waits for.",
+            "Subscribers on this node that have not acknowledged a change within 15 s. Drains do not wait for them.",
         ),
         Some(source.stalled_subscribers as f64),
     )?;
-    watches(running, source.keeps_history, to)
+    watches(running, source.history_enabled, to)
 }
 
 fn raft(
@@ -62,7 +62,7 @@ fn raft(
         number(|r| flag(r.leader_status.is_self())),
     )?;
     to.gauge(
-        family("raft_has_leader", "1 if this node knows a leader, else 0."),
+        family("raft_has_leader", "1 if this node knows of a leader that has a quorum, else 0."),
         number(|r| flag(r.leader_status.leader().is_some())),
     )?;
     to.gauge(family("raft_term", "Current Raft term of this node."), number(|r| r.term() as f64))?;
@@ -123,7 +123,7 @@ fn followers(replica: Option<&Replica>, to: &mut Families<'_>) -> Result<(), Err
     to.gauges(
         family(
             "raft_follower_lag_entries",
-            "On the leader: log entries that another node does not have yet.",
+            "On the leader: number of log entries by which each follower lags behind.",
         ),
         lags.iter().map(|(node, lag)| (vec![("node", node.as_str())], *lag)),
     )
@@ -191,7 +191,7 @@ fn snapshots(storage: Option<&Storage>, to: &mut Families<'_>) -> Result<(), Err
     to.gauge(
         family(
             "snapshot_index",
-            "Index of the last log entry in the newest snapshot; 0 without a snapshot.",
+            "Index of the last log entry in the newest snapshot, or 0 if there is no snapshot.",
         ),
         storage.map(|_| newest.as_ref().map_or(0, |newest| newest.index()) as f64),
     )?;
@@ -214,15 +214,15 @@ fn apply_batches(storage: Option<&Storage>, to: &mut Families<'_>) -> Result<(),
     to.histogram(
         family(
             "raft_apply_batch_entries",
-            "Log entries per applied batch; the sum counts all entries.",
+            "Log entries per applied batch. The sum is the total number of applied entries.",
         ),
         NO_CONVERSION,
         storage.map(|r| r.apply_measures.entries.read()),
     )
 }
 
-/// Writes the metrics for the hash of the replicated state and for the log index at which it was
-/// taken. Nodes that report the same index must report the same hash.
+/// Writes two metrics: the hash of the replicated state, and the log index at which the hash was
+/// computed. Nodes that report the same index must report the same hash.
 fn state_hash(version: Option<&Version>, to: &mut Families<'_>) -> Result<(), Error> {
     let mark = version.and_then(|version| version.catalog.hash_marks().last());
     to.gauge(
@@ -249,30 +249,33 @@ fn state(catalog: Option<&Catalog>, to: &mut Families<'_>) -> Result<(), Error> 
             .map(|(s, count)| (vec![("app", name.as_str()), ("state", s)], count as f64))
     });
     to.gauges(
-        family("app_instances", "Registered instances of an app by state. Only for apps whose policy asks for it (roster app put NAME --metrics)."),
+        family("app_instances", "Registered instances by app and state. Only exported for apps that have opted in (roster app put NAME --metrics)."),
         apps,
     )?;
     to.gauge(family("apps", "Registered apps."), number(|c| c.app_count() as f64))?;
     to.gauge(
-        family("sessions", "Open sessions, including those of single instances."),
+        family("sessions", "Open sessions, including the private sessions of instances that were registered without one."),
         number(|c| c.session_count() as f64),
     )?;
     to.gauge(
         family(
             "suspect_sessions",
-            "Sessions that have expired and that self-preservation has not evicted yet.",
+            "Sessions marked as suspect: they have expired, but their eviction is delayed, usually by self-preservation.",
         ),
         number(|c| c.suspect_count() as f64),
     )?;
     to.gauge(
         family(
             "overrides",
-            "Instance ids for which an operator set draining or maintenance, registered or not.",
+            "Instance ids that an operator has set to draining or maintenance, whether or not they are currently registered.",
         ),
         number(|c| c.override_count() as f64),
     )?;
     let sets = catalog.map(shard_counts);
-    to.gauge(family("shard_sets", "Shard sets."), number(|c| c.shard_sets().count() as f64))?;
+    to.gauge(
+        family("shard_sets", "Number of shard sets."),
+        number(|c| c.shard_sets().count() as f64),
+    )?;
     let shards = sets.map(|sets| {
         [
             ("held", sets.assigned - sets.pending),
@@ -282,11 +285,11 @@ fn state(catalog: Option<&Catalog>, to: &mut Families<'_>) -> Result<(), Error> 
         ]
     });
     to.gauges(
-        family("shards", "Shards of all shard sets: held, moving to another worker, without a worker, or deleted but not yet released by their worker."),
+        family("shards", "Shards in all shard sets, by state: held, moving to another worker, unassigned, or deleted but not yet released by their worker."),
         shards.into_iter().flatten().map(|(s, count)| (vec![("state", s)], count as f64)),
     )?;
     to.gauge(
-        family("suspect_shards", "Held or moving shards that nobody works on, because their holder has expired and is not evicted yet."),
+        family("suspect_shards", "Held or moving shards that are not being processed, because their worker has expired but has not been evicted yet."),
         sets.map(|sets| sets.suspect as f64),
     )?;
     let workers = sets.map(|sets| {
@@ -299,7 +302,7 @@ fn state(catalog: Option<&Catalog>, to: &mut Families<'_>) -> Result<(), Error> 
         ]
     });
     to.gauges(
-        family("shard_workers", "Workers of all shard sets: available, suspect, or leaving because they are out of service."),
+        family("shard_workers", "Workers in all shard sets, by state: available, suspect, or leaving because they are out of service."),
         workers.into_iter().flatten().map(|(s, count)| (vec![("state", s)], count as f64)),
     )
 }
@@ -308,7 +311,7 @@ fn by_state(counts: Counts) -> [(&'static str, u64); State::ALL.len()] {
     State::ALL.map(|state| (state.as_str(), counts[state]))
 }
 
-/// Sums up the counts of all shard sets. Iterating over them is cheap, because there are few sets.
+/// Sums the counts of all shard sets. Iterating over them is cheap, because there are few sets.
 fn shard_counts(catalog: &Catalog) -> shards::Counts {
     let all = catalog.shard_sets().map(|(_, set)| set.table.counts());
     all.fold(shards::Counts::default(), |sum, of| shards::Counts {
@@ -327,11 +330,17 @@ fn shard_counts(catalog: &Catalog) -> shards::Counts {
 fn heartbeats(running: Option<&RaftNode>, to: &mut Families<'_>) -> Result<(), Error> {
     let calls = running.map(|running| running.heartbeats.calls());
     to.counter(
-        family("heartbeat_requests", "Heartbeat requests of clients to this node."),
+        family(
+            "heartbeat_requests",
+            "Heartbeat requests that this node has received from clients.",
+        ),
         calls.map(|calls| calls.all as f64),
     )?;
     to.counter(
-        family("heartbeat_requests_late", "Heartbeat requests to this node that waited for half a second or more, or were rejected."),
+        family(
+            "heartbeat_requests_late",
+            "Heartbeat requests to this node that took more than half a second or were rejected.",
+        ),
         calls.map(|calls| calls.late as f64),
     )?;
     to.counter(
@@ -344,18 +353,21 @@ fn heartbeats(running: Option<&RaftNode>, to: &mut Families<'_>) -> Result<(), E
     to.counter(
         family(
             "heartbeats",
-            "On the leader: heartbeats accepted by this node, from clients of all nodes.",
+            "On the leader: heartbeats processed by this node, including those forwarded by other nodes.",
         ),
         running.map(|r| r.leases.heartbeats_total() as f64),
     )?;
     to.gauge(
-        family("shared_ids", "On the leader: ids for which several processes send heartbeats."),
+        family(
+            "shared_ids",
+            "On the leader: instance ids for which several processes send heartbeats.",
+        ),
         running.map(|r| r.leases.shared_ids.count(r.leases.clock.now()) as f64),
     )?;
     to.gauge(
         family(
             "too_many_heartbeats",
-            "On the leader: 1 while there are more heartbeats than --max-heartbeats-per-second, else 0.",
+            "On the leader: 1 while the heartbeat rate exceeds --max-heartbeats-per-second, else 0.",
         ),
         running.map(|r| f64::from(r.status.heartbeat_alarm.alarm().is_some())),
     )
@@ -374,7 +386,7 @@ fn expiry(
     to.gauge(
         family(
             "evictions_suspended",
-            "On the leader: expired sessions whose eviction self-preservation delays.",
+            "On the leader: expired sessions that are waiting to be evicted, for example because of self-preservation.",
         ),
         running.map(|r| r.leases.suspended_evictions() as f64),
     )?;
@@ -385,7 +397,7 @@ fn expiry(
     to.gauges(
         family(
             "self_preservation_active",
-            "Scopes (apps, nodes, or all) in which self-preservation is active.",
+            "Number of scopes in which self-preservation is active, by kind of scope: app, node, or all (the whole registry).",
         ),
         preserved_scopes
             .into_iter()
@@ -395,7 +407,7 @@ fn expiry(
     to.counter(
         family(
             "lease_clock_paused",
-            "On the leader: time added to all deadlines because this process was paused or \
+            "On the leader: time added to all session deadlines because this process was paused or \
              delayed.",
         )
         .seconds(),
@@ -412,14 +424,14 @@ fn forwarded(running: Option<&RaftNode>, to: &mut Families<'_>) -> Result<(), Er
     to.counters(
         family(
             "forwarded_requests",
-            "Requests from this node to the leader; each carries a batch of clients' requests.",
+            "Requests that this node has forwarded to the leader. Each one carries a batch of client requests.",
         ),
         counts.iter().flatten().map(|(label, (made, _))| (vec![("purpose", *label)], *made as f64)),
     )?;
     to.counters(
         family(
             "forwarded_requests_failed",
-            "Requests from this node to the leader that got no response.",
+            "Requests that this node forwarded to the leader and that received no response.",
         ),
         counts
             .iter()
@@ -430,7 +442,7 @@ fn forwarded(running: Option<&RaftNode>, to: &mut Families<'_>) -> Result<(), Er
 
 fn watches(
     running: Option<&RaftNode>,
-    keeps_history: bool,
+    history_enabled: bool,
     to: &mut Families<'_>,
 ) -> Result<(), Error> {
     let load = running.map(|running| running.watches.load());
@@ -441,7 +453,7 @@ fn watches(
     to.gauge(
         family(
             "watchers_max",
-            "Maximum open watches and long polls on this node (--max-watchers).",
+            "Maximum number of open watches and long polls on this node (--max-watchers).",
         ),
         load.map(|load| load.watchers_max as f64),
     )?;
@@ -450,7 +462,7 @@ fn watches(
         load.map(|load| load.changes as f64),
     )?;
     to.counter(
-        family("watch_queue_overflows", "Times that a slow watcher's queue overflowed, so that it had to continue from the watch cache."),
+        family("watch_queue_overflows", "Number of times that a slow watcher's queue overflowed, forcing it to catch up from the watch cache."),
         load.map(|load| load.overflows as f64),
     )?;
     let closed = load.into_iter().flat_map(|load| {
@@ -460,8 +472,8 @@ fn watches(
     to.counters(
         family(
             "watchers_closed",
-            "Watchers closed by this node; lagging: they read nothing for ten seconds; compacted: their \
-             next changes were no longer kept.",
+            "Watchers closed by this node, by reason: lagging (read nothing for ten seconds) or \
+             compacted (the next changes were no longer retained).",
         ),
         closed,
     )?;
@@ -470,32 +482,32 @@ fn watches(
         load.map(|load| load.cache_changes as f64),
     )?;
     to.gauge(
-        family("watch_cache", "Estimated memory of the watch cache.").bytes(),
+        family("watch_cache", "Estimated memory usage of the watch cache.").bytes(),
         load.map(|load| load.cache_bytes as f64),
     )?;
     let history = running.map(|running| running.watches.history_now());
     to.gauge(
-        family("history_open", "1 if this node has a working history, else 0."),
+        family("history_open", "1 if this node has a working event history, else 0."),
         history.as_ref().map(|history| flag(history.is_some())),
     )?;
     to.gauge(
         family(
             "history_enabled",
-            "1 if this node is configured to keep a history (--history-mib is not 0), else 0.",
+            "1 if this node is configured to store an event history (--history-mib is not 0), else 0.",
         ),
-        running.map(|_| flag(keeps_history)),
+        running.map(|_| flag(history_enabled)),
     )?;
     let history = history.flatten();
     to.gauge(
-        family("history_revision", "Revision up to which the changes are in the history on disk."),
+        family("history_revision", "Latest revision stored in the on-disk event history."),
         history.as_ref().and_then(|history| history.newest()).map(|newest| newest.0 as f64),
     )?;
     to.gauge(
-        family("history", "Size of all changes in the history.").bytes(),
-        history.as_ref().map(|history| history.bytes_kept() as f64),
+        family("history", "Total size of the changes in the event history.").bytes(),
+        history.as_ref().map(|history| history.retained_bytes() as f64),
     )?;
     to.gauge(
-        family("history_disk", "Size of the history's files on disk.").bytes(),
+        family("history_disk", "Size of the event history's files on disk.").bytes(),
         history.and_then(|history| history.bytes_on_disk().ok()).map(|bytes| bytes as f64),
     )
 }

@@ -1,11 +1,11 @@
-//! Counters of a node that only its metrics need. Each update is a relaxed atomic addition.
+//! Counters that exist only for a node's metrics. Each update is a relaxed atomic addition.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use roster_api::registry::Unavailable;
 use roster_registry::command::Outcome;
 
-/// Numbers of client writes by result, since the start of the process.
+/// Counts of client writes by result, since the process started.
 #[derive(Debug, Default)]
 pub struct Counts {
     proposals: [AtomicU64; PROPOSAL_RESULTS.len()],
@@ -66,7 +66,7 @@ mod tests {
     #[test]
     fn each_result_of_a_proposal_has_its_own_label() {
         let decided = |result| Ok(Outcome { revision: Revision(1), result });
-        let response = [
+        let cases = [
             (decided(Ok(Reply::Done)), "decided"),
             (decided(Err(Rejection::KeyReused)), "rejected"),
             (Err(Unavailable::NoLeader(String::new())), "no-leader"),
@@ -76,7 +76,7 @@ mod tests {
             (Err(Unavailable::Unknown(String::new())), "unknown"),
             (Err(Unavailable::Timeout(Duration::ZERO)), "timeout"),
         ];
-        for (result, label) in response {
+        for (result, label) in cases {
             assert_eq!(PROPOSAL_RESULTS[result_index(&result)], label);
         }
     }

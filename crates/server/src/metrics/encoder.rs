@@ -10,7 +10,7 @@ use roster_registry::histogram::Distribution;
 
 type Labels<'a> = Vec<(&'a str, &'a str)>;
 
-/// Exemplar argument of the encoder: Roster's metrics have no exemplars.
+/// The value to pass for the encoder's exemplar argument. Roster's metrics have no exemplars.
 const NO_EXEMPLAR: Option<&Exemplar<Labels<'static>, f64>> = None;
 
 /// Nanoseconds per second.
@@ -24,7 +24,7 @@ pub struct Family {
     unit: Option<Unit>,
 }
 
-/// Creates a family without a unit.
+/// Creates a Prometheus metric family with the given name and help text. The family has no unit.
 pub fn family(name: &'static str, help: &'static str) -> Family {
     Family { name, help, unit: None }
 }

@@ -1,9 +1,9 @@
-//! Metrics of a node, served at `GET /metrics`.
+//! The node's metrics, served at `GET /metrics`.
 //!
-//! Values are read on request, from the state and from counters kept where the work is done; no
-//! timer copies them. [`node`] has the metrics of this process and its clients' requests,
-//! [`cluster`] those of Raft, the registry and the leader. `docs/operating/metrics.md` lists all families; a
-//! test compares it with a live node.
+//! Values are read at scrape time, from the replicated state and from counters that the other
+//! modules update. The [`node`] module has the process and client request metrics, and [`cluster`]
+//! has the Raft, registry and leader metrics. `docs/operating/metrics.md` lists all metric
+//! families, and a test compares that page with a live node.
 //!
 //! To keep the number of series bounded, label values are limited to constants, route templates,
 //! node ids, and the names of apps that have opted in to per-app metrics.
@@ -28,26 +28,27 @@ use crate::replica::raft_node::RaftNode;
 use crate::runtime::background::BackgroundLoad;
 use encoder::Families;
 
-/// Data from which the metrics are written, collected on request.
+/// The data from which the metrics are rendered, collected for each scrape.
 #[derive(Clone)]
 pub struct MetricsSource {
     /// `None` while the node starts, joins a cluster or loads its state.
     pub running: Option<Arc<RaftNode>>,
-    /// False with `--history-mib 0`.
-    pub keeps_history: bool,
+    /// Whether this node stores an event history. False with `--history-mib 0`.
+    pub history_enabled: bool,
     pub stalled_subscribers: usize,
     pub checks: Vec<Check>,
     pub traffic: Traffic,
-    /// The counters of other systems' protocols.
+    /// Counters for the compatibility APIs, which implement other systems' protocols.
     pub protocols: roster_compat::Counters,
     pub background: BackgroundLoad,
     /// Open client connections.
     pub connections: usize,
-    /// Limit for `connections`.
+    /// Maximum number of open client connections.
     pub connections_max: usize,
-    /// Earliest expiry time of this node's certificates, in seconds since 1970; `None` without TLS.
+    /// Earliest expiry time of this node's certificates, in seconds since the Unix epoch; `None`
+    /// without TLS.
     pub certificate_expires_at: Option<u64>,
-    /// Time at which the alarm `certificate-expires` begins, in seconds since 1970.
+    /// Time at which the `certificate-expires` alarm is raised, in seconds since the Unix epoch.
     pub certificate_alarm_at: Option<u64>,
     pub counts: Arc<counts::Counts>,
 }
@@ -66,7 +67,7 @@ impl MetricsSource {
             .and_then(|()| encode_registry(&mut output, &process))
             .and_then(|()| encode_eof(&mut output));
         if written.is_err() {
-            tracing::error!("cannot encode all metrics; some are missing in the response");
+            tracing::error!("cannot encode all metrics; some are missing from the response");
         }
         match form {
             Exposition::OpenMetrics => output,

@@ -1,4 +1,4 @@
-//! Metrics of this node: readiness, client requests and process resources.
+//! Node-level metrics: readiness, client requests and process resources.
 
 use std::fmt::Error;
 
@@ -23,7 +23,7 @@ pub fn write(source: &MetricsSource, to: &mut Families<'_>) -> Result<(), Error>
 
 fn service(source: &MetricsSource, to: &mut Families<'_>) -> Result<(), Error> {
     to.gauges(
-        family("build_info", "Always 1; the label has the version of the binary."),
+        family("build_info", "Always 1. The version label contains the version of the binary."),
         [(vec![("version", VERSION)], 1.0)],
     )?;
     let ready = source.checks.iter().all(|check| check.result.is_ok());
@@ -36,13 +36,16 @@ fn service(source: &MetricsSource, to: &mut Families<'_>) -> Result<(), Error> {
         source.checks.iter().map(|c| (vec![("check", c.name.as_str())], flag(c.result.is_ok()))),
     )?;
     to.gauge(
-        family("starting", "1 while the node starts, joins or loads its state, else 0."),
+        family(
+            "starting",
+            "1 while the node is starting, joining a cluster or loading its state, else 0.",
+        ),
         Some(flag(source.running.is_none())),
     )?;
     to.gauge(
         family(
             "certificate_expires_timestamp",
-            "Time at which the first certificate of --certs expires, since the Unix epoch. No value \
+            "Earliest expiry time of the certificates in --certs, as a Unix timestamp. Absent \
              without --certs.",
         )
         .seconds(),
@@ -51,7 +54,7 @@ fn service(source: &MetricsSource, to: &mut Families<'_>) -> Result<(), Error> {
     to.gauge(
         family(
             "certificate_alarm_timestamp",
-            "Time at which the alarm certificate-expires begins, since the Unix epoch. No value \
+            "Time at which the certificate-expires alarm is raised, as a Unix timestamp. Absent \
              without --certs.",
         )
         .seconds(),
@@ -59,26 +62,26 @@ fn service(source: &MetricsSource, to: &mut Families<'_>) -> Result<(), Error> {
     )?;
     let status = source.running.as_ref().map(|running| &running.status);
     to.gauge(
-        family("disk_healed", "1 while this node raises the alarm disk-healed."),
+        family("disk_healed", "1 while the disk-healed alarm is active, after this node rebuilt its data from the other nodes, else 0."),
         status.map(|status| flag(status.healed_alarm().is_some())),
     )?;
     to.gauge(
         family(
             "raft_voters_silent",
-            "Nodes that vote, or should, and do not answer. Only the leader has a value.",
+            "On the leader: voters, and standbys that are due to become voters, that are not responding.",
         ),
         status.and_then(|status| status.silent_voters()).map(|silent| silent.len() as f64),
     )?;
     let version = source.running.as_ref().map(|running| running.replica.published.load());
     to.gauge(
-        family("tokens_expiring", "Tokens that raise the alarm token-expires."),
+        family("tokens_expiring", "Access tokens that trigger the token-expires alarm, because they expire soon or have recently expired."),
         version.map(|version| expiring(version.catalog.access(), wall_ms()).count() as f64),
     )?;
     to.gauge(
         family(
             "backup_served_timestamp",
-            "Time at which this node last sent a complete backup, since the Unix epoch. No value before \
-             the first one.",
+            "Time at which this node last served a complete backup, as a Unix timestamp. Absent \
+             until the first backup.",
         )
         .seconds(),
         source.traffic.backup_served_at_ms().map(|ms| ms as f64 / 1e3),
@@ -88,17 +91,17 @@ fn service(source: &MetricsSource, to: &mut Families<'_>) -> Result<(), Error> {
 fn http(source: &MetricsSource, to: &mut Families<'_>) -> Result<(), Error> {
     let requests = source.traffic.requests();
     let counted = requests.iter().flat_map(|of| {
-        of.responded.iter().map(|(responded, count)| {
+        of.outcomes.iter().map(|(status, count)| {
             let labels =
-                vec![("route", &*of.route), ("method", of.method), ("status", responded.as_str())];
+                vec![("route", &*of.route), ("method", of.method), ("status", status.as_str())];
             (labels, *count as f64)
         })
     });
     to.counters(
         family(
             "http_requests",
-            "Client requests by route template, method and class of the response; client_closed: the \
-             client closed the connection before it.",
+            "Client requests by route template, method and status class. The status client_closed \
+             means that the client disconnected before the response.",
         ),
         counted,
     )?;
@@ -108,8 +111,8 @@ fn http(source: &MetricsSource, to: &mut Families<'_>) -> Result<(), Error> {
     to.histograms(
         family(
             "http_request_duration",
-            "Time until the response begins. Long polls and waits for locks last as long as their \
-             clients ask for.",
+            "Time until the response starts. Long polls and lock waits last as long as the client \
+             requests.",
         )
         .seconds(),
         NANOSECONDS,
@@ -136,13 +139,13 @@ fn http(source: &MetricsSource, to: &mut Families<'_>) -> Result<(), Error> {
     to.counters(
         family(
             "http_requests_denied",
-            "Requests without a valid token (unauthenticated), or whose token lacks a grant (forbidden). \
-             The log has them as audit lines.",
+            "Requests denied because they had no valid token (unauthenticated), or because the \
+             token did not have the required grant (forbidden). They are logged as audit lines.",
         ),
         issues(false),
     )?;
     to.gauge(
-        family("http_requests_in_flight", "Client requests that are not yet answered."),
+        family("http_requests_in_flight", "Client requests that are waiting for a response."),
         Some(source.traffic.in_flight() as f64),
     )?;
     to.gauge(
@@ -150,7 +153,10 @@ fn http(source: &MetricsSource, to: &mut Families<'_>) -> Result<(), Error> {
         Some(source.connections as f64),
     )?;
     to.gauge(
-        family("http_connections_max", "Maximum open client connections (--max-connections)."),
+        family(
+            "http_connections_max",
+            "Maximum number of open client connections (--max-connections).",
+        ),
         Some(source.connections_max as f64),
     )
 }
@@ -160,19 +166,19 @@ fn background(source: &MetricsSource, to: &mut Families<'_>) -> Result<(), Error
     to.gauge(
         family(
             "background_running",
-            "Searches, long lists and parts of watches' initial states that are running.",
+            "Background tasks currently running: searches, long lists and chunks of a watch's initial state.",
         ),
         Some(load.running as f64),
     )?;
     to.gauge(
         family(
             "background_running_max",
-            "Maximum searches, long lists and parts of watches' initial states that run at once.",
+            "Maximum number of concurrent background tasks: searches, long lists and chunks of a watch's initial state.",
         ),
         Some(load.running_max as f64),
     )?;
     to.gauge(
-        family("background_waiting", "Searches and long lists that wait for a free slot."),
+        family("background_waiting", "Searches and long lists waiting for a free background slot."),
         Some(load.waiting as f64),
     )?;
     to.counter(
@@ -188,21 +194,22 @@ fn writes(source: &MetricsSource, to: &mut Families<'_>) -> Result<(), Error> {
     to.counters(
         family(
             "proposals",
-            "Writes of clients to this node by result: decided, rejected by the state machine, or \
-             the reason why there is no result.",
+            "Client writes received by this node, by result: decided (applied), rejected (by the \
+             state machine), or the reason why the write has no outcome.",
         ),
         source.counts.proposals().map(|(result, count)| (vec![("result", result)], count as f64)),
     )?;
     to.counter(
         family(
             "nodes_admitted",
-            "Times that this node, as the leader, began to add a new node or one with a replaced disk.",
+            "Number of times that this node, as the leader, started to add a new node or a node with a replaced disk.",
         ),
         Some(source.running.as_ref().map_or(0, |it| it.member_changes.admissions()) as f64),
     )
 }
 
-/// Process metrics as counted by the kernel, under the standard names of Prometheus clients.
+/// Collects process metrics from the kernel, under the standard names that Prometheus client
+/// libraries use.
 #[derive(Debug)]
 pub struct Process;
 
@@ -211,7 +218,7 @@ impl Collector for Process {
         let mut to = Families(encoder);
         let usage = process::usage();
         to.counter(
-            family("process_cpu", "CPU time of this process, all threads.").seconds(),
+            family("process_cpu", "CPU time used by all threads of this process.").seconds(),
             Some(usage.cpu_seconds),
         )?;
         to.gauge(
@@ -224,7 +231,7 @@ impl Collector for Process {
             status.map(|status| status.virtual_bytes as f64),
         )?;
         to.gauge(
-            family("process_threads", "Threads of this process."),
+            family("process_threads", "Number of threads in this process."),
             status.map(|status| status.threads as f64),
         )?;
         to.gauge(
@@ -233,11 +240,17 @@ impl Collector for Process {
             process::started_at_seconds(),
         )?;
         to.gauge(
-            family("process_open_fds", "Open files and sockets of this process."),
+            family(
+                "process_open_fds",
+                "Number of open file descriptors (files and sockets) in this process.",
+            ),
             process::open_files().map(|count| count as f64),
         )?;
         to.gauge(
-            family("process_max_fds", "Maximum open files and sockets of this process."),
+            family(
+                "process_max_fds",
+                "Maximum number of open file descriptors (files and sockets) for this process.",
+            ),
             process::file_limit().map(|count| count as f64),
         )
     }

@@ -1,8 +1,8 @@
 //! Converts OpenMetrics to the older text format of Prometheus, which names counters differently
 //! and has neither units nor an end marker.
 
-/// Converts a complete OpenMetrics text to the Prometheus text format. Relies on the order in which
-/// prometheus-client writes each family's header: help, type, unit.
+/// Converts a complete OpenMetrics exposition to the Prometheus text format. Relies on the order in
+/// which prometheus-client writes each family's header: help, type, unit.
 pub fn from_open_metrics(open_metrics: &str) -> String {
     let mut text = String::with_capacity(open_metrics.len());
     let mut help = None;
@@ -10,11 +10,11 @@ pub fn from_open_metrics(open_metrics: &str) -> String {
         if line.starts_with("# HELP ") {
             help = Some(line);
         } else if let Some(named) = line.strip_prefix("# TYPE ") {
-            let end = if named.ends_with(" counter") { "_total" } else { "" };
+            let suffix = if named.ends_with(" counter") { "_total" } else { "" };
             if let Some(help) = help.take() {
-                push_with_end(&mut text, "# HELP ", help, end);
+                push_with_suffix(&mut text, "# HELP ", help, suffix);
             }
-            push_with_end(&mut text, "# TYPE ", line, end);
+            push_with_suffix(&mut text, "# TYPE ", line, suffix);
         } else if !line.starts_with("# ") {
             text.push_str(line);
             text.push('\n');
@@ -23,10 +23,10 @@ pub fn from_open_metrics(open_metrics: &str) -> String {
     text
 }
 
-/// Appends a `# HELP` or `# TYPE` line, with the suffix `end` added to the metric's name.
-fn push_with_end(text: &mut String, begin: &str, line: &str, end: &str) {
-    let (name, rest) = line[begin.len()..].split_once(' ').unwrap_or_default();
-    text.extend([begin, name, end, " ", rest, "\n"]);
+/// Appends a `# HELP` or `# TYPE` line, with `suffix` added to the metric's name.
+fn push_with_suffix(text: &mut String, prefix: &str, line: &str, suffix: &str) {
+    let (name, rest) = line[prefix.len()..].split_once(' ').unwrap_or_default();
+    text.extend([prefix, name, suffix, " ", rest, "\n"]);
 }
 
 #[cfg(test)]

@@ -1,10 +1,10 @@
-//! Reads the state of a stopped node for a backup, and implements `--restore`: the node with the
-//! lowest id creates a new cluster from a backup.
+//! Backup and restore. For a backup, this module reads the state of a stopped node. With
+//! `--restore`, the node with the lowest id creates a new cluster from a backup.
 //!
 //! `--restore` may stay set after the restore, so that a service manager can restart the node with
-//! the same settings: a node ignores the flag if its data directory was created from that backup. If
-//! the directory holds any other data, the node refuses to start rather than silently skip the
-//! restore.
+//! the same settings. A node ignores the flag if its data directory was created from the given
+//! backup. If the directory holds any other data, the node refuses to start rather than silently
+//! skip the restore.
 
 use std::path::Path;
 
@@ -24,7 +24,7 @@ use crate::runtime::process::make_files_private;
 pub fn read(config: &Config) -> Result<Option<Backup>, StartError> {
     let identity = Identity::read_unlocked(&config.data_dir).and_then(Result::ok);
     let has_begun = identity.as_ref().is_some_and(|identity| identity.log_begun);
-    let returns = identity.as_ref().is_some_and(|identity| identity.returns_to.is_some());
+    let is_rejoining = identity.as_ref().is_some_and(|identity| identity.returns_to.is_some());
     let cluster = identity.and_then(|identity| identity.cluster);
     let dir = config.data_dir.display();
     match (&config.restore, cluster) {
@@ -32,17 +32,17 @@ pub fn read(config: &Config) -> Result<Option<Backup>, StartError> {
             None => Ok(None),
             Some(file) => Err(rejected(format!(
                 "this node was creating a cluster from {} when it stopped; start it with the same \
-                 --restore again, or empty {dir}",
+                 --restore again, or delete the contents of {dir}",
                 file.display()
             ))),
         },
         (Some(_), _) if config.cluster.lowest() != Some(config.node_id) => Ok(None),
         // This node joins an existing cluster, so `--restore` is left over from an earlier restore.
-        (Some(_), _) if returns => Ok(None),
+        (Some(_), _) if is_rejoining => Ok(None),
         (Some(_), None) if config.replace_disk || !config.join.is_empty() => Ok(None),
         (Some(file), Some(cluster)) if cluster.restore.as_ref() != Some(file) => {
             Err(rejected(format!(
-                "{dir} has the data of cluster {}, and a backup is restored only into empty directories. \
+                "{dir} holds the data of cluster {}, and a backup can be restored only into empty directories. \
                  Move the data directories of all nodes away, or start this node without --restore",
                 cluster.id
             )))
@@ -50,7 +50,7 @@ pub fn read(config: &Config) -> Result<Option<Backup>, StartError> {
         (Some(file), Some(_)) if has_begun => {
             let file = file.display();
             tracing::info!(
-                "--restore {file} has no effect: {dir} already has the data of a cluster"
+                "--restore {file} has no effect: {dir} already holds the data of a cluster"
             );
             Ok(None)
         }
@@ -63,8 +63,8 @@ fn rejected(problem: String) -> StartError {
     StartError::Config(ConfigError { setting: "--restore".into(), problem })
 }
 
-/// Returns the error for a backup that is damaged or of another version, which lasts, or cannot be
-/// opened, which may pass.
+/// Converts a backup error to a startup error. The error is permanent if the backup is damaged or
+/// was written by an incompatible version. A failure to open the backup may be temporary.
 fn unusable(cause: &BackupError, problem: String) -> StartError {
     match cause {
         BackupError::Damaged { .. } | BackupError::Unreadable(DiskError::OtherVersion(_)) => {
@@ -76,21 +76,24 @@ fn unusable(cause: &BackupError, problem: String) -> StartError {
     }
 }
 
-/// Reads the state in the data directory of a stopped node, with all entries of its log, or those
-/// before the revision `before`. The last entries may never have been committed.
+/// Reads the state from a stopped node's data directory. Applies all log entries, or, if `before`
+/// is given, only the entries below that revision. The result can include entries at the end of the
+/// log that were never committed.
 ///
 /// # Errors
-/// The node runs, or the directory is another user's, has no data, has a symbolic link or is damaged.
+/// Fails if the node is running, or if the directory belongs to another user, has no data, contains
+/// a symbolic link or is damaged.
 pub fn read_stopped_node(dir: &Path, before: Option<Revision>) -> Result<Version, StartError> {
     make_files_private();
     require_owner(dir)?;
     let writer = match Identity::read_unlocked(dir) {
         Some(Ok(identity)) if identity.log_begun => identity.written_by,
-        // The state does not depend on it, and this may be the last disk.
+        // Ignore a damaged identity file: the state does not depend on it, and this may be the last
+        // surviving disk.
         Some(Err(IdentityError::Damaged { .. })) if dir.join(disk::LOG_DIR).exists() => None,
         Some(Err(other)) => return Err(other.into()),
         Some(Ok(_)) | None => {
-            let problem = format!("{} has no data of a node", dir.display());
+            let problem = format!("{} does not contain any node data", dir.display());
             return Err(ConfigError { setting: "--data-dir".into(), problem }.into());
         }
     };
@@ -101,25 +104,26 @@ pub fn read_stopped_node(dir: &Path, before: Option<Revision>) -> Result<Version
     })
 }
 
-/// Returns the state with which a new cluster begins, and logs which data was restored.
+/// Builds the initial state of a new cluster from a backup, and logs what was restored.
 pub fn restore_catalog(backup: &Backup, restore: Restore) -> Result<Catalog, StartError> {
     let catalog = backup.restore(restore).map_err(|e| {
-        unusable(&e, format!("{e}, after emptying the data directories of all nodes"))
+        unusable(&e, format!("{e}. Empty the data directories of all nodes before you try again"))
     })?;
     let apps = catalog.app_count();
     let instances = catalog.instance_count();
     tracing::info!(apps, instances, "restored the backup");
     if let Some(grace_ms) = catalog.grace_left_ms() {
         tracing::info!(
-            "no lock, election or shard is granted for {} s, so that the holders of the earlier \
-             cluster stop first (--restore-grace)",
+            "no lock, election or shard will be granted for {} s, so that their holders in the \
+             old cluster can stop first (--restore-grace)",
             grace_ms.div_ceil(1_000)
         );
     }
     let tokens: Vec<_> = catalog.access().tokens.keys().map(ToString::to_string).collect();
     if !tokens.is_empty() {
         tracing::warn!(
-            "the tokens of the backup are valid again, including those revoked since: {}",
+            "the access tokens in the backup are valid again, even if they were revoked after it \
+             was made: {}",
             tokens.join(", ")
         );
     }
@@ -169,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn an_interrupted_restore_goes_on_only_with_the_same_backup() {
+    fn an_interrupted_restore_continues_only_with_the_same_backup() {
         let dir = interrupted(Some("/missing"));
         for (restore, reason) in [
             (None, "start it with the same --restore again"),
@@ -191,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn an_interrupted_creation_of_an_empty_cluster_goes_on_without_a_backup() {
+    fn an_interrupted_creation_of_an_empty_cluster_continues_without_a_backup() {
         let dir = interrupted(None);
         assert_eq!(read_with(&dir, None), Ok(false));
         let rejected = read_with(&dir, Some("/other")).expect_err("it is rejected");

@@ -1,4 +1,4 @@
-//! Loads a node's state from its disk, or writes the first one, and starts Raft on it.
+//! Loads a node's state from disk, or writes the initial state, and then starts Raft.
 
 use std::io::ErrorKind;
 use std::path::Path;
@@ -44,8 +44,8 @@ use crate::replica::raft_node::{RaftNode, Storage};
 use crate::replica::status::Status;
 use crate::watch::Watches;
 
-/// Writes the cluster's first state to disk and returns it, if this node is creating the cluster.
-/// An interrupted creation is safe to repeat, because the other nodes receive the state only after
+/// Writes the cluster's initial state to disk and returns it, if this node is creating the cluster.
+/// An interrupted creation is safe to retry, because the other nodes receive the state only after
 /// this node has become leader.
 pub async fn create_state_if_new(
     node: &Arc<LocalNode>,
@@ -116,7 +116,7 @@ impl Observer for ApplyObservers {
     }
 }
 
-/// The opened disk and the observers of its state.
+/// A node's opened on-disk storage, together with the observers that are notified of state changes.
 pub struct OpenedDisk {
     disk: Disk,
     leases: Arc<Leases>,
@@ -136,7 +136,7 @@ pub async fn open_disk(
     let log_dir = dir.join(LOG_DIR);
     if node.identity().log_begun && is_empty(&log_dir)? {
         return Err(StartError::Unfit(format!(
-            "{} is missing: it had the Raft log",
+            "{} is missing: it contained the Raft log",
             log_dir.display()
         )));
     }
@@ -167,7 +167,8 @@ pub async fn open_disk(
             at = repair.offset,
             bytes = repair.bytes,
             saved_as = %repair.saved_as.display(),
-            "moved away an unreadable end of the Raft log, as a power failure leaves it"
+            "the end of the Raft log was unreadable and has been moved aside; this is typical of \
+             a power failure"
         );
     }
     let state = disk.state_machine.published().load();
@@ -189,7 +190,8 @@ pub async fn open_disk(
     Ok(OpenedDisk { disk, leases, watches, volume })
 }
 
-/// Returns whether a directory is empty or missing. Fails if it cannot be listed, which is no damage.
+/// Returns whether a directory is empty or missing. If it cannot be listed, returns an I/O error
+/// instead of treating it as damaged.
 fn is_empty(dir: &Path) -> Result<bool, DiskError> {
     match std::fs::read_dir(dir) {
         Ok(mut entries) => Ok(entries.next().is_none()),
@@ -198,7 +200,8 @@ fn is_empty(dir: &Path) -> Result<bool, DiskError> {
     }
 }
 
-/// Starts Raft, which applies the log, and builds the parts of a running node around it.
+/// Starts Raft, which then applies the log. Also creates the node's components that depend on Raft,
+/// such as the [`Leader`] and the [`Replica`].
 pub async fn start_raft(
     node: &LocalNode,
     traffic: Traffic,

@@ -1,7 +1,7 @@
-//! One node from its start to its stop. `Node` exists from the start of the process, so that the
-//! API can report progress while the node joins or loads; its `Phase` says how far it has got.
-//! [`start`], `load` and `stop` take it through the phases. `registry` serves the API's requests,
-//! and `peer_routes` the calls of other nodes.
+//! The life cycle of a node. `Node` exists from the start of the process, so that the API can
+//! report progress while the node joins a cluster or loads its state; its `Phase` tracks that
+//! progress. [`start`], `load` and `stop` move it through the phases. `registry` serves API
+//! requests, and `peer_routes` serves calls from other nodes.
 
 pub mod backup;
 mod healing;
@@ -32,15 +32,16 @@ use crate::replica::raft_node::RaftNode;
 use crate::runtime::RuntimeHandles;
 use crate::runtime::background::BackgroundPool;
 
-/// How far a node has got since its start. It goes through the phases in this order. Before the
-/// last one it is down for clients and for Raft, and answers only health checks, metrics and probes.
+/// The startup phase of a node. A node goes through the phases in this order. Until it is
+/// `Running`, it is unavailable to clients and to Raft, and serves only health checks, metrics and
+/// probes.
 enum Phase {
-    /// The node looks for its cluster, or creates it.
+    /// The node is looking for its cluster or creating a new one.
     Joining,
-    /// The node reads its snapshot, and applies the log after it.
+    /// The node is loading its snapshot and applying the log entries that follow the snapshot.
     Loading(Arc<StartupProgress>),
-    /// The log is open, but may have lost its end, so Raft takes no part yet (invariant S18). Most
-    /// starts skip this phase.
+    /// The log is open but may have lost its tail, so the node does not participate in Raft yet
+    /// (invariant S18). Most starts skip this phase.
     Unverified(Raft),
     Running(Arc<RaftNode>),
 }
@@ -55,10 +56,10 @@ struct Node {
     connections: TaskTracker,
     /// Counters of client requests.
     traffic: Traffic,
-    /// The clients that follow apps at this node.
+    /// The clients that are connected to this node and watch the instances of an app.
     subscribers: Subscribers,
     counts: Arc<Counts>,
-    /// The counters of other systems' protocols.
+    /// Counters for the compatibility APIs, which implement third-party protocols.
     protocols: roster_compat::Counters,
     /// Access tokens that an earlier run of this node saved to disk; `None` if there are none. They
     /// authenticate requests until the state is loaded.
@@ -66,7 +67,7 @@ struct Node {
 }
 
 impl Node {
-    /// Creates a node on which Raft does not run yet.
+    /// Creates a node in its first startup phase, before Raft is running.
     fn new(local: Arc<LocalNode>, RuntimeHandles { clients, background }: RuntimeHandles) -> Self {
         let count = local.config.threads.background;
         let timeout = local.config.request_timeout;
@@ -88,7 +89,7 @@ impl Node {
         self.phase.store(Arc::new(phase));
     }
 
-    /// Returns the parts of a running node; `None` in the earlier phases.
+    /// Returns the node's Raft components, or `None` if Raft is not running yet.
     fn running(&self) -> Option<Arc<RaftNode>> {
         match &**self.phase.load() {
             Phase::Running(running) => Some(running.clone()),
@@ -96,7 +97,8 @@ impl Node {
         }
     }
 
-    /// Describes the progress of loading; `None` in the other phases.
+    /// Describes how far the node has got with loading its state. Returns `None` unless the node is
+    /// in the loading phase.
     fn loading(&self) -> Option<String> {
         match &**self.phase.load() {
             Phase::Loading(progress) => progress.message(),
@@ -104,14 +106,15 @@ impl Node {
         }
     }
 
-    /// Says why the node does not run yet.
+    /// Returns the reason why the node is not running yet.
     fn why_down(&self) -> String {
         self.loading().unwrap_or_else(|| self.local.waits_for())
     }
 
-    /// Answers another node's probe with all that this node knows in its phase.
-    fn handle_probe(&self, question: Probe) -> ProbeResponse {
-        let response = self.local.handle_probe(question);
+    /// Responds to another node's probe. The amount of detail in the response depends on how far
+    /// this node's startup has progressed.
+    fn handle_probe(&self, probe: Probe) -> ProbeResponse {
+        let response = self.local.handle_probe(probe);
         match &**self.phase.load() {
             Phase::Joining | Phase::Loading(_) => response,
             Phase::Unverified(raft) => {

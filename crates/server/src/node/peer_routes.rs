@@ -1,5 +1,5 @@
-//! The routes of the peer port. A node without a cluster answers only probes and requests to
-//! create a cluster. It rejects Raft calls and forwarded requests, and says why.
+//! The routes of the peer port. A node without a cluster serves only probes and requests to create
+//! a cluster. It rejects Raft calls and forwarded requests, and says why.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -40,7 +40,8 @@ use crate::raft::Raft;
 use crate::raft::local_node::LocalNode;
 use crate::raft::removal::Dismissal;
 use crate::raft::rpc::{
-    Append, CallHead, CalledBy, Caller, LastHeard, LogEnd, Propose, SnapshotHead, Times, path,
+    Append, CallHead, CalledBy, CallerIdentity, LastHeard, LogEnd, Propose, SnapshotHead, Times,
+    path,
 };
 use crate::replica::raft_node::RaftNode;
 use crate::replica::subscribers::respond_about_subscribers;
@@ -72,15 +73,15 @@ async fn handle_frame(node: Arc<Node>, call: Vec<u8>) -> Option<Frame> {
         return Some(frame(Err(not_the_api(&node.local.config)), None));
     };
     caller.notice_former_cluster(&node);
-    let is_commit = path == path::COMMIT.text;
+    let is_commit = path == path::COMMIT.route;
     let (response, times) = match caller.admit(&node) {
         Ok(running) => {
             let response = match path {
-                _ if path == path::APPEND.text || is_commit => append(&node, &running, body).await,
-                _ if path == path::PROPOSE.text => propose(&node, &running, caller, body).await,
-                _ if path == path::HEARTBEATS.text => heartbeats(&running, caller, body).await,
-                _ if path == path::CHECK_IN.text => check_in(&running, caller).await,
-                _ => Err(Rejected(StatusCode::NOT_FOUND, format!("no frame has the path {path}"))),
+                _ if path == path::APPEND.route || is_commit => append(&node, &running, body).await,
+                _ if path == path::PROPOSE.route => propose(&node, &running, caller, body).await,
+                _ if path == path::HEARTBEATS.route => heartbeats(&running, caller, body).await,
+                _ if path == path::CHECK_IN.route => check_in(&running, caller).await,
+                _ => Err(Rejected(StatusCode::NOT_FOUND, format!("unknown frame path {path}"))),
             };
             (response, Some(node.local.timing.report()))
         }
@@ -95,21 +96,21 @@ async fn handle_frame(node: Arc<Node>, call: Vec<u8>) -> Option<Frame> {
 pub(super) fn router(node: Arc<Node>) -> Router {
     let peer = Peer { node, receiving: Arc::new(Semaphore::new(1)) };
     let members = Router::new()
-        .route(path::VOTE.text, post(vote))
-        .route(path::PRE_VOTE.text, post(pre_vote))
-        .route(path::SNAPSHOT.text, post(snapshot))
-        .route(path::TRANSFER.text, post(transfer))
-        .route(path::STATUS.text, post(status))
-        .route(path::SUBSCRIBERS.text, post(subscribers))
-        .route(path::READ_INDEX.text, post(read_index))
-        .route(path::LAST_HEARD.text, post(last_heard))
-        .route(path::CHANGE_NODE.text, post(change_node))
-        .route(path::DRAIN.text, post(drain))
+        .route(path::VOTE.route, post(vote))
+        .route(path::PRE_VOTE.route, post(pre_vote))
+        .route(path::SNAPSHOT.route, post(snapshot))
+        .route(path::TRANSFER.route, post(transfer))
+        .route(path::STATUS.route, post(status))
+        .route(path::SUBSCRIBERS.route, post(subscribers))
+        .route(path::READ_INDEX.route, post(read_index))
+        .route(path::LAST_HEARD.route, post(last_heard))
+        .route(path::CHANGE_NODE.route, post(change_node))
+        .route(path::DRAIN.route, post(drain))
         .layer(middleware::from_fn_with_state(peer.clone(), members_only));
     Router::new()
-        .route(path::PROBE.text, post(probe))
-        .route(path::FORM.text, post(form))
-        .route(path::ADD.text, post(add))
+        .route(path::PROBE.route, post(probe))
+        .route(path::FORM.route, post(form))
+        .route(path::ADD.route, post(add))
         .layer(middleware::from_fn_with_state(peer.clone(), no_browsers))
         .merge(members)
         .layer(middleware::from_fn_with_state(peer.clone(), notice_former_cluster))
@@ -117,7 +118,8 @@ pub(super) fn router(node: Arc<Node>) -> Router {
         .with_state(peer)
 }
 
-/// Rejection of a whole call: nothing was done. The text is for the caller's log.
+/// An error response that rejects a peer's call and guarantees that the call had no effect. The
+/// calling node logs the message.
 struct Rejected(StatusCode, String);
 
 impl IntoResponse for Rejected {
@@ -149,12 +151,13 @@ impl Peer {
 }
 
 async fn notice_former_cluster(State(peer): State<Peer>, request: Request, next: Next) -> Response {
-    Caller::of(request.headers()).notice_former_cluster(&peer.node);
+    CallerIdentity::of(request.headers()).notice_former_cluster(&peer.node);
     next.run(request).await
 }
 
-/// Rejects requests from web pages, to which browsers always add an `Origin` header. Otherwise any
-/// page could call the peer port of a node that runs without TLS on the user's machine.
+/// Rejects requests that come from web pages. These requests are recognized by the `Origin` header,
+/// which browsers always add. Without this check, any page could call the peer port of a node that
+/// runs without TLS on the user's machine.
 async fn no_browsers(State(peer): State<Peer>, request: Request, next: Next) -> Response {
     if request.headers().contains_key(ORIGIN) {
         not_the_api(&peer.node.local.config).into_response()
@@ -164,7 +167,7 @@ async fn no_browsers(State(peer): State<Peer>, request: Request, next: Next) -> 
 }
 
 async fn members_only(State(peer): State<Peer>, request: Request, next: Next) -> Response {
-    let caller = Caller::of(request.headers());
+    let caller = CallerIdentity::of(request.headers());
     if caller.is_anonymous() || request.headers().contains_key(ORIGIN) {
         return not_the_api(&peer.node.local.config).into_response();
     }
@@ -184,7 +187,7 @@ async fn members_only(State(peer): State<Peer>, request: Request, next: Next) ->
     }
 }
 
-/// Answers clients that use the peer port instead of the API port.
+/// Returns the rejection for a client that uses the peer port instead of the API port.
 fn not_the_api(config: &Config) -> Rejected {
     let Config { node_id, advertise_api, .. } = config;
     let why = format!(
@@ -194,20 +197,22 @@ fn not_the_api(config: &Config) -> Rejected {
     Rejected(StatusCode::MISDIRECTED_REQUEST, why)
 }
 
-/// A caller's relation to this node's cluster.
+/// Whether the calling node is a member of this node's cluster or has been removed from it.
 enum CallerStatus {
     Member,
     Removed,
 }
 
-impl Caller<'_> {
-    /// Returns whether all identity headers are missing. Every node sends some.
+impl CallerIdentity<'_> {
+    /// Returns whether all identity headers are missing. A node always sends at least some of them.
     fn is_anonymous(&self) -> bool {
         *self == Self::default()
     }
 
-    /// Records that a member of a cluster expects an earlier disk of this node. A node that learns this
-    /// creates no cluster (invariant S14).
+    /// Detects whether this node's disk was wiped while its cluster still exists. This is the case
+    /// if a cluster member calls this node with a disk id that does not match the current disk.
+    ///
+    /// The node then remembers the call, and will not create a new cluster (invariant S14).
     fn notice_former_cluster(&self, node: &Node) {
         if node.running().is_none()
             && !self.cluster.is_empty()
@@ -223,7 +228,7 @@ impl Caller<'_> {
     /// Checks the caller's identity against this node's membership (invariant S14).
     fn admit(&self, node: &Node) -> Result<Arc<RaftNode>, Rejected> {
         let running = node.running().ok_or_else(|| not_serving(node.why_down()))?;
-        let from = || self.from.map_or("a caller without an id".into(), |id| format!("node {id}"));
+        let from = || self.from.map_or("an unidentified node".into(), |id| format!("node {id}"));
         match self.check(&running) {
             Ok(CallerStatus::Member) => Ok(running),
             Ok(CallerStatus::Removed) => {
@@ -237,7 +242,7 @@ impl Caller<'_> {
         }
     }
 
-    /// Rejects a write that was held up between the caller and this node (invariant S19).
+    /// Rejects a write that was delayed too long between the caller and this node (invariant S19).
     fn ensure_in_time(&self, node: &Node, body: &[u8]) -> Result<(), Rejected> {
         if node.local.timing.is_in_time(self.date_ms, body.len()) {
             return Ok(());
@@ -246,21 +251,23 @@ impl Caller<'_> {
         Err(not_serving("the call took too long to arrive, so nothing was done"))
     }
 
-    /// Rejects a caller from another cluster. Also rejects the call if either node's disk was
-    /// replaced, which shows as a disk id other than the expected one.
+    /// Checks the caller's cluster id and disk ids. Rejects the call if the caller belongs to
+    /// another cluster. Also rejects it if either node has an unexpected disk id, which means that
+    /// the node's disk was replaced.
     fn check(&self, running: &RaftNode) -> Result<CallerStatus, String> {
-        let own = running.identity.cluster_id();
-        if self.cluster != own {
+        let cluster_id = running.identity.cluster_id();
+        if self.cluster != cluster_id {
             sometimes!("a node of another cluster called");
             return Err(format!(
-                "this node belongs to cluster {own:?}, the caller to cluster {:?}",
+                "this node belongs to cluster {cluster_id:?}, but the caller belongs to cluster \
+                 {:?}",
                 self.cluster
             ));
         }
         if self.to_disk != running.identity.disk_id {
             sometimes!("a node rejected a call for its earlier disk");
             return Err(format!(
-                "this node has disk {}, the caller expects disk {}: the disk was replaced or \
+                "this node has disk {}, but the caller expects disk {}: the disk was replaced or \
                  emptied",
                 running.identity.disk_id, self.to_disk
             ));
@@ -270,12 +277,14 @@ impl Caller<'_> {
         let metrics = metrics.borrow_watched();
         let members = &metrics.membership_config;
         match members.membership().get_node(&from) {
-            // A membership from before the caller joined says nothing about it. A node that catches
-            // up has such memberships, and may find an earlier disk of its leader in them.
+            // A membership from before the caller joined says nothing about the caller. A node that
+            // is catching up sees such memberships, and they may list an earlier disk of its
+            // leader.
             _ if self.joined_after(*members.log_id()) => Ok(CallerStatus::Member),
             Some(member) if member.disk_id != self.from_disk => Err(format!(
-                "node {from} is a member with disk {}, the caller has disk {}: its disk was \
-                 replaced. Start it with an empty data directory and --replace-disk",
+                "the cluster expects node {from} to have disk {}, but that node is using disk {}, \
+                 so its disk was replaced. Start node {from} with an empty data directory and \
+                 --replace-disk",
                 member.disk_id, self.from_disk
             )),
             None if self.was_removed(running, from) => Ok(CallerStatus::Removed),
@@ -289,8 +298,8 @@ impl Caller<'_> {
         self.joined_at.is_some_and(|joined_at| entry.is_none_or(|id| id.index < joined_at))
     }
 
-    /// Returns whether the caller was removed: the committed membership does not include it, and is
-    /// newer than the one with which the caller joined.
+    /// Returns whether the caller was removed from the cluster. That is the case if the committed
+    /// membership excludes the caller, and was written after the caller joined.
     fn was_removed(&self, running: &RaftNode, from: NodeId) -> bool {
         let metrics = running.replica.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -330,8 +339,8 @@ async fn append(node: &Node, running: &RaftNode, body: &[u8]) -> PeerResult {
     render(&response)
 }
 
-/// Returns a description if this node's log ends before an entry that it has acknowledged to the
-/// leader with this `vote` (invariant S18).
+/// Returns an error message if this node's log is missing an entry that the node has already
+/// acknowledged to the leader (invariant S18). The `vote` argument identifies that leader.
 async fn lost_entries(
     raft: &Raft,
     vote: Vote,
@@ -340,7 +349,7 @@ async fn lost_entries(
     let Some(entry) = acknowledged.filter(|_| LogEnd::of(raft).last < acknowledged) else {
         return Ok(None);
     };
-    // The metrics may be old, so Raft's core decides.
+    // The metrics may be stale, so confirm with Raft's core.
     let state = raft.with_raft_state(|state| (*state.vote_ref(), state.log_ids.last().copied()));
     let (own_vote, last) = state.await.map_err(fatal)?;
     // A later leader may have removed the entry.
@@ -435,7 +444,7 @@ async fn receive(
         if start.len() >= 4 {
             let length = (&start[..4]).get_u32() as usize;
             if length > SNAPSHOT_HEAD_BYTES_MAX {
-                return Err(broken(&"the head of the snapshot is too long"));
+                return Err(broken(&"the snapshot header is too long"));
             }
             if start.len() >= 4 + length {
                 let head = parse(&start[4..4 + length])?;
@@ -445,7 +454,7 @@ async fn receive(
         }
         match next_piece(&mut stream).await? {
             Some(piece) => start.extend_from_slice(&piece),
-            None => return Err(broken(&"the snapshot ended within its head")),
+            None => return Err(broken(&"the snapshot header is truncated")),
         }
     };
     if head.bytes.saturating_add(VOTES_BYTES) > free_bytes {
@@ -465,15 +474,16 @@ async fn receive(
     Ok((head, incoming))
 }
 
-/// Reads the next chunk of a snapshot. Only one snapshot is received at a time, so without the time
-/// limit, a sender that died without closing its connection would block all later transfers.
+/// Reads the next chunk of a snapshot, with a timeout. Only one snapshot is received at a time, so
+/// without the timeout, a sender that died without closing its connection would block all later
+/// transfers.
 async fn next_piece(stream: &mut BodyDataStream) -> Result<Option<Bytes>, Rejected> {
     match timeout(SNAPSHOT_PIECE_TIMEOUT, stream.next()).await {
         Ok(None) => Ok(None),
         Ok(Some(Ok(piece))) => Ok(Some(piece)),
         Ok(Some(Err(e))) => Err(Rejected(StatusCode::BAD_REQUEST, e.to_string())),
         Err(_) => {
-            let why = format!("no data of the snapshot received within {SNAPSHOT_PIECE_TIMEOUT:?}");
+            let why = format!("no snapshot data received within {SNAPSHOT_PIECE_TIMEOUT:?}");
             tracing::warn!("{why}");
             Err(Rejected(StatusCode::REQUEST_TIMEOUT, why))
         }
@@ -501,7 +511,8 @@ async fn status(State(peer): State<Peer>) -> PeerResult {
     render(&peer.running()?.status.respond())
 }
 
-/// Clients decide how much work this is, so it is none for Raft's threads.
+/// Reports this node's subscribers. Runs on the client threads instead of Raft's threads, because
+/// the amount of work depends on the clients.
 async fn subscribers(State(peer): State<Peer>, body: Bytes) -> PeerResult {
     let running = peer.running()?;
     let subscribers = peer.node.subscribers.clone();
@@ -511,20 +522,25 @@ async fn subscribers(State(peer): State<Peer>, body: Bytes) -> PeerResult {
     AbortOnDropHandle::new(peer.node.clients.spawn(response)).await.map_err(not_serving)?
 }
 
-async fn check_in(running: &RaftNode, caller: Caller<'_>) -> PeerResult {
+async fn check_in(running: &RaftNode, caller: CallerIdentity<'_>) -> PeerResult {
     render(&running.replica.leader.check_in(caller.node().map_err(not_serving)?).await)
 }
 
-async fn propose(node: &Node, running: &RaftNode, caller: Caller<'_>, body: &[u8]) -> PeerResult {
+async fn propose(
+    node: &Node,
+    running: &RaftNode,
+    caller: CallerIdentity<'_>,
+    body: &[u8],
+) -> PeerResult {
     caller.ensure_in_time(node, body)?;
-    let question: Propose = parse(body)?;
-    let proposed = running.replica.leader.propose_forwarded(question.commands).await;
+    let request: Propose = parse(body)?;
+    let proposed = running.replica.leader.propose_forwarded(request.commands).await;
     render(&proposed.map_err(|why| {
-        let text = format!(
+        let message = format!(
             "a forwarded command was rejected, and nothing was done: {why}. Check which version of \
              Roster the sending node runs"
         );
-        Rejected(StatusCode::BAD_REQUEST, text)
+        Rejected(StatusCode::BAD_REQUEST, message)
     })?)
 }
 
@@ -532,24 +548,24 @@ async fn read_index(State(peer): State<Peer>) -> PeerResult {
     render(&peer.running()?.replica.leader.read_index().await)
 }
 
-async fn heartbeats(running: &RaftNode, caller: Caller<'_>, body: &[u8]) -> PeerResult {
+async fn heartbeats(running: &RaftNode, caller: CallerIdentity<'_>, body: &[u8]) -> PeerResult {
     let via = caller.node().map_err(not_serving)?;
-    let question: Vec<Heartbeat> = parse(body)?;
-    let response = running.replica.leader.heartbeats(&question, via).await;
+    let batch: Vec<Heartbeat> = parse(body)?;
+    let response = running.replica.leader.heartbeats(&batch, via).await;
     rmp_serde::to_vec(&response).map(Bytes::from).map_err(fatal)
 }
 
 async fn change_node(State(peer): State<Peer>, headers: HeaderMap, body: Bytes) -> PeerResult {
-    Caller::of(&headers).ensure_in_time(&peer.node, &body)?;
+    CallerIdentity::of(&headers).ensure_in_time(&peer.node, &body)?;
     render(&peer.running()?.member_changes.change_node_as_leader(&parse(&body)?).await)
 }
 
 async fn drain(State(peer): State<Peer>, headers: HeaderMap, body: Bytes) -> PeerResult {
-    Caller::of(&headers).ensure_in_time(&peer.node, &body)?;
+    CallerIdentity::of(&headers).ensure_in_time(&peer.node, &body)?;
     render(&peer.running()?.member_changes.set_drained(parse(&body)?).await)
 }
 
 async fn last_heard(State(peer): State<Peer>, body: Bytes) -> PeerResult {
-    let question: LastHeard = parse(&body)?;
-    render(&peer.running()?.replica.leader.last_heard(&question.sessions))
+    let request: LastHeard = parse(&body)?;
+    render(&peer.running()?.replica.leader.last_heard(&request.sessions))
 }

@@ -1,4 +1,4 @@
-//! Answers the API's requests: implements the traits of [`roster_api::registry`] for a node.
+//! Implements the traits of [`roster_api::registry`] for a node, to serve the API's requests.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -15,7 +15,7 @@ use roster_api::registry::{
     NodeStatus, Renewal, ResponseHeader, Role, Sample, SelfPreservationSettings, Store,
     SubscribeError, Unavailable,
 };
-use roster_api::subscribers::{Asked, Question};
+use roster_api::subscribers::{QueryOutcome, SubscriberQuery};
 use roster_probes::{limit, may_stall, sometimes};
 use roster_registry::access::{Access, Author};
 use roster_registry::command::{Command, EncodedCommand, Outcome};
@@ -46,16 +46,18 @@ use crate::runtime::process;
 const LAST_HEARD_AT_ONCE: usize = 4_096;
 
 impl RaftNode {
-    /// Waits until this node has applied `seen`, a revision that a client has seen, for at most
-    /// `limit`. Returns `false` if even the leader has not reached `seen`. Clients see only
-    /// committed revisions, so `seen` must then come from an earlier cluster at the same addresses,
-    /// and waiting is pointless.
+    /// Waits until this node has applied the revision `seen`, which a client has already observed.
+    /// Gives up after the `limit` timeout.
+    ///
+    /// Returns `false` if even the leader has not reached that revision. Clients observe only
+    /// committed revisions, so the revision must then come from a previous cluster at the same
+    /// addresses, and waiting is pointless.
     async fn wait_seen(&self, seen: Revision, limit: Duration) -> Result<bool, Unavailable> {
         tokio::select! {
             biased;
             applied = self.replica.wait_applied(seen.0, limit) => match applied {
-                // The timeout may have come before the leader answered the check in the branch
-                // below. Repeat that check before reporting a timeout.
+                // The timeout may have fired before the leader responded to the check in the branch
+                // below. Retry that check before reporting a timeout.
                 Err(Unavailable::Timeout(_)) if self.is_of_earlier_cluster(seen).await => Ok(false),
                 applied => applied.map(|()| true),
             },
@@ -73,27 +75,28 @@ impl Node {
         self.running().ok_or_else(|| Unavailable::NotReady(self.why_down()))
     }
 
-    /// Like [`Self::serving`], for a write. First gives the HTTP server a turn, in which it drops
-    /// the request if the client has closed the connection. A node that has stood still reads such
-    /// requests long after their clients have given up (invariant S19).
+    /// Like [`Self::serving`], but for a write. Yields first, so that the HTTP server can drop the
+    /// request if the client has closed the connection. This matters after a stall, when the node
+    /// reads requests whose clients gave up long ago (invariant S19).
     async fn serving_write(&self) -> Result<Arc<RaftNode>, Unavailable> {
         yield_now().await;
         self.serving()
     }
 
-    async fn take_proposal(
+    async fn check_and_propose(
         &self,
         command: &Command,
         author: Option<Author>,
     ) -> Result<Outcome, Unavailable> {
         let running = self.serving_write().await?;
         running.replica.disk.writable().map_err(|full| Unavailable::ReadOnly(full.why))?;
-        // The level never falls, so a stale copy on this node can only make the check too strict.
+        // The cluster version never decreases, so a stale copy can only make the check too strict.
         let cluster_version = running.replica.published.load().catalog.clock().cluster_version;
         if command.cluster_version() > cluster_version {
             return Err(Unavailable::NeedsUpgrade(format!(
-                "the cluster has level {cluster_version}, and this request needs level {}; run this version \
-                 of Roster on all nodes, then `roster cluster upgrade`",
+                "the cluster version is {cluster_version}, but this request requires cluster \
+                 version {}; run this version of Roster on all nodes, then run `roster cluster \
+                 upgrade`",
                 command.cluster_version()
             )));
         }
@@ -101,30 +104,30 @@ impl Node {
             Some(author) => EncodedCommand::by(command, &author),
             None => EncodedCommand::new(command),
         };
-        may_stall!("a write stood still before it was forwarded");
+        may_stall!("a write stalled before it was forwarded");
         running.forward.propose(encoded?).await
     }
 
-    /// Returns the checks of `/readyz`.
+    /// Runs the readiness checks that `/readyz` reports.
     fn checks(&self) -> Vec<Check> {
         let Some(running) = self.running() else {
             return vec![Check::new(CheckName::Cluster, Err(self.why_down()))];
         };
         let leader = match known_leader(&running.replica.raft) {
-            Some(_) => running.replica.leader_status.responded(),
+            Some(_) => running.replica.leader_status.last_check(),
             None => Err(Leaderless::NoneKnown),
         };
         let cluster = match self.local.rejections.recent() {
             _ if running.replica.members().is_empty() => Err(self.local.waits_for()),
-            // A call from or to this node was rejected recently, for example for a wrong cluster id.
-            // That makes this node unready only if no leader answers it. Otherwise the cluster
-            // accepts this node, and the other side is at fault.
+            // A call from or to this node was rejected recently, for example for a wrong cluster
+            // id. That makes this node unready only if no leader responds to it. Otherwise the
+            // cluster accepts this node, and the other side is at fault.
             Some(rejected) if leader.is_err() => Err(rejected),
             Some(_) | None => Ok(()),
         };
         let id = self.local.config.node_id;
         let in_service = if running.candidacy.is_drained() {
-            Err(format!("this node is drained; `roster node resume {id}` ends that"))
+            Err(format!("this node is drained; run `roster node resume {id}` to resume it"))
         } else {
             Ok(())
         };
@@ -168,7 +171,7 @@ impl Store for Node {
         command: Command,
         author: Option<Author>,
     ) -> Result<Outcome, Unavailable> {
-        let outcome = self.take_proposal(&command, author).await;
+        let outcome = self.check_and_propose(&command, author).await;
         self.counts.count_proposal(&outcome);
         outcome
     }
@@ -185,7 +188,7 @@ impl Store for Node {
             Consistency::Linearizable => Revision(running.forward.read_index().await?),
             Consistency::Stale => min_revision.unwrap_or_default(),
         };
-        may_stall!("a read stood still after it had its read index");
+        may_stall!("a read stalled after it got its read index");
         let version = running.replica.published.load();
         // A new node's memory is empty, but the registry is not (invariant S8).
         if consistency == Consistency::Stale && version.revision() == Revision(0) {
@@ -230,7 +233,7 @@ impl Heartbeats for Node {
 
 #[async_trait]
 impl Events for Node {
-    async fn follow(
+    async fn watch(
         &self,
         interest: EventFilter,
         after: Revision,
@@ -253,8 +256,8 @@ impl Events for Node {
             }
             Err(why) => return Err(why.into()),
         }
-        may_stall!("a request stood still before it followed the changes");
-        slot.follow(interest, after).await
+        may_stall!("a request stalled before it subscribed to changes");
+        slot.subscribe(interest, after).await
     }
 
     async fn query_history(&self, query: HistoryQuery) -> Result<HistoryPage, Unavailable> {
@@ -366,7 +369,7 @@ impl Monitoring for Node {
     fn metrics(&self, form: Exposition) -> String {
         let source = MetricsSource {
             running: self.running(),
-            keeps_history: self.local.config.history.is_some(),
+            history_enabled: self.local.config.history.is_some(),
             stalled_subscribers: self.subscribers.stalled(),
             checks: self.checks(),
             traffic: self.traffic.clone(),
@@ -385,11 +388,11 @@ impl Monitoring for Node {
         self.local.config.self_preservation
     }
 
-    async fn ask_all(&self, question: Question) -> Vec<(NodeId, Asked)> {
+    async fn ask_all(&self, query: SubscriberQuery) -> Vec<(NodeId, QueryOutcome)> {
         let Some(it) = self.running() else {
-            return vec![(self.local.config.node_id, Asked::Silent)];
+            return vec![(self.local.config.node_id, QueryOutcome::Silent)];
         };
-        ask_about_subscribers(&it.replica, &it.status, &self.subscribers, &question).await
+        ask_about_subscribers(&it.replica, &it.status, &self.subscribers, &query).await
     }
 
     fn apply_time_of(&self, token: &TokenName) -> Duration {
@@ -462,8 +465,8 @@ impl Monitoring for Node {
     }
 }
 
-/// Returns an alarm if so many nodes are silent or missing that the next voter to stop takes the
-/// majority with it.
+/// Returns an alarm if so many nodes are unresponsive or missing that the cluster would lose its
+/// majority if one more voter stopped.
 fn quorum_alarm(
     replica: &Replica,
     nodes: &[ClusterNode],
@@ -484,21 +487,21 @@ fn quorum_alarm(
     } else {
         let silent = named(&silent);
         format!(
-            "Start {silent} again, or remove what is gone for good with `roster node remove ID`"
+            "Start {silent} again, or remove permanently lost nodes with `roster node remove ID`"
         )
     };
-    let detail = format!("writes fail if one more node that votes stops or restarts. {advice}");
+    let detail = format!("writes will fail if one more voting node stops or restarts. {advice}");
     Some(Alarm::new("quorum-at-risk", since_ms.unwrap_or_else(wall_ms), detail))
 }
 
-/// Returns an alarm if the nodes have different names for their datacentre.
+/// Returns an alarm if the nodes are configured with different datacentre names.
 fn datacenters_alarm(responses: &[(NodeId, PeerNode, Option<StatusResponse>)]) -> Option<Alarm> {
     let all = || responses.iter().filter_map(|(id, _, it)| Some((id, &it.as_ref()?.datacenter)));
     let (_, (newest, since_ms)) = all().max_by_key(|(_, (_, started_ms))| started_ms)?;
     all().find(|(_, (name, _))| name != newest)?;
     let names = Vec::from_iter(all().map(|(id, (name, _))| format!("node {id} has {name}")));
     let detail = format!(
-        "{}, so clients and agents get one name or the other; give all nodes the same --datacenter",
+        "{}, so clients and agents see inconsistent names; give all nodes the same --datacenter",
         names.join(", ")
     );
     Some(Alarm::new("datacenters-differ", *since_ms, detail))

@@ -1,6 +1,6 @@
-//! Starts and runs a node, given its parsed settings. Startup errors name the setting or
-//! file that caused them. A port that is in use stops the start early, when only the data directory
-//! and its identity file have been written.
+//! Starts and runs a node, given its parsed settings. A startup error identifies the setting or
+//! file that caused it. If a port is already in use, startup fails early, before anything but the
+//! data directory and its identity file has been created.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,7 +29,7 @@ use crate::disk::identity::{DataDir, Identity};
 use crate::disk::{slow_writes, stored_access};
 use crate::leader::{expiry_loop, rebalance};
 use crate::listen::admin_socket::AdminSocket;
-use crate::listen::http_server::{Callers, ConnectionLimit, bind, serve};
+use crate::listen::http_server::{ConnectionLimit, PortRole, bind, serve};
 use crate::observed::Observed;
 use crate::raft::Raft;
 use crate::raft::bootstrap::find_cluster;
@@ -51,17 +51,18 @@ use crate::watch::{Watches, close_watchers, dispatch};
 /// ended unexpectedly. Raft's error is then reported as the cause.
 const RAFT_REASON_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The way in which a node has ended without an error.
+/// How a node exited, if it did so without an error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ended {
     Stopped,
-    /// The node has set the files of a damaged or outdated disk aside. It must be started again, in
-    /// a new process: threads of this one may still use the old files.
+    /// The node found its data damaged or outdated, and has moved the files out of the way so that
+    /// it can start with empty storage. The node must be restarted in a new process, because
+    /// threads of this process may still be using the old files.
     ToReturnAsNewDisk,
 }
 
-/// Runs a node until `asked_to_stop` is cancelled or an error ends it. Call it on the `core` tokio
-/// runtime, the one that runs Raft.
+/// Runs a node until `asked_to_stop` is cancelled or a fatal error occurs. Call it on the `core`
+/// tokio runtime, which runs Raft.
 pub fn run(
     config: Config,
     volume: Arc<dyn Volume>,
@@ -97,7 +98,7 @@ async fn run_to_end(
         Some(address) => {
             if !address.ip().to_canonical().is_loopback() {
                 tracing::warn!(
-                    "--listen-plain {address}: whoever can read the traffic of this port can read \
+                    "--listen-plain {address}: anyone who can observe this port's traffic can read \
                      the tokens in it"
                 );
             }
@@ -131,7 +132,7 @@ async fn run_to_end(
     runtimes.clients.spawn(local.timing.clone().pulse());
     let tasks = TaskTracker::new();
     let peers_stop = CancellationToken::new();
-    let responses = roster_compat::service(
+    let service = roster_compat::service(
         node.clone(),
         api_options(&node),
         local.config.protocols,
@@ -139,17 +140,16 @@ async fn run_to_end(
     );
     let connections = node.connections.clone();
     if let Some(admin) = admin {
-        tasks
-            .spawn_on(admin.serve(responses.clone(), connections, stop.clone()), &runtimes.clients);
+        tasks.spawn_on(admin.serve(service.clone(), connections, stop.clone()), &runtimes.clients);
     }
-    let clients = Callers::Clients(connection_limit(&node));
-    let nodes = Callers::Nodes(local.rejections.clone(), peer_routes::frames(node.clone()));
+    let clients = PortRole::Clients(connection_limit(&node));
+    let nodes = PortRole::Nodes(local.rejections.clone(), peer_routes::frames(node.clone()));
     if let Some(listener) = plain_api {
         let plain =
-            serve(listener, responses.clone(), clients.clone(), Encryption::Off, stop.clone());
+            serve(listener, service.clone(), clients.clone(), Encryption::Off, stop.clone());
         tasks.spawn_on(plain, &runtimes.clients);
     }
-    let api = serve(api, responses, clients, encryption.clone(), stop.clone());
+    let api = serve(api, service, clients, encryption.clone(), stop.clone());
     tasks.spawn_on(api, &runtimes.clients);
     let routes = peer_routes::router(node.clone());
     let peer_port =
@@ -161,7 +161,7 @@ async fn run_to_end(
         Arc::new(Watches::new(local.config.watch, runtimes.background.clone(), stop.clone()));
     let ended = tokio::select! {
         Err(error) = join_cluster(&node, backup, volume, &runtimes, watches.clone()) => {
-            // Raft fails at data of another version, too, and tells less about it.
+            // Data from another version also makes Raft fail, but with a less helpful error.
             let why = local.removal.reported().now_or_never();
             Err(why.map_or(error, |why| dismissed(&local, why)))
         }
@@ -181,8 +181,11 @@ async fn run_to_end(
     }
 }
 
-/// Returns the error with which a dismissed node ends. Records an outdated disk as unfit, since the
-/// next leader may not know what the node has lost.
+/// Returns the error with which this node exits when it can no longer be a cluster member.
+///
+/// If the node's disk was rolled back to an earlier state, also marks the disk as unusable in the
+/// identity file. The node must remember this itself, because a future leader may not know about
+/// the rollback.
 fn dismissed(node: &LocalNode, why: Dismissal) -> StartError {
     observe!(Observed::IsDismissed { is_outdated: matches!(why, Dismissal::Outdated(_)) });
     match why {
@@ -195,14 +198,17 @@ fn dismissed(node: &LocalNode, why: Dismissal) -> StartError {
     }
 }
 
-/// Adds the newest binary that has used the data directory, since not all data names its writer.
+/// Adds a detail to a version mismatch error: the newest Roster version that has used the data
+/// directory. The error may otherwise name no version, because some files do not record which
+/// version wrote them.
 fn with_writer(node: &LocalNode, error: StartError) -> StartError {
     let StartError::OtherVersion(data) = error else { return error };
     sometimes!("a node stopped at data of another version");
     StartError::OtherVersion(data.written_by(node.identity().written_by))
 }
 
-/// Returns the maximum number of client connections, and the response to further ones.
+/// Creates the limit on client connections. Connections that exceed the limit receive an error
+/// response.
 fn connection_limit(node: &Arc<Node>) -> ConnectionLimit {
     let connections = node.local.config.connections_max;
     let open = node.connections.clone();
@@ -281,7 +287,7 @@ async fn join_cluster(
     // Spawned outside of `tasks` below: that set is dropped at shutdown, which would abort this
     // task before it has closed the watchers.
     runtimes.clients.spawn(close_watchers(running.watches.clone()));
-    node.subscribers.set_lease_expiry(false);
+    node.subscribers.set_holds_lease(false);
     node.enter(Phase::Running(running.clone()));
     tracing::info!(
         term = replica.term(),
@@ -308,8 +314,8 @@ async fn join_cluster(
     }
 }
 
-/// Starts the tasks that run as long as Raft does. They are boxed, so that tokio's code for a task
-/// is compiled once.
+/// Spawns the background tasks that run for as long as Raft does. The futures are boxed, so that
+/// tokio's generic task code is compiled only once.
 fn spawn_tasks(
     node: &Arc<LocalNode>,
     running: &RaftNode,
@@ -349,7 +355,7 @@ fn spawn_tasks(
         member_changes.clone().adjust_voters().boxed(),
         check_leader(replica.clone(), forward, status.clone(), samples, election_timeout).boxed(),
         healing::watch_disk(node.clone(), replica.clone(), candidacy.clone(), log.clone()).boxed(),
-        replica.leader_status.clone().follow().boxed(),
+        replica.leader_status.clone().track_changes().boxed(),
         slow_writes::report(log.clone(), config.data_dir.clone(), election_min).boxed(),
     ] {
         tasks.spawn(task);
@@ -357,8 +363,9 @@ fn spawn_tasks(
     tasks
 }
 
-/// Once the leader lease of this node's last process has ended, records that only the present
-/// election timeout counts for the next start.
+/// Waits until any leader lease that this node granted before its restart has expired. Then
+/// replaces the lease duration stored on disk with the current election timeout. After its next
+/// restart, the node must wait for the stored duration before voting.
 async fn forget_earlier_lease(node: &LocalNode, ends_at: Instant) -> std::io::Result<()> {
     sleep_until(ends_at).await;
     node.record_lease(node.config.election_timeout)
@@ -367,13 +374,15 @@ async fn forget_earlier_lease(node: &LocalNode, ends_at: Instant) -> std::io::Re
 /// Warns if this node's `--cluster` list has changed. Such a change has no effect, because the
 /// members are stored in the Raft log once the cluster is created.
 fn warn_of_changed_list(config: &Config, identity: &Identity, replica: &Replica) {
-    let ours = &config.cluster;
-    let known = identity.cluster.as_ref().filter(|_| config.join.is_empty());
+    let configured = &config.cluster;
+    let joined = identity.cluster.as_ref().filter(|_| config.join.is_empty());
     let members = replica.members().into_iter().map(|(id, member)| (id, member.peer));
-    let is_up_to_date = *ours == ClusterList(members.collect());
-    if let Some(cluster) = known.filter(|cluster| cluster.made_from != *ours && !is_up_to_date) {
+    let is_up_to_date = *configured == ClusterList(members.collect());
+    if let Some(cluster) =
+        joined.filter(|cluster| cluster.made_from != *configured && !is_up_to_date)
+    {
         tracing::warn!(
-            "--cluster is {ours}, but was {} when this node joined. The change has no effect, because \
+            "--cluster is {configured}, but was {} when this node joined. The change has no effect, because \
              the members are stored in the Raft log. `roster cluster show` lists them",
             cluster.made_from
         );
@@ -386,7 +395,7 @@ async fn wait_for_raft_error(raft: &Raft) -> String {
     // times a second and would wake this task each time.
     let mut until_closed = raft.role_changes();
     while until_closed.changed().await.is_ok() {}
-    may_stall!("a node stood still after Raft had stopped");
+    may_stall!("a node stalled after Raft had stopped");
     match &raft.metrics().borrow_watched().running_state {
         Err(fatal) => fatal.to_string(),
         Ok(()) => "its core ended".into(),

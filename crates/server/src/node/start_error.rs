@@ -1,4 +1,4 @@
-//! The errors that keep a node from starting, or stop it.
+//! Errors that prevent a node from starting or cause a running node to stop.
 
 use roster_registry::binary::OtherVersion;
 use roster_storage::disk::DiskError;
@@ -7,7 +7,7 @@ use crate::config::ConfigError;
 use crate::disk::identity::IdentityError;
 use crate::raft::bootstrap::{BootstrapError, RESTORE_ADVICE};
 
-/// Reason why a node did not start or stopped by itself. The exit code is never 0.
+/// The reason why a node failed to start, or stopped on its own. The exit code is never 0.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     #[error(transparent)]
@@ -17,8 +17,8 @@ pub enum StartError {
     /// come up later.
     #[error(transparent)]
     Listen(ConfigError),
-    /// A file that a setting names cannot be used. This may be temporary, too: its volume may be
-    /// mounted later, or the program that issues certificates may be about to write or renew them.
+    /// A file specified in the settings cannot be used. This may be temporary: the volume may not
+    /// be mounted yet, or a tool may be about to write or renew the certificates.
     #[error(transparent)]
     File(ConfigError),
     #[error(transparent)]
@@ -27,16 +27,18 @@ pub enum StartError {
     Bootstrap(#[from] BootstrapError),
     #[error(transparent)]
     Disk(DiskError),
-    /// The disk is damaged or outdated. [`super::start::run`] returns this only if the node could not
-    /// heal itself. A restart helps once the other nodes have a leader.
+    /// The data on disk is damaged or outdated. [`super::start::run`] returns this error only if
+    /// automatic recovery failed. To retry the recovery, restart the node after the other nodes
+    /// have elected a leader.
     #[error(
-        "{0}. The node takes no part with this disk, and its data was left as it is. Start the other \
-         nodes, then this one again: it heals itself once they have a leader. If too few of them \
-         are left for that, {RESTORE_ADVICE}"
+        "{0}. The node cannot run with this disk, and its data was left unchanged. Start the \
+         other nodes, then restart this node: it will heal itself once they have a leader. If too \
+         few nodes are left to elect a leader, {RESTORE_ADVICE}"
     )]
     Unfit(String),
-    /// The node was removed from the cluster, and can return only as a new node. One that `joins` by
-    /// `--join` needs no flag for that.
+    /// The node was removed from the cluster. To rejoin, the node needs an empty data directory. It
+    /// also needs `--replace-disk` unless `joins` is true, which means that the node was started
+    /// with `--join`.
     #[error(
         "{why}. To add this node again, move its data directory away and start it with an empty one{}",
         if *joins { "" } else { " and --replace-disk" }
@@ -47,7 +49,8 @@ pub enum StartError {
     #[error("cannot write to the data directory: {0}")]
     Io(#[from] std::io::Error),
     #[error(
-        "Raft stopped this node: {0}. Start it again; if a file is damaged, it then heals itself"
+        "Raft stopped this node: {0}. Restart the node. If a file is damaged, the node will then \
+         heal itself"
     )]
     Raft(String),
 }

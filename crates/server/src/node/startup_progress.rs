@@ -1,4 +1,5 @@
-//! Progress of loading the state at startup, for health checks and rejected requests.
+//! Tracks how much of the state has been loaded at startup. The progress is reported in health
+//! checks and in error responses.
 
 use std::fmt;
 
@@ -22,7 +23,8 @@ impl StartupProgress {
         *self.0.lock() = Some(Stage::SnapshotFile(loaded));
     }
 
-    /// Starts the second step of loading: the log entries after the snapshot are applied again.
+    /// Records that the node has begun to replay the log entries after its snapshot. This is the
+    /// second step of loading the node's state at startup.
     pub fn log(&self, from: Revision, upto: Revision) {
         *self.0.lock() = Some(Stage::Log { from, applied: from, upto });
     }
@@ -59,17 +61,17 @@ impl fmt::Display for Stage {
     }
 }
 
-/// Formats a number with commas between its thousands.
+/// Formats a number with commas as thousands separators.
 fn grouped(number: u64) -> String {
     let digits = number.to_string();
-    let mut text = String::with_capacity(digits.len() * 4 / 3 + 1);
+    let mut formatted = String::with_capacity(digits.len() * 4 / 3 + 1);
     for (at, digit) in digits.chars().enumerate() {
         if at > 0 && (digits.len() - at).is_multiple_of(3) {
-            text.push(',');
+            formatted.push(',');
         }
-        text.push(digit);
+        formatted.push(digit);
     }
-    text
+    formatted
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Stops a node, in the order that costs its clients least.
+//! Shuts a node down, in the order that is least disruptive for its clients.
 
 use std::time::Duration;
 
@@ -12,12 +12,12 @@ use super::start_error::StartError;
 use crate::replica::raft_node::RaftNode;
 use crate::watch::Watches;
 
-/// Time limit for a stopping node to write the committed index to its Raft log.
+/// Timeout for a stopping node to write the committed index to its Raft log.
 const LAST_WRITE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The tasks that serve a node's ports.
 pub struct Ports {
-    /// Those for clients, which have been told to stop already.
+    /// The tasks that serve clients. They have already been told to stop.
     pub clients: TaskTracker,
     pub peers: JoinHandle<()>,
     pub peers_stop: CancellationToken,
@@ -32,7 +32,8 @@ impl Ports {
     }
 }
 
-/// Stops a node. `running` is `None` if it has not got that far, and `error` if it was asked to stop.
+/// Stops a node. `running` is `None` if Raft was never started. `error` is `None` if the stop was
+/// requested.
 pub async fn stop(
     running: Option<&RaftNode>,
     watches: &Watches,
@@ -43,7 +44,8 @@ pub async fn stop(
         Some(running) => stop_running(running, ports, error).await,
         None => ports.close().await,
     }
-    // Also after a failed start: a history whose opening is cut short again and again counts as damaged.
+    // Do this even after a failed start: a history whose opening is interrupted over and over is
+    // treated as damaged.
     watches.stop().await;
     let applied = running.map(|running| running.replica.applied());
     tracing::info!(revision = applied, "stopped");
@@ -63,7 +65,8 @@ async fn stop_running(running: &RaftNode, ports: Ports, error: Option<&StartErro
     }
     running.member_changes.hand_over_before_stop().await;
     // A follower closes its peer port last, since unfinished reads may need more entries from the
-    // leader. A node that still leads closes it at once, which makes the others elect a new leader.
+    // leader. A node that is still the leader closes it immediately, which makes the others elect a
+    // new leader.
     if running.replica.raft.leading_term().is_some() {
         ports.peers_stop.cancel();
     }

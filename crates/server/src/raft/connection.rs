@@ -1,4 +1,4 @@
-//! An open connection to a peer, for HTTP/2 or for frames.
+//! An open connection to a peer, using either HTTP/2 or the framed protocol.
 
 use std::fmt::Debug;
 use std::io;
@@ -20,7 +20,7 @@ use crate::tls::{self, Encryption};
 
 pub type Body = BoxBody<Bytes, io::Error>;
 
-/// Time limit for opening a connection to a peer. If a call with a shorter time limit gives up, the
+/// Timeout for opening a connection to a peer. If a call with a shorter timeout gives up, the
 /// attempt continues in the background.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -39,10 +39,11 @@ pub enum ConnectError {
     TimedOut,
 }
 
-/// An open connection for sending calls. With either kind, a peer that shuts down reports which calls it
-/// did not process; those can be repeated safely.
+/// An open connection for sending RPCs to a peer. It uses either HTTP/2 or Roster's own framed
+/// protocol. With either protocol, a peer that shuts down reports which calls it did not process,
+/// so these calls can be retried safely.
 pub trait Connection: Debug + Send + Sized + 'static {
-    /// The protocol's id for the TLS handshake.
+    /// The ALPN id of the protocol, for the TLS handshake.
     const ALPN: &[u8];
 
     fn over(
@@ -50,11 +51,12 @@ pub trait Connection: Debug + Send + Sized + 'static {
         disconnects: watch::Sender<u64>,
     ) -> impl Future<Output = hyper::Result<Self>> + Send;
 
-    /// Returns the connection stored in `kept` for use in a call, if it is still open.
-    fn take(kept: &mut Option<Self>) -> Option<Self>;
+    /// Returns the connection stored in `cached` for use in a call, if it is still open.
+    fn take(cached: &mut Option<Self>) -> Option<Self>;
 }
 
-/// Serves one call at a time, for less CPU time, so a call moves it out of its place.
+/// A framed connection uses less CPU than HTTP/2, but carries only one call at a time. Each call
+/// therefore takes the connection out of the cache.
 impl Connection for Frames {
     const ALPN: &[u8] = tls::FRAMES;
 
@@ -62,12 +64,13 @@ impl Connection for Frames {
         Ok(Self::new(stream))
     }
 
-    fn take(kept: &mut Option<Self>) -> Option<Self> {
-        kept.take().and_then(|mut frames| frames.is_quiet().then_some(frames))
+    fn take(cached: &mut Option<Self>) -> Option<Self> {
+        cached.take().and_then(|mut frames| frames.is_quiet().then_some(frames))
     }
 }
 
-/// Serves any number of concurrent calls. Its task increments `disconnects` when it closes.
+/// An HTTP/2 connection, which carries any number of concurrent calls. When the connection closes,
+/// the task that drives it increments the `disconnects` counter.
 pub type Http2 = http2::SendRequest<Body>;
 
 impl Connection for Http2 {
@@ -82,8 +85,9 @@ impl Connection for Http2 {
             .initial_stream_window_size(4 << 20)
             .initial_connection_window_size(8 << 20)
             .max_frame_size(256 << 10)
-            // h2 would remember a cancelled call for a second of real time, which a simulation cannot
-            // repeat. So it resets each late response, and must not count that against the peer.
+            // h2 would remember a cancelled call for a second of real time, which a simulation
+            // cannot reproduce. With that disabled, h2 resets each late response, and must not
+            // count these resets against the peer.
             .max_concurrent_reset_streams(0)
             .max_local_error_reset_streams(None)
             .handshake(TokioIo::new(stream))
@@ -96,9 +100,9 @@ impl Connection for Http2 {
         Ok(sender)
     }
 
-    fn take(kept: &mut Option<Self>) -> Option<Self> {
-        kept.take_if(|sender| sender.is_closed());
-        kept.clone()
+    fn take(cached: &mut Option<Self>) -> Option<Self> {
+        cached.take_if(|sender| sender.is_closed());
+        cached.clone()
     }
 }
 
@@ -120,8 +124,8 @@ pub async fn open<C: Connection>(
     Ok(C::over(connect(&addresses).await?, disconnects).await?)
 }
 
-/// Nodes keep idle connections open, to avoid slow DNS lookups. TCP's probes detect a peer that dies
-/// meanwhile.
+/// Opens a TCP connection with keep-alive enabled. Nodes keep idle connections open to avoid slow
+/// DNS lookups, so keep-alive probes are needed to detect a peer that has died.
 async fn connect(addresses: &[SocketAddr]) -> io::Result<Box<dyn Socket>> {
     let stream = roster_world::connect(addresses, CONNECT_TIMEOUT).await?;
     stream.keep_alive(KEEP_ALIVE_EVERY, KEEP_ALIVE_TIMEOUT)?;

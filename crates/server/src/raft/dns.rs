@@ -1,7 +1,7 @@
-//! DNS lookups of peers. A slow DNS server can take longer to answer than a call waits for its
-//! connection. So a lookup continues after its caller has given up, and the next caller waits for
-//! the same lookup or reuses its response. If each call began a new lookup, none would ever finish in
-//! time, and more and more threads would wait for the DNS server.
+//! Single-flight DNS lookups of peers. With a slow DNS server, a lookup can take longer than the
+//! caller's connect timeout. The lookup therefore continues after its caller has given up, and the
+//! next caller waits for the same lookup or reuses its result. If each call started a new lookup,
+//! none would ever finish in time, and more and more threads would wait for the DNS server.
 
 use std::collections::HashMap;
 use std::io;
@@ -9,23 +9,28 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::FutureExt;
-use futures::future::{BoxFuture, Shared};
 use parking_lot::Mutex;
+use roster_util::single_flight::SingleFlight;
 use tokio::time::Instant;
 
-/// Time for which a DNS answer is cached. Long enough for all waiting callers to use it, but short
-/// because a restarted node may have another address.
-const RESPONSE_KEPT: Duration = Duration::from_secs(2);
+/// How long a DNS answer is cached. The time is long enough for all waiting callers to use the
+/// answer. It is kept short because a node's address can change when the node restarts.
+const CACHE_TTL: Duration = Duration::from_secs(2);
 
 type Found = Result<Vec<SocketAddr>, Arc<io::Error>>;
-/// A DNS lookup that several callers can await. Yields the result and the time when it arrived.
-type Lookup = Shared<BoxFuture<'static, (Found, Instant)>>;
 
-/// Latest lookup of each name.
+/// The result of a successful lookup.
+#[derive(Debug)]
+struct Cached {
+    addresses: Vec<SocketAddr>,
+    resolved_at: Instant,
+}
+
+/// The DNS lookups in progress, and the last successful result for each name.
 #[derive(Debug, Default)]
 pub struct Lookups {
-    last: Mutex<HashMap<String, Lookup>>,
+    running: SingleFlight<String, Found>,
+    cache: Arc<Mutex<HashMap<String, Cached>>>,
 }
 
 impl Lookups {
@@ -44,31 +49,28 @@ impl Lookups {
         F: Future<Output = Found> + Send + 'static,
     {
         let lookup = {
-            let mut last = self.last.lock();
-            let usable = last.get(peer).filter(|lookup| is_usable(lookup, now)).cloned();
-            usable.unwrap_or_else(|| {
-                let begun = spawn_lookup(begin(peer.to_owned()));
-                last.insert(peer.to_owned(), begun.clone());
-                begun
+            // Hold the lock until the lookup is joined, so that it cannot finish in between.
+            let cache = self.cache.lock();
+            if let Some(cached) = cache.get(peer)
+                && now.saturating_duration_since(cached.resolved_at) < CACHE_TTL
+            {
+                return Ok(cached.addresses.clone());
+            }
+            self.running.join_or_spawn(peer.to_owned(), || {
+                let lookup = begin(peer.to_owned());
+                let cache = self.cache.clone();
+                let peer = peer.to_owned();
+                async move {
+                    let addresses = lookup.await?;
+                    let cached =
+                        Cached { addresses: addresses.clone(), resolved_at: Instant::now() };
+                    cache.lock().insert(peer, cached);
+                    Ok(addresses)
+                }
             })
         };
-        lookup.await.0
+        lookup.await
     }
-}
-
-/// Returns whether a lookup can be reused: it is running, or succeeded within [`RESPONSE_KEPT`].
-fn is_usable(lookup: &Lookup, now: Instant) -> bool {
-    let good = |(found, at): (Found, Instant)| {
-        found.is_ok() && now.saturating_duration_since(at) < RESPONSE_KEPT
-    };
-    lookup.clone().now_or_never().is_none_or(good)
-}
-
-/// Runs the lookup on a task of its own, so that it survives its caller.
-fn spawn_lookup(lookup: impl Future<Output = Found> + Send + 'static) -> Lookup {
-    let task = tokio::spawn(async { (lookup.await, Instant::now()) });
-    let ended = async { task.await.unwrap_or_else(|e| (Err(Arc::new(e.into())), Instant::now())) };
-    ended.boxed().shared()
 }
 
 async fn look_up(peer: String) -> Found {
@@ -94,13 +96,13 @@ mod tests {
         Ok(vec![([10, 0, 0, last], 7500).into()])
     }
 
-    async fn ask(lookups: &Lookups, now: Instant, response: Resolved) -> Resolved {
+    async fn resolve(lookups: &Lookups, now: Instant, response: Resolved) -> Resolved {
         let found = lookups.addresses_by(PEER, now, async move |_| found(response)).await;
         found.map_err(|e| e.kind())
     }
 
     #[tokio::test]
-    async fn a_lookup_that_outlives_its_caller_is_not_repeated() {
+    async fn a_lookup_that_outlives_its_caller_is_reused() {
         let lookups = Lookups::default();
         let now = Instant::now();
         let (name_server, response) = oneshot::channel();
@@ -108,25 +110,25 @@ mod tests {
             lookups.addresses_by(PEER, now, async |_| found(response.await.expect("it answers")));
         timeout(Duration::ZERO, slow).await.expect_err("the name server has not answered");
         name_server.send(address(1)).expect("the look-up goes on");
-        assert_eq!(ask(&lookups, now, address(2)).await, address(1));
+        assert_eq!(resolve(&lookups, now, address(2)).await, address(1));
     }
 
     #[tokio::test]
     async fn an_answer_is_reused_for_two_seconds() {
         let lookups = Lookups::default();
         let now = Instant::now();
-        assert_eq!(ask(&lookups, now, address(1)).await, address(1));
-        assert_eq!(ask(&lookups, now, address(2)).await, address(1));
-        let later = Instant::now() + RESPONSE_KEPT;
-        assert_eq!(ask(&lookups, later, address(2)).await, address(2));
+        assert_eq!(resolve(&lookups, now, address(1)).await, address(1));
+        assert_eq!(resolve(&lookups, now, address(2)).await, address(1));
+        let later = Instant::now() + CACHE_TTL;
+        assert_eq!(resolve(&lookups, later, address(2)).await, address(2));
     }
 
     #[tokio::test]
-    async fn a_failed_lookup_returns_the_reason_and_is_repeated() {
+    async fn a_failed_lookup_returns_the_reason_and_is_retried() {
         let lookups = Lookups::default();
         let unknown = Err(io::ErrorKind::NotFound);
         let now = Instant::now();
-        assert_eq!(ask(&lookups, now, unknown.clone()).await, unknown);
-        assert_eq!(ask(&lookups, now, address(1)).await, address(1));
+        assert_eq!(resolve(&lookups, now, unknown.clone()).await, unknown);
+        assert_eq!(resolve(&lookups, now, address(1)).await, address(1));
     }
 }

@@ -1,5 +1,6 @@
-//! Connection to one peer for one purpose. It is opened on demand and dropped at the first error,
-//! because reusing a dead connection is a known cause of endless Raft elections.
+//! A connection to one peer, dedicated to one kind of traffic. The connection is opened on demand
+//! and dropped on the first error, because reusing a dead connection is a known cause of endless
+//! Raft elections.
 
 use std::error::Error as _;
 use std::sync::Arc;
@@ -23,7 +24,7 @@ pub use super::connection::{Body, Http2};
 use super::dns::Lookups;
 use super::peer_timing::PeerTiming;
 use super::removal::{Dismissal, Removal};
-use super::rpc::{Caller, Path, ResponseHead, Times};
+use super::rpc::{CallerIdentity, Path, ResponseHead, Times};
 use crate::disk::identity::Identity;
 use crate::listen::CALL_BYTES_MAX;
 use crate::listen::frames::{self, Frame, Frames};
@@ -42,11 +43,12 @@ pub enum CallError {
     Rejected(String),
     /// The connection broke or the response was late; the request may have been executed.
     #[error("no response from {0}")]
-    Unanswered(String),
+    NoResponse(String),
 }
 
-/// State shared by all of this node's links to its peers. `rejections` and `removal` record that a
-/// peer has rejected this node, or has reported that this node was removed from the cluster.
+/// State shared by all of this node's links to its peers. The `rejections` field records when a
+/// peer rejects a call from this node. The `removal` field records when a peer reports that this
+/// node was removed from the cluster.
 #[derive(Debug)]
 pub struct LinkContext {
     identity: watch::Receiver<Identity>,
@@ -89,19 +91,19 @@ pub struct Link<C = Http2> {
     /// Runtime on which the link was created. It drives the connection, even if a task on another
     /// runtime opens it.
     runtime: Handle,
-    connection: Mutex<KeptConnection<C>>,
-    /// Number of connections of this link that have closed. Tasks subscribe to it to learn of a
-    /// lost connection immediately.
+    connection: Mutex<CachedConnection<C>>,
+    /// Number of times that this link's connection has closed. Tasks subscribe to this counter to
+    /// detect a lost connection immediately.
     disconnects: watch::Sender<u64>,
 }
 
-/// Connection that is kept between calls.
+/// A connection that is cached between calls.
 #[derive(Debug)]
-struct KeptConnection<C> {
+struct CachedConnection<C> {
     open: Option<C>,
-    /// Attempt to open a connection. It continues after its caller has given up, and the next call
-    /// waits for the same attempt or uses its connection. Otherwise a peer would never be reached
-    /// if connecting takes longer than a call may wait.
+    /// The connection attempt in progress. The attempt continues if its caller gives up, and the
+    /// next call reuses it. Otherwise, a peer would never be reached if connecting took longer than
+    /// the call timeout.
     opening: Option<AbortOnDropHandle<Result<C, ConnectError>>>,
 }
 
@@ -113,7 +115,7 @@ impl<C: Connection> Link<C> {
             node,
             link_context,
             runtime: Handle::current(),
-            connection: Mutex::new(KeptConnection { open: None, opening: None }),
+            connection: Mutex::new(CachedConnection { open: None, opening: None }),
             disconnects: watch::Sender::new(0),
         }
     }
@@ -122,10 +124,10 @@ impl<C: Connection> Link<C> {
         &self.node
     }
 
-    fn as_caller<T>(&self, read: impl FnOnce(Caller<'_>) -> T) -> T {
+    fn as_caller<T>(&self, read: impl FnOnce(CallerIdentity<'_>) -> T) -> T {
         let identity = self.link_context.identity.borrow();
         let cluster = identity.cluster.as_ref();
-        read(Caller {
+        read(CallerIdentity {
             cluster: cluster.map_or("", |cluster| &cluster.id),
             from: Some(identity.node_id),
             from_disk: &identity.disk_id,
@@ -149,12 +151,12 @@ impl<C: Connection> Link<C> {
 
     fn decode<A: DeserializeOwned>(&self, path: &str, response: &[u8]) -> Result<A, CallError> {
         rmp_serde::from_slice(response).map_err(|e| {
-            CallError::Unanswered(format!("{self}: cannot decode its response to {path}: {e}"))
+            CallError::NoResponse(format!("{self}: cannot decode its response to {path}: {e}"))
         })
     }
 
     fn late(&self) -> CallError {
-        CallError::Unanswered(format!("{self} in time"))
+        CallError::NoResponse(format!("{self} in time"))
     }
 
     fn closing(&self) -> CallError {
@@ -165,7 +167,7 @@ impl<C: Connection> Link<C> {
 
     fn connection_lost(&self, e: &dyn std::error::Error) -> CallError {
         tracing::debug!("the connection to {self} broke: {e:?}");
-        CallError::Unanswered(format!("{self}: the connection closed during the call"))
+        CallError::NoResponse(format!("{self}: the connection closed during the call"))
     }
 
     fn status_error(&self, status: StatusCode, bytes: &[u8]) -> CallError {
@@ -182,7 +184,7 @@ impl<C: Connection> Link<C> {
         if is_rejection(status) {
             CallError::Rejected(format!("{self}: {why}"))
         } else {
-            CallError::Unanswered(format!("{self} failed with HTTP status {status}: {why}"))
+            CallError::NoResponse(format!("{self} failed with HTTP status {status}: {why}"))
         }
     }
 
@@ -196,21 +198,23 @@ impl<C: Connection> Link<C> {
         taken.map_err(|_| CallError::NotSent(self.to_string()))?
     }
 
-    /// Takes the connection for one call, opening it if necessary.
+    /// Returns a connection to use for one call. Opens a new connection if the cached one is
+    /// missing or unusable.
     async fn take(&self) -> Result<C, CallError> {
-        let mut kept = self.connection.lock().await;
-        if let Some(opened) = kept.opening.take_if(|opening| opening.is_finished()) {
-            kept.open = opened.await.ok().and_then(Result::ok);
+        let mut cached = self.connection.lock().await;
+        if let Some(opened) = cached.opening.take_if(|opening| opening.is_finished()) {
+            cached.open = opened.await.ok().and_then(Result::ok);
         }
-        if let Some(connection) = C::take(&mut kept.open) {
+        if let Some(connection) = C::take(&mut cached.open) {
             return Ok(connection);
         }
-        let opened = kept.opening.get_or_insert_with(|| self.open()).await;
-        kept.opening = None;
+        let opened = cached.opening.get_or_insert_with(|| self.open()).await;
+        cached.opening = None;
         let opened = opened.unwrap_or_else(|stopped| Err(ConnectError::Tcp(stopped.into())));
-        kept.open = Some(opened.map_err(|e| CallError::NotSent(format!("{self}: {e}")))?);
-        C::take(&mut kept.open)
-            .ok_or_else(|| CallError::NotSent(format!("{self}: it closed the connection at once")))
+        cached.open = Some(opened.map_err(|e| CallError::NotSent(format!("{self}: {e}")))?);
+        C::take(&mut cached.open).ok_or_else(|| {
+            CallError::NotSent(format!("{self}: it closed the connection immediately"))
+        })
     }
 
     fn open(&self) -> AbortOnDropHandle<Result<C, ConnectError>> {
@@ -230,7 +234,7 @@ impl Link<Http2> {
         self.disconnects.subscribe()
     }
 
-    /// Opens the connection unless it is open.
+    /// Connects to the peer if there is no open connection yet.
     pub async fn connect(&self) -> Result<(), CallError> {
         self.take().await.map(drop)
     }
@@ -239,11 +243,11 @@ impl Link<Http2> {
     pub async fn call<Q: Serialize, A: DeserializeOwned>(
         &self,
         path: Path<Q, A>,
-        question: &Q,
+        request: &Q,
         limit: Duration,
     ) -> Result<A, CallError> {
-        let body = Full::new(encode(question)?).map_err(|never| match never {}).boxed();
-        self.decode(path.text, &Box::pin(self.send(path.text, body, limit)).await?)
+        let body = Full::new(encode(request)?).map_err(|never| match never {}).boxed();
+        self.decode(path.route, &Box::pin(self.send(path.route, body, limit)).await?)
     }
 
     /// Sends a body, and returns the bytes of the response.
@@ -290,20 +294,20 @@ impl Link<Frames> {
     pub async fn call<Q: Serialize, A: DeserializeOwned>(
         &self,
         path: Path<Q, A>,
-        question: &Q,
+        request: &Q,
         limit: Duration,
     ) -> Result<A, CallError> {
-        self.call_encoded(path, &encode(question)?, limit).await
+        self.call_encoded(path, &encode(request)?, limit).await
     }
 
     /// Like [`Self::call`], with a request that is already encoded.
     pub async fn call_encoded<Q: ?Sized, A: DeserializeOwned>(
         &self,
-        Path { text: path, .. }: Path<Q, A>,
-        question: &[u8],
+        Path { route: path, .. }: Path<Q, A>,
+        request: &[u8],
         limit: Duration,
     ) -> Result<A, CallError> {
-        let call = self.frame(path, question);
+        let call = self.frame(path, request);
         let exchange = async |frames: &mut Frames| {
             frames.write(&call).await?;
             frames.read().await
@@ -311,14 +315,14 @@ impl Link<Frames> {
         self.decode(path, &self.read_response(&self.with_frames(limit, exchange).await?).await?)
     }
 
-    /// Sends a frame that gets no response.
-    pub async fn tell<Q: Serialize>(
+    /// Sends a one-way frame, to which the peer does not respond.
+    pub async fn notify<Q: Serialize>(
         &self,
         path: Path<Q, ()>,
-        news: &Q,
+        message: &Q,
         limit: Duration,
     ) -> Result<(), CallError> {
-        let frame = self.frame(path.text, &encode(news)?);
+        let frame = self.frame(path.route, &encode(message)?);
         self.with_frames(limit, async |frames| frames.write(&frame).await).await
     }
 
@@ -326,8 +330,8 @@ impl Link<Frames> {
         self.as_caller(|caller| Frame::new(&(path, caller), body))
     }
 
-    /// Lends the connection to `work`. It closes unless that succeeds, so that no later call gets the
-    /// answer to this one.
+    /// Runs the `work` callback on the connection. If the callback does not succeed, closes the
+    /// connection, so that a later call cannot receive this call's response.
     async fn with_frames<T>(
         &self,
         limit: Duration,
@@ -349,7 +353,7 @@ impl Link<Frames> {
             Some((StatusCode::from_u16(status).ok()?, times, body))
         });
         let (status, times, body) = response
-            .ok_or_else(|| CallError::Unanswered(format!("{self}: cannot decode its response")))?;
+            .ok_or_else(|| CallError::NoResponse(format!("{self}: cannot decode its response")))?;
         self.accept(status, times, Bytes::copy_from_slice(body))
     }
 }
@@ -361,8 +365,9 @@ fn encode(message: &impl Serialize) -> Result<Bytes, CallError> {
         .map_err(|e| CallError::Rejected(format!("cannot encode the request: {e}")))
 }
 
-/// Returns whether the peer said that it did not process the call: it rejected the call's HTTP/2
-/// stream, or sent a GOAWAY that names an earlier stream as the last one it processed.
+/// Returns whether the peer reported that it did not process the call. The peer does so either by
+/// refusing the call's HTTP/2 stream, or by sending a GOAWAY whose last stream id is lower than the
+/// call's.
 fn was_not_processed(e: &hyper::Error) -> bool {
     let h2_error = e.source().and_then(|source| source.downcast_ref::<h2::Error>());
     h2_error.filter(|h2_error| h2_error.is_remote()).is_some_and(|h2_error| {
@@ -374,8 +379,8 @@ fn was_not_processed(e: &hyper::Error) -> bool {
     })
 }
 
-/// Returns whether a status means that the peer did nothing. Any other error may come after the
-/// call was executed.
+/// Returns whether an HTTP status guarantees that the peer did not execute the call. With any other
+/// error status, the call may have been executed.
 fn is_rejection(status: StatusCode) -> bool {
     status.is_client_error()
         || matches!(status, StatusCode::SERVICE_UNAVAILABLE | StatusCode::INSUFFICIENT_STORAGE)
@@ -397,7 +402,7 @@ mod tests {
     use tokio_util::sync::CancellationToken;
 
     use super::*;
-    use crate::listen::http_server::{Callers, bind, serve};
+    use crate::listen::http_server::{PortRole, bind, serve};
 
     const LIMIT: Duration = Duration::from_secs(5);
     const CALL: Path<(), ()> = Path::new("/call");
@@ -417,7 +422,7 @@ mod tests {
         Frame::new(&(status.as_u16(), None::<Times>), body)
     }
 
-    /// Returns the error of a call that the peer answers with `status`.
+    /// Returns the error of a call to which the peer responds with `status`.
     async fn failure(
         status: StatusCode,
         rejections: Arc<Rejections>,
@@ -428,13 +433,13 @@ mod tests {
         let listener = bind("--peer-listen", any_port, &here).expect("a port");
         let peer = listener.local_addr().expect("its address").to_string();
         let router = Router::new().route("/call", post(async move || (status, "because")));
-        let response = move |_| async move { Some(response(status, b"because")) }.boxed();
+        let handler = move |_| async move { Some(respond(status, b"because")) }.boxed();
         let stop = CancellationToken::new();
         let _stopped = stop.clone().drop_guard();
         tokio::spawn(serve(
             listener,
             router,
-            Callers::Nodes(Arc::default(), Arc::new(response)),
+            PortRole::Nodes(Arc::default(), Arc::new(handler)),
             Encryption::Off,
             stop,
         ));
@@ -456,7 +461,7 @@ mod tests {
             for status in [500, 502, 504] {
                 let status = StatusCode::from_u16(status).expect("a status");
                 let failed = failure(status, Arc::default(), protocol).await;
-                assert!(matches!(failed, CallError::Unanswered(_)), "{status}: {failed:?}");
+                assert!(matches!(failed, CallError::NoResponse(_)), "{status}: {failed:?}");
             }
         }
     }
@@ -497,7 +502,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_a_call_that_the_peer_did_not_process_may_be_repeated() {
+    async fn only_a_call_that_the_peer_did_not_process_may_be_retried() {
         // GOAWAY frames. The first says that the call (stream 1) was not processed, the second that
         // it may have been. The third is like the first, but with INTERNAL_ERROR.
         let stops: &[u8] = &[0, 0, 8, 7, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
@@ -512,12 +517,12 @@ mod tests {
         }
         for frame in [stops_after_it, is_lost, breaks_off, &[]] {
             let failed = failure_after_frame(frame).await;
-            assert!(matches!(failed, CallError::Unanswered(_)), "{frame:?}: {failed:?}");
+            assert!(matches!(failed, CallError::NoResponse(_)), "{frame:?}: {failed:?}");
         }
     }
 
     #[tokio::test]
-    async fn the_reason_of_a_rejection_is_kept() {
+    async fn the_reason_of_a_rejection_is_recorded() {
         let rejections = Arc::new(Rejections::default());
         failure(StatusCode::SERVICE_UNAVAILABLE, rejections.clone(), Protocol::Http2).await;
         assert_eq!(rejections.recent(), None);
@@ -526,7 +531,7 @@ mod tests {
         assert!(why.starts_with("node 2 at ") && why.ends_with("rejects this node: because"));
     }
 
-    /// A peer that takes frames, and a link to it.
+    /// A fake peer that accepts framed connections, and a link to it.
     struct OneByOne {
         peer: TcpListener,
         link: Link<Frames>,
@@ -562,17 +567,17 @@ mod tests {
         stream.write(&respond(StatusCode::OK, &nothing)).await.expect("it is taken");
     }
 
-    /// Waits until the link can see that its connection is no longer of use.
+    /// Waits until the link can see that its connection is no longer usable.
     async fn until_noticed(link: &Link<Frames>) {
-        let mut kept = link.connection.lock().await;
-        let Some(frames) = &mut kept.open else { panic!("it has none") };
+        let mut cached = link.connection.lock().await;
+        let Some(frames) = &mut cached.open else { panic!("it has none") };
         while frames.is_quiet() {
             tokio::task::yield_now().await;
         }
     }
 
     #[tokio::test]
-    async fn a_call_that_meets_the_stop_of_its_peer_may_be_repeated() {
+    async fn a_call_to_a_stopping_peer_may_be_retried() {
         let two = OneByOne::start().await;
         let stop = CancellationToken::new();
         let handler: frames::Handler = Arc::new(|_| panic!("it began the call"));
@@ -587,21 +592,21 @@ mod tests {
 
         let dying = async { two.accept().await.read().await };
         let (called, _) = tokio::join!(two.call(), dying);
-        assert!(matches!(called, Err(CallError::Unanswered(_))), "{called:?}");
+        assert!(matches!(called, Err(CallError::NoResponse(_))), "{called:?}");
     }
 
     #[tokio::test]
     async fn consecutive_calls_share_a_connection_until_it_closes() {
         let two = OneByOne::start().await;
         let (called, mut first) = tokio::join!(two.call(), two.accept_and_respond());
-        called.expect("answered");
+        called.expect("a response");
         let (called, ()) = tokio::join!(two.call(), handle_one(&mut first));
-        called.expect("answered over the same one");
+        called.expect("a response over the same one");
 
         drop(first);
         until_noticed(&two.link).await;
         let (called, _second) = tokio::join!(two.call(), two.accept_and_respond());
-        called.expect("answered over another one");
+        called.expect("a response over another one");
     }
 
     #[tokio::test]
@@ -614,7 +619,7 @@ mod tests {
         }
         let mut stream = two.accept().await;
         let (called, ()) = tokio::join!(two.call(), handle_one(&mut stream));
-        called.expect("answered");
+        called.expect("a response");
     }
 
     #[tokio::test]
@@ -626,11 +631,11 @@ mod tests {
             stream
         };
         let mut stream = tokio::select! {
-            called = two.call() => panic!("it was answered: {called:?}"),
+            called = two.call() => panic!("it got a response: {called:?}"),
             stream = taken_up => stream,
         };
         stream.read().await.expect_err("it is closed");
         let (called, _other) = tokio::join!(two.call(), two.accept_and_respond());
-        called.expect("answered");
+        called.expect("a response");
     }
 }

@@ -1,4 +1,4 @@
-//! This node as its peers know it, whether or not Raft runs.
+//! This node's identity as seen by its peers, available whether or not Raft is running.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
@@ -25,33 +25,36 @@ use crate::tls::Encryption;
 #[derive(Debug, thiserror::Error)]
 pub enum CannotJoin {
     #[error(
-        "{setting} of node {node} is {given}, but the cluster knows the node as {known}, so it calls \
-         no other node and serves nothing. Start it with {known}. To move the node, start it with an \
-         empty data directory and --replace-disk; to make a copy of the cluster, restore a backup"
+        "node {node} was started with {setting} {given}, but the cluster has recorded its address \
+         as {known}. The node will not contact other nodes or serve requests. Restart it with \
+         {setting} {known}. To change the node's address, start it with an empty data directory \
+         and --replace-disk. To make a copy of the cluster, restore a backup instead"
     )]
     Moved { setting: &'static str, node: NodeId, given: String, known: String },
-    #[error("this node's disk changed while the cluster was being created")]
+    #[error("this node's disk was replaced while the cluster was being created")]
     DiskChanged,
     #[error(transparent)]
     NotStored(#[from] std::io::Error),
 }
 
-/// This node's identity, its means to call other nodes, and what it has heard from them while it
-/// looked for its cluster.
+/// The node's state outside of Raft: its identity, the context that it needs to call other nodes,
+/// and the information that it has collected from them while looking for its cluster.
 pub struct LocalNode {
     pub config: Config,
     pub data: Arc<DataDir>,
     identity: watch::Sender<Identity>,
     /// Held while the identity is read, changed and written to disk.
     changing_identity: Mutex<()>,
-    /// Reason why Raft does not run yet, or why there are no members yet.
+    /// The reason why this node is waiting to start Raft or to learn the cluster's members.
     waiting: Mutex<String>,
     /// A probe from another new node whose `--cluster` list differs from this node's. The bootstrap
     /// loop checks this field and stops the node with an error that shows both lists.
     other_list: Mutex<Option<Probe>>,
-    /// The members of the cluster that this node joins, once another node has reported them.
+    /// The member list of the cluster that this node is joining, or `None` until another node has
+    /// reported the members.
     learned_list: Mutex<Option<ClusterList>>,
-    /// The first member of a cluster that called this node and expected an earlier disk.
+    /// The first peer whose request showed that this node used to belong to the peer's cluster.
+    /// Such a request is addressed to the id of a data directory that this node no longer has.
     called_by: OnceLock<CalledBy>,
     pub timing: Arc<PeerTiming>,
     pub rejections: Arc<Rejections>,
@@ -100,8 +103,9 @@ impl LocalNode {
         )
     }
 
-    /// Returns the nodes known before Raft runs: the `--cluster` list or, if this node joins an
-    /// existing cluster, the members that another node reported.
+    /// Returns the list of nodes to use before Raft has started. This is normally the `--cluster`
+    /// list. If this node is joining an existing cluster, it is the member list received from
+    /// another node.
     pub fn cluster_list(&self) -> ClusterList {
         let joined = if self.config.join.is_empty() {
             None
@@ -109,8 +113,8 @@ impl LocalNode {
             self.identity.borrow().cluster.as_ref().map(|cluster| cluster.made_from.clone())
         };
         let former = self.identity.borrow().returns_to.clone().map(|former| former.members);
-        let known = joined.or_else(|| self.learned_list.lock().clone()).or(former);
-        known.unwrap_or_else(|| self.config.cluster.clone())
+        let list = joined.or_else(|| self.learned_list.lock().clone()).or(former);
+        list.unwrap_or_else(|| self.config.cluster.clone())
     }
 
     /// Stores the members of the cluster that this node joins.
@@ -129,8 +133,9 @@ impl LocalNode {
         }
     }
 
-    /// Checks that this node was started with the addresses that the membership has for its disk.
-    /// Otherwise the disk may be a copy, whose node must not take the original's place.
+    /// Checks that this node's configured addresses match the addresses recorded for its disk in
+    /// the Raft membership. A mismatch may mean that the data directory was copied, and a copy must
+    /// not take the place of the original node.
     pub fn check_addresses(&self) -> Result<(), CannotJoin> {
         let Some(ClusterIdentity { member: known, .. }) = self.identity().cluster else {
             return Ok(());
@@ -146,7 +151,8 @@ impl LocalNode {
         })
     }
 
-    /// Returns whether this node is to replace an earlier disk of its own in an existing cluster.
+    /// Returns whether this node is rejoining an existing cluster with a new disk in place of its
+    /// old one.
     pub fn replaces_disk(&self) -> bool {
         self.config.replace_disk || self.identity.borrow().returns_to.is_some()
     }
@@ -159,7 +165,7 @@ impl LocalNode {
         self.called_by.get()
     }
 
-    /// Returns the reason that was reported last, by one of the next two functions.
+    /// Returns the reason last passed to [`Self::report_waiting`] or [`Self::report_rejected`].
     pub fn waits_for(&self) -> String {
         self.waiting.lock().clone()
     }
@@ -183,7 +189,8 @@ impl LocalNode {
         }
     }
 
-    /// Builds the record for `identity.json` of the cluster that this node is creating or joining.
+    /// Builds the `identity.json` record that describes the cluster this node is creating or
+    /// joining.
     pub fn new_cluster(&self, id: String, made_here: bool) -> ClusterIdentity {
         let made_from = self.cluster_list();
         let restore = self.config.restore.clone();
@@ -194,10 +201,10 @@ impl LocalNode {
     /// another one.
     pub fn store_cluster(&self, cluster: ClusterIdentity) -> std::io::Result<()> {
         self.change_identity(|identity| match &identity.cluster {
-            Some(known) if known.id == cluster.id => Ok(()),
-            Some(known) => Err(std::io::Error::other(format!(
+            Some(stored) if stored.id == cluster.id => Ok(()),
+            Some(stored) => Err(std::io::Error::other(format!(
                 "this disk already belongs to cluster {}",
-                known.id
+                stored.id
             ))),
             None => {
                 identity.cluster = Some(cluster);
@@ -214,7 +221,8 @@ impl LocalNode {
         })
     }
 
-    /// Records on disk the longest leader lease that this node may have granted lately.
+    /// Persists how long this node must wait after a restart before it votes. `lease` must be at
+    /// least as long as any leader lease that the node has recently granted.
     pub fn record_lease(&self, lease: Duration) -> std::io::Result<()> {
         self.change_identity(|identity| {
             identity.lease_ms = lease.as_millis() as u64;
@@ -222,7 +230,8 @@ impl LocalNode {
         })
     }
 
-    /// Records on disk that this binary uses the directory, unless a newer one has.
+    /// Stores this binary's version in the data directory. If a newer version is already stored
+    /// there, the newer version is kept.
     pub fn record_binary(&self) -> std::io::Result<()> {
         self.change_identity(|identity| {
             let newer = identity.written_by.take().filter(|it| it.is_newer_than(&Binary::this()));
@@ -231,7 +240,8 @@ impl LocalNode {
         })
     }
 
-    /// Records on disk the present members, for a start without the state.
+    /// Records the current members on disk, so that the node can find them even if it cannot load
+    /// its state.
     pub fn record_members(&self, members: ClusterList) -> std::io::Result<()> {
         self.change_identity(|identity| {
             identity.later_members = Some(members);
@@ -239,7 +249,7 @@ impl LocalNode {
         })
     }
 
-    /// Records on disk that this disk must not be used any more, and why.
+    /// Marks this node's data directory as unusable, and saves the reason in the identity file.
     pub fn record_unfit(&self, problem: &str) -> std::io::Result<()> {
         self.change_identity(|identity| {
             identity.unfit = Some(problem.into());
@@ -252,26 +262,28 @@ impl LocalNode {
         change: impl FnOnce(&mut Identity) -> std::io::Result<()>,
     ) -> std::io::Result<()> {
         let _one_at_a_time = self.changing_identity.lock();
-        let known = self.identity();
-        let mut identity = known.clone();
+        let before = self.identity();
+        let mut identity = before.clone();
         change(&mut identity)?;
-        if identity != known {
+        if identity != before {
             self.data.save(&identity)?;
             self.identity.send_replace(identity);
         }
         Ok(())
     }
 
-    /// Answers another node's probe with this node's identity, and without what only Raft knows. If
-    /// neither node belongs to a cluster yet and their `--cluster` lists differ, both must stop with
-    /// an error: the caller sees the difference in the response, and this node stores the probe for
-    /// its bootstrap loop.
-    pub fn handle_probe(&self, question: Probe) -> ProbeResponse {
+    /// Responds to another node's probe with this node's identity. The fields that come from Raft
+    /// are left empty.
+    ///
+    /// If neither node belongs to a cluster yet and their `--cluster` lists differ, both nodes must
+    /// stop with an error. The probing node detects the mismatch when it reads the response. This
+    /// node saves the probe, so that its own bootstrap loop detects the mismatch too.
+    pub fn handle_probe(&self, probe: Probe) -> ProbeResponse {
         let both_are_new = self.identity.borrow().cluster.is_none()
             && self.identity.borrow().returns_to.is_none()
-            && !question.member;
-        if both_are_new && question.list != self.config.cluster {
-            *self.other_list.lock() = Some(question);
+            && !probe.member;
+        if both_are_new && probe.list != self.config.cluster {
+            *self.other_list.lock() = Some(probe);
         }
         ProbeResponse {
             node: self.config.node_id,
@@ -297,8 +309,9 @@ impl LocalNode {
         self.other_list.lock().clone()
     }
 
-    /// Joins a new cluster at the request of the node that creates it. Fails if the request does
-    /// not list this node's current disk id, as when the disk was replaced after it was probed.
+    /// Joins a new cluster at the request of the node that is creating it. Fails if the request
+    /// does not contain this node's current disk id. That happens if the disk was replaced after
+    /// this node was probed.
     pub fn join_new_cluster(&self, form: FormCluster) -> Result<(), CannotJoin> {
         let me = form.members.get(&self.config.node_id);
         let Some(me) = me.filter(|member| member.disk_id == self.identity.borrow().disk_id) else {
@@ -307,8 +320,9 @@ impl LocalNode {
         Ok(self.store_joined_cluster(form.cluster_id, me, 0)?)
     }
 
-    /// Records on disk that this node joined a cluster created by another node. `joined_at` is a
-    /// log index, see `ClusterIdentity::joined_at`.
+    /// Records on disk that this node has joined a cluster created by another node. `joined_at` is
+    /// the log index of a membership entry that includes this node; see
+    /// `ClusterIdentity::joined_at`.
     pub fn store_joined_cluster(
         &self,
         id: String,

@@ -1,7 +1,7 @@
-//! Raft between nodes: calls ([`rpc`], [`link`], [`connection`], [`network`]) and DNS ([`dns`]), the
-//! creation of a cluster ([`bootstrap`], [`local_node`]), heartbeats and elections ([`steering`],
-//! [`recent_elections`]), and the choice of voters ([`voters`]). [`peer_timing`] has what nodes tell
-//! each other about time.
+//! Raft between nodes: calls ([`rpc`], [`link`], [`connection`], [`network`]) and DNS ([`dns`]),
+//! cluster creation ([`bootstrap`], [`local_node`]), heartbeats and elections ([`steering`],
+//! [`recent_elections`]), and the choice of voters ([`voters`]). [`peer_timing`] holds the timing
+//! information that nodes exchange.
 
 pub mod bootstrap;
 pub mod connection;
@@ -49,12 +49,12 @@ impl Raft {
         };
         let mut metrics = raft.server_metrics();
         let (changed, role_changes) = watch::channel(());
-        let mut known = role(&metrics.borrow_and_update());
+        let mut previous = role(&metrics.borrow_and_update());
         tokio::spawn(async move {
             while metrics.changed().await.is_ok() {
                 let now = role(&metrics.borrow_and_update());
-                if now != known {
-                    known = now;
+                if now != previous {
+                    previous = now;
                     changed.send_replace(());
                 }
             }
@@ -62,9 +62,12 @@ impl Raft {
         Self { raft, role_changes }
     }
 
-    /// Tells of later changes of the vote, the role, the leader and the members, and closes when Raft
-    /// stops. Read them in `server_metrics`, but do not wait there: on a follower, these change with each
-    /// message from the leader.
+    /// Returns a receiver that is notified whenever the vote, role, leader or membership changes.
+    /// The receiver closes when Raft stops.
+    ///
+    /// After a notification, read the new values from `server_metrics`. Do not wait on
+    /// `server_metrics` directly, because on a follower it changes with every message from the
+    /// leader.
     pub fn role_changes(&self) -> watch::Receiver<()> {
         let mut changes = self.role_changes.clone();
         changes.mark_unchanged();
@@ -81,8 +84,8 @@ impl Raft {
         metrics.state.is_leader().then_some(metrics.vote.leader_id.term)
     }
 
-    /// Calls `lead` with the term each time that this node becomes leader, until Raft stops. `lead`
-    /// must return when the leadership ends.
+    /// Calls the `lead` callback with the current term each time this node becomes the leader,
+    /// until Raft stops. The callback must return when this node stops being the leader.
     pub async fn in_each_term<L: Future<Output = ()>>(&self, lead: impl Fn(u64) -> L) {
         let mut changes = self.role_changes();
         loop {
@@ -90,7 +93,8 @@ impl Raft {
             if let Some(term) = term {
                 lead(term).await;
             }
-            // If Raft stops while this node leads, the term stays, and `lead` may return at once.
+            // If Raft stops while this node leads, the term does not change, and `lead` may return
+            // immediately.
             if self.leading_term() == term && changes.changed().await.is_err() {
                 return;
             }
@@ -103,7 +107,8 @@ pub fn known_leader(raft: &Raft) -> Option<NodeId> {
     raft.server_metrics().borrow_watched().current_leader
 }
 
-/// Waits until the leader known to this node satisfies `wanted`. Fails if Raft has stopped.
+/// Waits until the current leader, as known to this node, satisfies the `wanted` predicate. Fails
+/// if Raft has stopped.
 pub async fn leader_becomes(
     raft: &Raft,
     wanted: impl Fn(Option<NodeId>) -> bool,

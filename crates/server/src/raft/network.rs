@@ -1,7 +1,10 @@
-//! openraft's network: one client per peer and lane (log entries, heartbeats or snapshots). Each
-//! client has a connection of its own, so that a snapshot or a backlog of log entries never delays
-//! a heartbeat. Pre-vote and vote requests to a peer share one further connection. The pre-vote
-//! opens it, so that the vote takes only one round trip.
+//! Implements the network layer for openraft.
+//!
+//! Each peer has separate clients for log entries, heartbeats and snapshots. Each client has its
+//! own connection, so that a snapshot or a backlog of log entries never delays a heartbeat.
+//!
+//! Pre-vote and vote requests to a peer share another connection. The pre-vote request opens this
+//! connection, so the vote request that follows takes only one round trip.
 
 use std::collections::BTreeMap;
 use std::iter;
@@ -26,11 +29,11 @@ use openraft::raft::{
     TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use parking_lot::Mutex;
-use roster_api::log_limiter::LogLimiter;
 use roster_probes::observe;
 use roster_registry::names::{NodeId, Revision};
 use roster_storage::disk::SnapshotFile;
 use roster_storage::raft_types::{LogId, PeerNode, TypeConfig, Vote, alias};
+use roster_util::log_limiter::LogLimiter;
 use tokio::sync::{Semaphore, SemaphorePermit, watch};
 use tokio::time::timeout;
 
@@ -40,14 +43,15 @@ use super::rpc::{Append, LogEnd, SnapshotHead, path};
 use crate::listen::frames::Frames;
 use crate::observed::Observed;
 
-/// Minimum time limit for a peer to append a batch of entries. openraft suggests its much shorter
+/// Minimum timeout for a peer to append a batch of entries. openraft suggests its much shorter
 /// heartbeat interval, but timing out and sending the batch again does not help a peer with a slow
-/// disk. The long limit does not delay heartbeats, since they have a connection of their own.
+/// disk. The long timeout does not delay heartbeats, since they have their own connection.
 const APPEND_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Interval between attempts to send log entries to an unreachable peer. Short, because reads on a
-/// peer that has come back wait up to this long for the missing entries. Not zero, because openraft
-/// can purge these entries from the log only between attempts.
+/// Interval between attempts to send log entries to an unreachable peer. The interval is short
+/// because, once the peer is back, its reads are blocked until the next attempt delivers the
+/// missing entries. It is not zero because openraft can purge these entries from the log only
+/// between attempts.
 const RETRY_EVERY: Duration = Duration::from_millis(100);
 
 /// Size of the chunks in which a snapshot is sent.
@@ -58,15 +62,15 @@ const SNAPSHOT_STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 type Rpc<T> = Result<T, RPCError<TypeConfig>>;
 
-/// Highest log index that this node, as leader, has reported as committed: to other nodes, or to
-/// clients in heartbeat responses. Clones share it.
+/// The highest log index that this node has reported as committed while it was the leader, either
+/// to other nodes or to clients in heartbeat responses. Clones share the same value.
 #[derive(Clone, Debug, Default)]
 pub struct ReportedCommit(Arc<AtomicU64>);
 
 impl ReportedCommit {
-    /// Records a commit index. Must be called before the index is sent to a follower: a client may
-    /// see the index there, and must not get a lower revision from this node afterwards (invariant
-    /// S2).
+    /// Records a commit index. Must be called before the index is sent to a follower. A client may
+    /// see that revision on the follower, and must not receive a lower revision from this node
+    /// afterwards (invariant S2).
     pub fn record(&self, Revision(index): Revision) {
         // Reads first: most calls change nothing, and a read, unlike `fetch_max`, does not
         // invalidate the other threads' cache lines.
@@ -80,9 +84,11 @@ impl ReportedCommit {
     }
 }
 
-/// The last entry that each disk has acknowledged, by disk id, with the leader's vote at that time.
-/// An acknowledgement counts only within its term: a later leader may replace the entry. Clones
-/// share it.
+/// Maps each follower's disk id to the last log entry that the follower has acknowledged. Clones
+/// share the same map.
+///
+/// An acknowledgement is valid only within one term, because a later leader may overwrite the log
+/// entry. The map therefore also records the leader's `Vote`, which identifies the term.
 #[derive(Clone, Debug, Default)]
 struct Acknowledged(Arc<Mutex<BTreeMap<String, LogEnd>>>);
 
@@ -160,14 +166,15 @@ impl RaftNetworkFactory<TypeConfig> for Network {
 pub struct Client {
     link: Arc<Link<Frames>>,
     snapshots: Link,
-    /// Link for votes and leadership transfers. All clients for the peer share it, since openraft
-    /// creates a new client for each vote and transfer.
+    /// The connection for vote requests and leadership transfers. openraft creates a new `Client`
+    /// for each such request, so all `Client`s for the same peer share this connection.
     elections: Arc<Link>,
     reported: ReportedCommit,
     acknowledged: Acknowledged,
     sending: Arc<Semaphore>,
     lane: Lane,
-    /// True if the last snapshot was not sent, so that the next attempt is not announced again.
+    /// True if the last snapshot transfer failed. Used to avoid logging the start of the transfer
+    /// again on each retry.
     is_retry: bool,
     warnings: LogLimiter,
 }
@@ -177,7 +184,7 @@ impl Client {
         tracing::debug!(peer = %self.link, ?action, "{e}");
         match e {
             CallError::NotSent(_) | CallError::Rejected(_) => Unreachable::new(e).into(),
-            CallError::Unanswered(_) => NetworkError::new(e).into(),
+            CallError::NoResponse(_) => NetworkError::new(e).into(),
         }
     }
 }
@@ -206,8 +213,12 @@ impl RaftNetworkV2<TypeConfig> for Client {
         Ok(response.map_err(Into::into))
     }
 
-    /// Sends one request at a time. If the peer has acknowledged one, and the next has no entries, that only
-    /// tells what is committed and needs no response. If it is lost, the next heartbeat tells the same.
+    /// Sends append requests to the peer, waiting for each response before sending the next
+    /// request.
+    ///
+    /// A request without entries only updates the commit index, so it is sent without waiting for a
+    /// response. If such a request is lost, the next heartbeat delivers the same index. The
+    /// response to the first request in the stream is always awaited.
     fn stream_append<'s, S>(
         &'s mut self,
         input: S,
@@ -218,7 +229,7 @@ impl RaftNetworkV2<TypeConfig> for Client {
     {
         let link = self.link.clone();
         let reported = self.reported.clone();
-        let to_response = input.enumerate().filter_map(move |(number, request)| {
+        let needing_response = input.enumerate().filter_map(move |(number, request)| {
             reported.record(Revision(request.leader_commit.map_or(0, |id| id.index)));
             let link = link.clone();
             async move {
@@ -226,13 +237,13 @@ impl RaftNetworkV2<TypeConfig> for Client {
                     return Some(request);
                 }
                 let commit = Append { request, acknowledged: None };
-                if let Err(e) = link.tell(path::COMMIT, &commit, APPEND_TIMEOUT).await {
+                if let Err(e) = link.notify(path::COMMIT, &commit, APPEND_TIMEOUT).await {
                     tracing::debug!("a commit index was not sent: {e}");
                 }
                 None
             }
         });
-        stream_append_sequential(self, to_response.boxed(), option)
+        stream_append_sequential(self, needing_response.boxed(), option)
     }
 
     async fn vote(
@@ -278,7 +289,8 @@ impl RaftNetworkV2<TypeConfig> for Client {
         response.map_err(|e| self.rpc_error(RPCTypes::TransferLeader, &e))
     }
 
-    /// Retries at a constant interval; openraft's own backoff grows to a second.
+    /// Returns a constant retry interval. This replaces openraft's default backoff, whose delay
+    /// increases to as much as one second.
     fn backoff(&self) -> Option<Backoff> {
         Some(Backoff::new(iter::repeat(RETRY_EVERY)))
     }
@@ -318,11 +330,11 @@ impl Client {
         let body = snapshot_body(&head, snapshot, progress)
             .map_err(|e| unreachable(&CallError::NotSent(e.to_string())))?;
         let response = tokio::select! {
-            response = self.snapshots.send(path::SNAPSHOT.text, body, limit) => response,
+            response = self.snapshots.send(path::SNAPSHOT.route, body, limit) => response,
             () = stalls(taken, SNAPSHOT_STALL_TIMEOUT, one_at_a_time) => {
                 self.snapshots.disconnect().await;
                 let what = format!("{}, which stopped reading the snapshot", self.link);
-                Err(CallError::Unanswered(what))
+                Err(CallError::NoResponse(what))
             }
         };
         self.is_retry = response.is_err();
@@ -330,7 +342,7 @@ impl Client {
             self.warnings.warn(format!("cannot send a snapshot, trying again: {e}"));
             match e {
                 CallError::NotSent(_) | CallError::Rejected(_) => unreachable(&e),
-                CallError::Unanswered(_) => StreamingError::Timeout(Timeout {
+                CallError::NoResponse(_) => StreamingError::Timeout(Timeout {
                     action: RPCTypes::InstallSnapshot,
                     id: 0,
                     target: self.link.target,
@@ -347,21 +359,24 @@ impl Client {
     }
 }
 
-/// Waits until the transfer of a snapshot stalls: the peer reads nothing for `limit` although there
-/// is more to send. If the peer reads everything instead, releases `turn`, so that the next peer
-/// can get its snapshot, and never returns. From then on, only the time limit of the whole call
+/// Completes when a snapshot transfer stalls, meaning that data remains to be sent but the peer has
+/// read nothing for the `limit` duration.
+///
+/// If the peer reads the whole snapshot, this function releases the `permit` so that the next
+/// transfer can start, and then never completes. From that point on, only the overall call timeout
 /// applies.
-async fn stalls(mut taken: watch::Receiver<()>, limit: Duration, turn: SemaphorePermit<'_>) {
+async fn stalls(mut taken: watch::Receiver<()>, limit: Duration, permit: SemaphorePermit<'_>) {
     while let Ok(changed) = timeout(limit, taken.changed()).await {
         if changed.is_err() {
-            drop(turn);
+            drop(permit);
             return std::future::pending().await;
         }
     }
 }
 
-/// Builds the request body for sending a snapshot: the length of `head`, then `head`, then the
-/// snapshot file. Notifies `progress` of each chunk that is sent, and drops it after the last.
+/// Builds the request body for sending a snapshot. The body consists of the length of the encoded
+/// header (`head`), the header itself, and the snapshot file. The `progress` sender is notified for
+/// each chunk of the file, and is dropped after the last chunk.
 fn snapshot_body(
     head: &SnapshotHead,
     snapshot: SnapshotFile,
@@ -375,7 +390,7 @@ fn snapshot_body(
         let read = roster_world::blocking(move || (file.read(SNAPSHOT_CHUNK_BYTES), file));
         let (piece, file) = read.await?;
         let piece = piece.inspect_err(|e| {
-            tracing::error!("{e}. This node writes a new snapshot; check its disk");
+            tracing::error!("{e}. This node will write a new snapshot; check its disk");
         })?;
         progress.send_replace(());
         Ok(piece.map(|piece| (Bytes::from(piece), (file, progress))))
@@ -394,7 +409,7 @@ mod tests {
 
     use super::*;
     use crate::listen::frames::{self, Frame};
-    use crate::listen::http_server::{Callers, bind, serve};
+    use crate::listen::http_server::{PortRole, bind, serve};
     use crate::raft::rpc::{CallHead, Times};
     use crate::tls::Encryption;
 
@@ -403,7 +418,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_stalled_snapshot_transfer_is_aborted_and_a_slow_one_is_not() {
         let sending = Semaphore::new(1);
-        let turn = sending.acquire().await.expect("it is open");
+        let permit = sending.acquire().await.expect("it is open");
         let (progress, taken) = watch::channel(());
         let slow = async {
             for _ in 0..4 {
@@ -412,17 +427,17 @@ mod tests {
             }
         };
         let begun = tokio::time::Instant::now();
-        tokio::join!(slow, stalls(taken, LIMIT, turn));
+        tokio::join!(slow, stalls(taken, LIMIT, permit));
         assert!(begun.elapsed() >= LIMIT * 3, "it was given up after {:?}", begun.elapsed());
     }
 
     #[tokio::test(start_paused = true)]
     async fn the_next_peer_gets_its_snapshot_while_the_last_one_is_installed() {
         let sending = Semaphore::new(1);
-        let turn = sending.acquire().await.expect("it is open");
+        let permit = sending.acquire().await.expect("it is open");
         let (progress, taken) = watch::channel(());
         drop(progress);
-        let installs = timeout(LIMIT * 2, stalls(taken, LIMIT, turn));
+        let installs = timeout(LIMIT * 2, stalls(taken, LIMIT, permit));
         let (installs, next) = tokio::join!(installs, timeout(LIMIT, sending.acquire()));
         assert!(installs.is_err(), "it was given up while it installs");
         drop(next.expect("in time").expect("it is open"));
@@ -431,28 +446,28 @@ mod tests {
     /// The leader must record a commit index before followers can show it to clients, so that its
     /// heartbeat responses never have a lower revision (invariant S2).
     #[tokio::test]
-    async fn a_commit_index_is_recorded_before_it_is_sent_and_alone_gets_no_answer() {
+    async fn a_commit_index_is_recorded_before_it_is_sent_and_alone_gets_no_response() {
         let any_port = ([127, 0, 0, 1], 0).into();
         let listener = bind("--peer-listen", any_port, &Handle::current()).expect("a port");
         let peer = listener.local_addr().expect("its address").to_string();
         let reported = ReportedCommit::default();
         let (hears, mut heard) = tokio::sync::mpsc::unbounded_channel();
-        let known = reported.clone();
+        let recorded = reported.clone();
         let handler = move |call: Vec<u8>| {
             let ((path, _), body) = frames::split::<CallHead<'_>>(&call).expect("a call");
             let Append { request, .. } = rmp_serde::from_slice(body).expect("one");
             let committed = request.leader_commit.map_or(0, |id| id.index);
-            drop(hears.send((path.to_owned(), committed, known.highest().0 >= committed)));
+            drop(hears.send((path.to_owned(), committed, recorded.highest().0 >= committed)));
             let success = rmp_serde::to_vec(&StreamAppendResult::<TypeConfig>::Ok(None));
             let response = Frame::new(&(200, None::<Times>), &success.expect("it is small"));
-            std::future::ready((path == path::APPEND.text).then_some(response)).boxed()
+            std::future::ready((path == path::APPEND.route).then_some(response)).boxed()
         };
         let stop = CancellationToken::new();
         let _stopped = stop.clone().drop_guard();
         tokio::spawn(serve(
             listener,
             Router::new(),
-            Callers::Nodes(Arc::default(), Arc::new(handler)),
+            PortRole::Nodes(Arc::default(), Arc::new(handler)),
             Encryption::Off,
             stop,
         ));
@@ -469,7 +484,7 @@ mod tests {
         let responses = client.stream_append(iter(requests), RPCOption::new(APPEND_TIMEOUT)).await;
         assert_eq!(responses.expect("it begins").count().await, 1);
         for (path, committed) in
-            [(path::APPEND.text, 7), (path::COMMIT.text, 9), (path::COMMIT.text, 8)]
+            [(path::APPEND.route, 7), (path::COMMIT.route, 9), (path::COMMIT.route, 8)]
         {
             assert_eq!(heard.recv().await, Some((path.into(), committed, true)));
         }

@@ -1,11 +1,13 @@
-//! What nodes tell each other about time. Every response to a member has these:
+//! The timing information that nodes exchange. Each response to another node includes:
 //!
-//! - The node's election timeout. It votes for nobody else for that long after it has acknowledged
-//!   a leader, so a leader may rely only on the shortest one.
-//! - The node's monotonic clock. The caller dates its next calls by that clock, so the node can
-//!   reject a write that was held up on the way, and whose client has given up on it long ago.
-//! - Whether the node's client threads stand still. Heartbeats then wait there, so the leader does
-//!   not count that time towards TTLs.
+//! - The responder's election timeout. After acknowledging a leader, a node votes for no other
+//!   candidate for this long. The leader's lease is therefore limited to the shortest election
+//!   timeout in the cluster.
+//! - The time on the responder's monotonic clock. The caller uses this time to timestamp its later
+//!   calls. The responder can then reject a write that was delayed so long that the client has
+//!   given up.
+//! - Whether the responder's API threads are stalled. A stalled node cannot forward heartbeats, so
+//!   the leader does not count the duration of the stall towards TTLs.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,44 +22,56 @@ use tokio::time::{Instant, sleep};
 use super::rpc::Times;
 use crate::observed::Observed;
 
-/// Time after which a write counts as held up, unless the election timeout is longer.
+/// Age at which a forwarded write is rejected as too late. The election timeout is used instead if
+/// it is longer.
 const LATE_AFTER: Duration = Duration::from_millis(500);
 
-/// Slowest transfer at which a large call is still in time, in bytes per millisecond.
+/// Slowest assumed transfer rate between nodes, in bytes per millisecond. It determines how much
+/// extra time a large request is given before it is rejected as too late.
 const BYTES_PER_MS_MIN: usize = 1_000;
 
-/// Interval at which the client threads show that they run.
+/// Interval at which the threads that serve clients record a pulse (a timestamp), to show that they
+/// are not stalled.
 const PULSE_EVERY: Duration = Duration::from_millis(200);
 
-/// Time without a pulse after which the client threads count as stalled.
+/// The threads that serve clients are considered stalled if they have not recorded a pulse (a
+/// liveness timestamp) for this long.
 const STALLED_AFTER: Duration = Duration::from_millis(400);
 
-/// Time for which a failed batch of heartbeats suppresses the pulse. It is longer than the next one
-/// waits for the leader.
+/// How long this node is reported as stalled after it fails to forward a batch of heartbeats to the
+/// leader. During this period, the node does not update its liveness timestamp. The period is long
+/// enough for the next batch to either reach the leader or time out.
 const FAILURE_LASTS: Duration = Duration::from_secs(3);
 
-/// Time after which a stalled follower counts as one that is down, and no longer keeps all sessions
-/// from expiring. Its clients have had time to turn to another node.
+/// Maximum time for which a follower reports itself as stalled. The leader pauses session expiry
+/// while a follower is stalled. After this time, the follower is treated as down, because its
+/// clients have had enough time to fail over to another node.
 const STALL_REPORTED_MAX: Duration = Duration::from_secs(60);
 
-/// The election timeouts and clocks of this node and of the members that it has called.
+/// Tracks election timeouts and clock readings, both for this node and for its peers. Peers report
+/// these values in their responses.
 #[derive(Debug)]
 pub struct PeerTiming {
     own_lease: Duration,
-    /// The zero of this node's clock.
+    /// The origin of this node's monotonic clock.
     started: Instant,
     reports: Mutex<BTreeMap<NodeId, Report>>,
-    /// See [`Self::shortest_lease`]. Atomic, so that heartbeats need no lock.
+    /// The value that [`Self::shortest_lease`] returns, in milliseconds. It is an atomic so that
+    /// handling a heartbeat does not require a lock.
     shortest_lease_ms: AtomicU64,
-    /// The time of the client threads' last pulse, on this node's clock.
+    /// The last time that the threads serving clients were seen to be responsive, on this node's
+    /// clock.
     pulse_ms: AtomicU64,
-    /// The time before which there is no pulse, on this node's clock.
+    /// The time until which this node reports itself as stalled, according to its own clock. The
+    /// node sets this field when it fails to forward heartbeats to the leader. Updates to
+    /// `pulse_ms` are suspended until then.
     failing_until_ms: AtomicU64,
-    /// The time of the first failure since a heartbeat has got through, or `u64::MAX`.
+    /// The time since which this node has been unable to forward heartbeats to the leader. The
+    /// value is `u64::MAX` if the last batch was forwarded successfully.
     failing_since_ms: AtomicU64,
 }
 
-/// The times in a member's last response.
+/// The timing information from a member's last response, and when it was received.
 #[derive(Clone, Copy, Debug)]
 struct Report {
     times: Times,
@@ -77,7 +91,8 @@ impl PeerTiming {
         }
     }
 
-    /// Shows that the threads on which it runs are not stalled. Run it on the client threads.
+    /// Periodically records the current time, to show that the runtime is not stalled. Spawn this
+    /// on the runtime that serves client requests.
     pub async fn pulse(self: Arc<Self>) {
         loop {
             let now_ms = millis(self.started.elapsed());
@@ -88,15 +103,17 @@ impl PeerTiming {
         }
     }
 
-    /// Records that a batch of heartbeats did not get through to the leader. For their senders, that is
-    /// the same as if the client threads were stalled.
+    /// Records that a batch of client heartbeats did not reach the leader. Clients cannot renew
+    /// their leases during such a failure. The node therefore reports itself as stalled, just as it
+    /// does when its API threads are blocked. The leader does not count a stall towards session
+    /// TTLs.
     pub fn heartbeats_failed(&self) {
         let now_ms = millis(self.started.elapsed());
         self.failing_since_ms.fetch_min(now_ms, Ordering::Relaxed);
         self.failing_until_ms.store(now_ms + millis(FAILURE_LASTS), Ordering::Relaxed);
     }
 
-    /// Records that a batch of heartbeats has got through to the leader.
+    /// Records that a batch of heartbeats reached the leader.
     pub fn heartbeats_passed(&self) {
         self.failing_since_ms.store(u64::MAX, Ordering::Relaxed);
     }
@@ -107,8 +124,8 @@ impl PeerTiming {
             .saturating_sub(Duration::from_millis(time_ms.load(Ordering::Relaxed)))
     }
 
-    /// Returns whether the client threads of this node are stalled, or those of a member that has
-    /// answered a moment ago.
+    /// Returns whether the threads that handle client requests are stalled on any node. Considers
+    /// this node and every member that has responded recently.
     pub fn is_any_node_stalled(&self) -> bool {
         let is_stalled = |report: &Report| {
             report.times.is_stalled && report.received.elapsed() < self.late_after()
@@ -125,14 +142,18 @@ impl PeerTiming {
         self.own_lease
     }
 
-    /// Returns the shortest election timeout of this node and of all members that have answered it.
-    /// It does not rise within a term: a member's earlier acknowledgements keep their shorter lease.
+    /// Returns the leader lease duration that is safe to rely on. This is the shortest election
+    /// timeout of this node and of all members that have responded to this node.
+    ///
+    /// The value never increases within a term. Even if a member raises its timeout, its earlier
+    /// acknowledgements may still be based on the shorter timeout.
     pub fn shortest_lease(&self) -> Duration {
         Duration::from_millis(self.shortest_lease_ms.load(Ordering::Acquire))
     }
 
-    /// Forgets the election timeouts that members have since replaced by longer ones. Call it when
-    /// this node becomes the leader.
+    /// Recomputes the duration of the leader lease, which is the shortest election timeout of any
+    /// member. Uses each member's most recently reported timeout, and ignores earlier reports. Call
+    /// this when the node becomes the leader.
     pub fn begin_term(&self) {
         let reports = self.reports.lock();
         let leases = reports.values().map(|report| report.times.lease_ms);
@@ -140,14 +161,14 @@ impl PeerTiming {
         self.shortest_lease_ms.store(shortest, Ordering::Release);
     }
 
-    /// Returns the time after which a write counts as held up.
+    /// Returns the age at which a forwarded write is rejected as too late.
     pub fn late_after(&self) -> Duration {
         LATE_AFTER.max(self.own_lease)
     }
 
-    /// Returns this node's times for a response.
+    /// Returns this node's timing information, to include in a response.
     pub fn report(&self) -> Times {
-        // A pulse between two rare failures does not begin a new minute.
+        // A pulse between two widely spaced failures must not restart `STALL_REPORTED_MAX`.
         let is_stalled = (STALLED_AFTER..STALL_REPORTED_MAX).contains(&self.since(&self.pulse_ms))
             && self.since(&self.failing_since_ms) < STALL_REPORTED_MAX;
         Times {
@@ -157,8 +178,8 @@ impl PeerTiming {
         }
     }
 
-    /// Records the times of a member's answer. Must be called before Raft gets the response, which
-    /// may renew the leader lease.
+    /// Records the timing information from a member's response. Must be called before Raft receives
+    /// the response, which may renew the leader lease.
     pub fn record(&self, member: NodeId, times: Times) {
         observe!(Observed::Hears(member));
         let mut reports = self.reports.lock();
@@ -166,19 +187,23 @@ impl PeerTiming {
         self.shortest_lease_ms.fetch_min(times.lease_ms, Ordering::AcqRel);
     }
 
-    /// Dates a call by the clock of the called member. The date is early by the time that the
-    /// member's last response took to arrive. A call has none until the member has answered once.
+    /// Estimates the current time on the given member's clock, for timestamping a call to that
+    /// member. The estimate lags by the transit time of the member's last response. Returns `None`
+    /// if the member has not responded yet.
     pub fn date(&self, member: NodeId) -> Option<u64> {
         let Report { times, received } = *self.reports.lock().get(&member)?;
         Some(times.clock_ms.saturating_add(millis(received.elapsed())))
     }
 
-    /// Returns whether a call with a body of `bytes` is dated a moment ago. If not, the rejection has
-    /// this node's clock, so a caller that still wants the write can send it again at once.
+    /// Returns whether a peer's call was sent recently enough to be accepted. `date_ms` is the
+    /// call's timestamp, and `bytes` is the size of its body.
+    ///
+    /// When this node rejects a call as too old, it includes its current time in the response. The
+    /// peer can then retry immediately with a fresh timestamp.
     pub fn is_in_time(&self, date_ms: Option<u64>, bytes: usize) -> bool {
         let limit_ms = millis(self.late_after()) + (bytes / BYTES_PER_MS_MIN) as u64;
         let now_ms = millis(self.started.elapsed());
-        // A date in the future is by the clock of an earlier process of this node.
+        // A timestamp in the future is based on the clock of an earlier process of this node.
         date_ms.is_some_and(|sent_ms| now_ms.abs_diff(sent_ms) <= limit_ms)
     }
 }

@@ -16,8 +16,8 @@ use crate::raft::Raft;
 use crate::raft::connection::Connection;
 use crate::raft::link::{Http2, Link, LinkContext};
 
-/// Purpose of a link for concurrent calls. Each has its own connection, so that none is delayed by
-/// another.
+/// The purpose of an HTTP/2 link, which carries concurrent calls. Each purpose has its own
+/// connection, so that one kind of traffic cannot delay another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Purpose {
     Reads,
@@ -26,7 +26,9 @@ pub enum Purpose {
     Elections,
 }
 
-/// Like [`Purpose`], for a link to the leader whose calls follow each other.
+/// The kind of traffic that a framed connection carries to the leader. A framed connection uses
+/// length-prefixed frames and handles one call at a time. [`Purpose`] is the equivalent for HTTP/2
+/// connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Series {
     Writes,
@@ -39,8 +41,9 @@ type Links<P, C> = Mutex<BTreeMap<(NodeId, P), Arc<Link<C>>>>;
 #[derive(Debug)]
 pub struct Peers {
     link_context: Arc<LinkContext>,
-    /// Runtime that drives the links' connections, even if a link is requested from another
-    /// runtime. Links for heartbeats and subscribers use `clients` instead.
+    /// The runtime that drives most peer connections, regardless of which runtime the caller is on.
+    /// Connections that carry heartbeats or information about subscribers (watching clients) use
+    /// the `clients` runtime instead.
     runtime: Handle,
     clients: Handle,
     http2: Links<Purpose, Http2>,
@@ -48,13 +51,15 @@ pub struct Peers {
 }
 
 impl Peers {
-    /// Creates an empty set of links for the current runtime, and that of the client threads.
+    /// Creates an empty set of links to other nodes. Links that carry heartbeats or information
+    /// about subscribers (watching clients) run on the `clients` runtime. All other links run on
+    /// the current runtime.
     pub fn new(link_context: Arc<LinkContext>, clients: Handle) -> Self {
         let (http2, frames) = Default::default();
         Self { link_context, runtime: Handle::current(), clients, http2, frames }
     }
 
-    /// Creates the links for a test node that has an empty data directory.
+    /// Creates the set of peer connections for a test node that has an empty data directory.
     #[cfg(test)]
     pub fn of_new_disk() -> Arc<Self> {
         let link_context = Arc::new(LinkContext::of_new_disk(Arc::default()));
@@ -68,13 +73,14 @@ impl Peers {
 
     pub fn link_to(&self, target: NodeId, node: PeerNode, purpose: Purpose) -> Arc<Link> {
         let runtime = if purpose == Purpose::Subscribers { &self.clients } else { &self.runtime };
-        self.kept(&self.http2, (target, purpose), node, runtime)
+        self.get_or_create(&self.http2, (target, purpose), node, runtime)
     }
 
-    /// Like [`Self::link`], for frames.
+    /// Returns a connection to `target` that uses length-prefixed frames instead of HTTP/2. Returns
+    /// `None` if `target` is not a cluster member.
     pub fn frames(&self, raft: &Raft, target: NodeId, series: Series) -> Option<Arc<Link<Frames>>> {
         let runtime = if series == Series::Heartbeats { &self.clients } else { &self.runtime };
-        Some(self.kept(&self.frames, (target, series), member(raft, target)?, runtime))
+        Some(self.get_or_create(&self.frames, (target, series), member(raft, target)?, runtime))
     }
 
     /// Creates a link that is not shared with other callers. The current runtime will drive its
@@ -83,7 +89,7 @@ impl Peers {
         Link::new(target, node, self.link_context.clone())
     }
 
-    fn kept<P: Ord, C: Connection>(
+    fn get_or_create<P: Ord, C: Connection>(
         &self,
         links: &Links<P, C>,
         key: (NodeId, P),

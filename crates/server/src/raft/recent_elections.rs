@@ -1,5 +1,6 @@
-//! The last elections of the cluster, for an alarm if they are frequent. Nodes tell each other of
-//! them with their status, since leaders that crash one after the other would forget them all.
+//! Tracks recent elections, to raise an alarm if they are frequent. Nodes include the list of
+//! recent elections in their status responses. Otherwise, the list would be lost when leaders crash
+//! one after another.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,16 +10,18 @@ use roster_api::registry::Alarm;
 use roster_world::wall_ms;
 use tokio::time::Instant;
 
-/// This many elections within [`WITHIN`] raise the alarm.
+/// The `frequent-elections` alarm is raised if this many elections happen in the time window
+/// [`WITHIN`].
 const TOO_MANY: usize = 5;
 const WITHIN: Duration = Duration::from_secs(5 * 60);
 
-/// The times of the last [`TOO_MANY`] elections that somebody won, by their terms.
+/// The times of the last [`TOO_MANY`] successful elections, keyed by term.
 #[derive(Debug, Default)]
 pub struct RecentElections(Mutex<BTreeMap<u64, Instant>>);
 
 impl RecentElections {
-    /// Records that the leader of `term` was elected `ago`, unless that election is known.
+    /// Records the election for `term`, unless it is already recorded. `ago` is the time that has
+    /// passed since the election.
     pub fn record(&self, term: u64, ago: Duration) {
         let Some(at) = Instant::now().checked_sub(ago) else { return };
         let mut elections = self.0.lock();
@@ -28,8 +31,8 @@ impl RecentElections {
         }
     }
 
-    /// Returns the term and the age of each election, oldest first. Unlike times, ages mean the same
-    /// on nodes whose clocks differ.
+    /// Returns the term and the age of each recorded election, oldest first. Ages are used instead
+    /// of timestamps so that they can be compared between nodes whose clocks differ.
     pub fn ages(&self) -> Vec<(u64, Duration)> {
         self.0.lock().iter().map(|(term, at)| (*term, at.elapsed())).collect()
     }
@@ -40,7 +43,7 @@ impl RecentElections {
             let detail = format!(
                 "the cluster has elected a leader {TOO_MANY} times within {} minutes, and writes \
                  wait or fail during each election. Unless an operator caused this, look for \
-                 crashes, slow disks, a lack of CPU time and packet loss: see the logs of the nodes",
+                 crashes, slow disks, CPU starvation and packet loss in the logs of the nodes",
                 WITHIN.as_secs() / 60
             );
             let since_ms = wall_ms().saturating_sub(oldest.as_millis() as u64);

@@ -1,22 +1,23 @@
-//! The news that this node cannot go on as a member. It comes with a call from another node, with
-//! the response to a call, or with data of another version, and ends the node.
+//! A signal that stops the node when it can no longer be a cluster member. The signal can be
+//! triggered by a call from a peer, by a peer's response, or by data that an incompatible version
+//! wrote.
 
 use roster_registry::binary::OtherVersion;
 use tokio::sync::watch;
 
-/// The reason why this node cannot go on as a member, with a text for the operator.
+/// The reason why this node can no longer be a member, with a message for the operator.
 #[derive(Clone, Debug)]
 pub enum Dismissal {
     /// The node was removed from the cluster. The other nodes send nothing to a removed node, so it
     /// learns this when they reject its own calls.
     Removed(String),
-    /// The node's disk has gone back to an earlier state.
+    /// The node's disk has been rolled back to an earlier state.
     Outdated(String),
-    /// The node's binary cannot read its data, or that of the leader.
+    /// The node's binary cannot read its own data, or data from the leader.
     OtherVersion(OtherVersion),
 }
 
-/// Holds the reason why this node cannot go on as a member, if it has learned of one.
+/// Holds the reason why this node can no longer be a member, once one has been reported.
 #[derive(Debug, Default)]
 pub struct Removal {
     why: watch::Sender<Option<Dismissal>>,
@@ -27,7 +28,7 @@ impl Removal {
         self.why.send_replace(Some(why));
     }
 
-    /// Waits until this node learns that it cannot go on, and returns the reason.
+    /// Waits until this node learns that it can no longer be a member, and returns the reason.
     pub async fn reported(&self) -> Dismissal {
         let mut why = self.why.subscribe();
         match why.wait_for(Option::is_some).await.map(|why| why.clone()) {

@@ -1,12 +1,14 @@
-//! Protocol of the peer port: paths, headers and bodies (MessagePack with field names). `APPEND`,
-//! `COMMIT`, `PROPOSE`, `HEARTBEATS` and `CHECK_IN` come in [frames](crate::listen::frames), and all others
-//! over HTTP/2.
+//! The protocol that nodes use on the peer port. This module defines its paths, headers and bodies.
+//! Bodies are encoded as MessagePack with field names.
 //!
-//! Every call carries the cluster id, the caller's node id and disk id, and the disk id that it
-//! expects of the called node. A disk id is the random id of a node's data directory. A node rejects
-//! calls whose ids do not match, so a node that lost its data or belongs to another cluster cannot
-//! take part (invariant S14). Only the calls that create or join a cluster (`PROBE`, `FORM`, `ADD`)
-//! skip this check.
+//! The calls `APPEND`, `COMMIT`, `PROPOSE`, `HEARTBEATS` and `CHECK_IN` are sent as
+//! [frames](crate::listen::frames). All other calls use HTTP/2.
+//!
+//! Every call carries the cluster id, the sender's node id and disk id, and the receiver's expected
+//! disk id. A disk id is the random id of a node's data directory. A node rejects calls whose ids
+//! do not match, so a node that lost its data or belongs to another cluster cannot take part
+//! (invariant S14). Only the calls that create or join a cluster (`PROBE`, `FORM`, `ADD`) skip this
+//! check.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::marker::PhantomData;
@@ -22,7 +24,7 @@ use roster_api::registry::{
     Alarm, ClusterNodeResponse, Heartbeat, HeartbeatError, LastHeartbeat, NodeChange,
     NodeRejection, Renewed,
 };
-use roster_api::subscribers::{Question, Report};
+use roster_api::subscribers::{Report, SubscriberQuery};
 use roster_registry::command::{EncodedCommand, Outcome};
 use roster_registry::names::{NodeId, Revision, SessionId};
 use roster_storage::raft_types::{LogId, PeerNode, SnapshotMeta, TypeConfig, Vote};
@@ -32,28 +34,30 @@ use super::Raft;
 use crate::config::ClusterList;
 use crate::disk::space::Full;
 
-/// The path of a call with the question `Q` and the response `A`. Callers can send nothing else, so
-/// `crates/xtask/formats` sees every change of a call.
+/// The URL path of an RPC with request type `Q` and response type `A`.
+///
+/// The compiler allows only these types to be used with the path. The types' wire formats are
+/// recorded in `crates/xtask/formats`, so any change to an RPC's format is visible there.
 pub struct Path<Q: ?Sized, A> {
-    pub text: &'static str,
+    pub route: &'static str,
     types: PhantomData<fn(&Q) -> A>,
 }
 
 impl<Q: ?Sized, A> Path<Q, A> {
-    pub const fn new(text: &'static str) -> Self {
-        Self { text, types: PhantomData }
+    pub const fn new(route: &'static str) -> Self {
+        Self { route, types: PhantomData }
     }
 }
 
 /// A response that only the leader can give.
 type Led<T> = Result<T, NotLeader>;
 
-/// Paths of the peer port.
+/// Request paths for the RPCs between nodes.
 pub mod path {
     use super::*;
 
     pub const APPEND: Path<Append, StreamAppendResult<TypeConfig>> = Path::new("/raft/append");
-    /// An `APPEND` that only tells what is committed, and gets no response.
+    /// A variant of `APPEND` that carries only the commit index. The peer sends no response.
     pub const COMMIT: Path<Append, ()> = Path::new("/raft/commit");
     pub const VOTE: Path<VoteRequest<TypeConfig>, VoteResponse<TypeConfig>> =
         Path::new("/raft/vote");
@@ -70,7 +74,8 @@ pub mod path {
     pub const ADD: Path<AddMember, ()> = Path::new("/peer/add");
     pub const DRAIN: Path<bool, Result<(), NodeRejection>> = Path::new("/peer/drain");
     pub const STATUS: Path<(), StatusResponse> = Path::new("/peer/status");
-    pub const SUBSCRIBERS: Path<Question, SubscribersResponse> = Path::new("/peer/subscribers");
+    pub const SUBSCRIBERS: Path<SubscriberQuery, SubscribersResponse> =
+        Path::new("/peer/subscribers");
     pub const PROPOSE: Path<Propose, Vec<Proposed>> = Path::new("/leader/propose");
     pub const READ_INDEX: Path<(), Led<LogId>> = Path::new("/leader/read-index");
     pub const HEARTBEATS: Path<[Heartbeat], Led<Renewals>> = Path::new("/leader/heartbeats");
@@ -81,39 +86,44 @@ pub mod path {
         Path::new("/leader/change-node");
 }
 
-/// The headers for a [`Caller`] and for [`Times`].
+/// The HTTP headers that carry a [`CallerIdentity`] and [`Times`].
 mod header {
     use http::HeaderName;
 
     /// The caller's cluster id; empty while it has none.
     pub const CLUSTER: HeaderName = HeaderName::from_static("roster-cluster");
-    /// The caller's node id. `FROM_DISK` carries its disk id: the random id of its data directory.
+    /// The sender's node id.
     pub const FROM: HeaderName = crate::listen::FROM;
+    /// The sender's disk id, which is the random id of its data directory.
     pub const FROM_DISK: HeaderName = HeaderName::from_static("roster-from-disk");
-    /// The disk id that the caller's Raft membership lists for the called node.
+    /// The receiver's disk id (the random id of its data directory), as recorded in the sender's
+    /// Raft membership.
     pub const TO_DISK: HeaderName = HeaderName::from_static("roster-to-disk");
-    /// Log index of a membership that includes the caller. If the called node does not know the
-    /// caller, this index tells it why: the caller was removed if the called node's membership is
-    /// newer, and was just added otherwise.
+    /// Log index of a membership entry that includes the sender. The receiver uses this index if
+    /// the sender is missing from the receiver's membership. If the receiver's membership is newer
+    /// than the index, the sender was removed. Otherwise, the sender has only just been added.
     pub const JOINED_AT: HeaderName = HeaderName::from_static("roster-joined-at");
     /// In a response: the election timeout of the called node, in milliseconds.
     pub const LEASE_MS: HeaderName = HeaderName::from_static("roster-lease-ms");
-    /// The time at which a call or a response was sent, in milliseconds on the monotonic clock of the
-    /// called node. See [`crate::raft::peer_timing`].
+    /// The time at which a request or a response was sent, in milliseconds. The time always refers
+    /// to the monotonic clock of the called node. The caller estimates that clock's current time
+    /// from earlier responses. See [`crate::raft::peer_timing`].
     pub const CLOCK_MS: HeaderName = HeaderName::from_static("roster-clock-ms");
-    /// In a response: present while the called node does not serve its clients' heartbeats.
+    /// Response header that is present while the called node is stalled and cannot process client
+    /// heartbeats.
     pub const STALLED: HeaderName = HeaderName::from_static("roster-stalled");
 }
 
-/// The head of a call's frame: its path and its caller.
-pub type CallHead<'a> = (&'a str, Caller<'a>);
+/// The head of a request frame: the path and the caller's identity.
+pub type CallHead<'a> = (&'a str, CallerIdentity<'a>);
 
-/// The head of a response's frame: a status as in HTTP, and the times if the caller is a member.
+/// The head of a response frame: an HTTP status code, and timing information if the caller is a
+/// member.
 pub type ResponseHead = (u16, Option<Times>);
 
-/// What every call tells about its caller. A text that it lacks is empty.
+/// The identity that a node sends with every call to a peer. Missing string fields are empty.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Caller<'a> {
+pub struct CallerIdentity<'a> {
     pub cluster: &'a str,
     pub from: Option<NodeId>,
     pub from_disk: &'a str,
@@ -122,14 +132,14 @@ pub struct Caller<'a> {
     pub date_ms: Option<u64>,
 }
 
-impl<'a> Caller<'a> {
+impl<'a> CallerIdentity<'a> {
     pub fn of(headers: &'a HeaderMap) -> Self {
-        let text = |name| headers.get(name).and_then(|v| v.to_str().ok()).unwrap_or("");
+        let string = |name| headers.get(name).and_then(|v| v.to_str().ok()).unwrap_or("");
         Self {
-            cluster: text(header::CLUSTER),
+            cluster: string(header::CLUSTER),
             from: number(headers, header::FROM),
-            from_disk: text(header::FROM_DISK),
-            to_disk: text(header::TO_DISK),
+            from_disk: string(header::FROM_DISK),
+            to_disk: string(header::TO_DISK),
             joined_at: number(headers, header::JOINED_AT),
             date_ms: number(headers, header::CLOCK_MS),
         }
@@ -151,7 +161,7 @@ impl<'a> Caller<'a> {
     }
 }
 
-/// What every response to a member tells about time. See [`crate::raft::peer_timing`].
+/// The timing information included in every response to a member. See [`crate::raft::peer_timing`].
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct Times {
     pub lease_ms: u64,
@@ -179,34 +189,39 @@ fn number(headers: &HeaderMap, name: HeaderName) -> Option<u64> {
     headers.get(name)?.to_str().ok()?.parse().ok()
 }
 
-/// The leader's response to a node that checks in.
+/// The leader's response to a node's periodic request to renew its lease.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct CheckedIn {
-    /// The node is in touch once it has applied this revision.
+    /// The revision that the node must apply before its lease becomes valid. A node needs a valid
+    /// lease to serve watches and long polls.
     pub revision: Revision,
-    /// The node has not checked in with any leader for at least this long.
+    /// A lower bound on the time since the node last asked a leader to renew its lease. That
+    /// request may have gone to an earlier leader.
     pub last_ago: Duration,
-    /// Set while no majority of the nodes has free disk space.
+    /// Set if the cluster cannot commit writes because too many nodes have full disks.
     pub majority_full: Option<Full>,
 }
 
-/// A node's response about its subscribers.
+/// The response to a query for a node's subscribers, which are the clients that watch apps through
+/// that node.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct SubscribersResponse {
     pub report: Report,
-    /// From the leader: the nodes that may have served subscribers within the last lease.
+    /// The nodes that may still be serving subscribers (watching clients), because they checked in
+    /// with the leader recently enough to hold a lease. Only the leader sets this field.
     pub serving: Option<BTreeSet<NodeId>>,
 }
 
-/// Asks a node for its identity, cluster and leader. Any node may send it, and it is answered even
-/// before a cluster exists or Raft runs.
+/// A request that asks a node for its identity, cluster and leader. Any node may send this request.
+/// The receiver responds even before a cluster exists or Raft is running.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Probe {
     pub node: NodeId,
     pub disk_id: String,
     pub list: ClusterList,
-    /// True if the caller belongs to a cluster, or joins an existing one. Its `--cluster` list may
-    /// then be outdated, and is not compared with the called node's list.
+    /// True if the caller is already a cluster member or is joining an existing cluster. In that
+    /// case, the caller's `--cluster` list may be outdated, so the receiver does not compare it
+    /// with its own list.
     pub member: bool,
 }
 
@@ -215,30 +230,33 @@ pub struct ProbeResponse {
     pub node: NodeId,
     pub member: PeerNode,
     pub list: ClusterList,
-    /// Cluster of the answering node, if it belongs to one.
+    /// The cluster that the responding node belongs to, if any.
     pub cluster_id: Option<String>,
-    /// True if Raft runs on the answering node, so that it knows the members stored on its disk.
+    /// True if Raft is running on the responding node. In that case, the node has loaded the member
+    /// list from its disk.
     pub running: bool,
-    /// Members known to the answering node; empty before Raft is initialized.
+    /// The members known to the responding node; empty before Raft is initialized.
     pub members: BTreeMap<NodeId, PeerNode>,
-    /// Those of `members` that vote.
+    /// The ids of the voters among `members`.
     pub voters: Vec<NodeId>,
     /// Index of the log entry that contains the membership in `members`.
     pub members_at: u64,
-    /// True if the answering node knows that this entry is committed.
+    /// True if the responding node knows that the entry at `members_at` is committed.
     pub are_members_committed: bool,
     pub leader: Option<NodeId>,
-    /// Wall clock of the answering node, in milliseconds since 1970.
+    /// The responding node's wall clock, in milliseconds since 1970.
     pub wall_ms: u64,
-    /// Level of the answering node's binary.
+    /// The highest cluster version that the responding node's binary supports.
     pub cluster_version: u32,
-    /// True if the answering node was started with `--restore`.
+    /// True if the responding node was started with `--restore`.
     pub restores: bool,
-    /// The end of the answering node's Raft log; `None` until the node has opened it.
+    /// The end of the responding node's Raft log; `None` until the node has opened it.
     pub log_end: Option<LogEnd>,
-    /// Time since a majority last acknowledged the answering node; `None` if it does not lead.
+    /// Time since a majority last acknowledged the responding node; `None` if it is not the leader.
     pub acked_ago: Option<Duration>,
-    /// Set if the answering node has an empty disk, but was called as a member of a cluster.
+    /// Set if the responding node has an empty data directory, but appears to belong to an existing
+    /// cluster. The node detects this when a cluster member sends it a request that contains the id
+    /// of an earlier data directory.
     pub called_by: Option<CalledBy>,
 }
 
@@ -250,14 +268,15 @@ pub struct LogEnd {
 }
 
 impl LogEnd {
-    /// Reads Raft's latest metrics, which may be slightly old.
+    /// Reads the vote and last entry from Raft's latest metrics, which may be slightly stale.
     pub fn of(raft: &Raft) -> Self {
         let vote = raft.server_metrics().borrow_watched().vote;
         Self { vote, last: raft.data_metrics().borrow_watched().last_log }
     }
 }
 
-/// A member that has called a node with an empty disk, and expected an earlier disk there.
+/// Identifies a cluster member that sent this node a request with an old disk id. The old id dates
+/// from before this node's disk was wiped.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct CalledBy {
     pub node: NodeId,
@@ -268,8 +287,8 @@ pub struct CalledBy {
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Append {
     pub request: AppendEntriesRequest<TypeConfig>,
-    /// The last entry that the called node has acknowledged to this leader in this term. A node
-    /// whose log ends before it has an outdated disk.
+    /// The last entry that the called node has acknowledged to this leader in this term. If the
+    /// node's log ends before this entry, its disk is outdated.
     pub acknowledged: Option<LogId>,
 }
 
@@ -288,7 +307,7 @@ pub struct AddMember {
     pub cluster_id: String,
     pub node: NodeId,
     pub member: PeerNode,
-    /// Level of the caller's binary.
+    /// The highest cluster version that the caller's binary supports.
     pub cluster_version: u32,
 }
 
@@ -303,11 +322,13 @@ pub enum Proposed {
     Decided(#[serde(with = "encoded")] Outcome),
     /// The command was not appended to the log and never will be.
     NotAppended(NotAppended),
-    /// The command may still be committed.
+    /// The outcome is unknown. The command may still be committed.
     Unknown(String),
 }
 
-/// An outcome travels as bytes, so that its large decoder is not compiled a second time.
+/// Serializes an [`Outcome`] as a byte string, using `Outcome::to_bytes`. The deserialization code
+/// for `Outcome` is large. Using a byte string reuses that code, so the compiler does not generate
+/// a second copy for RPC messages.
 mod encoded {
     use roster_registry::command::Outcome;
     use serde::de::Error;
@@ -324,27 +345,27 @@ mod encoded {
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum NotAppended {
-    /// The called node is not the leader; the id is the leader that it knows.
+    /// The called node is not the leader. Contains the id of the leader, if the node knows it.
     NotLeader(Option<NodeId>),
     ReadOnly(String),
 }
 
-/// Reason why the called node does not answer as leader.
+/// The reason why the called node cannot serve a request as the leader.
 #[derive(Clone, Debug, thiserror::Error, Serialize, Deserialize)]
 pub enum NotLeader {
-    #[error("node {node} is not the leader; node {leader} may be")]
+    #[error("node {node} is not the leader; the current leader may be node {leader}")]
     Follows { node: NodeId, leader: NodeId },
     #[error("node {0} is not the leader and knows of no leader")]
     KnowsNone(NodeId),
     #[error(
-        "node {node} leads, but only {acked} of {voters} nodes acknowledge it, itself included; a \
-         majority of the nodes must run and reach each other"
+        "node {node} is the leader, but only {acked} of {voters} nodes (including itself) are \
+         responding to it; a majority of the nodes must be running and able to reach each other"
     )]
     NoMajority { node: NodeId, acked: usize, voters: usize },
-    /// The node has no lease table for the present term.
+    /// The node has no lease table for the current term.
     #[error("the node is not the leader, or was just elected and is not ready yet")]
     NotReady,
-    #[error("the leader is overloaded or stopping, and did not get to the request in time")]
+    #[error("the leader is overloaded or stopping, and did not process the request in time")]
     Busy,
     #[error("Raft stopped on node {node}: {why}")]
     Stopped { node: NodeId, why: String },
@@ -355,7 +376,7 @@ pub enum NotLeader {
 pub struct Renewals {
     /// See [`roster_api::registry::Renewal::revision`].
     pub revision: Revision,
-    /// The result of each heartbeat, in their order.
+    /// The result of each heartbeat, in request order.
     pub results: Vec<Result<Renewed, HeartbeatError>>,
 }
 
@@ -366,7 +387,8 @@ pub struct ChangeNode {
     pub change: NodeChange,
 }
 
-/// The reason why a change was not made, or not confirmed. Asking the leader again may help.
+/// The reason why a membership or leadership change was not made or not confirmed. A retry may
+/// succeed.
 #[derive(Debug, thiserror::Error, Serialize, Deserialize)]
 pub enum Unchanged {
     #[error("no leader has been elected")]
@@ -375,17 +397,18 @@ pub enum Unchanged {
     LeaderRemoved,
     #[error("node {0} is no longer the leader")]
     NotLeader(NodeId),
-    #[error("the leader has changed meanwhile")]
+    #[error("the leader changed while the request was in progress")]
     LeaderChanged,
-    #[error("node {0} hands its leadership over, so that it can be removed")]
+    #[error("node {0} is transferring its leadership so that it can be removed")]
     HandedOver(NodeId),
     #[error(
-        "no majority acknowledges the leader; a majority of the nodes must run and reach each other"
+        "the leader has lost its quorum; a majority of the nodes must be running and able to reach \
+         each other"
     )]
     NoMajority,
-    #[error("another change of the members is not complete yet")]
+    #[error("another membership change is still in progress")]
     Changing,
-    #[error("another change of the members came first")]
+    #[error("another membership change was applied first")]
     Overtaken,
     /// Raft has stopped, or the call to the leader has failed.
     #[error("{0}")]
@@ -403,12 +426,13 @@ pub struct StatusResponse {
     /// True if this node can become leader: its disk has space, it has caught up, and it is neither
     /// drained nor stopping.
     pub can_lead: bool,
-    /// True if this node keeps up with the leader, as far as it knows itself.
+    /// True if this node believes that it has caught up with the leader.
     pub is_caught_up: bool,
-    /// The members that acknowledge this leader and have nearly all its entries; empty if this node
-    /// is not the leader.
+    /// The members that are responding to this leader and have nearly caught up with its log. Empty
+    /// if this node is not the leader.
     pub followers_up: BTreeSet<NodeId>,
-    /// The members that do not answer this leader, and since when, in milliseconds since 1970.
+    /// The members that are not responding to this leader, each with the time at which it stopped
+    /// responding, in milliseconds since 1970.
     #[serde(default)]
     pub silent_since_ms: BTreeMap<NodeId, u64>,
     /// Set while the disk of this node is full.
@@ -417,14 +441,14 @@ pub struct StatusResponse {
     pub heartbeats_per_second: Option<u64>,
     /// Problems that only this node knows of.
     pub alarms: Vec<Alarm>,
-    /// The term and the age of the last elections that this node knows of.
+    /// The term and age of each recent election that this node knows about.
     pub elections: Vec<(u64, Duration)>,
-    /// The `--datacenter` of this node, and the wall clock at its start in milliseconds since 1970.
+    /// This node's `--datacenter`, and its start time in milliseconds since 1970.
     pub datacenter: (String, u64),
 }
 
-/// Header of a snapshot transfer. The stream has the header's length (four bytes), the header, and
-/// then the snapshot.
+/// Header of a snapshot transfer. The stream consists of the header's length (four bytes), the
+/// header, and then the snapshot.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct SnapshotHead {
     pub vote: Vote,
@@ -443,18 +467,24 @@ mod tests {
     use crate::listen::frames::Frame;
 
     #[test]
-    fn the_bytes_of_a_frame_change_only_with_a_level() {
-        let caller = Caller { cluster: "c", from: Some(2), from_disk: "d", ..Caller::default() };
-        let frame = Frame::new(&(path::COMMIT.text, caller), b"body");
+    fn the_bytes_of_a_frame_change_only_with_the_cluster_version() {
+        let caller = CallerIdentity {
+            cluster: "c",
+            from: Some(2),
+            from_disk: "d",
+            ..CallerIdentity::default()
+        };
+        let frame = Frame::new(&(path::COMMIT.route, caller), b"body");
         assert_eq!(
             frame.bytes(),
             b"\0\0\0\x1f\0\0\0\x17\x92\xac/raft/commit\x96\xa1c\x02\xa1d\xa0\xc0\xc0body"
         );
     }
 
-    /// `crates/xtask/formats` pins our own messages. These would change with a new version of openraft.
+    /// Pins openraft's messages, which could change with a new version of openraft.
+    /// `crates/xtask/formats` pins only our own messages.
     #[test]
-    fn the_messages_of_openraft_change_only_with_a_level() {
+    fn the_messages_of_openraft_change_only_with_the_cluster_version() {
         let vote = Vote::new_committed(2, 3);
         let id = LogId::new_term_index(2, 7);
         let entries = vec![Entry { log_id: id, payload: EntryPayload::Blank }];

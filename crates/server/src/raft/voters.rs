@@ -1,5 +1,6 @@
-//! The choice of voters. A majority of them elects the leader and stores each write. The other
-//! members are standbys: they have all data and serve all requests, but nothing depends on them.
+//! Chooses the voters. A majority of the voters elects the leader and stores each write. The other
+//! members are standbys: they hold all data and serve all requests, but do not count towards a
+//! majority.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -7,8 +8,8 @@ use std::time::Duration;
 use roster_probes::sometimes;
 use roster_registry::names::NodeId;
 
-/// Number of missing log entries at which a member no longer counts as caught up, so that it cannot
-/// become a voter. A busy leader writes this many in less than a second.
+/// Replication lag, in log entries, at which a member is no longer considered caught up and cannot
+/// become a voter. A busy leader writes this many entries in less than a second.
 const LAG_MAX: u64 = 2_000;
 
 /// A member as the leader sees it.
@@ -17,16 +18,17 @@ pub struct MemberStatus {
     pub votes: bool,
     /// Time since the member's last response; zero for the leader.
     pub silent_for: Duration,
-    /// Number of log entries that the member lacks.
+    /// Number of log entries by which the member is behind the leader.
     pub lag: u64,
 }
 
 /// The timeouts that [`Members::next_voters`] uses to choose the voters.
 #[derive(Clone, Copy, Debug)]
 pub struct VoterLimits {
-    /// Time without a response after which a member does not count as running.
+    /// A member is considered down if it has not responded for this long.
     pub lease: Duration,
-    /// Time without a response from a voter after which a standby replaces it.
+    /// A voter is replaced by a standby (a non-voting member) if it has not responded for this
+    /// long.
     pub replace_after: Duration,
 }
 
@@ -42,7 +44,7 @@ impl Members {
         self.all.iter().filter(|(_, member)| member.votes).map(|(id, _)| *id).collect()
     }
 
-    /// Returns true if a member runs and has caught up.
+    /// Returns true if a member is running and has caught up.
     pub fn is_up(&self, id: NodeId, limits: VoterLimits) -> bool {
         let member = self.all.get(&id);
         member.is_some_and(|member| member.silent_for < limits.lease && member.lag < LAG_MAX)
@@ -57,13 +59,13 @@ impl Members {
         standbys.into_iter().map(|(_, id)| id).collect()
     }
 
-    /// Returns true if a majority of `voters` runs and has caught up.
+    /// Returns true if a majority of `voters` is running and has caught up.
     pub fn is_majority_up(&self, voters: &BTreeSet<NodeId>, limits: VoterLimits) -> bool {
         voters.iter().filter(|id| self.is_up(**id, limits)).count() * 2 > voters.len()
     }
 
-    /// Returns the voters without `removed`. A standby takes its place, if
-    /// one is running and caught up.
+    /// Returns the set of voters that results from removing the node `removed`. If a standby is
+    /// running and has caught up, it replaces the removed voter.
     pub fn voters_without(&self, removed: NodeId, limits: VoterLimits) -> BTreeSet<NodeId> {
         let mut voters = self.voters();
         if voters.remove(&removed) {
@@ -73,11 +75,13 @@ impl Members {
         voters
     }
 
-    /// Returns the voters that the cluster should have next, or `None` if no change is needed or
-    /// safe. `wanted` is the target number of voters. Only an operator lowers that number; the loss
-    /// of nodes never does.
+    /// Returns the new set of voters for the cluster, or `None` if no change is needed or no change
+    /// is safe.
     ///
-    /// A change is safe only if a majority of the present voters and a majority of the next voters
+    /// `wanted` is the target number of voters. Losing nodes does not lower this target. Only an
+    /// operator can lower it.
+    ///
+    /// A change is safe only if a majority of the current voters and a majority of the new voters
     /// are up.
     pub fn next_voters(&self, wanted: usize, limits: VoterLimits) -> Option<BTreeSet<NodeId>> {
         let voters = self.voters();
@@ -160,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn fewer_voters_begin_with_those_that_are_down() {
+    fn voters_that_are_down_are_removed_first() {
         let five = [(true, UP), (true, DOWN), (true, UP), (true, UP), (true, UP)];
         assert_eq!(next(&five, 3), Some(vec![1, 3, 4]));
     }

@@ -1,8 +1,8 @@
-//! The leader as this node sees it, for clients, the log and metrics.
+//! This node's view of the leader, as reported to clients, in the log and in metrics.
 //!
 //! After a leader has died or lost its majority, Raft still reports it as the leader until another
-//! one is elected, even on the old leader itself. Forwarding of requests uses Raft's view
-//! ([`known_leader`]). Clients should not be shown a leader that cannot answer, so use
+//! one is elected, even on the old leader itself. Request forwarding uses Raft's view
+//! ([`known_leader`]). Clients should not be shown a leader that cannot respond, so use
 //! [`LeaderStatus::leader`] and [`LeaderStatus::role`] for everything that this node reports.
 
 use std::sync::Arc;
@@ -25,18 +25,18 @@ use crate::raft::bootstrap::RESTORE_ADVICE;
 use crate::raft::recent_elections::RecentElections;
 use crate::raft::{Raft, known_leader};
 
-/// Time after the start of a node during which a missing leader is not logged, since the first
+/// Grace period after startup during which a missing leader is not logged, because the first
 /// election takes a moment.
 const LEADERLESS_START: Duration = Duration::from_secs(10);
 
-/// The reason why this node has no leader with a majority.
+/// The reason why this node cannot reach a leader that has a majority.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum Leaderless {
     #[error("no leader is known")]
     NoneKnown,
-    #[error("no leader has answered yet")]
+    #[error("no leader has responded yet")]
     NotYet,
-    #[error("no response from a leader with a majority within {0:?}")]
+    #[error("could not confirm that the cluster has a leader within {0:?}")]
     Silent(Duration),
     #[error("{0}")]
     Unreachable(String),
@@ -47,108 +47,115 @@ pub enum Leaderless {
 /// Leader changes and availability, as seen by this node.
 pub struct LeaderStatus {
     raft: Raft,
-    /// This node's own leader state, which tells whether it leads and has a majority.
-    own: Arc<Leader>,
+    /// The local handler for leader operations. Used to check whether this node is the leader and
+    /// is acknowledged by a majority.
+    local: Arc<Leader>,
     changes: AtomicU64,
     pub elections: RecentElections,
-    service: RwLock<Service>,
+    availability: RwLock<Availability>,
     catch_up: RwLock<Option<CatchUp>>,
 }
 
-/// A revision that the leader has reported, and that this node has to reach.
+/// A catch-up target: a revision that the leader has reported and that this node has to apply.
 #[derive(Clone, Copy, Debug)]
 struct CatchUp {
     revision: Revision,
-    /// The time of the report; `None` for the first report after this node's start.
+    /// The time at which the leader reported `revision`. It is `None` for the first revision that
+    /// this node has to catch up to after it starts.
     since: Option<Instant>,
 }
 
-/// Result of the last availability check, which periodically tests that a leader answers.
+/// Whether the cluster has a responsive leader, according to the most recent periodic check.
 #[derive(Clone, Debug)]
-struct Service {
-    /// `Ok` if a leader with a majority answered, else the reason why none did.
-    responded: Result<(), Leaderless>,
-    /// Time at which `responded` last changed between `Ok` and `Err`, in milliseconds since 1970.
+struct Availability {
+    /// `Ok` if a leader responded and is supported by a majority of the voters. Otherwise, holds
+    /// the reason why the check failed.
+    last_check: Result<(), Leaderless>,
+    /// When `last_check` last changed between `Ok` and `Err`, in milliseconds since the Unix epoch.
     since_ms: u64,
-    /// True if the current lack of a leader has been logged, so that it is logged only once.
+    /// True if the current leader outage has been logged, so that it is logged only once.
     is_logged: bool,
 }
 
 impl LeaderStatus {
-    pub fn new(raft: Raft, own: Arc<Leader>) -> Self {
-        let responded = Err(Leaderless::NotYet);
-        let service = RwLock::new(Service { responded, since_ms: wall_ms(), is_logged: false });
+    pub fn new(raft: Raft, local: Arc<Leader>) -> Self {
+        let last_check = Err(Leaderless::NotYet);
+        let availability =
+            RwLock::new(Availability { last_check, since_ms: wall_ms(), is_logged: false });
         let changes = AtomicU64::new(0);
         let elections = RecentElections::default();
-        Self { raft, own, changes, elections, service, catch_up: RwLock::default() }
+        Self { raft, local, changes, elections, availability, catch_up: RwLock::default() }
     }
 
-    /// Returns the number of leader changes since the start, including the first leader.
+    /// Returns the number of leader changes since this node started. Learning of the first leader
+    /// counts as a change.
     pub fn changes(&self) -> u64 {
         self.changes.load(Ordering::Relaxed)
     }
 
-    /// Returns `Ok` if a leader with a majority answered the last check, else the reason.
-    pub fn responded(&self) -> Result<(), Leaderless> {
-        self.service.read().responded.clone()
+    /// Returns the result of the last periodic leader check: `Ok` if a leader with a majority
+    /// responded, otherwise the reason for the failure.
+    pub fn last_check(&self) -> Result<(), Leaderless> {
+        self.availability.read().last_check.clone()
     }
 
-    /// Records the leader's revision. This node has to reach it next, unless it has not reached an
-    /// earlier one yet.
+    /// Records the leader's revision as this node's next catch-up target. Does nothing if the
+    /// previous target has not been reached yet.
     pub fn record_revision(&self, revision: Revision) {
         let mut catch_up = self.catch_up.write();
-        if catch_up.is_none_or(|earlier| self.own.applied() >= earlier.revision.0) {
+        if catch_up.is_none_or(|earlier| self.local.applied() >= earlier.revision.0) {
             *catch_up = Some(CatchUp { revision, since: catch_up.map(|_| Instant::now()) });
         }
     }
 
-    /// Checks that this node has caught up with the leader since its start, and has not taken longer
-    /// than `limit` to reach a revision of the leader. Its own commit index cannot tell that: it
-    /// stands still, too, if the leader's entries do not arrive.
+    /// Checks that this node is keeping up with the leader. The node must have caught up at least
+    /// once since startup, and must apply each revision that the leader reports within the `limit`
+    /// duration. Comparing with the node's own commit index would not work, because that index also
+    /// stops advancing when the leader's entries do not arrive.
     pub fn keeps_up(&self, limit: Duration) -> Result<(), Behind> {
         let Some(CatchUp { revision, since }) = *self.catch_up.read() else { return Ok(()) };
-        let applied = self.own.applied();
+        let applied = self.local.applied();
         if applied >= revision.0 || since.is_some_and(|since| since.elapsed() < limit) {
             return Ok(());
         }
         Err(Behind::Leader { applied, leader: revision })
     }
 
-    /// Stores the result of the periodic check that a leader answers. Logs when a leader becomes
-    /// available or unavailable.
-    pub fn record_check(&self, responded: Result<(), Leaderless>) {
-        let mut service = self.service.write();
-        let was_available = service.responded.is_ok();
-        if was_available != responded.is_ok() {
-            service.since_ms = wall_ms();
+    /// Stores the result of the periodic leader check. Logs when a leader becomes available or
+    /// unavailable.
+    pub fn record_check(&self, last_check: Result<(), Leaderless>) {
+        let mut availability = self.availability.write();
+        let was_available = availability.last_check.is_ok();
+        if was_available != last_check.is_ok() {
+            availability.since_ms = wall_ms();
         }
-        let lasted_ms = u128::from(wall_ms().saturating_sub(service.since_ms));
-        match &responded {
+        let lasted_ms = u128::from(wall_ms().saturating_sub(availability.since_ms));
+        match &last_check {
             Ok(()) if !was_available => {
-                service.is_logged = false;
+                availability.is_logged = false;
                 tracing::info!("leader available, cluster ready");
             }
             Err(why)
-                if !service.is_logged
+                if !availability.is_logged
                     && (was_available || lasted_ms >= LEADERLESS_START.as_millis()) =>
             {
-                service.is_logged = true;
+                availability.is_logged = true;
                 tracing::warn!("no leader available, writes and consistent reads fail: {why}");
             }
             Ok(()) | Err(_) => {}
         }
-        service.responded = responded;
+        availability.last_check = last_check;
     }
 
-    /// Returns the leader that this node reports to clients, or `None` if that leader may have lost
-    /// its majority. This node counts as leader only while its leader lease is valid. Another node
-    /// counts only if it answered this node's last periodic check.
+    /// Returns the leader that this node reports to clients, or `None` if the leader may have lost
+    /// its majority. This node reports itself only while its leader lease is valid. It reports
+    /// another node only if that node responded to the last periodic leader check.
     pub fn leader(&self) -> Option<NodeId> {
         let leader = known_leader(&self.raft)?;
         let serves = if leader == *self.raft.node_id() {
-            self.own.has_quorum()
+            self.local.has_quorum()
         } else {
-            self.service.read().responded.is_ok()
+            self.availability.read().last_check.is_ok()
         };
         serves.then_some(leader)
     }
@@ -156,7 +163,7 @@ impl LeaderStatus {
     /// Returns whether this node is the leader and a majority acknowledged it within the leader
     /// lease.
     pub fn is_self(&self) -> bool {
-        self.raft.leading_term().is_some() && self.own.has_quorum()
+        self.raft.leading_term().is_some() && self.local.has_quorum()
     }
 
     /// Returns the role that this node reports. A leader that has lost its majority is reported as
@@ -173,8 +180,8 @@ impl LeaderStatus {
         }
     }
 
-    /// Returns an alarm if this node has no leader. `all` is the number of voters, and `heard` the
-    /// number of those that this node reaches, itself included.
+    /// Returns an alarm if this node has no leader. `all` is the number of voters, and `heard` is
+    /// the number of voters that this node can reach, including itself.
     pub fn alarm(&self, heard: usize, all: usize) -> Option<Alarm> {
         if all == 0 || self.leader().is_some() {
             return None;
@@ -183,17 +190,19 @@ impl LeaderStatus {
         let majority = all / 2 + 1;
         let (code, detail) = if heard >= majority {
             let detail = format!(
-                "node {id} reaches {heard} of {all} nodes that vote, itself included, but none of them \
-                 leads. If this lasts, the network between them or a disk is too slow: see their logs. \
-                 Until then, writes fail, and only stale reads are answered"
+                "node {id} can reach {heard} of {all} voters, including itself, but none of them \
+                 is the leader. If this persists, either a disk or the network is too slow; check \
+                 the logs of the voters. In the meantime, writes fail and only stale reads are \
+                 served"
             );
             ("no-leader", detail)
         } else {
             let detail = format!(
-                "node {id} reaches only {heard} of {all} nodes that vote, itself included, but a leader \
-                 needs {majority}. Start {} more, with the data that they had, or repair the network \
-                 between them. Until then, writes fail, and only stale reads are answered. If too many \
-                 disks are lost for that, {RESTORE_ADVICE}",
+                "node {id} can reach only {heard} of {all} voters, including itself, but \
+                 {majority} are needed to elect a leader. Start {} more of the voters with their \
+                 existing data, or repair the network between the voters. In the meantime, writes \
+                 fail and only stale reads are served. If too many voters have lost their disks, \
+                 {RESTORE_ADVICE}",
                 majority - heard
             );
             ("no-quorum", detail)
@@ -201,37 +210,37 @@ impl LeaderStatus {
         Some(Alarm::new(code, self.without_leader_since_ms(), detail))
     }
 
-    /// Returns the time since which this node has had no leader, in milliseconds since 1970.
+    /// Returns when this node last had a leader, in milliseconds since the Unix epoch.
     fn without_leader_since_ms(&self) -> u64 {
-        if let Some(ago) = self.own.acked_ago() {
+        if let Some(ago) = self.local.acked_ago() {
             return wall_ms().saturating_sub(ago.as_millis() as u64);
         }
-        let service = self.service.read();
-        if service.responded.is_ok() { wall_ms() } else { service.since_ms }
+        let availability = self.availability.read();
+        if availability.last_check.is_ok() { wall_ms() } else { availability.since_ms }
     }
 
     /// Logs and counts leader changes until the node stops.
-    pub async fn follow(self: Arc<Self>) {
+    pub async fn track_changes(self: Arc<Self>) {
         let metrics = self.raft.server_metrics();
         let mut changes = self.raft.role_changes();
-        let mut known: Option<(NodeId, u64)> = None;
+        let mut previous: Option<(NodeId, u64)> = None;
         let mut is_start = true;
         let mut last_term = 0;
         loop {
             let now = {
                 let metrics = metrics.borrow_watched();
-                // The vote is the one on disk, and lags behind `current_leader` if its write fails.
+                // This is the persisted vote. It lags behind `current_leader` if writing it fails.
                 let stored = metrics.vote.leader_id;
                 let leader = metrics.current_leader.filter(|leader| *leader == stored.voted_for);
                 leader.map(|leader| (leader, stored.term))
             };
-            if now != known {
-                let applied = self.own.applied();
+            if now != previous {
+                let applied = self.local.applied();
                 match now {
                     Some((leader, term)) => {
                         observe!(Observed::KnowsLeader { leader, term });
                         self.changes.fetch_add(1, Ordering::Relaxed);
-                        // The first leader that answers this node may have been elected long ago.
+                        // The first leader that responds to this node may have been elected long ago.
                         if term > last_term && self.catch_up.read().is_some() {
                             self.elections.record(term, Duration::ZERO);
                         }
@@ -251,7 +260,7 @@ impl LeaderStatus {
                         }
                     }
                     None => {
-                        let previous_leader = known.map(|(leader, _)| leader);
+                        let previous_leader = previous.map(|(leader, _)| leader);
                         tracing::info!(
                             previous_leader,
                             revision = applied,
@@ -259,7 +268,7 @@ impl LeaderStatus {
                         );
                     }
                 }
-                known = now;
+                previous = now;
             }
             is_start = false;
             if changes.changed().await.is_err() {

@@ -1,14 +1,14 @@
 //! Periodic maintenance of a node: checks the free disk space, transfers leadership when the disk
-//! is full or the node is drained, triggers snapshots, and checks that a leader answers.
+//! is full or the node is drained, triggers snapshots, and checks that a leader is responding.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver;
-use roster_api::log_limiter::LogLimiter;
 use roster_api::registry::Unavailable;
 use roster_probes::limit;
 use roster_storage::raft_types::{LogId, TypeConfig};
+use roster_util::log_limiter::LogLimiter;
 use roster_world::wall_ms;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
@@ -29,20 +29,21 @@ type Fatal = openraft::errors::Fatal<TypeConfig>;
 /// Interval at which a node checks that it can reach a leader.
 const LEADER_CHECK_EVERY: Duration = Duration::from_millis(500);
 
-/// Time limit for the leader's response, as a multiple of the election timeout. The limit is longer
-/// than an election takes, so that a node stays ready during an election.
+/// Timeout for the leader's response to a periodic check, as a multiple of the election timeout. It
+/// is longer than an election takes, so that a node stays ready during an election.
 const LEADER_CHECK_TIMEOUTS: u32 = 4;
 
 /// Allowance in bytes for estimating the size of the next snapshot. Between two snapshots, the
 /// state is assumed to grow by at most a quarter of its size plus this allowance.
 const USUAL_GROWTH_BYTES: u64 = 64 << 20;
 
-/// Maximum number of log entries that are kept after a snapshot contains them, so that slow nodes
-/// can catch up from the log instead of receiving the whole snapshot. Up to this limit, a fifth of
-/// the entries between two snapshots is kept.
+/// Maximum number of log entries that are retained even though they are already included in a
+/// snapshot. These entries let slow nodes catch up from the log instead of receiving the whole
+/// snapshot. The number of retained entries is `--snapshot-every` divided by 5, capped at this
+/// limit.
 const CATCH_UP_ENTRIES_MAX: u64 = 10_000;
 
-/// The parts of a node that the maintenance loop looks after.
+/// A node's periodic maintenance task. The fields are the task's dependencies and settings.
 pub struct Maintenance {
     pub replica: Arc<Replica>,
     pub storage: Storage,
@@ -50,7 +51,8 @@ pub struct Maintenance {
     pub status: Arc<Status>,
     pub member_changes: Arc<MemberChanges>,
     pub watches: Arc<Watches>,
-    /// The growth of the Raft log, in entries and in bytes, at which a snapshot is due.
+    /// A snapshot is due when the Raft log has grown by this many entries, or by
+    /// `snapshot_every_bytes` bytes.
     pub snapshot_every: u64,
     pub snapshot_every_bytes: u64,
 }
@@ -73,7 +75,8 @@ impl Maintenance {
                 warnings.warn(format!("cannot write to the Raft log: {e}"));
             }
             let writable = self.replica.disk.writable().is_ok();
-            // Such a node leads only as a last resort, until another one has caught up.
+            // A drained or non-voting node leads only as a last resort, until another node has
+            // caught up.
             if (self.candidacy.is_drained() || !self.candidacy.is_voter())
                 && self.replica.leader.has_newest_state()
                 && let Err(why) = self.member_changes.hand_over(None).await
@@ -104,7 +107,8 @@ impl Maintenance {
         }
     }
 
-    /// Logs the newest snapshot, unless `last_logged` is its index already.
+    /// Logs a message if a new snapshot has been written. `last_logged` holds the index of the last
+    /// snapshot that was logged, and is updated by this call.
     fn log_new_snapshot(&self, last_logged: &mut Option<u64>) {
         let Some(newest) = self.storage.snapshots.newest() else { return };
         let index = newest.index();
@@ -119,11 +123,12 @@ impl Maintenance {
     /// not all write their snapshots at the same time.
     ///
     /// The byte limit is at least the size of the newest snapshot. With a fixed limit, a large,
-    /// growing state would be rewritten in full after every small increase. This way, all its
-    /// snapshots together are only about twice its final size.
+    /// growing state would be rewritten in full after every small increase. With this rule, the
+    /// total size of all snapshots written is only about twice the final size of the state.
     ///
-    /// Also purges the log, except for [`CATCH_UP_ENTRIES_MAX`]. Those go too once the log exceeds
-    /// twice the byte limit, even though lagging nodes may then need a snapshot to catch up.
+    /// Also purges the log, but retains up to [`CATCH_UP_ENTRIES_MAX`] entries before the snapshot.
+    /// If the log exceeds twice the byte limit, those entries are purged as well, even though
+    /// lagging nodes may then need a snapshot to catch up.
     async fn snapshot_if_due(
         &self,
         growth: &mut Growth,
@@ -142,32 +147,32 @@ impl Maintenance {
         // node. `growth_max` estimates the state's growth since the last snapshot. It is the log's
         // growth, but capped, because most log entries only overwrite existing records.
         let growth_max = growth.bytes.min(newest / 4 + USUAL_GROWTH_BYTES);
-        if is_due && self.has_room_for_snapshot(growth_max, warnings) {
+        if is_due && self.has_space_for_snapshot(growth_max, warnings) {
             growth.bytes = 0;
             self.replica.raft.trigger().snapshot().await?;
         }
-        let kept = (self.snapshot_every / 5).min(limit!(CATCH_UP_ENTRIES_MAX));
+        let retained = (self.snapshot_every / 5).min(limit!(CATCH_UP_ENTRIES_MAX));
         let is_too_long = growth.seen >= limit.saturating_mul(2);
-        self.purge(&progress, if is_too_long { 0 } else { kept }).await
+        self.purge(&progress, if is_too_long { 0 } else { retained }).await
     }
 
-    /// Returns whether the disk has room for a snapshot that is `growth` bytes larger than the last
+    /// Returns whether the disk has space for a snapshot that is `growth` bytes larger than the last
     /// one. Logs a warning if not.
-    fn has_room_for_snapshot(&self, growth: u64, warnings: &LogLimiter) -> bool {
+    fn has_space_for_snapshot(&self, growth: u64, warnings: &LogLimiter) -> bool {
         let newest = self.storage.snapshots.newest().map_or(0, |snapshot| snapshot.bytes);
         let needed = newest.saturating_add(growth).saturating_add(VOTES_BYTES);
         let spare = self.storage.snapshots.spare_bytes();
-        let has_room =
+        let has_space =
             self.replica.disk.free_bytes().is_ok_and(|free| free.saturating_add(spare) >= needed);
-        if !has_room {
-            let why = "not enough disk space for a snapshot, so the Raft log cannot be shortened: \
+        if !has_space {
+            let why = "not enough disk space for a snapshot, so the Raft log cannot be compacted: \
                        delete other files on this disk";
             warnings.warn(why.into());
         }
-        has_room
+        has_space
     }
 
-    /// Frees space on a node whose disk is full. Writes one last snapshot if there is room for it,
+    /// Frees space on a node whose disk is full. Writes one last snapshot if there is space for it,
     /// then deletes the Raft log up to this snapshot. Also deletes the spare file, which reserves
     /// disk space for the next snapshot.
     async fn free_disk_space(
@@ -180,7 +185,7 @@ impl Maintenance {
         // The state cannot have grown more than the log, so `growth.bytes` is a safe estimate.
         if was_writable
             && progress.applied > progress.snapshot
-            && self.has_room_for_snapshot(growth.bytes, warnings)
+            && self.has_space_for_snapshot(growth.bytes, warnings)
         {
             growth.bytes = 0;
             self.replica.raft.trigger().snapshot().await?;
@@ -194,9 +199,10 @@ impl Maintenance {
         self.purge(&progress, 0).await
     }
 
-    /// Deletes the log up to `kept` entries before the snapshot.
-    async fn purge(&self, progress: &Progress, kept: u64) -> Result<(), Fatal> {
-        let upto = progress.snapshot.saturating_sub(kept);
+    /// Purges the log entries that are included in the newest snapshot, but keeps the most recent
+    /// ones. `retained` is the number of entries to keep.
+    async fn purge(&self, progress: &Progress, retained: u64) -> Result<(), Fatal> {
+        let upto = progress.snapshot.saturating_sub(retained);
         if progress.purged < upto {
             self.replica.raft.trigger().purge_log(upto).await?;
         }
@@ -204,8 +210,9 @@ impl Maintenance {
     }
 }
 
-/// Bytes appended to the Raft log since the last snapshot was triggered. Sums the increases between
-/// measurements, because purges shrink the log and so hide growth from its total size.
+/// Tracks how many bytes were appended to the Raft log since the last snapshot was triggered. The
+/// log's total size does not show this, because purges shrink the log. So the tracker adds up the
+/// increases between measurements.
 #[derive(Debug, Default)]
 struct Growth {
     bytes: u64,
@@ -239,11 +246,12 @@ impl Progress {
     }
 }
 
-/// Checks periodically that a leader with a majority answers, until this node stops. Without an
-/// answer, this node reports that it is not ready, so that clients use another node.
+/// Periodically checks that the leader responds and is supported by a majority. If the check fails,
+/// this node reports that it is not ready, so that clients use another node. Runs until this node
+/// stops.
 ///
-/// Each check also finds out whether full disks block the cluster's writes and whether there are too
-/// many heartbeats, and samples the load for the dashboard's charts.
+/// The same loop checks whether full disks block the cluster's writes, and whether the heartbeat
+/// rate is too high. It also samples the load for the dashboard's charts.
 pub async fn check_leader(
     replica: Arc<Replica>,
     forward: Arc<Forward>,
@@ -267,9 +275,9 @@ pub async fn check_leader(
                 Some(_) => {}
             }
         };
-        let (responded, (), ()) =
+        let (result, (), ()) =
             tokio::join!(response, check_disks, take_sample(&replica, &status, &samples));
-        let responded = match responded {
+        let result = match result {
             Ok(Ok(revision)) => {
                 replica.leader_status.record_revision(revision);
                 Ok(())
@@ -278,13 +286,13 @@ pub async fn check_leader(
             Ok(Err(why)) => Err(Leaderless::Unavailable(why)),
             Err(_) => Err(Leaderless::Silent(limit)),
         };
-        if responded.is_err() {
-            // A slow network may be the reason why no leader answers. Querying all nodes measures
+        if result.is_err() {
+            // A slow network may be the reason why no leader responds. Querying all nodes measures
             // the round trips, which raises the `slow-network` alarm if they are too long.
             let status = status.clone();
             tokio::spawn(async move { status.ask_all().await });
         }
-        replica.leader_status.record_check(responded);
+        replica.leader_status.record_check(result);
     }
 }
 

@@ -12,11 +12,11 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::raft::Precondition;
 use openraft::{ChangeMembers, Instant as _};
 use roster_api::AUDIT;
-use roster_api::log_limiter::LogLimiter;
 use roster_api::registry::{NodeChange, NodeRejection, Unavailable};
 use roster_probes::sometimes;
 use roster_registry::names::NodeId;
 use roster_storage::raft_types::{LogId, PeerNode};
+use roster_util::log_limiter::LogLimiter;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use self::errors::{NoSuccessor, NotAdded};
@@ -36,43 +36,44 @@ use crate::raft::{Raft, known_leader, leader_becomes};
 /// replace a lost voter with a standby.
 const CHECK_EVERY: Duration = Duration::from_millis(250);
 
-/// Time limit for a node that is joining to answer at its address.
+/// Timeout for probing a joining node at its advertised address.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Delay between attempts to find the leader.
 const RETRY: Duration = Duration::from_millis(20);
 
-/// A node can take over the leadership if it lacks at most this number of log entries.
+/// Maximum number of log entries by which a node may lag behind and still take over the leadership.
 const LEADER_LAG_MAX: u64 = 100;
 
-/// Placeholder for the lag of a member that has not acknowledged any entries to this leader yet, or
-/// whose disk is full. Such a member counts as far behind.
+/// Placeholder lag value that makes a member count as far behind. It is used if the member's disk
+/// is full, or if the member has not acknowledged any entries to this leader yet.
 const UNKNOWN_LAG: u64 = u64::MAX;
 
 /// Time that a leadership transfer may take before the leader tries the next candidate. The leader
 /// accepts no writes during a transfer.
 const TAKES_OVER_WITHIN: Duration = Duration::from_millis(500);
 
-/// Total time limit for a stopping leader to transfer its leadership, wait until the other nodes
-/// know the new leader, and learn the outcome of its pending proposals.
+/// Total timeout for a stopping leader to transfer its leadership, wait until the other nodes know
+/// the new leader, and learn the outcome of its pending proposals.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Interval at which a stopping leader polls another node to see if it knows the new leader yet.
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// The smallest number of voters that tolerates the loss of one.
+/// The smallest number of voters with which the cluster survives the failure of one voter.
 const FAULT_TOLERANT: usize = 3;
 
-/// The members as the leader sees them, and the id of the newest membership entry in the Raft log.
-struct Seen {
+/// The leader's view of the members, with the id of the newest membership entry in the Raft log.
+struct MembershipView {
     members: Members,
     entry: Option<LogId>,
     is_committed: bool,
-    /// True while the old and the new voters decide together (joint consensus).
+    /// True during joint consensus, when decisions need majorities of both the old and the new
+    /// voters.
     is_joint: bool,
 }
 
-impl Seen {
+impl MembershipView {
     fn is_changing(&self) -> bool {
         self.is_joint || !self.is_committed
     }
@@ -82,9 +83,9 @@ pub(super) fn voter_limits(config: &Config) -> VoterLimits {
     VoterLimits { lease: config.election_timeout, replace_after: config.replace_voter_after }
 }
 
-/// Returns the members as this leader sees them. `led_for` is the time since this node became
-/// leader; a member that has never answered it counts as silent for that long.
-fn see_members(raft: &Raft, led_for: Duration) -> Seen {
+/// Returns this leader's view of the members. `led_for` is the time since this node became the
+/// leader. A member that has never responded is treated as having been silent for that whole time.
+fn view_members(raft: &Raft, led_for: Duration) -> MembershipView {
     let metrics = raft.metrics();
     let metrics = metrics.borrow_watched();
     let membership = metrics.membership_config.membership();
@@ -93,12 +94,12 @@ fn see_members(raft: &Raft, led_for: Duration) -> Seen {
     let heard = metrics.heartbeat.as_ref();
     let matched = metrics.replication.as_ref();
     let status = |id: &NodeId| {
-        let responded = heard.and_then(|heard| *heard.get(id)?);
+        let last_response = heard.and_then(|heard| *heard.get(id)?);
         let matched = matched.and_then(|matched| *matched.get(id)?);
         let is_self = *id == metrics.id;
         MemberStatus {
             votes: voters.contains(id),
-            silent_for: match responded {
+            silent_for: match last_response {
                 _ if is_self => Duration::ZERO,
                 Some(at) => at.elapsed(),
                 None => led_for,
@@ -110,7 +111,7 @@ fn see_members(raft: &Raft, led_for: Duration) -> Seen {
             },
         }
     };
-    Seen {
+    MembershipView {
         members: Members {
             leader: metrics.id,
             all: membership.nodes().map(|(id, _)| (*id, status(id))).collect(),
@@ -121,16 +122,17 @@ fn see_members(raft: &Raft, led_for: Duration) -> Seen {
     }
 }
 
-/// Returns the members that acknowledge this leader and have nearly all its entries, itself
-/// included. Empty if this node is not the leader.
+/// Returns the members that acknowledge this leader and are nearly caught up, including the leader
+/// itself. Returns an empty set if this node is not the leader.
 pub(super) fn followers_up(replica: &Replica, limits: VoterLimits) -> BTreeSet<NodeId> {
     if !replica.leader_status.is_self() {
         return BTreeSet::new();
     }
-    // As long as a follower may miss its leader, so that a late response changes nothing.
+    // Allow as much silence as a follower tolerates from its leader, so that one late response does
+    // not change the result.
     let lease = limits.lease * SILENT_TIMEOUTS;
     let limits = VoterLimits { lease, ..limits };
-    let members = see_members(&replica.raft, Duration::MAX).members;
+    let members = view_members(&replica.raft, Duration::MAX).members;
     members.all.keys().copied().filter(|id| members.is_up(*id, limits)).collect()
 }
 
@@ -141,7 +143,7 @@ pub struct MemberChanges {
     status: Arc<Status>,
     candidacy: Arc<Candidacy>,
     cluster_id: String,
-    /// The question with which this node probes others.
+    /// The request that this node sends to probe other nodes.
     probe: Probe,
     voter_limits: VoterLimits,
     request_timeout: Duration,
@@ -176,18 +178,20 @@ impl MemberChanges {
         }
     }
 
-    /// Returns how often this node, as the leader, has begun to add a node to the cluster.
+    /// Returns the number of times that this node, as the leader, has started to add a node to the
+    /// cluster.
     pub fn admissions(&self) -> u64 {
         self.admissions.load(Ordering::Relaxed)
     }
 
-    /// Like [`see_members`]; a member that has never answered counts as silent for ever.
-    fn see_members(&self) -> Seen {
-        see_members(&self.replica.raft, Duration::MAX)
+    /// Returns this leader's view of the members, like [`view_members`]. A member that has never
+    /// responded is treated as having been silent indefinitely.
+    fn view_members(&self) -> MembershipView {
+        view_members(&self.replica.raft, Duration::MAX)
     }
 
     /// Changes the membership, but only if `entry` is still the latest membership entry in the log.
-    /// With `retain`, former voters stay as standbys.
+    /// If `retain` is true, removed voters remain in the cluster as standbys (non-voting members).
     ///
     /// The change runs in its own task, so that it completes even if the caller is dropped. A
     /// half-done change would leave the cluster in joint consensus, where it needs majorities of
@@ -198,9 +202,9 @@ impl MemberChanges {
         change: ChangeMembers<NodeId, PeerNode>,
         retain: bool,
     ) -> Result<(), Unchanged> {
-        // Raft would complete the earlier change along with this one, and without `retain` remove
-        // the voters that were to become standbys.
-        if !retain && self.see_members().is_joint {
+        // Raft would complete the earlier change together with this one. Without `retain`, it would
+        // then remove the voters that were meant to become standbys.
+        if !retain && self.view_members().is_joint {
             sometimes!("a change of the members met an incomplete one");
             return Err(Unchanged::Overtaken);
         }
@@ -212,14 +216,14 @@ impl MemberChanges {
         Ok(changing.await.map_err(|e| Unchanged::Failed(e.to_string()))??)
     }
 
-    /// Adds a node as a standby. If the node is already a member with another
-    /// disk, the new disk replaces the old one. The node becomes a voter once it has caught up, if
-    /// the cluster has too few voters.
+    /// Adds a node as a standby (a Raft learner). If the node is already a member but now has a new
+    /// data directory, updates the membership with the id of the new directory. If the cluster has
+    /// too few voters, the node becomes a voter once it has caught up.
     pub async fn add_member(&self, add: AddMember) -> Result<(), NotAdded> {
         let AddMember { cluster_id, node: id, member: new, cluster_version } = add;
-        let own = &self.cluster_id;
-        if cluster_id != *own {
-            return Err(NotAdded::OtherCluster { own: own.clone(), asked: cluster_id });
+        if cluster_id != self.cluster_id {
+            let actual = self.cluster_id.clone();
+            return Err(NotAdded::OtherCluster { actual, requested: cluster_id });
         }
         if !self.replica.leader.has_newest_state() {
             return Err(NotAdded::NotLeader);
@@ -251,27 +255,29 @@ impl MemberChanges {
                 new_disk_id = %new,
                 term,
                 revision = applied,
-                "node {id} rejoins with an empty data directory; its old one is rejected from now on"
+                "node {id} is rejoining with an empty data directory; the cluster will no longer \
+                 accept the node with its old directory"
             );
-            let seen = self.see_members();
-            if seen.members.all.get(&id).is_some_and(|member| member.votes) {
+            let view = self.view_members();
+            if view.members.all.get(&id).is_some_and(|member| member.votes) {
                 let removal = ChangeMembers::RemoveVoters([id].into());
-                self.change_members(seen.entry, removal, false).await?;
+                self.change_members(view.entry, removal, false).await?;
             }
-            let seen = self.see_members();
-            if seen.members.all.contains_key(&id) {
-                self.change_members(seen.entry, ChangeMembers::RemoveNodes([id].into()), false)
+            let view = self.view_members();
+            if view.members.all.contains_key(&id) {
+                self.change_members(view.entry, ChangeMembers::RemoveNodes([id].into()), false)
                     .await?;
             }
         }
-        // Before the change, which goes on if the node closes its connection.
+        // Count and log the admission before the change, because the change continues even if the
+        // node disconnects and this future is dropped.
         self.admissions.fetch_add(1, Ordering::Relaxed);
         tracing::info!(target: AUDIT, audit = true, "admitting node {id} at {} with disk {}", new.peer, new.disk_id);
-        let entry = self.see_members().entry;
+        let entry = self.view_members().entry;
         Ok(self.change_members(entry, ChangeMembers::AddNodes([(id, new)].into()), true).await?)
     }
 
-    /// Returns whether the joining node answers at the address in `member`, with the expected node
+    /// Returns whether the joining node responds at the address in `member`, with the expected node
     /// id and disk id.
     async fn is_at_its_address(&self, id: NodeId, member: &PeerNode) -> bool {
         // Uses a separate connection, because the shared link for this node id must stay connected
@@ -282,19 +288,19 @@ impl MemberChanges {
             .is_ok_and(|response| response.node == id && response.member.disk_id == member.disk_id)
     }
 
-    /// Asks the leader to remove `node`, or to hand its leadership to `node`, as an operator
-    /// requested.
+    /// Forwards an operator's request to the leader. The request either removes the given node or
+    /// transfers the leadership to it.
     pub async fn change_node(
         &self,
         node: NodeId,
         change: NodeChange,
     ) -> Result<Result<(), NodeRejection>, Unavailable> {
-        let question = ChangeNode { node, change };
+        let request = ChangeNode { node, change };
         let deadline = Instant::now() + self.request_timeout;
         let was_member = self.replica.membership().membership().get_node(&node).is_some();
         let mut may_be_removed = false;
         loop {
-            let why = match self.ask_leader_to_change(&question).await {
+            let why = match self.ask_leader_to_change(&request).await {
                 // An earlier attempt has removed the node, but its response was lost.
                 Ok(Err(NodeRejection::UnknownNode(_))) if may_be_removed => return Ok(Ok(())),
                 Ok(changed) => return Ok(changed),
@@ -303,27 +309,28 @@ impl MemberChanges {
             if Instant::now() >= deadline {
                 return Err(Unavailable::Unknown(why.to_string()));
             }
-            may_be_removed = was_member && matches!(question.change, NodeChange::Remove { .. });
+            may_be_removed = was_member && matches!(request.change, NodeChange::Remove { .. });
             sleep(RETRY).await;
         }
     }
 
     async fn ask_leader_to_change(
         &self,
-        question: &ChangeNode,
+        request: &ChangeNode,
     ) -> Result<Result<(), NodeRejection>, Unchanged> {
         let leader = known_leader(&self.replica.raft).ok_or(Unchanged::NoLeader)?;
         if leader == self.replica.id() {
-            return self.change_node_as_leader(question).await;
+            return self.change_node_as_leader(request).await;
         }
         let link = self.peers.link(&self.replica.raft, leader, Purpose::Status);
         let link = link.ok_or(Unchanged::LeaderRemoved)?;
-        let response = link.call(path::CHANGE_NODE, question, self.request_timeout).await;
+        let response = link.call(path::CHANGE_NODE, request, self.request_timeout).await;
         response.map_err(|e| Unchanged::Failed(e.to_string())).flatten()
     }
 
-    /// Removes a node, or hands the leadership to that node. An error says why this node cannot
-    /// do that now; the caller should ask the leader again.
+    /// Removes the node named in the request, or transfers the leadership to it. Must run on the
+    /// leader. An error explains why the local node cannot make the change right now. The caller
+    /// should then retry with the current leader.
     pub async fn change_node_as_leader(
         &self,
         &ChangeNode { node: id, change }: &ChangeNode,
@@ -331,13 +338,13 @@ impl MemberChanges {
         if self.replica.raft.leading_term().is_none() {
             return Err(Unchanged::NotLeader(self.replica.id()));
         }
-        let own = self.replica.id();
+        let own_id = self.replica.id();
         let responses = self.status.ask_all().await;
         let can_lead = responses.iter().any(|(member, _, response)| {
             *member == id && response.as_ref().is_none_or(|response| response.can_lead)
         });
-        let mut seen = self.see_members();
-        if !seen.members.all.contains_key(&id) {
+        let mut view = self.view_members();
+        if !view.members.all.contains_key(&id) {
             return Ok(Err(NodeRejection::UnknownNode(id)));
         }
         let able_to_lead: BTreeSet<_> = responses
@@ -345,10 +352,10 @@ impl MemberChanges {
             .filter(|(.., response)| response.as_ref().is_some_and(|response| response.can_lead))
             .map(|(id, ..)| *id)
             .collect();
-        // Updates Raft's view of the members with the status answers, which are more recent: a node
-        // may have stopped or come back since Raft last heard from it.
+        // Update Raft's view of the members with the status responses, which are more recent: a
+        // node may have stopped or come back since Raft last heard from it.
         for (member, _, response) in responses {
-            seen.members.all.entry(member).and_modify(|member| match response {
+            view.members.all.entry(member).and_modify(|member| match response {
                 Some(response) => {
                     member.silent_for = Duration::ZERO;
                     member.lag = match response.disk_full {
@@ -360,34 +367,35 @@ impl MemberChanges {
                 None => member.silent_for = Duration::MAX,
             });
         }
-        if seen.is_changing() {
+        if view.is_changing() {
             sometimes!("an operator's request waited for a change of the members");
             return Err(Unchanged::Changing);
         }
         let not_ready = |why: NoSuccessor| NodeRejection::NotReady(why.to_string());
         match change {
-            NodeChange::Lead if id == own => Ok(Ok(())),
-            NodeChange::Lead if !can_lead || !seen.members.voters().contains(&id) => {
+            NodeChange::Lead if id == own_id => Ok(Ok(())),
+            NodeChange::Lead if !can_lead || !view.members.voters().contains(&id) => {
                 Ok(Err(NodeRejection::CannotLead(format!(
-                    "node {id} cannot lead: it is a standby, drained, stopping or catching up, or its disk is full"
+                    "node {id} cannot lead: either its disk is full, or it is a standby, or it \
+                     is drained, stopping or still catching up"
                 ))))
             }
             NodeChange::Lead => Ok(self.hand_over(Some(id)).await.map_err(not_ready)),
-            NodeChange::Remove { shrink } => match self.plan_removal(&seen, id, shrink) {
+            NodeChange::Remove { shrink } => match self.plan_removal(&view, id, shrink) {
                 Err(rejection) => Ok(Err(rejection)),
                 // Removing the only voter makes another node the voter. That node must be able to
                 // lead, or the cluster is left without a leader.
                 Ok(ChangeMembers::ReplaceAllVoters(next))
-                    if seen.members.voters().len() == 1 && next.is_disjoint(&able_to_lead) =>
+                    if view.members.voters().len() == 1 && next.is_disjoint(&able_to_lead) =>
                 {
                     Ok(Err(NodeRejection::QuorumAtRisk(format!(
-                        "{} would vote alone, but cannot lead: it is drained, stopping or catching up",
+                        "{} would be the only voter, but cannot lead: it is drained, stopping or catching up",
                         named(&next)
                     ))))
                 }
-                Ok(_) if id == own && seen.members.voters().len() > 1 => {
+                Ok(_) if id == own_id && view.members.voters().len() > 1 => {
                     match self.hand_over(None).await {
-                        Ok(()) => Err(Unchanged::HandedOver(own)),
+                        Ok(()) => Err(Unchanged::HandedOver(own_id)),
                         Err(why) => Ok(Err(not_ready(why))),
                     }
                 }
@@ -396,63 +404,64 @@ impl MemberChanges {
                     let applied = self.replica.applied();
                     tracing::warn!(node = id, change = %removal, term, revision = applied, "removing a node");
                     // Fails if the members have changed meanwhile; then the caller tries again.
-                    self.change_members(seen.entry, removal, false).await.map(Ok)
+                    self.change_members(view.entry, removal, false).await.map(Ok)
                 }
             },
         }
     }
 
-    /// Returns the number of log entries that a member lacks. `known` is that number according to
-    /// Raft. If it is [`UNKNOWN_LAG`], the result is estimated from the applied index that the
-    /// member reports in `response`.
-    fn lag(&self, known: u64, response: &StatusResponse) -> u64 {
-        match known {
+    /// Returns how many log entries a member is behind the leader. This is normally `raft_lag`, the
+    /// value that Raft reports. If that value is [`UNKNOWN_LAG`], the lag is estimated from the
+    /// applied index in the member's status `response`.
+    fn lag(&self, raft_lag: u64, response: &StatusResponse) -> u64 {
+        match raft_lag {
             UNKNOWN_LAG => {
                 let last = self.replica.raft.metrics().borrow_watched().last_log_index;
                 last.unwrap_or(0).saturating_sub(response.node.applied)
             }
-            known => known,
+            raft_lag => raft_lag,
         }
     }
 
-    /// Returns the membership change that removes a node for good. If the node votes, a standby
-    /// takes its place. `shrink` allows a result with so few voters that the loss of
-    /// one stops the cluster.
+    /// Returns the membership change that permanently removes a node. If the node is a voter, a
+    /// standby (non-voting member) takes its place. If `shrink` is true, the removal is allowed
+    /// even if the remaining voters could not tolerate another failure.
     fn plan_removal(
         &self,
-        seen: &Seen,
+        view: &MembershipView,
         id: NodeId,
         shrink: bool,
     ) -> Result<ChangeMembers<NodeId, PeerNode>, NodeRejection> {
-        let voters = seen.members.voters();
+        let voters = view.members.voters();
         let limits = self.voter_limits;
         if !voters.contains(&id) {
             return Ok(ChangeMembers::RemoveNodes([id].into()));
         }
-        let next = seen.members.voters_without(id, limits);
+        let next = view.members.voters_without(id, limits);
         if next.is_empty() {
-            let why = format!("node {id} is the only one that votes; add another node first");
+            let why = format!("node {id} is the only voter; add another node first");
             return Err(NodeRejection::QuorumAtRisk(why));
         }
         if next.len() < FAULT_TOLERANT && next.len() < voters.len() && !shrink {
             return Err(NodeRejection::QuorumAtRisk(format!(
-                "without node {id}, only {} would be left to vote, and the loss of one more stops the \
-                 cluster. Add a node first, or allow this with --shrink (shrink=true in the API)",
+                "removing node {id} would leave only {} to vote, so a single node failure would \
+                 stop the cluster. Add a node first, or allow the removal with --shrink \
+                 (shrink=true in the API)",
                 named(&next)
             )));
         }
-        if !seen.members.is_majority_up(&next, limits) {
+        if !view.members.is_majority_up(&next, limits) {
             return Err(NodeRejection::QuorumAtRisk(format!(
-                "without node {id}, {} would vote, but no majority of them runs and has caught up, so \
-                 the cluster would stop",
+                "removing node {id} would stop the cluster: too few of the remaining voters ({}) \
+                 are running and caught up to form a majority",
                 named(&next)
             )));
         }
         Ok(ChangeMembers::ReplaceAllVoters(next))
     }
 
-    /// Drains node `id` for maintenance, or puts it back in service. A drained node neither leads
-    /// nor reports itself as ready; see [`Self::set_drained`].
+    /// Drains the given node for maintenance, or puts it back in service. A drained node gives up
+    /// its leadership and reports that it is not ready; see [`Self::set_drained`].
     pub async fn drain(
         &self,
         id: NodeId,
@@ -464,15 +473,16 @@ impl MemberChanges {
         let Some(link) = self.peers.link(&self.replica.raft, id, Purpose::Status) else {
             return Ok(Err(NodeRejection::UnknownNode(id)));
         };
-        // The response has the node's clock, by which the next call is dated.
+        // Fetch the node's status first. The response carries the node's clock, which is needed to
+        // timestamp the next call.
         self.status.ask(id).await;
         let response = link.call(path::DRAIN, &is_drained, self.request_timeout).await;
         response.map_err(|e| Unavailable::NotReady(e.to_string()))
     }
 
-    /// Drains this node, or ends its drain. A drained node hands its leadership over, stands
-    /// for election only as a last resort and is not ready; it still votes and stores all data.
-    /// Lasts until the node restarts.
+    /// Drains this node, or ends its drain. A drained node hands over its leadership, stands for
+    /// election only as a last resort, and reports that it is not ready. It still votes and stores
+    /// all data. A restart also ends the drain.
     pub async fn set_drained(&self, is_drained: bool) -> Result<(), NodeRejection> {
         self.candidacy.set_drained(is_drained);
         let term = self.replica.term();
@@ -481,7 +491,8 @@ impl MemberChanges {
             tracing::warn!(
                 term,
                 revision = applied,
-                "node drained for maintenance: it does not lead and is not ready until `roster node resume` or a restart"
+                "node drained for maintenance: it gives up leadership and reports that it is not \
+                 ready until you run `roster node resume` or restart it"
             );
         } else {
             tracing::info!(term, revision = applied, "node no longer drained");
@@ -491,19 +502,19 @@ impl MemberChanges {
         }
         self.hand_over(None).await.map_err(|why| {
             self.candidacy.set_drained(false);
-            tracing::warn!("node no longer drained, since no other one takes over the leadership");
-            NodeRejection::NotReady(format!("no other node takes over the leadership: {why}"))
+            tracing::warn!("drain cancelled, because no other node can take over the leadership");
+            NodeRejection::NotReady(format!("no other node can take over the leadership: {why}"))
         })
     }
 
-    /// Transfers the leadership to another voter, trying the most up-to-date one first. If `only`
-    /// is set, tries only that node. Returns `Ok` once another node leads, or the reason why the
-    /// transfer failed.
+    /// Transfers the leadership to another voter, trying the most up-to-date voter first. If the
+    /// `only` argument specifies a node, no other node is tried. Returns `Ok` once another node has
+    /// become the leader, or an error that says why the transfer failed.
     pub async fn hand_over(&self, only: Option<NodeId>) -> Result<(), NoSuccessor> {
-        let members = self.see_members().members;
-        let own = self.replica.id();
+        let members = self.view_members().members;
+        let own_id = self.replica.id();
         let others = members.all.iter().filter(|(id, _)| only.is_none_or(|only| only == **id));
-        let voters = others.filter(|(id, member)| member.votes && **id != own);
+        let voters = others.filter(|(id, member)| member.votes && **id != own_id);
         let mut candidates: Vec<_> = voters.map(|(id, member)| (member.lag, *id)).collect();
         candidates.sort_unstable();
         let mut why = only.map_or(NoSuccessor::NoVoter, NoSuccessor::Standby);
@@ -524,7 +535,7 @@ impl MemberChanges {
             let limit = TAKES_OVER_WITHIN + self.voter_limits.lease;
             leader.transfers.hand_over(raft, self.candidacy.clone(), target, limit).await;
             let another =
-                leader_becomes(&self.replica.raft, |leader| leader.is_some_and(|id| id != own));
+                leader_becomes(&self.replica.raft, |leader| leader.is_some_and(|id| id != own_id));
             if timeout(TAKES_OVER_WITHIN, another).await.is_ok() {
                 return Ok(());
             }
@@ -544,10 +555,10 @@ impl MemberChanges {
         match timeout_at(deadline, self.hand_over(None)).await {
             Err(_) => tracing::warn!(
                 "no other node became leader within {HAND_OVER_TIMEOUT:?}; stopping anyway, \
-                 which delays writes until the others have elected one"
+                 which delays writes until the others have elected a leader"
             ),
             Ok(Err(why)) => tracing::info!(
-                "stopping as leader, since no other node takes over the leadership: {why}"
+                "stopping as leader, because no other node can take over the leadership: {why}"
             ),
             // Nodes that still consider this node the leader forward requests here, so it stays
             // reachable until they know the new leader. It also waits for its pending proposals,
@@ -566,31 +577,31 @@ impl MemberChanges {
             let Some(link) = self.peers.link(&self.replica.raft, other, Purpose::Status) else {
                 continue;
             };
-            let known = || link.call(path::PROBE, &self.probe, HAND_OVER_TIMEOUT);
-            while known().await.is_ok_and(|response| response.leader == Some(id)) {
+            let probe = || link.call(path::PROBE, &self.probe, HAND_OVER_TIMEOUT);
+            while probe().await.is_ok_and(|response| response.leader == Some(id)) {
                 sleep(LEADER_POLL_INTERVAL).await;
             }
         }
     }
 
-    /// Changes the voters when necessary while this node leads, and completes changes that an
-    /// earlier leader left half done. A change blocks until a majority commits it, so this loop is
-    /// separate from the maintenance loop.
+    /// Adjusts the set of voters as needed while this node is the leader, and completes any
+    /// membership change that an earlier leader left unfinished. This runs separately from the
+    /// maintenance loop, because a membership change blocks until a majority has committed it.
     pub async fn adjust_voters(self: Arc<Self>) {
         let adjust = |term| {
             let this = &self;
             async move {
                 let elected = Instant::now();
                 let warnings = LogLimiter::default();
-                // The change that failed last. It is announced only at its first attempt.
+                // The last change that failed. A change is logged only on its first attempt.
                 let mut failed = None;
                 while this.replica.raft.leading_term() == Some(term) {
                     sleep(CHECK_EVERY).await;
-                    let seen = see_members(&this.replica.raft, elected.elapsed());
-                    let Some(change) = this.next_change(&seen) else { continue };
+                    let view = view_members(&this.replica.raft, elected.elapsed());
+                    let Some(change) = this.next_change(&view) else { continue };
                     if failed.take().as_ref() != Some(&change) {
                         let applied = this.replica.applied();
-                        if seen.is_joint {
+                        if view.is_joint {
                             tracing::info!(
                                 term,
                                 revision = applied,
@@ -600,7 +611,7 @@ impl MemberChanges {
                             tracing::info!(%change, term, revision = applied, "changing the voters");
                         }
                     }
-                    if let Err(e) = this.change_members(seen.entry, change.clone(), true).await {
+                    if let Err(e) = this.change_members(view.entry, change.clone(), true).await {
                         warnings.warn(format!("cannot change the voters yet: {e}"));
                         failed = Some(change);
                     }
@@ -610,21 +621,21 @@ impl MemberChanges {
         self.replica.raft.in_each_term(adjust).await;
     }
 
-    /// Returns the next change of the voters, if there is one.
-    fn next_change(&self, seen: &Seen) -> Option<ChangeMembers<NodeId, PeerNode>> {
+    /// Returns the next change to make to the set of voters, if any.
+    fn next_change(&self, view: &MembershipView) -> Option<ChangeMembers<NodeId, PeerNode>> {
         // Wait until the previous change is committed and a majority acknowledges this leader.
         // Without a majority, Raft rejects changes and logs each one as an error.
-        if !seen.is_committed || !self.replica.leader_status.is_self() {
+        if !view.is_committed || !self.replica.leader_status.is_self() {
             return None;
         }
-        if seen.is_joint {
+        if view.is_joint {
             return Some(ChangeMembers::AddVoterIds(BTreeSet::new()));
         }
         if !self.replica.leader.has_newest_state() {
             return None;
         }
-        let wanted = self.replica.wanted_voters(seen.members.all.len());
-        let next = seen.members.next_voters(wanted, self.voter_limits)?;
+        let wanted = self.replica.wanted_voters(view.members.all.len());
+        let next = view.members.next_voters(wanted, self.voter_limits)?;
         Some(ChangeMembers::ReplaceAllVoters(next))
     }
 }

@@ -1,6 +1,7 @@
-//! This node as a running member of its cluster. [`Replica`] has the members that it knows, and how
-//! far it has got. On top of that are what the members tell each other ([`status`]), changes of the
-//! membership ([`members`]) and periodic work ([`maintenance`]). [`raft_node`] holds all parts.
+//! This node as a running member of its cluster. [`Replica`] tracks the membership and this node's
+//! replication progress. Built on top of it are the status exchange between members ([`status`]),
+//! membership changes ([`members`]) and periodic work ([`maintenance`]). [`raft_node`] bundles all
+//! these components.
 
 pub mod leader_status;
 pub mod maintenance;
@@ -29,28 +30,33 @@ use crate::leader::Leader;
 use crate::raft::Raft;
 use crate::replica::leader_status::LeaderStatus;
 
-/// Maximum number of committed but unapplied entries at which a node still counts as caught up.
-/// Only such a node is ready or may take over the leadership. The limit is not zero, because a node
-/// under load always lags a little.
+/// Maximum number of committed entries that a node can have left to apply and still count as caught
+/// up. A node must be caught up to report itself as ready or to take over the leadership. The limit
+/// is not zero, because a node under load always lags a little.
 pub const CAUGHT_UP_WITHIN: u64 = 10_000;
 
-/// The reason why a node lacks entries that are committed, or has not caught up otherwise.
+/// The reason why a node does not count as caught up with the cluster.
 #[derive(Debug, thiserror::Error)]
 pub enum Behind {
-    #[error("the leader has not sent the state yet")]
+    #[error("this node has not received the replicated state from the leader yet")]
     NoState,
     #[error("{0} committed entries are not yet applied")]
     Applying(u64),
     #[error("this node is at revision {applied}, and the leader has reached {leader}")]
     Leader { applied: u64, leader: Revision },
     #[error(
-        "it is at revision {applied} and cannot reach {index}; try another node. The cause: {full}"
+        "this node is at revision {applied} and cannot catch up to revision {index}; try another \
+         node. Reason: {full}"
     )]
     Stuck { applied: u64, index: u64, full: Full },
-    /// Like `Stuck`, without the cause, which the readiness check `disk` reports.
-    #[error("full disks keep this node from applying revision {0}")]
+    /// Full disks prevent this node from applying the given revision. Unlike `Stuck`, this variant
+    /// omits the details, because the `disk` readiness check already reports them.
+    #[error(
+        "this node cannot apply revision {0}, because the disk is full on this node or on too many \
+         other nodes"
+    )]
     FullDisks(u64),
-    #[error("this node has a new disk, and has not got its vote back yet")]
+    #[error("this node has a new disk, and has not become a voter again yet")]
     NoVote,
 }
 
@@ -67,7 +73,7 @@ pub struct Replica {
     pub leader: Arc<Leader>,
     pub leader_status: Arc<LeaderStatus>,
     pub disk: Arc<DiskGuard>,
-    /// The last applied index whose changes all observers of the state have got.
+    /// The last applied index whose changes have been delivered to all observers of the state.
     observed: watch::Receiver<u64>,
     request_timeout: Duration,
 }
@@ -108,9 +114,9 @@ impl Replica {
         self.raft.voter_ids().filter(|id| *id != self.id()).collect()
     }
 
-    /// Returns whether a member votes. During a change of the voters, this is true only for members
-    /// that vote both before and after the change: until a majority has stored the change, the
-    /// cluster depends on the former voters.
+    /// Returns whether a member is a voter. During a membership change, returns true only if the
+    /// member is a voter both before and after the change. A member that is being promoted does not
+    /// count yet, because the cluster depends on the old voters until the change is committed.
     pub fn votes(&self, id: NodeId) -> bool {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -120,18 +126,19 @@ impl Replica {
         })
     }
 
-    /// Returns whether standbys are to become voters. Until they have, the cluster tolerates fewer
-    /// failures than the number of its nodes suggests.
-    fn lacks_voters(&self) -> bool {
+    /// Returns whether some standbys still need to be promoted to voters. Until they are, the
+    /// cluster tolerates fewer failures than its number of nodes suggests.
+    fn needs_more_voters(&self) -> bool {
         let members = self.members();
         let voters = members.keys().filter(|id| self.votes(**id)).count();
-        // The leader adds no voter that would make their number even.
+        // The leader does not add a voter if that would make the number of voters even.
         voters < self.wanted_voters(members.len()).min(members.len().saturating_sub(1) | 1)
     }
 
-    /// Returns whether the cluster counts on a member's vote, or waits for it.
+    /// Returns whether the cluster needs this member for its quorum. That is true for a voter, and
+    /// also for a standby (non-voting member) while the cluster has too few voters.
     pub fn needs(&self, id: NodeId) -> bool {
-        self.votes(id) || (self.lacks_voters() && self.members().contains_key(&id))
+        self.votes(id) || (self.needs_more_voters() && self.members().contains_key(&id))
     }
 
     /// Returns the number of nodes that should vote.
@@ -158,8 +165,9 @@ impl Replica {
         self.leader.known_term()
     }
 
-    /// Waits until this node has applied `index`, for at most `limit`. Fails immediately if full
-    /// disks keep this node from reaching `index`.
+    /// Waits up to `limit` for this node to apply the log entry at `index`. Fails immediately if
+    /// the entry cannot be applied because this node's disk is full, or because too many nodes have
+    /// full disks.
     pub async fn wait_applied(&self, index: u64, limit: Duration) -> Result<(), Unavailable> {
         let mut applied = self.observed.clone();
         let waiting = timeout(limit, applied.wait_for(|applied| *applied >= index));
@@ -174,8 +182,9 @@ impl Replica {
         }
     }
 
-    /// Returns an explanation as soon as [`Self::can_apply`] fails for `index`. Used to end a wait
-    /// for `index` early.
+    /// Completes when this node becomes unable to apply the log entry at `index` (see
+    /// [`Self::can_apply`]), and returns the reason. A caller that is waiting for that entry uses
+    /// this to give up early.
     async fn cannot_apply(&self, index: u64) -> Behind {
         let mut changes = self.disk.changes();
         loop {
@@ -183,14 +192,17 @@ impl Replica {
             if let Err(why) = self.can_apply(index) {
                 return why;
             }
-            // Never an error, since this node holds the sender.
+            // This cannot fail, because this node holds the sender.
             drop(changes.changed().await);
         }
     }
 
-    /// Returns an error if full disks keep this node from applying `index`. There are two cases:
-    /// this node's disk is full and its log ends before `index`, or no majority of the nodes has
-    /// free disk space and `index` is not committed.
+    /// Returns an error if full disks prevent this node from applying the log entry at `index`.
+    /// This happens in two cases:
+    ///
+    /// - This node's own disk is full, and the entry is not in its log yet.
+    /// - So many nodes have full disks that the others cannot form a majority, and the entry is not
+    ///   committed yet.
     pub fn can_apply(&self, index: u64) -> Result<(), Behind> {
         let FullDisks { own, majority } = self.disk.full();
         let last = self.raft.data_metrics().borrow_watched().last_log.map_or(0, |id| id.index);
@@ -200,7 +212,8 @@ impl Replica {
         Err(Behind::Stuck { applied: self.applied(), index, full })
     }
 
-    /// Checks that this node has nearly all that is committed, by its own and the leader's account.
+    /// Checks that this node has applied nearly all committed entries, according to both its own
+    /// commit index and the revisions that the leader reports.
     pub fn caught_up(&self) -> Result<(), Behind> {
         match (self.applied(), self.commit()) {
             (0, 1..) => Err(Behind::NoState),

@@ -1,5 +1,5 @@
-//! The parts of a node on which Raft runs. The API and the peer port reach them from here; each
-//! task gets only those that it uses.
+//! The components of a node that exist once Raft is running. The API and the peer port access them
+//! through [`RaftNode`], while each background task receives only the components that it uses.
 
 use std::sync::Arc;
 
@@ -16,7 +16,7 @@ use crate::leases::Leases;
 use crate::raft::steering::candidacy::Candidacy;
 use crate::watch::Watches;
 
-/// A node on which Raft runs.
+/// The components of a node that exist once Raft is running.
 pub struct RaftNode {
     pub identity: Identity,
     pub replica: Arc<Replica>,

@@ -1,4 +1,5 @@
-//! Round trips to the other nodes. Raises an alarm if they are too long for the election timeout.
+//! Measures round-trip times to the other nodes, and raises an alarm if they are too long for the
+//! election timeout.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,18 +13,21 @@ use tokio::time::Instant;
 /// Code of the alarm for round trips that are too long for the election timeout.
 pub const SLOW_NETWORK: &str = "slow-network";
 
-/// Number of recent response times kept per node. The shortest counts as the round trip, because a
-/// busy node is slow only sometimes, whereas a distant node is always slow.
+/// Number of recent response times stored per node. The shortest is used as the round-trip time,
+/// because a busy node is only sometimes slow, whereas a distant node is always slow.
 const RESPONSES: usize = 10;
 
-/// Time after a node's last response at which its response times are ignored as outdated. They can
-/// get old because a follower measures the other followers only while no leader answers.
+/// How long the measured response times for a node remain valid after that node's last response.
+///
+/// A follower measures round trips to other followers only while no leader is responding. Without
+/// this limit, it would keep using old measurements after a leader is back.
 const RECENT: Duration = Duration::from_secs(60);
 
-/// Election timeout that the alarm recommends, as a multiple of the round trip.
+/// The election timeout that the `slow-network` alarm recommends, as a multiple of the measured
+/// round-trip time.
 const ROUND_TRIPS_ADVISED: u64 = 4;
 
-/// Number of consecutive unanswered status requests after which the leader logs that a node is
+/// Number of consecutive failed status requests after which the leader logs that a node is
 /// unreachable.
 const LOST_AFTER: u32 = 5;
 
@@ -39,18 +43,19 @@ pub struct RoundTrips {
 struct State {
     /// Recent response times of each node.
     responses: BTreeMap<NodeId, Responses>,
-    /// Number of consecutive status requests that each node has failed to answer, and the time of the
-    /// first, in milliseconds since 1970. Only the leader counts them.
+    /// For each node, the number of consecutive failed status requests and the time of the first
+    /// failure, in milliseconds since the Unix epoch. Only the leader counts them.
     missed: BTreeMap<NodeId, (u32, u64)>,
-    /// Time at which the `slow-network` alarm was raised, in milliseconds since 1970; `None` while
-    /// it is not raised.
+    /// When the `slow-network` alarm was raised, in milliseconds since the Unix epoch, or `None`
+    /// while it is not raised.
     too_long_since_ms: Option<u64>,
 }
 
 #[derive(Debug)]
 struct Responses {
-    /// Latest response times, newest first. The shortest counts as the round trip, and unused slots
-    /// are zero, so the alarm needs all slots filled.
+    /// The latest response times, newest first. The shortest is used as the round-trip time. The
+    /// array is initially all zeros, so the round-trip time is zero until the array is full. This
+    /// prevents a `slow-network` alarm based on too few samples.
     took: [Duration; RESPONSES],
     last: Instant,
 }
@@ -60,7 +65,7 @@ impl RoundTrips {
         Self { node, election_timeout, state: Mutex::default() }
     }
 
-    /// Records the time that a node took to answer.
+    /// Records how long a node took to respond, and raises or clears the `slow-network` alarm.
     pub fn record(&self, to: NodeId, took: Duration) {
         let mut state = self.state.lock();
         let responses = state
@@ -85,13 +90,13 @@ impl RoundTrips {
         }
     }
 
-    /// Records whether a node answered the leader's periodic status request. Logs when the node
+    /// Records whether a node responded to the leader's periodic status request. Logs when the node
     /// becomes unreachable and when it is back.
     pub fn record_response(&self, node: NodeId, responded: bool) {
         let mut state = self.state.lock();
         if responded {
             if state.missed.remove(&node).is_some_and(|(missed, _)| missed >= LOST_AFTER) {
-                tracing::info!(node, "a node answers the leader again");
+                tracing::info!(node, "a node is responding to the leader again");
             }
         } else {
             let (missed, _) = state.missed.entry(node).or_insert_with(|| (0, wall_ms()));
@@ -99,13 +104,14 @@ impl RoundTrips {
             if *missed == LOST_AFTER {
                 tracing::warn!(
                     node,
-                    "a node does not answer the leader; check whether it is running"
+                    "a node is not responding to the leader; check whether it is running"
                 );
             }
         }
     }
 
-    /// Returns the nodes that did not answer the leader's last request, and since when.
+    /// Returns the nodes that did not respond to the leader's last status request, each with the
+    /// time at which it went silent, in milliseconds since the Unix epoch.
     pub fn silent_since_ms(&self) -> BTreeMap<NodeId, u64> {
         self.state.lock().missed.iter().map(|(id, (_, since_ms))| (*id, *since_ms)).collect()
     }
@@ -146,7 +152,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_distant_node_raises_an_alarm_and_a_late_answer_does_not() {
+    fn a_distant_node_raises_an_alarm_and_a_late_response_does_not() {
         let round_trips = RoundTrips::new(1, Duration::from_millis(500));
         let after = |to, fastest_ms, others_ms| {
             for ms in [[fastest_ms].as_slice(), &[others_ms; RESPONSES - 1]].concat() {
@@ -155,7 +161,7 @@ mod tests {
             round_trips.alarm().map(|alarm| alarm.detail)
         };
         assert_eq!(after(2, 150, 170), None);
-        assert_eq!(after(3, 10, 400), None, "all but one answer were late");
+        assert_eq!(after(3, 10, 400), None, "all but one response were late");
         let detail = after(2, 260, 300).expect("it is too far");
         let parts = ["from node 1 to node 2 takes 260 ms", "--election-timeout to at least 1100ms"];
         assert!(parts.iter().all(|part| detail.contains(part)), "{detail}");

@@ -9,7 +9,7 @@ use roster_probes::limit;
 use roster_registry::catalog::{self, Catalog};
 use roster_registry::names::ShardSetName;
 
-/// Maximum number of changes to a desired worker count that are kept, over all shard sets.
+/// Maximum number of retained changes to the desired worker count, across all shard sets.
 const CHANGES_MAX: usize = 1_000;
 
 /// Time series for the dashboard's charts. They take at most 100 KiB of memory.
@@ -18,11 +18,11 @@ pub struct Samples(Mutex<State>);
 
 #[derive(Debug)]
 struct State {
-    /// Samples of the last 10 minutes, one every 5 seconds.
+    /// Samples from the last 10 minutes, taken every 5 seconds.
     recent: Series,
-    /// Samples of the last day, one every 2 minutes.
+    /// Samples from the last 24 hours, taken every 2 minutes.
     day: Series,
-    /// Changes of the desired numbers of workers, oldest first.
+    /// Recent changes to the shard sets' desired worker counts, oldest first.
     desired: VecDeque<(ShardSetName, DesiredWorkers)>,
 }
 
@@ -40,7 +40,8 @@ impl Series {
         Self { every_ms, count_max, samples: VecDeque::new() }
     }
 
-    /// Returns whether the next sample is due. A clock jump of `every_ms` backwards counts, too.
+    /// Returns whether the next sample is due. A sample is also due if the clock has jumped back by
+    /// at least `every_ms`.
     fn is_due(&self, now_ms: u64) -> bool {
         self.samples.back().is_none_or(|last| now_ms.abs_diff(last.at_ms) >= self.every_ms)
     }
@@ -100,7 +101,7 @@ impl Samples {
         older.chain(&recent.samples).copied().collect()
     }
 
-    /// Returns the changes of the desired number of workers of a shard set, oldest first.
+    /// Returns the recent changes to a shard set's desired worker count, oldest first.
     pub fn desired_workers(&self, set: &ShardSetName) -> Vec<DesiredWorkers> {
         let State { desired, .. } = &*self.0.lock();
         desired.iter().filter(|(of, _)| of == set).map(|(_, change)| *change).collect()

@@ -1,4 +1,4 @@
-//! The status that the members of a cluster ask each other for.
+//! Status requests and responses between the members of a cluster.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use roster_api::registry::{Alarm, ClusterNodeResponse};
-use roster_api::subscribers::Question;
+use roster_api::subscribers::SubscriberQuery;
 use roster_api::traffic::Traffic;
 use roster_registry::binary::Binary;
 use roster_registry::names::NodeId;
@@ -31,11 +31,12 @@ use crate::raft::steering::candidacy::Candidacy;
 use crate::raft::voters::VoterLimits;
 use crate::tls::Certificates;
 
-/// Time limit for another node's response to a status request.
+/// Timeout for a status request to another node.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Time after which the alarm `disk-healed` ends by itself, since a container may have no way to delete
-/// a directory.
+/// How long the `disk-healed` alarm lasts before it clears automatically. An operator can clear the
+/// alarm earlier by deleting the damaged files that the node moved aside, but that may be
+/// impossible in a container.
 const HEALED_ALARM_LASTS: Duration = Duration::from_hours(7 * 24);
 
 /// Reports this node's status, and asks the other members for theirs.
@@ -52,7 +53,8 @@ pub struct Status {
     round_trips: RoundTrips,
     voter_limits: VoterLimits,
     datacenter: (String, u64),
-    /// Set if this node has healed itself: how it left, and where the files of its old disk are.
+    /// Set if this node has recovered from a damaged disk. Holds the time and reason of the
+    /// recovery, and the directory to which the old files were moved.
     healed: Option<(FormerCluster, PathBuf)>,
     stopping: AtomicBool,
 }
@@ -82,21 +84,22 @@ impl Status {
         }
     }
 
-    /// Records that this node begins to stop. From then on, it refuses to become leader.
+    /// Records that this node is shutting down. From then on, it declines to take over the
+    /// leadership.
     pub fn set_stopping(&self) {
         self.stopping.store(true, Ordering::Relaxed);
     }
 
-    /// Returns whether the member answers at its address and still has the data directory (disk id)
-    /// that the membership records for it.
+    /// Returns whether the member responds at its address, and reports the same disk id as is
+    /// recorded for it in the Raft membership.
     pub(super) async fn is_running(&self, id: NodeId, member: &PeerNode) -> bool {
         let link = self.peers.link_to(id, member.clone(), Purpose::Status);
         link.call(path::STATUS, &(), STATUS_TIMEOUT).await.is_ok()
     }
 
     pub fn respond(&self) -> StatusResponse {
-        // Measures the free space again, because a leader whose disk has become full uses this
-        // answer to choose the next leader.
+        // Measure the free space again, because a leader whose disk has become full uses this
+        // response to choose the next leader.
         self.replica.disk.measure();
         let disk_full = self.replica.disk.full().own;
         StatusResponse {
@@ -125,7 +128,7 @@ impl Status {
         self.heartbeat_alarm.record(self.leases.heartbeats_per_second());
     }
 
-    /// Returns the problems that only this node knows of. A full disk is reported separately.
+    /// Returns the alarms that only this node can detect. A full disk is reported separately.
     fn own_alarms(&self) -> Vec<Alarm> {
         let mut alarms = Vec::from_iter(self.round_trips.alarm());
         alarms.extend(self.heartbeat_alarm.alarm().into_iter().chain(self.healed_alarm()));
@@ -136,14 +139,15 @@ impl Status {
         alarms
     }
 
-    /// Returns an alarm if this node has healed itself lately, until an operator deletes its old files.
+    /// Returns the `disk-healed` alarm if this node has recently recovered from a damaged disk and
+    /// an operator has not yet deleted the old files.
     pub fn healed_alarm(&self) -> Option<Alarm> {
         let (FormerCluster { left_at_ms, problem, .. }, dir) = self.healed.as_ref()?;
         let ago = Duration::from_millis(wall_ms().saturating_sub(*left_at_ms));
         (ago < HEALED_ALARM_LASTS && dir.exists()).then(|| {
             let detail = format!(
-                "node {} has healed itself from the others, because {problem}. Its disk may be \
-                 failing: check it, then delete {} to end this alarm",
+                "node {} has rebuilt its data from the other nodes, because {problem}. Its disk \
+                 may be failing: check it, then delete {} to clear this alarm",
                 self.replica.id(),
                 dir.display()
             );
@@ -151,7 +155,9 @@ impl Status {
         })
     }
 
-    /// Returns the voters, present or due, that do not answer, and since when; `None` unless this node leads.
+    /// Returns the voters that are not responding, each with the time at which it went silent. If
+    /// the cluster has too few voters, unresponsive non-voting members are included too. Returns
+    /// `None` unless this node is the leader.
     pub fn silent_voters(&self) -> Option<BTreeMap<NodeId, u64>> {
         let mut silent = self.round_trips.silent_since_ms();
         silent.retain(|id, _| self.replica.needs(*id));
@@ -172,13 +178,14 @@ impl Status {
         }
     }
 
-    /// Returns all members, each with its status; `None` if it does not answer.
+    /// Requests the status of all members concurrently. The status is `None` for a member that does
+    /// not respond.
     pub async fn ask_all(&self) -> Vec<(NodeId, PeerNode, Option<StatusResponse>)> {
-        let asked = self.replica.members().into_iter().map(|(id, member)| async move {
+        let requests = self.replica.members().into_iter().map(|(id, member)| async move {
             let response = self.ask(id).await;
             (id, member, response)
         });
-        join_all(asked).await
+        join_all(requests).await
     }
 
     pub async fn ask(&self, id: NodeId) -> Option<StatusResponse> {
@@ -187,27 +194,28 @@ impl Status {
         }
         let link = self.peers.link(&self.replica.raft, id, Purpose::Status)?;
         link.connect().await.ok()?;
-        let asked = Instant::now();
+        let sent_at = Instant::now();
         let response: StatusResponse = link.call(path::STATUS, &(), STATUS_TIMEOUT).await.ok()?;
-        self.round_trips.record(id, asked.elapsed());
+        self.round_trips.record(id, sent_at.elapsed());
         for (term, ago) in &response.elections {
             self.replica.leader_status.elections.record(*term, *ago);
         }
         Some(response)
     }
 
-    /// Asks another member about its subscribers; `None` if it does not answer.
+    /// Queries another member about its subscribers. Returns `None` if the member does not respond.
     pub async fn ask_subscribers(
         &self,
         id: NodeId,
-        question: &Question,
+        query: &SubscriberQuery,
     ) -> Option<SubscribersResponse> {
         let link = self.peers.link(&self.replica.raft, id, Purpose::Subscribers)?;
-        link.call(path::SUBSCRIBERS, question, STATUS_TIMEOUT).await.ok()
+        link.call(path::SUBSCRIBERS, query, STATUS_TIMEOUT).await.ok()
     }
 
-    /// Checks whether full disks leave the cluster without a majority that can store entries, and
-    /// returns the explanation if so. For the leader, which tells the others when they check in.
+    /// Checks whether so many nodes have full disks that no majority can store new log entries. If
+    /// so, returns a description of the problem. This runs on the leader, which passes the result
+    /// to the other nodes when they check in.
     pub async fn find_full_majority(&self) -> Option<Full> {
         let responses = self.ask_all().await;
         for (id, _, response) in &responses {
@@ -220,7 +228,7 @@ impl Status {
             }));
         let why = self.replica.leader.blocked_by(&full)?;
         let since_ms =
-            self.replica.disk.full().majority.map_or_else(wall_ms, |known| known.since_ms);
+            self.replica.disk.full().majority.map_or_else(wall_ms, |earlier| earlier.since_ms);
         Some(Full { since_ms, why })
     }
 }

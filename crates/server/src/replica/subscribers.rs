@@ -1,12 +1,14 @@
-//! This node's part in the lease of subscribers: it stays in touch with the leader, and asks the other
-//! nodes about theirs.
+//! Coordinates with the other nodes to serve subscribers (clients that watch an app).
+//!
+//! A node may serve subscribers only while it holds a lease from the leader. This module renews
+//! that lease. It also asks the other nodes which subscribers they serve.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::stream::{FuturesUnordered, StreamExt};
-use roster_api::subscribers::{Asked, Question, Subscribers};
+use roster_api::subscribers::{QueryOutcome, SubscriberQuery, Subscribers};
 use roster_registry::names::NodeId;
 use roster_wire::subscriber::SILENCE_MAX;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
@@ -18,8 +20,9 @@ use crate::raft::rpc::SubscribersResponse;
 
 const CHECK_IN_EVERY: Duration = Duration::from_millis(500);
 
-/// Checks in with the leader again and again, and tells `subscribers` whether this node is in touch
-/// (rule 6 in ARCHITECTURE.md).
+/// Renews the node lease, which allows this node to serve subscribers, by periodically checking in
+/// with the leader. Keeps the `subscribers` registry informed of whether the lease is currently
+/// valid (rule 6 in ARCHITECTURE.md).
 pub async fn renew_node_lease(
     replica: Arc<Replica>,
     forward: Arc<Forward>,
@@ -34,17 +37,18 @@ pub async fn renew_node_lease(
             replica.leader.serving_nodes();
             let sent = Instant::now();
             let response = forward.check_in().await.ok()?;
-            subscribers.were_last_served(response.last_ago);
+            subscribers.record_previous_check_in(response.last_ago);
             if replica.raft.leading_term().is_none() {
                 replica.disk.set_majority(response.majority_full);
             }
-            // There is no limit, so that a node that gets no entries does not check in either.
+            // Wait without a timeout, so that a node that receives no entries also stops checking
+            // in.
             replica.wait_applied(response.revision.0, Duration::MAX).await.ok()?;
             Some(sent + SILENCE_MAX)
         };
         let lapse = async {
             sleep_until(until).await;
-            subscribers.set_lease_expiry(false);
+            subscribers.set_holds_lease(false);
             std::future::pending().await
         };
         let renewed = tokio::select! {
@@ -53,34 +57,36 @@ pub async fn renew_node_lease(
             never = lapse => never,
         };
         until = renewed.unwrap_or(until);
-        subscribers.set_lease_expiry(Instant::now() < until);
+        subscribers.set_holds_lease(Instant::now() < until);
     }
 }
 
-/// Run it on the client threads, which also change the subscribers.
+/// Builds this node's response to a query about its subscribers. Run this on the threads that serve
+/// clients, because those threads also modify the subscriber state.
 pub async fn respond_about_subscribers(
     replica: &Replica,
     subscribers: &Subscribers,
-    question: &Question,
+    query: &SubscriberQuery,
 ) -> SubscribersResponse {
     let (serving, is_certain) = replica.leader.serving_nodes();
-    let report = subscribers.report(replica.id(), question).await;
+    let report = subscribers.report(replica.id(), query).await;
     SubscribersResponse { report, serving: is_certain.then_some(serving) }
 }
 
-/// Asks all members at once. As soon as the leader has answered, no longer waits for those that have
-/// lapsed.
+/// Queries all nodes concurrently about their subscribers. The leader's response lists the nodes
+/// that may still be serving subscribers. After the leader has responded, this function waits only
+/// for the nodes on that list.
 pub async fn ask_about_subscribers(
     replica: &Replica,
     status: &Status,
     subscribers: &Subscribers,
-    question: &Question,
-) -> Vec<(NodeId, Asked)> {
+    query: &SubscriberQuery,
+) -> Vec<(NodeId, QueryOutcome)> {
     let ask = async |node| {
         if node == replica.id() {
-            return (node, Some(respond_about_subscribers(replica, subscribers, question).await));
+            return (node, Some(respond_about_subscribers(replica, subscribers, query).await));
         }
-        (node, status.ask_subscribers(node, question).await)
+        (node, status.ask_subscribers(node, query).await)
     };
     let members = BTreeSet::from_iter(replica.members().into_keys().chain([replica.id()]));
     let mut calls = FuturesUnordered::from_iter(members.iter().copied().map(ask));
@@ -96,9 +102,9 @@ pub async fn ask_about_subscribers(
     }
     let serving = serving.unwrap_or_else(|| &replica.leader.serving_nodes().0 | &members);
     let outcome = |node: &NodeId| match reports.remove(node) {
-        _ if !serving.contains(node) => (*node, Asked::Lapsed),
-        Some(report) => (*node, Asked::Responded(report)),
-        None => (*node, Asked::Silent),
+        _ if !serving.contains(node) => (*node, QueryOutcome::Lapsed),
+        Some(report) => (*node, QueryOutcome::Responded(report)),
+        None => (*node, QueryOutcome::Silent),
     };
     members.union(&serving).map(outcome).collect()
 }

@@ -20,14 +20,16 @@ use tokio_util::task::AbortOnDropHandle;
 /// other awaits a response from the Raft leader.
 pub const TASKS_PER_THREAD: usize = 2;
 
-/// Number of tasks per background thread that may produce the next part of a streaming response at
-/// the same time. Each task is short. So with this limit, they delay a search on the same thread
-/// only a little, even if thousands more are waiting.
+/// Maximum number of concurrent streaming tasks per background thread. A streaming task produces
+/// the next chunk of a streaming response, which takes little time.
+///
+/// The same threads also run search requests. This limit ensures that a search is delayed only
+/// slightly, even if thousands of streaming tasks are queued.
 const RESPONSE_PARTS_PER_THREAD: usize = 8;
 
-/// Maximum number of waiting tasks. One page of a search over a million instances occupies a thread
-/// for about half a second, so with a longer queue, clients would give up before they get an
-/// answer.
+/// Maximum number of tasks that can wait for a background thread. A single page of a search over a
+/// million instances takes about half a second. With a longer queue, clients would time out before
+/// they received a response.
 const WAITING_MAX: usize = 64;
 
 /// Runs slow work on the background threads. Each running task holds a slot (a semaphore permit),
@@ -36,7 +38,8 @@ const WAITING_MAX: usize = 64;
 pub struct BackgroundPool {
     runtime: Handle,
     slots: Semaphore,
-    /// Slots for parts of streaming responses, which are never rejected and wait as long as needed.
+    /// Semaphore for the tasks that produce chunks of streaming responses. These tasks are never
+    /// rejected, and wait for a permit as long as necessary.
     response_slots: Semaphore,
     waiting: Semaphore,
     /// Maximum time that a task with [`IfBusy::Reject`] waits for a slot before it is rejected.
@@ -51,16 +54,17 @@ pub struct BackgroundPool {
 pub struct BackgroundLoad {
     /// Number of running tasks, including those that produce a part of a streaming response.
     pub running: usize,
-    /// Limit for `running`.
+    /// Maximum number of tasks that can run concurrently.
     pub running_max: usize,
     /// Tasks waiting for a slot.
     pub waiting: usize,
-    /// Tasks rejected since the start.
+    /// Total number of tasks that the pool has rejected since it was created.
     pub rejected: u64,
 }
 
 impl BackgroundPool {
-    /// Creates a pool on `runtime`, which has `count` worker threads.
+    /// Creates a pool that runs its tasks on `runtime`. `count` is the number of worker threads in
+    /// that runtime.
     pub fn new(runtime: Handle, count: usize, wait_max: Duration) -> Self {
         Self {
             runtime,
@@ -96,9 +100,11 @@ impl BackgroundPool {
             })?,
             IfBusy::Wait => acquire_slot(&self.response_slots).await?,
         };
-        may_stall!("work stood still before it got a background thread");
+        may_stall!("work stalled before it got a background thread");
         let ended = AbortOnDropHandle::new(self.runtime.spawn(work)).await;
-        ended.map_err(|e| Unavailable::Unknown(format!("this node failed to answer: {e}")))
+        ended.map_err(|e| {
+            Unavailable::Unknown(format!("this node failed to handle the request: {e}"))
+        })
     }
 
     async fn acquire_slot_or_reject(&self) -> Result<SemaphorePermit<'_>, Unavailable> {
@@ -112,20 +118,20 @@ impl BackgroundPool {
         };
         let _permit = self.waiting.try_acquire().map_err(|_| {
             overloaded(format!(
-                "{WAITING_MAX} searches and long lists are already waiting on this node"
+                "{WAITING_MAX} searches and large list requests are already queued on this node"
             ))
         })?;
         timeout(self.wait_max, acquire_slot(&self.slots)).await.unwrap_or_else(|_| {
             let waited = self.wait_max;
             Err(overloaded(format!(
-                "this node was busy with other searches and long lists for {waited:?}"
+                "this node was busy with other searches and large list requests for {waited:?}"
             )))
         })
     }
 }
 
 async fn acquire_slot(slots: &Semaphore) -> Result<SemaphorePermit<'_>, Unavailable> {
-    // Never an error, since the semaphore is never closed.
+    // This cannot fail, because the semaphore is never closed.
     slots.acquire().await.map_err(|_| Unavailable::NotReady("this node is stopping".into()))
 }
 
@@ -189,7 +195,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn refusable_work_waits_for_a_limited_time() {
+    async fn rejectable_work_waits_for_a_limited_time() {
         let pool = pool(Duration::from_millis(1));
         let end = occupy(&pool).await;
         let rejected = pool.run(nothing(), IfBusy::Reject).await;

@@ -1,11 +1,12 @@
-//! Threads of a node, in three groups, so that client requests cannot keep a leader from leading.
+//! The threads of a node. They are split into three groups, so that client requests cannot starve
+//! Raft of CPU time and cause an unnecessary election.
 //!
-//! - The **core** runs Raft, the port for peers, the expiry loop and forwarding to the leader,
-//!   except for heartbeats. Everything that arrives there is already bounded and batched, and large
-//!   writes are applied on threads for blocking work.
-//! - The **client threads** serve the API: they parse requests, answer the cheap ones and write to
-//!   sockets. They also batch heartbeats and send them to the leader, and report on subscribers in
-//!   steps, so nothing slow may run there.
+//! - The **core** runs Raft, the peer port and the loop that expires sessions. It also forwards
+//!   requests to the leader, except for heartbeats. All work that reaches the core is already
+//!   bounded and batched, and large writes are applied on the blocking thread pool.
+//! - The **client threads** serve the API: they parse requests, handle the cheap ones and write to
+//!   sockets. They also build subscriber reports in small steps, and send heartbeats to the leader
+//!   in batches. Nothing slow may run on these threads, because it would delay the heartbeats.
 //! - The **background threads** do the slow work: searches, long lists, the initial state of
 //!   watches, and reads of the history. They run at low priority.
 
@@ -21,12 +22,12 @@ use tokio::runtime::{Builder, Handle, Runtime};
 /// they get about a tenth of its time.
 const BACKGROUND_NICE: i32 = 10;
 
-/// Time limit for blocking tasks that are still running on the `core` runtime after the node has
-/// stopped. Without a limit, a lookup at an unresponsive DNS server could delay the exit until the
-/// service manager kills the process.
+/// How long shutdown waits for blocking tasks that are still running on the `core` runtime after
+/// the node has stopped. Without a timeout, a lookup at an unresponsive DNS server could delay the
+/// exit until the service manager kills the process.
 const LAST_WORK_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Maximum number of core threads. Disk writes have threads of their own.
+/// Maximum number of core threads. Disk writes run on separate threads.
 const CORE_THREADS_MAX: usize = 4;
 
 /// Number of worker threads in each of the node's three tokio runtimes.
@@ -38,23 +39,24 @@ pub struct ThreadCounts {
 }
 
 impl ThreadCounts {
-    /// Returns the counts for the cores that this process may use: half of them serve clients, and
-    /// each of the other groups gets a quarter.
+    /// Returns the thread counts for the CPU cores available to this process. The `clients` runtime
+    /// gets half of the cores. The `core` and `background` runtimes each get a quarter.
     pub fn of_this_machine() -> Self {
         Self { core: cores(4).min(CORE_THREADS_MAX), clients: cores(2), background: cores(4) }
     }
 }
 
-/// Returns the number of cores divided by `share`, at least one. More threads than cores waste CPU
-/// time, because they keep waking each other. With three nodes on two cores, for example, a
-/// registration takes a quarter less CPU time if each node has one thread for all requests instead
-/// of two.
+/// Returns the number of CPU cores divided by `share`, but at least one.
+///
+/// Running more threads than cores wastes CPU time, because the threads keep waking each other. For
+/// example, with three nodes on two cores, a registration takes 25% less CPU time if each node
+/// handles all requests on one thread rather than on two.
 fn cores(share: usize) -> usize {
     let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     (cores / share).max(1)
 }
 
-/// The three tokio runtimes of a node. Dropping this value ends their threads.
+/// The three tokio runtimes of a node. Dropping this value stops their threads.
 #[derive(Debug)]
 pub struct Threads {
     core: Runtime,
@@ -73,7 +75,8 @@ impl Threads {
     pub fn start(counts: ThreadCounts) -> std::io::Result<Self> {
         let mut background = group("background", counts.background);
         background.on_thread_start(lower_priority);
-        // Workers and the threads for blocking work come from one pool, and only workers park.
+        // Worker threads and blocking threads come from the same pool and start with the same name.
+        // Only workers park, so the park hook can rename them.
         let mut core = group("blocking", counts.core);
         core.on_thread_park(name_as_core);
         Ok(Self {
@@ -90,8 +93,9 @@ impl Threads {
         }
     }
 
-    /// Runs a node on the core threads. When the node ends, shuts the other two runtimes down
-    /// immediately, and waits at most `LAST_WORK_TIMEOUT` for the core's remaining work.
+    /// Runs the `node` future on the `core` runtime. When the future completes, the `background`
+    /// and `clients` runtimes are shut down immediately. The `core` runtime gets at most
+    /// `LAST_WORK_TIMEOUT` to finish its remaining work.
     pub fn run<T>(self, node: impl Future<Output = T>) -> T {
         let ended = self.core.block_on(node);
         self.background.shutdown_background();
@@ -107,7 +111,8 @@ fn group(name: &str, threads: usize) -> Builder {
     builder
 }
 
-/// Gives the calling thread the name that `top` shows. Only Linux has that file.
+/// Renames the calling thread to "core", as shown by `top`. This writes to `/proc`, so it only
+/// works on Linux.
 fn name_as_core() {
     thread_local!(static IS_NAMED: Cell<bool> = const { Cell::new(false) });
     if !IS_NAMED.replace(true) {
@@ -119,8 +124,8 @@ fn name_as_core() {
 fn lower_priority() {
     if let Err(e) = rustix::process::nice(BACKGROUND_NICE) {
         tracing::warn!(
-            "cannot lower the priority of the background threads, so searches and long lists may \
-             delay other requests: {e}"
+            "cannot lower the priority of the background threads, so searches and large list \
+             requests may delay other requests: {e}"
         );
     }
 }

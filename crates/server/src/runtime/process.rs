@@ -1,4 +1,4 @@
-//! This process in the kernel: its resource usage, its limit of open files and its umask.
+//! Operating system state of this process: its resource usage, its open file limit and its umask.
 
 use std::fs;
 use std::os::unix::process::CommandExt;
@@ -19,7 +19,8 @@ pub struct Usage {
     pub memory_bytes: u64,
 }
 
-/// Returns the usage; values that the kernel does not report are zero.
+/// Returns the CPU time and resident memory of this process. Values that the kernel does not report
+/// are zero.
 pub fn usage() -> Usage {
     let cpu = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);
     Usage {
@@ -39,7 +40,8 @@ pub struct Status {
     pub threads: u64,
 }
 
-/// Reads the status; `None` if the kernel does not report it.
+/// Returns the virtual memory size and thread count of this process, or `None` if the kernel does
+/// not report them.
 pub fn status() -> Option<Status> {
     let status = own_status()?;
     Some(Status {
@@ -69,11 +71,11 @@ pub fn open_files() -> Option<u64> {
     Some(open.saturating_sub(1))
 }
 
-/// Returns the start time of this process, in seconds since 1970; `None` if the kernel does not
-/// report it.
+/// Returns the start time of this process in seconds since the Unix epoch, or `None` if the kernel
+/// does not report it.
 pub fn started_at_seconds() -> Option<f64> {
     let stat = fs::read_to_string("/proc/self/stat").ok()?;
-    // The program's name is in parentheses and may itself contain spaces and parentheses, so fields
+    // The command name is in parentheses and may itself contain spaces and parentheses, so fields
     // are counted from the last `)`.
     let after_name = stat.rsplit_once(')')?.1;
     let ticks: f64 = after_name.split_whitespace().nth(STARTED_AFTER_NAME)?.parse().ok()?;
@@ -82,7 +84,7 @@ pub fn started_at_seconds() -> Option<f64> {
     Some(booted + ticks / rustix::param::clock_ticks_per_second() as f64)
 }
 
-/// Index of the start time among the fields of `/proc/self/stat` after the program's name.
+/// Index of the start time among the fields of `/proc/self/stat` that follow the command name.
 const STARTED_AFTER_NAME: usize = 19;
 
 /// Returns the maximum number of open files; `None` if there is no limit.
@@ -101,14 +103,14 @@ pub fn raise_file_limit() {
     }
 }
 
-/// Replaces this process by a new run of its program, with the same process id, arguments and
-/// environment. Returns only if that fails.
+/// Re-executes the current binary in place, with the same process id, arguments and environment.
+/// Returns only if that fails.
 pub fn restart() -> std::io::Error {
     let mut arguments = std::env::args_os();
     match std::env::current_exe() {
-        Ok(program) => {
+        Ok(binary) => {
             let name = arguments.next().unwrap_or_default();
-            Command::new(program).arg0(name).args(arguments).exec()
+            Command::new(binary).arg0(name).args(arguments).exec()
         }
         Err(e) => e,
     }

@@ -1,4 +1,4 @@
-//! Reads and checks the directory of `--certs`.
+//! Reads and validates the certificate directory (`--certs`).
 
 use std::fs::File;
 use std::io::{ErrorKind, Read};
@@ -22,20 +22,23 @@ use x509_parser::time::ASN1Time;
 
 use super::{FRAMES, HTTP1, HTTP2, NODE_NAME, node_name};
 
-/// The alarm `certificate-expires` begins when one part in this many is left of a certificate's
-/// lifetime. Tools that renew certificates do so earlier: cert-manager when a third is left.
+/// The `certificate-expires` alarm is raised when 1/`ALARM_PARTS` of a certificate's lifetime
+/// remains. Automatic renewal tools normally act before that. For example, cert-manager renews a
+/// certificate when a third of its lifetime remains.
 const ALARM_PARTS: u64 = 10;
 
-/// The alarm begins at most this long before the end, since nobody needs months for a renewal.
+/// Maximum lead time for the `certificate-expires` alarm. Even for a long-lived certificate, there
+/// is no need to warn months before it expires.
 const ALARM_BEFORE_MAX: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 
-/// The reason why certificate files cannot be used, with what to do.
+/// The reason why the certificate files cannot be used, and how to fix it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Unusable {
-    /// Passes by itself.
+    /// The certificate is not valid yet. The error goes away when the certificate's validity period
+    /// begins.
     #[error(
-        "{name}.crt is not valid yet, only from {}; if that time has passed, set the clock of this \
-         machine",
+        "{name}.crt is not valid until {}; if that time has already passed, correct this \
+         machine's clock",
         date(*from)
     )]
     NotValidYet { name: &'static str, from: u64 },
@@ -49,7 +52,7 @@ impl From<String> for Unusable {
     }
 }
 
-/// The time in which a certificate is valid, in seconds since 1970.
+/// The validity period of a certificate, in seconds since 1970.
 #[derive(Clone, Copy, Debug)]
 pub struct Lifetime {
     from: u64,
@@ -65,7 +68,7 @@ impl Lifetime {
         Ok(Self { from: seconds(validity.not_before), until: seconds(validity.not_after) })
     }
 
-    /// Returns the time from which the certificate should have been replaced.
+    /// Returns the time at which the `certificate-expires` alarm is raised for this certificate.
     pub fn alarm_at(self) -> u64 {
         let part = self.until.saturating_sub(self.from) / ALARM_PARTS;
         self.until - part.min(ALARM_BEFORE_MAX.as_secs())
@@ -78,14 +81,15 @@ pub struct Files {
     /// Content of `ca.crt`: the certificates of one or more CAs, in PEM.
     ca: Vec<u8>,
     node: Identity,
-    /// Optional certificate for the API port, presented to clients instead of `node`.
+    /// Optional certificate for the API port. If set, it is presented to clients instead of the
+    /// node certificate.
     api: Option<Identity>,
 }
 
-/// A certificate, followed by intermediate ones, and its private key, in PEM.
+/// A certificate chain (leaf first) and its private key, in PEM.
 #[derive(Clone, PartialEq, Eq)]
 struct Identity {
-    /// Name of the two files without their extensions, `.crt` and `.key`.
+    /// Common base name of the `.crt` and `.key` files.
     name: &'static str,
     certificates: Vec<u8>,
     key: Vec<u8>,
@@ -113,11 +117,12 @@ impl Files {
 fn read(path: &Path, is_secret: bool) -> Result<Vec<u8>, String> {
     let problem = |e: std::io::Error| match e.kind() {
         ErrorKind::NotFound => format!(
-            "{} is missing; `roster cert create` makes a directory with all files",
+            "{} is missing; `roster cert create` creates a directory with all required files",
             path.display()
         ),
         ErrorKind::PermissionDenied => format!(
-            "the node's user may not read {}; under systemd it needs a group for that \
+            "the user that runs the node has no permission to read {}; under systemd, grant \
+             access through a group \
              (/usr/share/doc/roster/docs/operating/deploy.md#2-start-the-nodes)",
             path.display()
         ),
@@ -160,7 +165,8 @@ impl Identity {
         for &Lifetime { from, until } in &lifetimes {
             if until <= now {
                 let date = date(until);
-                let why = format!("{name}.crt expired on {date}; replace it by a new certificate");
+                let why =
+                    format!("{name}.crt expired on {date}; replace it with a new certificate");
                 return Err(why.into());
             }
             if now < from {
@@ -170,7 +176,7 @@ impl Identity {
         let key = PrivateKeyDer::from_pem_slice(&self.key)
             .map_err(|e| format!("{name}.key has no private key in PEM format: {e}"))?;
         let certified = CertifiedKey::from_der(chain, key, provider)
-            .map_err(|e| format!("{name}.key does not fit {name}.crt: {e}"))?;
+            .map_err(|e| format!("{name}.key does not match {name}.crt: {e}"))?;
         Ok((Arc::new(certified), lifetimes))
     }
 }
@@ -188,18 +194,18 @@ fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
 #[derive(Debug)]
 pub struct CertificateSet {
     pub files: Files,
-    /// For connections from clients.
+    /// TLS configuration for incoming connections from clients.
     pub api_server: Arc<ServerConfig>,
-    /// For connections from other nodes.
+    /// TLS configuration for incoming connections from other nodes.
     pub peer_server: Arc<ServerConfig>,
-    /// For connections to other nodes.
+    /// TLS configuration for outgoing connections to other nodes.
     pub peer_client: Arc<ClientConfig>,
     /// Lifetimes of the node's certificates and of the CA that signed `tls.crt`.
     lifetimes: Vec<Lifetime>,
 }
 
 impl CertificateSet {
-    /// Reads and checks the directory.
+    /// Loads the TLS certificates and keys from `dir`, and validates them.
     pub fn read(dir: &Path) -> Result<Self, Unusable> {
         Self::new(Files::read(dir)?)
     }
@@ -209,7 +215,8 @@ impl CertificateSet {
         self.lifetimes.iter().map(|lifetime| lifetime.until).min().unwrap_or_default()
     }
 
-    /// Returns the lifetime of the certificate whose alarm begins first.
+    /// Finds the certificate that will be the first to trigger an expiry alarm, and returns its
+    /// validity period.
     pub fn first_due(&self) -> Option<Lifetime> {
         self.lifetimes.iter().copied().min_by_key(|lifetime| lifetime.alarm_at())
     }
@@ -274,17 +281,17 @@ impl CertificateSet {
     }
 }
 
-/// Returns the cryptography for TLS. Prefers AES-128 with SHA-256: many processors have
+/// Returns the crypto provider for TLS. Prefers AES-128 with SHA-256: many processors have
 /// instructions for SHA-256, but not for the SHA-384 that comes with AES-256.
 fn provider() -> CryptoProvider {
     let mut provider = aws_lc_rs::default_provider();
     let preferred = CipherSuite::TLS13_AES_128_GCM_SHA256;
-    provider.cipher_suites.sort_by_key(|known| known.suite() != preferred);
+    provider.cipher_suites.sort_by_key(|supported| supported.suite() != preferred);
     provider
 }
 
-/// Checks that other nodes will accept this node's certificate, both when this node calls them and
-/// when they call it. Returns the position in `roots` of the CA that has signed it.
+/// Checks that other nodes will accept this node's certificate, both as a client certificate and as
+/// a server certificate. Returns the index in `roots` of the CA that signed the certificate.
 fn check_node_certificate(
     chain: &[CertificateDer<'_>],
     roots: &RootCertStore,
@@ -293,8 +300,8 @@ fn check_node_certificate(
     let certificate = EndEntityCert::try_from(&chain[0]).map_err(|e| format!("tls.crt: {e}"))?;
     certificate.verify_is_valid_for_subject_name(&node_name()).map_err(|_| {
         format!(
-            "tls.crt lacks the name {NODE_NAME}, by which nodes know each other; `roster cert \
-             create` adds it"
+            "tls.crt does not contain the name {NODE_NAME}, which identifies nodes to each other; \
+             `roster cert create` adds it"
         )
     })?;
     let algorithms = provider.signature_verification_algorithms.all;
@@ -308,8 +315,8 @@ fn check_node_certificate(
                     "no CA in ca.crt has signed tls.crt".into()
                 }
                 Error::RequiredEkuNotFoundContext(_) => {
-                    "tls.crt must be for servers and clients (extended key usage serverAuth and \
-                     clientAuth), because nodes call each other"
+                    "tls.crt must be valid for both server and client authentication (extended \
+                     key usage serverAuth and clientAuth), because nodes call each other"
                         .into()
                 }
                 e => format!("tls.crt is not valid: {e}"),
@@ -319,7 +326,7 @@ fn check_node_certificate(
     Ok(issuer)
 }
 
-/// Returns a time, given in seconds since 1970, as text.
+/// Formats a time, given in seconds since 1970, as an RFC 3339 timestamp.
 pub fn date(seconds: u64) -> String {
     humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(seconds)).to_string()
 }
@@ -368,9 +375,9 @@ mod tests {
         }
     }
 
-    fn write(dir: &TempDir, name: &str, text: &str) {
+    fn write(dir: &TempDir, name: &str, contents: &str) {
         let path = dir.path().join(name);
-        fs::write(&path, text).expect("it is written");
+        fs::write(&path, contents).expect("it is written");
         fs::set_permissions(&path, Permissions::from_mode(0o640)).expect("it is private");
     }
 
@@ -382,9 +389,9 @@ mod tests {
     fn unusable_files_are_rejected_with_what_to_do() {
         let ca = Ca::new();
         let good = || ca.dir(|_| {});
-        let with = |name: &str, text: &str| {
+        let with = |name: &str, contents: &str| {
             let dir = good();
-            write(&dir, name, text);
+            write(&dir, name, contents);
             dir
         };
         let without = |name: &str| {
@@ -407,15 +414,18 @@ mod tests {
             (with("ca.crt", &Ca::new().pem), "no CA in ca.crt has signed tls.crt"),
             (with("tls.crt", "x"), "tls.crt has no certificate in PEM format"),
             (with("tls.key", "x"), "tls.key has no private key in PEM format"),
-            (with("tls.key", &other_key), "tls.key does not fit tls.crt"),
+            (with("tls.key", &other_key), "tls.key does not match tls.crt"),
             (with("api.crt", "x"), "api.key is missing"),
             (
                 ca.dir(|of| of.not_after = date_time_ymd(2020, 1, 1)),
                 "expired on 2020-01-01T00:00:00Z",
             ),
-            (ca.dir(|of| of.not_before = date_time_ymd(2099, 1, 1)), "tls.crt is not valid yet"),
-            (ca.dir(|of| of.subject_alt_names.clear()), "tls.crt lacks the name node.roster"),
-            (ca.dir(for_servers), "tls.crt must be for servers and clients"),
+            (ca.dir(|of| of.not_before = date_time_ymd(2099, 1, 1)), "tls.crt is not valid until"),
+            (
+                ca.dir(|of| of.subject_alt_names.clear()),
+                "tls.crt does not contain the name node.roster",
+            ),
+            (ca.dir(for_servers), "tls.crt must be valid for both server and client"),
         ];
         for (dir, why) in cases {
             let error = load(&dir).expect_err(why);
@@ -434,7 +444,7 @@ mod tests {
             fs::copy(early.path().join(from), dir.path().join(to)).expect("it is copied");
         }
         let error = load(&dir).expect_err("clients would reject it");
-        assert!(error.contains("api.crt is not valid yet, only from 2099-01-01"), "{error}");
+        assert!(error.contains("api.crt is not valid until 2099-01-01"), "{error}");
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! TLS on both ports of a node, with the certificates of `--certs`.
+//! TLS for a node's API port and peer port, using the certificates in `--certs`.
 //!
 //! Clients verify a node's certificate against the node's address. Nodes verify each other's
 //! certificates against the name [`NODE_NAME`], which the CA must issue to nodes only.
@@ -13,9 +13,9 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
-use roster_api::log_limiter::LogLimiter;
 use roster_api::registry::Alarm;
 use roster_registry::names::NodeId;
+use roster_util::log_limiter::LogLimiter;
 use roster_world::Socket;
 use roster_world::wall_ms;
 use rustls::pki_types::ServerName;
@@ -29,7 +29,8 @@ use webpki::EndEntityCert;
 use self::dir::{CertificateSet, Unusable};
 use crate::config::{ConfigError, Security};
 
-/// DNS name that marks a certificate as a node's. No other certificate of the same CA may have it.
+/// The DNS name that identifies a node certificate. The CA must not issue certificates with this
+/// name to anything but nodes.
 pub const NODE_NAME: &str = "node.roster";
 
 /// ALPN protocol ids.
@@ -37,8 +38,8 @@ pub const HTTP1: &[u8] = b"http/1.1";
 pub const HTTP2: &[u8] = b"h2";
 pub const FRAMES: &[u8] = b"roster-frames";
 
-/// First byte of a TLS connection. No HTTP request begins with it, so it tells TLS from plain HTTP
-/// on the same port.
+/// First byte of a TLS connection. No HTTP request starts with it, so it distinguishes TLS from
+/// plain HTTP on the same port.
 pub const FIRST_BYTE: u8 = 0x16;
 
 /// Maximum number of TLS key exchanges that run at the same time on one port. Each occupies a
@@ -46,10 +47,10 @@ pub const FIRST_BYTE: u8 = 0x16;
 /// thousands of clients connect at the same time.
 const KEY_EXCHANGES: usize = 4;
 
-/// Interval at which the certificate files are read again, to find new ones.
+/// Interval at which the certificate files are polled for changes.
 const READ_EVERY: Duration = Duration::from_secs(1);
 
-/// The node's use of TLS, for connections from clients and between nodes.
+/// Whether and how a node uses TLS for connections from clients and between nodes.
 #[derive(Clone, Debug, Default)]
 pub enum Encryption {
     #[default]
@@ -79,24 +80,24 @@ impl Encryption {
     }
 }
 
-/// Certificates of a node, which are loaded again when their files change.
+/// A node's certificates, which are reloaded when their files change.
 #[derive(Debug)]
 pub struct Certificates {
     dir: PathBuf,
     current: ArcSwap<CertificateSet>,
-    /// Set while the directory has new files that were rejected, so that the node keeps its earlier
-    /// certificates. Holds the time of the first rejection (milliseconds since 1970) and the latest
-    /// reason, for an alarm.
+    /// Set while the certificate directory contains new files that failed validation. The node
+    /// keeps using its previous certificates in the meantime. Holds the details for an alarm: the
+    /// time of the first failure (in milliseconds since 1970) and the latest error.
     unused: Mutex<Option<(u64, String)>>,
-    /// Key exchanges with clients and with other nodes have separate limits, so that nodes never
-    /// wait for clients.
+    /// Limits the number of concurrent TLS key exchanges with clients. Key exchanges with other
+    /// nodes have a separate limit, so that they are never queued behind those of clients.
     client_key_exchanges: Semaphore,
     peer_key_exchanges: Semaphore,
 }
 
 impl Certificates {
-    /// Reads and checks the directory. Waits while a certificate is not valid yet: the clock of its
-    /// issuer may be ahead, or that of this machine may not be set yet.
+    /// Reads and validates the directory. Waits while a certificate is not valid yet, because the
+    /// issuer's clock may be ahead, or this machine's clock may not be set yet.
     async fn load(dir: &Path) -> Result<Self, ConfigError> {
         let setting = format!("--certs {}", dir.display());
         let warnings = LogLimiter::default();
@@ -119,7 +120,7 @@ impl Certificates {
         })
     }
 
-    /// Returns the alarms about the certificates of this node.
+    /// Returns the active certificate alarms for this node.
     pub fn alarms(&self, node: NodeId) -> impl Iterator<Item = Alarm> {
         [self.expiry_alarm(node), self.unused_alarm(node)].into_iter().flatten()
     }
@@ -129,7 +130,7 @@ impl Certificates {
         self.current.load().expires_at()
     }
 
-    /// Returns the time at which the alarm `certificate-expires` begins, in seconds since 1970.
+    /// Returns the time at which the `certificate-expires` alarm is raised, in seconds since 1970.
     pub fn alarm_at(&self) -> Option<u64> {
         Some(self.current.load().first_due()?.alarm_at())
     }
@@ -139,7 +140,8 @@ impl Certificates {
         let since_ms = due.alarm_at().saturating_mul(1_000);
         (since_ms <= wall_ms()).then(|| {
             let detail = format!(
-                "a certificate of node {node} expires on {}; replace the files in {} there",
+                "a certificate used by node {node} expires on {}; replace the files in {} on that \
+                 node",
                 dir::date(due.until),
                 self.dir.display()
             );
@@ -155,14 +157,14 @@ impl Certificates {
     ) -> Result<server::TlsStream<Box<dyn Socket>>, HandshakeError> {
         let hello = LazyConfigAcceptor::new(Default::default(), stream).await?;
         let set = self.current.load_full();
-        let (config, turns) = if is_peer {
+        let (config, semaphore) = if is_peer {
             (&set.peer_server, &self.peer_key_exchanges)
         } else {
             (&set.api_server, &self.client_key_exchanges)
         };
         let accepting = {
             // Acquiring cannot fail, since the semaphore is never closed.
-            let _turn = turns.acquire().await;
+            let _permit = semaphore.acquire().await;
             // Lets other work run between two key exchanges.
             yield_now().await;
             hello.into_stream(config.clone())
@@ -179,7 +181,7 @@ impl Certificates {
         if is_peer && is_node(&stream).is_none() { Err(HandshakeError::NoNode) } else { Ok(stream) }
     }
 
-    /// Performs the TLS handshake with another node as the client. `protocol` is the ALPN id.
+    /// Performs the client side of the TLS handshake with another node. `protocol` is the ALPN id.
     pub async fn connect(
         &self,
         stream: Box<dyn Socket>,
@@ -196,8 +198,8 @@ fn node_name() -> ServerName<'static> {
     ServerName::try_from(NODE_NAME).expect("it is a DNS name")
 }
 
-/// The reason for a failed handshake. Its text has no times or other details that change with each
-/// attempt, so that a repeated problem can be recognized.
+/// The reason for a failed TLS handshake. The message contains no timestamps or other details that
+/// change with each attempt, so that duplicate log lines can be suppressed.
 #[derive(Debug, thiserror::Error)]
 pub enum HandshakeError {
     #[error("it closed the connection: {0}")]
@@ -212,7 +214,7 @@ pub enum HandshakeError {
     Expired,
     #[error("its certificate is not valid yet; check the clocks")]
     NotValidYet,
-    #[error("its certificate is not for a node: it lacks the name {NODE_NAME}")]
+    #[error("its certificate is not for a node: it does not contain the name {NODE_NAME}")]
     NoNode,
     #[error("it does not support TLS 1.3")]
     OldVersion,

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use roster_api::log_limiter::LogLimiter;
 use roster_api::registry::Alarm;
 use roster_registry::names::NodeId;
+use roster_util::log_limiter::LogLimiter;
 use roster_world::wall_ms;
 use tokio::time::sleep;
 
@@ -12,7 +12,8 @@ use super::dir::{self, CertificateSet, Files};
 use super::{Certificates, READ_EVERY};
 
 impl Certificates {
-    /// Uses new certificate files as soon as they are valid. Open connections are not closed.
+    /// Watches the certificate files, and switches to new ones as soon as they are valid. Existing
+    /// connections stay open.
     pub async fn reload_on_change(self: Arc<Self>) {
         let warnings = LogLimiter::default();
         let mut last_read = Ok(self.current.load().files.clone());
@@ -56,8 +57,8 @@ impl Certificates {
         let (since_ms, why) = self.unused.lock().clone()?;
         let dir = self.dir.display();
         let detail = format!(
-            "node {node} does not use the new certificates in {dir}: {why}. It keeps the earlier ones \
-             until it stops, and would not start again"
+            "node {node} does not use the new certificates in {dir}: {why}. It keeps using the old \
+             ones, but would fail to start if it were restarted"
         );
         Some(Alarm::new("certificate-unused", since_ms, detail))
     }

@@ -1,5 +1,5 @@
-//! The one way to read past changes, for watches and for queries of the history: recent changes
-//! come from the watch cache, older ones from the history on disk.
+//! A cursor over past changes, used by both watches and history queries. Recent changes come from
+//! the watch cache, and older ones from the history on disk.
 
 use std::sync::Arc;
 
@@ -12,35 +12,39 @@ use tokio::time::sleep;
 use super::HISTORY_PAUSE;
 use super::trail::Trail;
 
-/// Maximum number of changes that one read takes from the watch cache, to hold its lock briefly.
+/// Maximum number of changes that one read takes from the watch cache, so that the cache's lock is
+/// held only briefly.
 pub const STEP: usize = 256;
 
-/// A place in the changes of a [`Trail`], from which a reader moves forwards or backwards.
+/// A cursor for reading the sequence of past changes ([`Trail`]), either forwards or backwards.
 #[derive(Clone)]
 pub struct Cursor {
-    /// The cursor stands between this revision and the next one.
+    /// The revision directly before the cursor. A forward read starts at the next revision.
     pub position: Revision,
     /// Selects the changes that reads return.
     pub interest: Arc<EventFilter>,
-    /// Number of changes, or of events, after which a read from the disk ends.
+    /// Batch size for reads from disk: a read stops after this many changes or events.
     pub count: usize,
 }
 
-/// The result of one read. A cursor never passes a missing change by itself (S10).
+/// The result of one read from a [`Cursor`]. A cursor never silently skips a missing change
+/// (invariant S10).
 #[derive(Debug, PartialEq)]
 pub enum Step {
-    /// The matching changes among those that the cursor has passed, in its direction. There may be
-    /// none, although more follow.
+    /// The matching changes, in the order in which they were read. The list may be empty even if
+    /// more changes follow.
     Changes(Vec<Arc<Change>>),
-    /// The next changes have left the watch cache and are still being written to the history. The
-    /// read has waited a moment, so it can be repeated at once.
+    /// The next changes cannot be read yet. They have been dropped from the in-memory cache, but
+    /// are still being written to the history on disk. The caller can retry without a delay,
+    /// because the read itself waits briefly before returning this value.
     NotYet,
-    /// This node lacks the next changes. A reader that may skip them continues at this position.
+    /// The next changes are not available on this node. A reader that is allowed to skip them can
+    /// continue at `continue_at`.
     Missing { continue_at: Revision },
 }
 
 impl Cursor {
-    /// Reads changes after the position, oldest first.
+    /// Reads the changes that follow the cursor's current position, oldest first.
     pub async fn forwards(&mut self, trail: &Trail) -> Step {
         let cached = trail.cache().lock().after(self.position, limit!(STEP));
         let floor = match cached {
@@ -59,7 +63,7 @@ impl Cursor {
         }
     }
 
-    /// Reads changes up to the position, newest first.
+    /// Moves the cursor backwards and returns the changes that it passes, newest first.
     pub async fn backwards(&mut self, trail: &Trail) -> Step {
         let cached = {
             let cache = trail.cache().lock();
@@ -79,7 +83,7 @@ impl Cursor {
         }
     }
 
-    /// Returns whether this node has all changes after the position.
+    /// Returns whether this node can provide every change after the cursor's current position.
     pub async fn has_all_ahead(&self, trail: &Trail) -> bool {
         let floor = trail.cache().lock().floor();
         if self.position >= floor {
@@ -97,9 +101,10 @@ impl Cursor {
         Step::Changes(changes)
     }
 
-    /// Like [`Trail::read_history`], but also returns `None` if waiting for the history would be in
-    /// vain: if it has no changes and none are about to be written, or if the reader wants events of
-    /// sessions. Those are internal to the node, and not kept on disk.
+    /// Reads the on-disk history like [`Trail::read_history`], but also returns `None` if the
+    /// history will never have the requested changes. This happens in two cases: the history is
+    /// empty and no changes are about to be written, or the reader wants session events. Session
+    /// events are internal to the node and are not persisted.
     async fn read_history<T: Send + 'static>(
         &self,
         trail: &Trail,

@@ -1,5 +1,5 @@
-//! Answers queries about past changes. They skip revisions that this node does not keep;
-//! [`Trail::covered_ranges`] lists those that it keeps.
+//! Serves queries for past changes. Queries skip revisions that this node has not retained;
+//! [`Trail::covered_ranges`] lists the retained ones.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,12 +15,13 @@ use crate::watch::trail::Trail;
 
 /// Interval at which a query checks whether the watch cache has reached the requested revision.
 const CACHE_POLL_INTERVAL: Duration = Duration::from_millis(2);
-/// Maximum number of times that a query checks that. It then goes on with what the cache has.
+/// Maximum number of times that a query polls the watch cache for the requested revision. After
+/// that, the query proceeds with what the cache contains.
 const CACHE_POLLS_MAX: u32 = 500;
 
 impl Trail {
-    /// Reads one page of past changes in the requested order. Returns an empty page while the
-    /// changes for it are still being written to disk; the caller then asks again.
+    /// Reads one page of past changes in the requested order. Returns an empty page if the
+    /// requested changes are still being written to disk. The caller should then retry.
     pub async fn query_history(&self, query: HistoryQuery) -> HistoryPage {
         let HistoryQuery { interest, after, upto, newest_first, count } = query;
         self.wait_for(upto).await;
@@ -37,8 +38,9 @@ impl Trail {
         HistoryPage { changes, reached: reached.min(upto).max(after) }
     }
 
-    /// Waits, for about a second at most, until the watch cache has reached `revision`. Requests can
-    /// see a revision in the state a moment before its change is in the cache.
+    /// Waits up to about a second for the watch cache to reach `revision`. The wait is needed
+    /// because a new revision becomes visible in the state slightly before its change is added to
+    /// the cache.
     async fn wait_for(&self, revision: Revision) {
         for _ in 0..CACHE_POLLS_MAX {
             if self.cache().lock().newest() >= revision {
@@ -64,14 +66,14 @@ impl Trail {
         covered
     }
 
-    /// Returns the revision after which a reader must start to get all changes made after the
-    /// wall-clock time `wall_ms`. Returns 0 if even the first kept change is stamped later.
+    /// Converts the wall-clock time `wall_ms` to a revision. All changes made after that time have
+    /// a higher revision. Returns 0 if even the oldest retained change was made after that time.
     pub async fn start_revision_for_time(&self, wall_ms: u64) -> Revision {
         let now_ms = roster_world::wall_ms();
         let read = move |history: &History| (history.since(wall_ms, now_ms), history.newest());
         let read = self.read_history(read).await;
-        let (mut since, kept) = read.unwrap_or_else(|| (Since::new(wall_ms, now_ms), None));
-        let mut after = kept.unwrap_or_default();
+        let (mut since, persisted) = read.unwrap_or_else(|| (Since::new(wall_ms, now_ms), None));
+        let mut after = persisted.unwrap_or_default();
         while !since.is_done() {
             // Lock the cache only briefly each time, because applying log entries needs it too.
             let (changes, upto) = {
@@ -87,9 +89,9 @@ impl Trail {
         since.after()
     }
 
-    /// Returns the highest revision whose change is stamped earlier than `wall_ms`, or 0 if no kept
-    /// change is that old. Timestamps need not rise with revisions, because wall clocks may go
-    /// back.
+    /// Returns the highest revision whose timestamp is earlier than `wall_ms`, or 0 if no retained
+    /// change is that old. Timestamps do not always increase with revisions, because wall clocks
+    /// may go back.
     pub async fn last_revision_before(&self, wall_ms: u64) -> Revision {
         let mut before = next(self.cache().lock().newest());
         loop {
@@ -171,7 +173,8 @@ mod tests {
         watches.stop().await;
     }
 
-    /// Starts after `revision`, with next to no room for ordinary changes in memory and on disk.
+    /// Creates watches that start after `revision`, with almost no capacity for ordinary changes in
+    /// memory or on disk.
     fn cramped(data: &Path, revision: u64) -> Watches {
         let cache = WatchCacheLimits { changes_max: 1, bytes_max: u64::MAX };
         let limits =

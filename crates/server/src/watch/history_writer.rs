@@ -1,9 +1,12 @@
-//! Writes the event history to disk. A dedicated thread copies changes from the watch cache, so
-//! that applying entries need not wait for the disk. The writers of all histories take turns on it.
+//! Writes the event history to disk. A dedicated thread copies changes from the in-memory watch
+//! cache to disk, so applying Raft entries does not have to wait for the disk. If a node has
+//! several histories, the same thread writes all of them.
 //!
-//! A Raft snapshot does wait for this thread, because a restart cannot replay the changes before
-//! the newest snapshot. Changes that leave the cache before they are written are recorded as a gap.
-//! After an error, the node continues without the history.
+//! Changes that are older than the newest Raft snapshot cannot be replayed after a restart. Taking
+//! a snapshot therefore waits until the thread has written those changes.
+//!
+//! If changes are dropped from the cache before they are written, the history records a gap. After
+//! an error, the node keeps running without the history.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -36,24 +39,25 @@ const SYNC_BYTES: usize = 1 << 20;
 /// memory) before it releases the cache's lock.
 const TAKE_MAX: usize = 1_024;
 
-/// A writer that sleeps until its next sync is woken by only one in this many calls of
-/// [`HistoryHandle::wake`]. It must wake now and then to copy new changes before the in-memory
-/// [`WatchCache`] drops them.
+/// Sampling rate for wake-ups. While the history writer is waiting for its next sync, only one in
+/// this many calls to [`HistoryHandle::wake`] actually wakes it. The writer must still wake up
+/// occasionally, to copy new changes before the in-memory [`WatchCache`] drops them.
 const WAKES_MAX: u64 = 16;
 
-/// Interval at which the writer looks for changes that are too old to be kept.
+/// Interval at which the writer checks for changes that have exceeded the retention period.
 const CHECK_EVERY: Duration = Duration::from_secs(60);
 
 /// Number of history blocks (batches of changes on disk) whose checksums the writer verifies per
-/// iteration of its loop. After a start, it works through all blocks this way.
+/// loop iteration. After startup, the writer gradually verifies all stored blocks at this pace.
 const CHECK_BLOCKS: usize = 16;
 
-/// Time that the writer sleeps when it has more to do soon, such as verifying further checksums or
-/// retrying to open the history.
+/// How long the writer sleeps when it still has work pending, for example more checksums to verify
+/// or another attempt to open the history.
 const SHORT_PAUSE: Duration = Duration::from_millis(20);
 
-/// Maximum time that a Raft snapshot waits until the history has its changes on disk. The snapshot
-/// then goes ahead, and a crash would leave the unwritten changes missing from the history.
+/// Maximum time that a Raft snapshot waits for the event history to be synced up to the snapshot's
+/// revision. After this timeout, the snapshot proceeds anyway. A crash would then leave a gap in
+/// the history.
 const SNAPSHOT_WAIT_MAX: Duration = Duration::from_secs(30);
 
 /// Maximum time that a stopping node waits for the history's final sync to disk.
@@ -62,12 +66,12 @@ const STOP_WAIT_MAX: Duration = Duration::from_secs(10);
 /// Maximum time to wait for an earlier process to release its lock on the history directory.
 const BUSY_WAIT_MAX: Duration = Duration::from_secs(10);
 
-/// The most recent changes, kept in memory so that watches can resume. Shared by the watches and
-/// the history's writer.
+/// An in-memory cache of the most recent changes, from which watches can resume. Shared by the
+/// watches and the history writer.
 pub type SharedWatchCache = Arc<Mutex<WatchCache>>;
 
-/// Spawns the writer thread, which opens the histories in `dir`, one for each of `sources`, and
-/// keeps copying new changes into each from its cache, the recent changes in memory.
+/// Spawns the history writer thread. The thread opens one history in `dir` for each of `sources`,
+/// and continuously copies new changes from each source's in-memory cache into its history.
 pub fn start(
     volume: Arc<dyn Volume>,
     dir: PathBuf,
@@ -96,7 +100,8 @@ pub fn start(
     handles
 }
 
-/// Opens the histories, as soon as an earlier process has released their directory.
+/// Opens the event histories in `dir`, one for each element of `limits`. If an earlier process is
+/// still using the directory, waits up to [`BUSY_WAIT_MAX`] for that process to release it.
 async fn open(
     volume: &dyn Volume,
     dir: &Path,
@@ -114,14 +119,15 @@ async fn open(
     }
 }
 
-/// Gives access to a node's history and controls its writer. Clones share it.
+/// A handle for reading a node's event history and controlling its writer. Clones refer to the same
+/// history.
 #[derive(Clone)]
 pub struct HistoryHandle {
     shared: Arc<Shared>,
 }
 
 impl HistoryHandle {
-    /// Returns the history; `None` while it is being opened, or if it is off because of an error.
+    /// Returns the history, or `None` while it is being opened or if an error has disabled it.
     pub fn reader(&self) -> Option<Arc<History>> {
         match &self.shared.state.borrow().stage {
             Stage::Open(history) => Some(history.clone()),
@@ -134,8 +140,9 @@ impl HistoryHandle {
         matches!(self.shared.state.borrow().stage, Stage::Opening)
     }
 
-    /// Returns the revision up to which all changes are on disk, or are recorded as missing. `None`
-    /// while the history is not open.
+    /// Returns the revision up to which the history has been written to disk. The history may
+    /// contain gaps before this revision, where changes were lost. Returns `None` while the history
+    /// is not open.
     pub fn durable_upto(&self) -> Option<Revision> {
         let state = self.shared.state.borrow();
         matches!(state.stage, Stage::Open(_)).then_some(state.durable_upto)
@@ -158,26 +165,26 @@ impl HistoryHandle {
     }
 
     /// Waits until the event history has all changes up to `upto` on disk, or has recorded them as
-    /// missing. Gives up after 30 seconds, and returns at once if the history is off.
+    /// missing. Gives up after 30 seconds, and returns immediately if the history is disabled.
     pub async fn before_snapshot(&self, upto: Revision) {
         self.shared.state.send_modify(|state| state.wanted = state.wanted.max(upto));
-        if !self.shared.ask(SNAPSHOT_WAIT_MAX, |state| state.durable_upto >= upto).await {
+        if !self.shared.wake_and_wait(SNAPSHOT_WAIT_MAX, |state| state.durable_upto >= upto).await {
             tracing::warn!(
-                "the event history is late: it ends at revision {}, the snapshot at {upto}. If \
-                 this node stops now, `roster events` will lack the changes between them; the \
-                 registry itself is complete",
+                "the event history is lagging: it ends at revision {}, but the snapshot is at \
+                 {upto}. If this node stops now, the changes in between will be missing from \
+                 `roster events`; the registry itself is complete",
                 self.shared.state.borrow().durable_upto
             );
         }
     }
 
-    /// Stops the writer after a last sync.
+    /// Stops the writer after a final sync.
     pub async fn stop(&self) {
         self.shared.state.send_modify(|state| state.stopping = true);
-        if !self.shared.ask(STOP_WAIT_MAX, |_| false).await {
+        if !self.shared.wake_and_wait(STOP_WAIT_MAX, |_| false).await {
             tracing::warn!(
-                "stopping without having written all of the event history; the next start checks \
-                 its files, and the state is not affected"
+                "stopping before the whole event history was written; its files will be checked \
+                 on the next start, and the registry state is not affected"
             );
         }
     }
@@ -185,14 +192,14 @@ impl HistoryHandle {
 
 #[derive(Default)]
 struct Shared {
-    /// Never borrowed during disk access.
+    /// State shared between the writer and its handles. It is never borrowed during disk I/O.
     state: watch::Sender<State>,
-    /// Ends the writer's pause.
+    /// Wakes the writer from its sleep.
     work: Notify,
-    /// True while the writer has no unwritten changes, so that every new change must wake it. The
-    /// writer sets this flag before it looks for new changes, so that it misses no wake-up.
+    /// True while the writer has nothing to write. Any new change must then wake the writer. To
+    /// avoid missing a wake-up, the writer sets this flag before it checks for new changes.
     idle: AtomicBool,
-    /// Number of calls of [`HistoryHandle::wake`] since startup.
+    /// Number of calls to [`HistoryHandle::wake`] since startup.
     wakes: AtomicU64,
     /// Revision of the newest snapshot from the leader that replaced this node's state.
     jumped: AtomicU64,
@@ -224,9 +231,9 @@ impl State {
 }
 
 impl Shared {
-    /// Wakes the writer, and waits until `is_done` or the history is off. Returns false if that takes
-    /// longer than `limit`.
-    async fn ask(&self, limit: Duration, is_done: impl Fn(&State) -> bool) -> bool {
+    /// Wakes the writer, and waits until `is_done` returns true or the history is disabled. Returns
+    /// false if that takes longer than `limit`.
+    async fn wake_and_wait(&self, limit: Duration, is_done: impl Fn(&State) -> bool) -> bool {
         self.work.notify_one();
         let mut state = self.state.subscribe();
         timeout(limit, state.wait_for(|state| is_done(state) || state.is_off())).await.is_ok()
@@ -236,8 +243,11 @@ impl Shared {
 struct Writer {
     shared: Arc<Shared>,
     cache: SharedWatchCache,
-    /// True once the writer has read the [`WatchCache`]. Changes missing at the first read were
-    /// lost before this process started. Changes missing later mean that the writer fell behind.
+    /// True once the writer has read from the [`WatchCache`].
+    ///
+    /// The writer uses this flag to record why changes are missing from the cache. If the flag is
+    /// false, the changes were lost before this process started. If it is true, they were lost
+    /// because the writer fell behind.
     began: bool,
     /// Time at which the writer buffered the oldest change that is not on disk yet.
     unwritten_since: Option<Instant>,
@@ -245,7 +255,7 @@ struct Writer {
 }
 
 impl Drop for Writer {
-    /// Marks the history as off, also after a panic, and wakes those who wait.
+    /// Marks the history as disabled and wakes all waiters. This also happens if the writer panics.
     fn drop(&mut self) {
         self.shared.state.send_modify(|state| state.stage = Stage::Off);
     }
@@ -260,29 +270,29 @@ impl Writer {
     async fn run(mut self, history: History) {
         log_history_messages(&history);
         let history = Arc::new(history);
-        // Sets the clock that expires old changes to the time of the newest stored change, so that
-        // it also detects a clock jump from while the node was down.
+        // Set the clock that expires old changes to the time of the newest stored change, so that
+        // it also detects a clock jump that happened while the node was down.
         self.clock = AgeClock::new(history.newest_ms().unwrap_or_else(wall_ms));
         self.shared.state.send_modify(|state| state.stage = Stage::Open(history.clone()));
         // The result can be ignored, because the next line logs any error.
-        let _ = self.follow(&history).await;
+        let _ = self.copy_changes(&history).await;
         log_history_messages(&history);
     }
 
     /// Copies changes from the watch cache to the history until the node stops or the history
     /// fails.
-    async fn follow(&mut self, history: &History) -> Result<(), HistoryError> {
+    async fn copy_changes(&mut self, history: &History) -> Result<(), HistoryError> {
         let mut unchecked = Some(Revision(0));
         loop {
             self.shared.idle.store(self.unwritten_since.is_none(), Ordering::Relaxed);
-            let (stopping, asked, durable_upto) = {
+            let (stopping, sync_requested, durable_upto) = {
                 let state = self.shared.state.borrow();
                 (state.stopping, state.wanted > state.durable_upto, state.durable_upto)
             };
-            may_stall!("the writer of the history stood still");
+            may_stall!("the history writer stalled");
             self.take(history).await?;
             let more = history.appended().is_some_and(|appended| appended > durable_upto);
-            let due = (more && (stopping || asked)) || self.is_due();
+            let due = (more && (stopping || sync_requested)) || self.is_due();
             let due = due || history.has_expired_blocks(self.clock.now_ms(wall_ms()));
             if due {
                 self.sync(history)?;
@@ -303,7 +313,12 @@ impl Writer {
             unchecked = unchecked.and_then(|from| history.check(from, CHECK_BLOCKS));
             // Sleeps only briefly while checksums of stored blocks remain to be verified, or while
             // `before_snapshot` waits for a revision that has not reached the in-memory cache yet.
-            self.pause(if asked || unchecked.is_some() { SHORT_PAUSE } else { CHECK_EVERY }).await;
+            self.pause(if sync_requested || unchecked.is_some() {
+                SHORT_PAUSE
+            } else {
+                CHECK_EVERY
+            })
+            .await;
         }
     }
 
@@ -322,7 +337,8 @@ impl Writer {
         }
     }
 
-    /// Appends some new changes from the watch cache. Returns whether there may be more.
+    /// Copies the next batch of changes from the in-memory watch cache to the event history.
+    /// Returns true if there may be more changes to copy.
     fn take_some(&mut self, history: &History) -> bool {
         let appended = history.appended();
         let (from, newest, read) = {
@@ -345,14 +361,17 @@ impl Writer {
             Err(Compacted { floor }) => {
                 sometimes!("the history got a gap");
                 history.note_gap(floor, self.reason(floor));
-                // Readers wait for the revisions before the gap, and no change may follow it soon.
+                // Schedule a sync: readers are waiting for the revisions before the gap, and the
+                // next change may be a long time coming.
                 self.unwritten_since.get_or_insert_with(Instant::now);
                 true
             }
         }
     }
 
-    /// Returns why the changes up to `floor` left the [`WatchCache`] before the writer copied them.
+    /// Determines why the writer missed the changes up to revision `floor`. Called when the
+    /// [`WatchCache`] has dropped those changes before the writer could copy them, which leaves a
+    /// gap in the history.
     fn reason(&self, floor: Revision) -> GapReason {
         if floor.0 <= self.shared.jumped.load(Ordering::Relaxed) {
             GapReason::SnapshotInstalled
@@ -384,11 +403,12 @@ impl Writer {
     }
 }
 
-/// Wall clock by which old changes expire. If the machine's clock jumps ahead, this clock follows
-/// only an hour later, so that a wrong clock that is soon corrected deletes no history.
+/// The wall clock that is used to expire old changes. If the system clock jumps forward, this clock
+/// waits an hour before it accepts the jump. A system clock that is briefly wrong therefore does
+/// not cause any history to be deleted.
 #[derive(Debug)]
 struct AgeClock {
-    /// The last accepted wall-clock time, in milliseconds since 1970, and the monotonic time at
+    /// The last accepted wall-clock time, in milliseconds since the Unix epoch, and the monotonic time at
     /// which it was read.
     last: (u64, Instant),
     jumped: Option<Instant>,
@@ -453,7 +473,7 @@ mod tests {
         }
     }
 
-    /// Waits until the history is open, without a time limit.
+    /// Waits until the history is open, without a timeout.
     async fn reader(handle: &HistoryHandle) -> Arc<History> {
         loop {
             match handle.reader() {

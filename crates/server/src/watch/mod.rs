@@ -7,8 +7,8 @@
 //! history on disk if the cache no longer has its next changes. A watcher that stops reading
 //! altogether is notified and closed.
 //!
-//! Many watchers of one topic are woken at most every [`PAUSE_MAX`], so that a stream of changes costs
-//! each of them one write to its socket for several changes.
+//! If a topic has many watchers, their wake-ups are coalesced for up to [`PAUSE_MAX`]. During a
+//! stream of changes, each watcher then sends several changes in one socket write.
 
 mod cursor;
 pub mod history_reader;
@@ -52,35 +52,43 @@ use crate::watch::history_writer::HistoryHandle;
 use crate::watch::trail::Trail;
 
 /// Number of watcher filters that the [`dispatch`] task checks before it yields to other tasks.
-const CHECKED_AT_ONCE: usize = 1_000;
+const CHECKS_PER_YIELD: usize = 1_000;
 
 /// Number of watchers that the dispatcher wakes before it yields to other tasks. Each woken watcher
-/// takes about 10 us to write its changes, and a heartbeat that arrives meanwhile waits behind at
-/// most this many watchers.
-const WOKEN_AT_ONCE: usize = 64;
+/// takes about 10 us to write its changes. The limit therefore bounds how long an incoming
+/// heartbeat has to wait behind watchers.
+const WAKEUPS_PER_YIELD: usize = 64;
 
-/// When at least [`PAUSE_AFTER_WATCHERS`] watchers of a topic were woken, its next changes wait in
-/// their queues for this time per watcher, about ten times what their writes took, and at most
-/// [`PAUSE_MAX`].
+/// The delay per watcher that is used to throttle wake-ups.
+///
+/// Watchers are grouped into topics by what they watch. When at least [`PAUSE_AFTER_WATCHERS`]
+/// watchers of a topic are woken together, the topic's next wake-up is delayed. Each woken watcher
+/// adds this duration to the delay, up to a total of [`PAUSE_MAX`]. In the meantime, new changes
+/// accumulate in the watchers' queues.
+///
+/// The value is about ten times the duration of one watcher's socket write.
 const PAUSE_PER_WATCHER: Duration = Duration::from_micros(150);
 const PAUSE_AFTER_WATCHERS: usize = 100;
 const PAUSE_MAX: Duration = Duration::from_millis(50);
 
-/// A watcher whose queue overflowed and that read nothing for this long is closed as stalled.
+/// How long a watcher with an overflowed queue may go without reading before it is closed as
+/// stalled.
 const STALLED: Duration = Duration::from_secs(10);
 
 /// Maximum time that a watcher waits for changes that are no longer in the in-memory cache and not
 /// yet in the on-disk history.
 const HISTORY_WAIT_MAX: Duration = Duration::from_secs(5);
-/// Interval at which a reader polls the on-disk event history until the history is open, or has the
-/// changes that the reader needs.
+/// Polling interval for a reader that is waiting for the on-disk event history to be opened, or for
+/// the requested changes to be written to that history.
 const HISTORY_PAUSE: Duration = Duration::from_millis(20);
 
-/// The administrative kinds of events, each with a history of its own. They are kept apart from
-/// each other, too: the grant `operate` is enough to cause events of [`Kind::Audit`].
+/// The administrative event kinds. Each kind is stored in a separate history, so that events of one
+/// kind cannot displace those of another. In particular, a client with only the `operate` grant can
+/// generate [`Kind::Audit`] events, and must not be able to push token events out of the history.
 const ADMINISTRATIVE: [Kind; 2] = [Kind::Token, Kind::Audit];
 
-/// Limits of one administrative kind of events in memory, and their size on disk.
+/// Size limits for the two in-memory caches that hold token events and audit events. The
+/// corresponding limit for the on-disk history is [`ADMINISTRATIVE_DISK_BYTES`].
 const ADMINISTRATIVE_CACHE: WatchCacheLimits =
     WatchCacheLimits { changes_max: usize::MAX, bytes_max: 4 << 20 };
 const ADMINISTRATIVE_DISK_BYTES: u64 = 16 << 20;
@@ -88,10 +96,10 @@ const ADMINISTRATIVE_DISK_BYTES: u64 = 16 << 20;
 /// This node's watchers, and their two sources of past changes: the watch cache, which keeps the
 /// most recent changes in memory, and the event history on disk.
 pub struct Watches {
-    /// All changes. Watchers read from it.
+    /// The cache and on-disk history of all changes. Watchers read past changes from here.
     all: Trail,
-    /// A copy of the events of each kind in [`ADMINISTRATIVE`]. It has its own cache, writer and disk
-    /// space, so that no amount of other changes pushes them out.
+    /// One additional event history for each event kind in [`ADMINISTRATIVE`]. Each history has its
+    /// own cache, writer and disk space, so a flood of other changes cannot displace its events.
     administrative: [Trail; 2],
     /// Notified when the watch cache has grown.
     grown: Notify,
@@ -105,7 +113,8 @@ pub struct Watches {
     /// Set while this node cannot apply committed entries because its disk is full. Its watchers
     /// are then asked to resume on another node.
     behind: AtomicBool,
-    /// The clients' access tokens as of the last applied entry, kept to detect when one changes.
+    /// The clients' access tokens as of the last applied entry, used to detect when a token
+    /// changes.
     access: Mutex<Arc<Access>>,
 }
 
@@ -118,12 +127,12 @@ struct Counts {
     compacted: AtomicU64,
 }
 
-/// Load and counters of the watchers.
+/// Statistics on this node's watchers and watch cache, for metrics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WatchLoad {
     /// Open watches and long polls.
     pub watchers: usize,
-    /// Limit for `watchers`.
+    /// Maximum number of open watches and long polls.
     pub watchers_max: usize,
     /// Changes delivered, counted once per watcher.
     pub changes: u64,
@@ -131,15 +140,16 @@ pub struct WatchLoad {
     pub overflows: u64,
     /// Watchers closed because they stopped reading.
     pub lagging: u64,
-    /// Watchers closed because their next changes were no longer kept.
+    /// Number of watchers that were closed because the changes they needed had been compacted.
     pub compacted: u64,
-    /// Changes and bytes in the watch cache.
+    /// Number of changes in the watch cache. `cache_bytes` is their size.
     pub cache_changes: usize,
     pub cache_bytes: u64,
 }
 
-/// Index of the watchers by [`Topic`], such as an app or a lock. A watcher is listed under enough
-/// topics that every event matching its filter belongs to at least one of them.
+/// Index of the watchers by [`Topic`], such as an app or a lock. A watcher can be listed under
+/// several topics. Every event that matches a watcher's filter belongs to at least one of that
+/// watcher's topics.
 #[derive(Default)]
 struct Watchers {
     last: u64,
@@ -154,20 +164,23 @@ enum Topic {
     Everything,
     App(AppName),
     LockQueue(LockKey),
-    /// Events that affect this session: it ends, it gains, changes or loses an instance, or one of its lock
-    /// requests changes.
+    /// Events that affect this session: the session ends, one of its instances is added, changed or
+    /// removed, or one of its lock requests changes.
     Session(SessionId),
-    /// One request for a lock or election.
+    /// Events for a single request to acquire a lock or to stand in an election.
     LockRequest(LockKey, LockOwner),
 }
 
-/// The topics whose watchers were woken a moment ago, each with the end of its pause and the watchers
-/// to wake then.
+/// Throttles notifications to watchers. After many watchers of one topic have been woken, that
+/// topic is paused. For each paused topic, the map holds the time at which the pause ends and the
+/// watchers to wake at that time.
 #[derive(Default)]
 struct Pauses(BTreeMap<Topic, (Instant, Vec<Arc<Watcher>>)>);
 
 impl Pauses {
-    /// Passes watchers of a topic on to `woken`, or keeps them until its pause ends.
+    /// Adds a topic's `watchers` to `woken`, the list of watchers to wake now. Waking many watchers
+    /// at once throttles the topic for a short time. While the topic is throttled, its watchers are
+    /// queued to be woken later instead.
     fn add(&mut self, topic: Topic, watchers: Vec<Arc<Watcher>>, woken: &mut Vec<Arc<Watcher>>) {
         if let Some((_, waiting)) = self.0.get_mut(&topic) {
             sometimes!("a crowd of watchers was woken later");
@@ -180,7 +193,8 @@ impl Pauses {
         woken.extend(watchers);
     }
 
-    /// Returns the watchers of the pauses that are over.
+    /// Returns the watchers whose wake-up was delayed by throttling and is now due. Removes the
+    /// expired delays.
     fn take_due(&mut self) -> Vec<Arc<Watcher>> {
         let now = Instant::now();
         let mut woken = Vec::new();
@@ -211,7 +225,8 @@ struct Watcher {
 
 #[derive(Default)]
 struct Queue {
-    /// Only the watch cache keeps these alive, so that stalled watchers take no memory beyond it.
+    /// The queued changes. They are weak references into the watch cache, so a stalled watcher does
+    /// not keep changes in memory after the cache has dropped them.
     changes: VecDeque<Weak<Change>>,
     /// The revision of the last queued change.
     last: Revision,
@@ -219,8 +234,8 @@ struct Queue {
     /// True if the queue overflowed and was emptied. The watcher must then read the dropped changes
     /// from the watch cache.
     overflowed: bool,
-    /// The revision just before the first queued change. An overflow keeps this value, so that the
-    /// watcher knows where to resume.
+    /// The revision just before the first queued change. This value is preserved when the queue
+    /// overflows, so that the watcher knows where to resume.
     passed: Revision,
 }
 
@@ -261,7 +276,8 @@ impl Watches {
         }
     }
 
-    /// Sets the revision of the state at startup. The dispatcher begins with the changes after it.
+    /// Sets the revision at which the node starts. The dispatcher delivers only changes with a
+    /// higher revision.
     pub fn begin(&self, revision: Revision) {
         for trail in self.trails() {
             trail.cache().lock().reset_to(revision);
@@ -292,8 +308,9 @@ impl Watches {
         self.all.writer()?.reader().filter(|history| history.check_enabled().is_ok())
     }
 
-    /// Returns the revision up to which all changes are dispatched and are in the on-disk event
-    /// history, so that the cache may drop them. `None` if there is no history.
+    /// Returns the highest revision that the watch cache can safely drop. All changes up to that
+    /// revision have been dispatched to watchers and written to the on-disk event history. Returns
+    /// `None` if there is no history.
     fn releasable_upto(&self) -> Option<Revision> {
         let stored = self.all.writer()?.durable_upto()?;
         Some(stored.min(Revision(self.dispatched.load(Ordering::Acquire))))
@@ -303,8 +320,9 @@ impl Watches {
         self.all.cache()
     }
 
-    /// Starts writing the on-disk event history, in the node's data directory. A history of another
-    /// version is reported to `removal`.
+    /// Starts writing the event history to the node's data directory. If the existing history was
+    /// written by an incompatible version, records a fatal error in `removal`. That error shuts the
+    /// node down.
     pub fn keep_history(
         &self,
         volume: &Arc<dyn Volume>,
@@ -319,10 +337,10 @@ impl Watches {
         Trail::keep_histories(volume.clone(), data.join(HISTORY_DIR), &trails, removal);
     }
 
-    /// Returns the trail from which past events of these kinds are read.
+    /// Returns the [`Trail`] (cache and on-disk history) that holds past events of the given kinds.
     pub fn trail(&self, kinds: Kinds) -> &Trail {
-        let own = ADMINISTRATIVE.iter().position(|kind| kinds == Kinds::from(*kind));
-        own.map_or(&self.all, |at| &self.administrative[at])
+        let index = ADMINISTRATIVE.iter().position(|kind| kinds == Kinds::from(*kind));
+        index.map_or(&self.all, |at| &self.administrative[at])
     }
 
     fn trails(&self) -> impl Iterator<Item = &Trail> {
@@ -333,16 +351,17 @@ impl Watches {
         self.trails().filter_map(Trail::writer)
     }
 
-    /// Records whether full disks keep this node from applying committed entries. While that is so,
-    /// its watchers would get no further changes, so they are asked to resume on another node.
+    /// Records whether this node is unable to apply committed entries because of full disks. In
+    /// that state, watchers would receive no further changes, so the node tells them to resume on
+    /// another node.
     pub fn set_behind(&self, behind: bool) {
         if self.behind.swap(behind, Ordering::Relaxed) != behind && behind {
             self.wake_all();
         }
     }
 
-    /// Wakes all watchers, so that they notice that this node is stopping or is blocked by full
-    /// disks. Their clients must then resume on another node.
+    /// Wakes all watchers. Called when this node is stopping, or when full disks prevent it from
+    /// applying log entries. Clients must then resume their watches on another node.
     fn wake_all(&self) {
         let watchers = self.watchers.read();
         for watcher in watchers.all() {
@@ -350,8 +369,9 @@ impl Watches {
         }
     }
 
-    /// Wakes all watchers to check their permissions again if the access tokens in the new state
-    /// `version` have changed. This ends even the idle watches of a revoked token.
+    /// If the access tokens have changed in the new state `version`, wakes all watchers so that
+    /// they recheck their permissions. This ensures that revoking a token also closes its idle
+    /// watches.
     fn notify_of_changed_tokens(&self, version: &Version) {
         let newest = version.catalog.access();
         let before = std::mem::replace(&mut *self.access.lock(), newest.clone());
@@ -370,8 +390,8 @@ impl Watches {
         join_all(self.writers().map(HistoryHandle::stop)).await;
     }
 
-    /// Counts all changes as dispatched if there is no watcher, and returns whether it did. A
-    /// watcher that is added afterwards misses nothing, since it starts by reading the cache.
+    /// If there are no watchers, marks all changes as dispatched and returns true. A watcher that
+    /// is added later misses nothing, because it starts by reading the cache.
     fn skip_if_unwatched(&self) -> bool {
         let newest = self.cache().lock().newest();
         // The state machine calls this, and must not wait while a watcher is added or removed.
@@ -402,7 +422,7 @@ impl Watches {
             checked += self.dispatch_change(change, pauses, &mut woken);
             self.dispatched.fetch_max(change.at.revision.0, Ordering::AcqRel);
             wake(&woken).await;
-            if checked >= limit!(CHECKED_AT_ONCE) {
+            if checked >= limit!(CHECKS_PER_YIELD) {
                 checked = 0;
                 yield_now().await;
             }
@@ -426,8 +446,9 @@ impl Watches {
         all
     }
 
-    /// Queues a change for the watchers that want it, and adds those to wake now to `woken`. Returns
-    /// the number of events and filters checked, so that the caller knows when to yield.
+    /// Queues a change for the matching watchers, and adds the watchers that should be woken now to
+    /// `woken`. Returns the number of events and filters checked, so that the caller knows when to
+    /// yield.
     fn dispatch_change(
         &self,
         change: &Arc<Change>,
@@ -451,10 +472,14 @@ impl Watches {
         count
     }
 
-    /// Queues a change for one watcher if its filter matches. Returns the number of filter checks.
+    /// Queues a change for one watcher if the change matches the watcher's filter. Returns the
+    /// number of filter checks that were performed.
     ///
-    /// `kinds` are the event kinds that the change has in the watcher's [`Topic`]. `narrow` means
-    /// that the filter has further conditions, such as an instance id, so each event is checked.
+    /// A change can contain several events. `kinds` lists the kinds of the events that belong to
+    /// the watcher's [`Topic`].
+    ///
+    /// Set `narrow` if the filter has further conditions, such as an instance id. Each event is
+    /// then checked against the filter.
     fn offer(
         &self,
         watcher: &Arc<Watcher>,
@@ -466,7 +491,8 @@ impl Watches {
         let interest = &watcher.interest;
         if interest.kinds.intersects(kinds) && (!narrow || interest.matches_change(change)) {
             let mut queue = watcher.queue.lock();
-            // Otherwise it will be woken for an earlier change.
+            // If the queue is not empty or has overflowed, a wake-up is already pending for an
+            // earlier change.
             if queue.changes.is_empty() && !queue.overflowed {
                 woken.push(watcher.clone());
             }
@@ -475,7 +501,7 @@ impl Watches {
         if narrow { change.events.len().max(1) } else { 1 }
     }
 
-    /// Reserves room for one more watcher. Fails if this node has reached `--max-watchers`.
+    /// Reserves a slot for one more watcher. Fails if this node has reached `--max-watchers`.
     pub fn slot(self: &Arc<Self>) -> Result<WatcherSlot, Unavailable> {
         let max = limit!(self.limits.watchers_max);
         let slot = WatcherSlot(self.clone());
@@ -492,11 +518,11 @@ impl Watches {
 
 /// Wakes watchers in small groups and lets other tasks run in between.
 async fn wake(watchers: &[Arc<Watcher>]) {
-    for (n, some) in watchers.chunks(limit!(WOKEN_AT_ONCE)).enumerate() {
+    for (n, chunk) in watchers.chunks(limit!(WAKEUPS_PER_YIELD)).enumerate() {
         if n > 0 {
             yield_now().await;
         }
-        some.iter().for_each(|watcher| watcher.wake.notify_one());
+        chunk.iter().for_each(|watcher| watcher.wake.notify_one());
     }
 }
 
@@ -509,7 +535,7 @@ pub async fn dispatch(watches: Arc<Watches>) {
             () = watches.grown.notified() => {}
             () = pauses.next_end() => {}
         }
-        may_stall!("the dispatcher of changes stood still");
+        may_stall!("the dispatcher of changes stalled");
         while watches.dispatch_some(&mut pauses).await {}
     }
 }
@@ -561,7 +587,7 @@ impl Observer for Watches {
 }
 
 /// Groups the events of `change` by [`Topic`], and returns the event kinds that occur in each
-/// topic. Leaves out topics without watchers.
+/// topic. Omits topics without watchers.
 fn touched(change: &Change, watchers: &Watchers) -> BTreeMap<Topic, Kinds> {
     let mut touched: BTreeMap<Topic, Kinds> = BTreeMap::new();
     for event in &change.events {
@@ -607,7 +633,7 @@ fn topics_wanted(interest: &EventFilter) -> Vec<Topic> {
 }
 
 impl Watchers {
-    /// Returns all watchers; one with several topics appears several times.
+    /// Iterates over all watchers. A watcher with several topics appears once per topic.
     fn all(&self) -> impl Iterator<Item = &Arc<Watcher>> {
         self.by_topic.values().flat_map(BTreeMap::values)
     }
@@ -654,8 +680,9 @@ impl Queue {
         *self = Self { overflowed: true, passed: self.passed, ..Self::default() };
     }
 
-    /// Takes all queued changes. If the queue has overflowed, or some of them are gone, returns
-    /// `Err` with the revision after which the watcher must catch up.
+    /// Takes all queued changes. Fails if the queue has overflowed, or if the watch cache has
+    /// already dropped some of the queued changes. The error holds the revision after which the
+    /// watcher must catch up.
     fn take(&mut self) -> Result<Vec<Arc<Change>>, Revision> {
         let Self { changes, overflowed, passed, .. } = std::mem::take(self);
         let changes = changes.iter().map(Weak::upgrade).collect::<Option<_>>();
@@ -669,7 +696,7 @@ pub struct WatcherSlot(Arc<Watches>);
 impl WatcherSlot {
     /// Starts watching the changes after revision `after`. This node must already have applied that
     /// revision.
-    pub async fn follow(
+    pub async fn subscribe(
         self,
         interest: EventFilter,
         after: Revision,
@@ -709,21 +736,22 @@ struct Subscription {
     slot: WatcherSlot,
     number: u64,
     watcher: Arc<Watcher>,
-    /// Stands after the changes that were sent.
+    /// Positioned just after the last change that was sent.
     cursor: Cursor,
     /// True while the watcher is catching up, and so reads from the watch cache or the history
     /// instead of its queue.
     behind: bool,
-    /// Time at which `next` last returned an item, if it has.
+    /// Time at which `next` last returned an item, or `None` before the first item.
     sent_at: Option<Instant>,
-    /// Time between the last item and the following call of `next`. If it is long and the queue has
-    /// overflowed, the client counts as stalled.
+    /// The time between `next` returning an item and the following call to `next`. The watcher is
+    /// considered stalled if this time is long and the watcher's queue has overflowed.
     idle: Duration,
-    /// Time at which the watcher began to wait for changes that the in-memory cache has dropped and
-    /// the on-disk history does not have yet.
+    /// The time at which the watcher began to wait for missing changes. A change is missing if it
+    /// has been evicted from the in-memory cache but has not been written to the on-disk history
+    /// yet.
     missing_since: Option<Instant>,
-    /// Timer for the deadline of a wait for new changes. It is reused across waits and reset only
-    /// when necessary, since most waits end before their deadline.
+    /// The timer that limits how long the watcher waits for new changes. Most waits end before
+    /// their deadline, so the timer is reused and reset only when necessary.
     timer: Pin<Box<Sleep>>,
 }
 
@@ -742,13 +770,14 @@ impl Subscription {
         self.watches().cache().lock().newest()
     }
 
-    /// Reads the next changes from the watch cache or the history; `None` if none of them matches.
+    /// Reads the next changes from the watch cache or the on-disk history. Returns `None` if none
+    /// of the changes matches the watcher's filter.
     async fn catch_up(&mut self) -> Option<FeedItem> {
         // Clears `overflowed` first. An overflowed queue ignores new changes, so a change that
         // arrives just after `newest` would otherwise be lost.
         self.watcher.queue.lock().overflowed = false;
         let newest = self.newest();
-        may_stall!("a watcher stood still while it caught up");
+        may_stall!("a watcher stalled while it caught up");
         match self.cursor.forwards(&self.slot.0.all).await {
             Step::Changes(mut changes) => {
                 self.limit_to_queue_size(&mut changes);
@@ -769,7 +798,9 @@ impl Subscription {
         FeedItem::Compacted { restart_from: self.newest() }
     }
 
-    /// Leaves the changes that the watcher's queue would not hold to the next read.
+    /// Truncates `changes` after the first change that takes their total size over the byte limit
+    /// of a watcher's queue. Moves the cursor back so that the next read returns the remaining
+    /// changes.
     fn limit_to_queue_size(&mut self, changes: &mut Vec<Arc<Change>>) {
         let mut bytes = 0;
         let too_many = changes.iter().position(|change| {
@@ -782,7 +813,7 @@ impl Subscription {
         }
     }
 
-    /// Reads the queued changes; `None` if none is new.
+    /// Takes the changes from the watcher's queue. Returns `None` if there are no new ones.
     fn read_queue(&mut self) -> Option<FeedItem> {
         // `dispatched` is loaded before the queue is taken, so the queue has received every
         // matching change up to that revision.
@@ -801,8 +832,9 @@ impl Subscription {
         (!new.is_empty()).then_some(FeedItem::Changes(new))
     }
 
-    /// Handles an overflow of the watcher's queue: the watcher catches up from the in-memory watch
-    /// cache. If its client has stopped reading, returns the item that ends the watch instead.
+    /// Handles an overflow of the watcher's queue. Normally switches the watcher to reading from
+    /// the in-memory watch cache, and returns `None`. If the client has stopped reading, returns
+    /// `FeedItem::Lagging`, which ends the watch.
     fn fall_behind(&mut self, passed: Revision) -> Option<FeedItem> {
         self.watches().counts.overflows.fetch_add(1, Ordering::Relaxed);
         self.behind = true;
@@ -847,8 +879,8 @@ impl Subscription {
         }
     }
 
-    /// Waits for new changes, at most until `deadline`. May return earlier, because a timer left
-    /// from a previous wait is reused.
+    /// Waits until new changes arrive or the `deadline` passes. Can return early, because it reuses
+    /// the timer from a previous wait.
     async fn wait(&mut self, deadline: Instant) {
         if self.timer.is_elapsed() || self.timer.deadline() > deadline {
             self.timer.as_mut().reset(deadline);
@@ -934,6 +966,6 @@ mod tests {
         });
         wake(&watchers).await;
         let longest_wait = heartbeat.await.expect("it ran");
-        assert!(longest_wait <= 2 * WOKEN_AT_ONCE, "{longest_wait} went first");
+        assert!(longest_wait <= 2 * WAKEUPS_PER_YIELD, "{longest_wait} went first");
     }
 }

@@ -1,4 +1,5 @@
-//! A trail of past changes: the newest in a watch cache, and all in a history on disk.
+//! Provides access to past changes. The newest changes come from the in-memory watch cache, and
+//! older changes come from the full history on disk.
 
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
@@ -24,7 +25,7 @@ const HISTORY_READERS_MAX: usize = 4;
 pub struct Trail {
     cache: SharedWatchCache,
     /// The on-disk event history, which serves changes that are too old for the in-memory `cache`.
-    /// Unset if this node keeps no history.
+    /// Unset if this node stores no history.
     history: OnceLock<HistoryHandle>,
     /// Limits concurrent reads of the on-disk event history, since each read occupies a thread.
     readers: Semaphore,
@@ -48,7 +49,8 @@ impl Trail {
         &self.cache
     }
 
-    /// Starts writing the changes of each trail to its on-disk event history in `dir`.
+    /// Starts writing changes from the in-memory watch caches to disk. Each element of `trails` has
+    /// its own cache, which is written to a separate event history in `dir`.
     pub fn keep_histories(
         volume: Arc<dyn Volume>,
         dir: PathBuf,
@@ -64,7 +66,8 @@ impl Trail {
         }
     }
 
-    /// Adds the events of one kind among `changes`, which reach to `upto`.
+    /// Copies all events of the given kind from `changes` into this trail's cache, and advances the
+    /// cache to the revision `upto`.
     pub fn copy(&self, kind: Kind, changes: &[Arc<Change>], upto: Revision) {
         let mut cache = self.cache.lock();
         let mut has_grown = false;
@@ -84,7 +87,7 @@ impl Trail {
         }
     }
 
-    /// Returns the writer of the history; `None` if this node keeps no history.
+    /// Returns the history writer, or `None` if this node stores no history.
     pub fn writer(&self) -> Option<&HistoryHandle> {
         self.history.get()
     }
@@ -98,14 +101,14 @@ impl Trail {
         handle.reader().filter(|history| history.check_enabled().is_ok())
     }
 
-    /// Reads the history on the background threads, since reading waits for the disk. `None` if
-    /// there is no history.
+    /// Calls the `read` closure with the on-disk history. The closure runs on a background thread,
+    /// because it blocks on disk I/O. Returns `None` if there is no history.
     pub async fn read_history<T: Send + 'static>(
         &self,
         read: impl FnOnce(&History) -> T + Send + 'static,
     ) -> Option<T> {
         let history = self.opened_history().await?;
-        let _turn = self.readers.acquire().await.ok()?;
+        let _permit = self.readers.acquire().await.ok()?;
         let reading = {
             let _in_background = self.background.enter();
             roster_world::blocking(move || read(&history))

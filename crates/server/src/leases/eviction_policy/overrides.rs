@@ -1,4 +1,4 @@
-//! Eviction overrides: an operator's orders to allow or suspend the evictions of one app or of all
+//! Eviction overrides, with which an operator allows or suspends evictions for one app or for all
 //! apps. They take precedence over automatic self-preservation.
 
 use std::collections::BTreeMap;
@@ -9,7 +9,8 @@ use roster_registry::names::AppName;
 use super::{EvictionPolicy, Unit};
 
 impl EvictionPolicy {
-    /// Replaces all overrides, the operators' orders to allow or suspend evictions.
+    /// Replaces all eviction overrides. An operator sets an override to allow or suspend evictions
+    /// manually.
     pub fn set_overrides(&mut self, overrides: BTreeMap<Scope, EvictionMode>) {
         if self.overrides != overrides {
             self.overrides = overrides;
@@ -17,15 +18,15 @@ impl EvictionPolicy {
         }
     }
 
-    /// Returns the operator's order to allow or suspend the evictions of `app`, if there is one.
+    /// Returns the operator's override (allow or suspend evictions) that applies to `app`, if any.
     /// `app` is `None` for sessions without instances. An app's own override takes precedence over
     /// the registry-wide one.
     pub(super) fn override_mode(&self, app: Option<&AppName>) -> Option<EvictionMode> {
         if self.overrides.is_empty() {
             return None;
         }
-        let own = app.and_then(|app| self.overrides.get(&Scope::App(app.clone())));
-        own.or_else(|| self.overrides.get(&Scope::All)).copied()
+        let of_app = app.and_then(|app| self.overrides.get(&Scope::App(app.clone())));
+        of_app.or_else(|| self.overrides.get(&Scope::All)).copied()
     }
 
     pub(super) fn is_eviction_allowed(&self, scope: &Scope) -> bool {
@@ -36,8 +37,11 @@ impl EvictionPolicy {
         override_mode == Some(EvictionMode::Allow)
     }
 
-    /// Returns how much has expired, in a `unit`, in apps whose evictions an operator allowed. These
-    /// losses do not count towards the threshold for registry-wide self-preservation.
+    /// Returns the number of expired instances or sessions, depending on `unit`. Includes only apps
+    /// for which an operator has explicitly allowed evictions.
+    ///
+    /// Self-preservation, which slows down mass evictions, ignores these expirations when it checks
+    /// its registry-wide threshold.
     pub(super) fn expired_and_allowed(&self, unit: Unit) -> u64 {
         let allowed = self.overrides.iter().filter(|(_, mode)| **mode == EvictionMode::Allow);
         let tallies = allowed.filter_map(|(scope, _)| self.losses(scope.app()?));

@@ -1,15 +1,18 @@
-//! Queue of the sessions that wait for eviction. Sessions are grouped by app and, if a node's
-//! outage may have caused their expiry, by that node. The groups are served round-robin, so that a
-//! large group cannot delay a small one.
+//! Queue of the sessions that are waiting for eviction. Sessions are grouped by app. Sessions that
+//! may have expired because of a node outage are also grouped by node. The groups are served
+//! round-robin, so that a large group cannot delay a small one.
 
 use std::collections::BTreeMap;
 
 use fastrand::Rng;
 use roster_registry::names::{AppName, NodeId, SessionId};
 
-/// Key of a group of expired sessions that are subject to the same limits on the rate of evictions.
-/// `app` is the first app of a session's instances; `None` for a session without instances.
-/// `fault_of` is the node whose outage may have kept the heartbeats from the leader, if any.
+/// Identifies a group of expired sessions that are subject to the same eviction rate limits.
+///
+/// Sessions are grouped by app and by the cause of their expiry. If a session has instances in
+/// several apps, `app` is the first of those apps. If it has no instances, `app` is `None`.
+/// `fault_of` identifies the node, if any, whose outage may have kept the heartbeats from reaching
+/// the leader.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Group {
     pub app: Option<AppName>,
@@ -43,17 +46,17 @@ impl EvictionQueue {
         let Some(sessions) = self.queues.get_mut(&group) else { return };
         sessions.swap_remove(position);
         if let Some(moved) = sessions.get(position)
-            && let Some(known) = self.positions.get_mut(moved)
+            && let Some(entry) = self.positions.get_mut(moved)
         {
-            known.1 = position;
+            entry.1 = position;
         }
         if sessions.is_empty() {
             self.queues.remove(&group);
         }
     }
 
-    /// Examines up to `limit` groups, starting at a random one. Returns those for which `may_evict`
-    /// is true, in random order.
+    /// Examines up to `limit` groups, starting at a random position. Returns the groups that pass
+    /// the `may_evict` predicate, in random order.
     pub fn random_groups(
         &self,
         rng: &mut Rng,
@@ -68,7 +71,7 @@ impl EvictionQueue {
         groups
     }
 
-    /// Returns a random session of a group.
+    /// Returns a randomly chosen session from `group`.
     pub fn random_session(&self, group: &Group, rng: &mut Rng) -> Option<SessionId> {
         let sessions = self.queues.get(group)?;
         sessions.get(rng.usize(..sessions.len())).copied()

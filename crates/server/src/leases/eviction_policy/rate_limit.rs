@@ -4,7 +4,7 @@
 /// rates each refill adds far less than a whole one.
 const WHOLE: u64 = 1_000_000;
 
-/// Token bucket. Evicting one instance costs one token.
+/// A token bucket that limits the eviction rate. Evicting one instance costs one token.
 #[derive(Clone, Debug)]
 pub struct Bucket {
     millionths: u64,
@@ -13,7 +13,7 @@ pub struct Bucket {
 }
 
 impl Bucket {
-    /// Returns an empty bucket that fills from `now` on.
+    /// Returns an empty bucket that starts filling at `now`.
     pub fn new(now: u64) -> Self {
         Self { millionths: 0, owed: 0, at: now }
     }
@@ -31,7 +31,7 @@ impl Bucket {
         self.millionths = self.millionths.saturating_add(more - owed).min(full);
     }
 
-    /// Skips the time until `now` without adding tokens.
+    /// Advances the time of the last refill to `now`, without adding tokens for the elapsed time.
     pub fn skip_refill(&mut self, now: u64) {
         self.at = now.max(self.at);
     }
@@ -41,7 +41,7 @@ impl Bucket {
         self.owed == 0 && self.millionths >= count.saturating_mul(WHOLE)
     }
 
-    /// Takes `count` tokens. If the bucket has fewer, the missing ones are taken from later
+    /// Takes `count` tokens. If the bucket has too few, the shortfall is deducted from later
     /// refills.
     pub fn take(&mut self, count: u64) {
         let taken = count.saturating_mul(WHOLE);
@@ -51,10 +51,10 @@ impl Bucket {
 
     /// Returns `count` tokens to the bucket after an eviction that did not happen.
     pub fn give_back(&mut self, count: u64) {
-        let given = count.saturating_mul(WHOLE);
-        let paid = given.min(self.owed);
+        let refund = count.saturating_mul(WHOLE);
+        let paid = refund.min(self.owed);
         self.owed -= paid;
-        self.millionths = self.millionths.saturating_add(given - paid);
+        self.millionths = self.millionths.saturating_add(refund - paid);
     }
 }
 

@@ -23,10 +23,10 @@ struct World {
     down: BTreeMap<NodeId, u64>,
     /// Evicted sessions with their times.
     evicted: Vec<(u64, ExpiredSession)>,
-    turns: Vec<(u64, Transition)>,
+    transitions: Vec<(u64, Transition)>,
     marked: BTreeSet<SessionId>,
     last_session: u64,
-    /// That of the sessions that expire next.
+    /// The machine assigned to the sessions that expire next.
     machine: Option<Machine>,
 }
 
@@ -63,7 +63,7 @@ impl World {
             expired: BTreeMap::new(),
             down: BTreeMap::new(),
             evicted: Vec::new(),
-            turns: Vec::new(),
+            transitions: Vec::new(),
             marked: BTreeSet::new(),
             last_session: 0,
             machine: None,
@@ -116,8 +116,8 @@ impl World {
     fn tick(&mut self) {
         self.now += self.step;
         self.self_preservation.set_unreachable(&self.down, self.now);
-        let turns = self.self_preservation.update_scopes(&self.live, self.now);
-        self.turns.extend(turns.into_iter().map(|turn| (self.now, turn)));
+        let transitions = self.self_preservation.update_scopes(&self.live, self.now);
+        self.transitions.extend(transitions.into_iter().map(|transition| (self.now, transition)));
         for session in self.self_preservation.choose_evictions(&mut self.rng, self.now) {
             let gone = self.expired.remove(&session).expect("an evicted session was expired");
             for (app, count) in &gone.instances_by_app {
@@ -141,9 +141,9 @@ impl World {
     /// Returns the sessions that the policy wants to mark as suspect or to unmark. `self.marked`
     /// stands in for the marks in the replicated state.
     fn marks(&mut self) -> Vec<SuspectChange> {
-        let known =
+        let stored =
             |session: SessionId| Some((Revision(session.0), self.marked.contains(&session)));
-        self.self_preservation.suspect_changes(1_000, known)
+        self.self_preservation.suspect_changes(1_000, stored)
     }
 
     fn pass(&mut self, ms: u64) {
@@ -175,11 +175,11 @@ impl World {
     }
 
     fn reasons(&self) -> Vec<SelfPreservationEnd> {
-        let reason = |(_, turn): &(u64, Transition)| match turn {
+        let reason = |(_, transition): &(u64, Transition)| match transition {
             Transition::Entered(..) => None,
             Transition::Left(_, reason) => Some(*reason),
         };
-        self.turns.iter().filter_map(reason).collect()
+        self.transitions.iter().filter_map(reason).collect()
     }
 
     fn set_overrides(&mut self, overrides: &[(Option<&str>, EvictionMode)]) {
@@ -199,7 +199,7 @@ fn small_losses_are_evicted_at_once_whatever_their_share() {
 }
 
 #[test]
-fn the_loss_of_most_of_an_app_is_evicted_slowly_and_self_preservation_ends_by_itself() {
+fn the_loss_of_most_of_an_app_is_evicted_slowly_and_self_preservation_ends_automatically() {
     let mut world = World::new(&[("pay", 100), ("search", 1_000)]);
     world.stop("pay", 90);
     world.pass(100);
@@ -289,7 +289,7 @@ fn a_large_apps_mass_loss_does_not_speed_up_the_evictions_of_a_small_app() {
     world.recover("late");
     world.pass(MINUTE * 3 / 4);
     assert_eq!(world.preserved_scopes(), [about(Some("small"))]);
-    assert!(matches!(world.turns.last(), Some((_, Transition::Entered(Scope::App(_), _)))));
+    assert!(matches!(world.transitions.last(), Some((_, Transition::Entered(Scope::App(_), _)))));
 }
 
 #[test]
@@ -309,12 +309,12 @@ fn a_small_loss_in_each_of_many_apps_is_a_mass_loss_too() {
 }
 
 #[test]
-fn sessions_of_an_unreachable_node_are_kept_until_one_ttl_after_its_return() {
+fn sessions_of_an_unreachable_node_are_retained_until_one_ttl_after_its_return() {
     let mut world = World::new(&[("pay", 10_000)]);
     world.down.insert(2, 200);
     world.tick();
     // The leader cannot reach node 2, and 200 sessions that use this node have missed a heartbeat.
-    // That indicates a mass loss, so even the first session that expires is kept.
+    // That indicates a mass loss, so even the first session that expires is retained.
     world.stop_by("pay", 1, Some(2));
     world.pass(100);
     assert_eq!(world.preserved_scopes(), [Scope::Node(2)]);
@@ -376,7 +376,7 @@ fn a_mass_loss_of_workers_is_evicted_at_once_and_delays_nobody_else() {
     world.stop("pay", 11);
     world.pass(100);
     assert_eq!((world.gone_of("work"), world.gone_of("pay")), (40, 11));
-    assert_eq!(world.turns, []);
+    assert_eq!(world.transitions, []);
 }
 
 #[test]
@@ -509,7 +509,7 @@ fn the_sessions_of_one_machine_count_as_one_for_a_window() {
 }
 
 #[test]
-fn what_an_earlier_leader_has_evicted_has_not_recovered() {
+fn instances_evicted_by_an_earlier_leader_do_not_count_as_recovered() {
     let mut world = World::new(&[("pay", 100)]);
     world.self_preservation.resume(Scope::All, Loss { expired: 0, peak: 200, total: 300 }, 0);
     world.pass(3 * MINUTE);
@@ -584,7 +584,7 @@ fn evictions_that_were_not_proposed_do_not_raise_the_rate() {
     }
     assert!(not_proposed > 1_000, "only {not_proposed} were chosen");
     let after = world.self_preservation.loss(&Scope::All, &world.live).peak;
-    assert!(after <= before + 1, "the rate was made of {before}, and is of {after}");
+    assert!(after <= before + 1, "the peak grew from {before} to {after}");
     assert_eq!(world.self_preservation.small_losses.sum(), 0, "small losses have their full limit");
 }
 
@@ -605,15 +605,15 @@ fn a_pause_of_evictions_does_not_end_in_a_burst() {
 }
 
 #[test]
-fn all_sessions_of_a_node_that_is_back_are_examined_some_in_each_turn() {
-    let count = 3 * EXAMINED_PER_TURN as u64 + 1;
+fn all_sessions_of_a_node_that_is_back_are_examined_over_several_iterations() {
+    let count = 3 * SCANNED_PER_ITERATION as u64 + 1;
     let mut world = World::new(&[("pay", 100 * count)]);
     world.down.insert(2, count);
     world.tick();
     world.stop_by("pay", count, Some(2));
     world.down.clear();
     world.tick();
-    assert_eq!(world.self_preservation.fault_ends.len(), EXAMINED_PER_TURN);
+    assert_eq!(world.self_preservation.fault_ends.len(), SCANNED_PER_ITERATION);
     world.pass(4 * TICK);
     assert_eq!(world.self_preservation.fault_ends.len() + world.evicted.len(), count as usize);
     world.pass(TTL - 10 * TICK);
@@ -775,9 +775,9 @@ impl Any {
         assert_eq!(pending, expired, "an expired session either waits or is evicted");
     }
 
-    /// Checks that the evictions within each second stay within `settings.rate`, the limit outside
-    /// self-preservation. They may exceed it by a short burst, and by the instances of one session,
-    /// which are always evicted together.
+    /// Checks that the number of evictions in any second stays within the general rate limit,
+    /// `settings.rate`. The check allows for a short burst, and for one extra session, because all
+    /// instances of a session are evicted together.
     fn went_at_the_ordinary_rate(&self) {
         let evicted = &self.world.evicted;
         let heaviest = evicted.iter().map(|(_, gone)| gone.weight()).max().unwrap_or(0);

@@ -1,6 +1,6 @@
-//! Tracks the members that the leader cannot reach. Members forward heartbeats to the leader, so a
-//! session may expire only because it sent its heartbeats to such a member. Its expiry is then
-//! blamed on that member's outage.
+//! Tracks the cluster members that the leader cannot reach. Members forward client heartbeats to
+//! the leader, so a healthy client's session can expire if the client sends its heartbeats to an
+//! unreachable member. The expiry is then attributed to that member's outage.
 
 use std::collections::BTreeMap;
 
@@ -8,30 +8,34 @@ use roster_probes::limit;
 use roster_registry::eviction::Scope;
 use roster_registry::names::NodeId;
 
-use super::{EXAMINED_PER_TURN, EvictionPolicy, ExpiredSession, LastContact, PendingEviction};
+use super::{EvictionPolicy, ExpiredSession, LastContact, PendingEviction, SCANNED_PER_ITERATION};
 
-/// Time, added to `--self-preservation-window`, for which an outage is remembered after the member
-/// is reachable again. The value exceeds any likely TTL, because sessions that expire up to one TTL
-/// after the member's return can still be blamed on the outage.
+/// After a member recovers from an outage, the leader remembers the outage for
+/// `--self-preservation-window` plus this many milliseconds.
+///
+/// The value is longer than any likely TTL, because the outage can still cause sessions to expire
+/// up to one TTL after the recovery.
 const BACK_REMEMBERED_MS: u64 = 120_000;
 
-/// Outage of a member: the leader cannot reach it, or could not until recently.
+/// A current or recent outage, during which the leader cannot reach a cluster member.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Fault {
     /// Time at which the member was reached again; `None` while it is unreachable.
     pub back: Option<u64>,
-    /// Number of sessions that have missed a heartbeat and may be sending their heartbeats to this
-    /// member, which cannot forward them to the leader.
+    /// Number of sessions that have missed a heartbeat, possibly because of this member's outage.
+    /// Their clients may still be sending heartbeats to the member, which cannot forward them to
+    /// the leader.
     pub late: u64,
-    /// Number of expired sessions whose silence is blamed on this member's outage. `instances`
-    /// counts their instances.
+    /// Number of sessions that are assumed to have expired because this member was unreachable. The
+    /// `instances` field is the number of instances that belong to those sessions.
     pub sessions: u64,
     pub instances: u64,
 }
 
 impl EvictionPolicy {
-    /// Records which members the leader cannot reach. `down` maps each such member to the number of
-    /// sessions that missed a heartbeat and may be sending their heartbeats to it.
+    /// Records which nodes the leader cannot reach. `down` maps each of these nodes to the number
+    /// of sessions that its outage may affect. These are the sessions that have missed a heartbeat
+    /// and may be connected to that node.
     pub fn set_unreachable(&mut self, down: &BTreeMap<NodeId, u64>, now: u64) {
         for (node, late) in down {
             let fault = self.faults.entry(*node).or_default();
@@ -77,21 +81,25 @@ impl EvictionPolicy {
         self.faults.iter().find(|(node, fault)| may_be(**node, fault)).map(|(node, _)| *node)
     }
 
-    /// Schedules when expired sessions stop being blamed on the outage of a member that is
-    /// reachable again: one TTL after the member's return. [`Self::add_expired`] does the same for
-    /// sessions that expire after that return.
+    /// Schedules the end of the grace period for sessions that expired while a node was
+    /// unreachable. The grace period ends one TTL after the node has recovered. If a session
+    /// expires after the recovery, [`Self::add_expired`] schedules the end of its grace period
+    /// instead.
     fn schedule_fault_ends(&mut self) {
         use std::ops::Bound::{Excluded, Unbounded};
         for (node, after) in std::mem::take(&mut self.returned_nodes) {
             let Some(back) = self.faults.get(&node).and_then(|fault| fault.back) else { continue };
             let from = after.map_or(Unbounded, Excluded);
-            let mut piece =
-                self.pending.range((from, Unbounded)).take(limit!(EXAMINED_PER_TURN)).peekable();
-            while let Some((session, pending)) = piece.next() {
+            let mut batch = self
+                .pending
+                .range((from, Unbounded))
+                .take(limit!(SCANNED_PER_ITERATION))
+                .peekable();
+            while let Some((session, pending)) = batch.next() {
                 if pending.fault_of == Some(node) {
                     self.fault_ends.insert((back + pending.expired.ttl_ms, *session));
                 }
-                if piece.peek().is_none() {
+                if batch.peek().is_none() {
                     self.returned_nodes.insert(node, Some(*session));
                 }
             }
@@ -99,7 +107,7 @@ impl EvictionPolicy {
     }
 
     fn end_faults(&mut self, now: u64) {
-        for _ in 0..limit!(EXAMINED_PER_TURN) {
+        for _ in 0..limit!(SCANNED_PER_ITERATION) {
             let Some((when, session)) = self.fault_ends.first().copied() else { return };
             if when > now {
                 return;
@@ -121,8 +129,9 @@ impl EvictionPolicy {
         }
     }
 
-    /// Returns true if `scope` is a [`Scope::Node`] whose outage is over: the node is reachable
-    /// again, and no expired session is still blamed on the outage.
+    /// Returns true if `scope` is a [`Scope::Node`] and that node's outage is over. The node must
+    /// be reachable again, and the count of sessions that expired because of the outage must have
+    /// dropped to zero.
     pub(super) fn is_back_and_empty(&self, scope: &Scope) -> bool {
         match scope {
             Scope::All | Scope::App(_) => false,

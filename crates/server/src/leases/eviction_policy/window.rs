@@ -2,15 +2,16 @@
 
 use std::collections::VecDeque;
 
-/// Number of buckets per window. Counts expire a bucket at a time, so they may be kept up to one
-/// bucket longer than the window.
+/// Number of buckets per window. Counts expire one bucket at a time, so they may outlive the window
+/// by up to one bucket.
 const PARTS: u64 = 60;
 
 /// Sum of the counts that were added within a sliding time window.
 #[derive(Clone, Debug)]
 pub struct Window {
     part_ms: u64,
-    /// Buckets as (start time divided by `part_ms`, sum of the counts added in it), oldest first.
+    /// The buckets, oldest first. Each is a pair of the bucket number (its start time divided by
+    /// `part_ms`) and the sum of its counts.
     parts: VecDeque<(u64, u64)>,
     sum: u64,
 }

@@ -1,5 +1,5 @@
-//! Explores every interleaving of operations on one lease. The lease is the real one, made of
-//! atomics and a lock that the model checker (loom) schedules.
+//! Explores every interleaving of operations on one lease. The tests use the real lease code, with
+//! the atomics and the lock of the loom model checker.
 
 use std::thread::Result;
 
@@ -124,7 +124,7 @@ fn an_old_touch_is_named_by_the_eviction_or_removes_its_mark() {
 }
 
 #[test]
-fn concurrent_touches_and_heartbeats_are_both_kept() {
+fn concurrent_touches_and_heartbeats_both_take_effect() {
     check_bounded(|| {
         let lease = lease();
         let later = lease.clone();

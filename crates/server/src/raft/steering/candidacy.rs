@@ -18,46 +18,60 @@ use crate::observed::Observed;
 use crate::raft::rpc::LogEnd;
 use crate::raft::{Raft, known_leader};
 
-/// Number of election timeouts for which a leader may be silent before this node enables openraft's
-/// election timer. If the timer were always on, it would replace a leader whose heartbeats are two
-/// election timeouts late, as happens on busy machines. A leader whose process has died is replaced
-/// sooner, see [`super::fast_election`].
+/// How long the leader must be silent, as a multiple of the election timeout, before this node
+/// enables openraft's election timer.
+///
+/// If the timer were always enabled, a leader would be replaced whenever its heartbeats were two
+/// election timeouts late, which happens on busy machines. A leader whose process has died is
+/// replaced sooner; see [`super::fast_election`].
 pub const SILENT_TIMEOUTS: u32 = 4;
 
-/// Maximum number of times that the wait between failed elections doubles. The growing wait lets
-/// even very busy nodes finish an election eventually.
+/// Maximum number of times that the backoff between failed elections is doubled. The exponential
+/// backoff ensures that even very busy nodes eventually complete an election.
 const DOUBLINGS_MAX: u64 = 4;
 
 /// The reason why this node does not vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Abstention {
-    #[error("it has just started, and may still owe the last leader its lease")]
+    #[error(
+        "this node has just started, and a lease that it granted to the last leader may still \
+         be valid"
+    )]
     OwesLease,
-    #[error("it has lost entries, and the candidate's log may lack them, too")]
+    #[error("this node has lost log entries, which may also be missing from the candidate's log")]
     LostEntries,
 }
 
-/// Decides whether this node may stand for election: only if the membership lists it as a voter
-/// with its current disk id, and it may vote for itself. A node that an operator has drained stands
-/// only as a last resort: it may be the only one whose log can win.
+/// Decides whether this node is allowed to stand for election.
 ///
-/// A node with a new disk may have the id of an earlier node. It first receives old log entries,
-/// and some of these may have memberships in which this id votes, perhaps alone. Without this
-/// check, the node could elect itself on the basis of such an old membership (invariant S14).
+/// The Raft membership must list the node as a voter, with the id of the node's current disk. The
+/// node must also pass the checks in [`Self::may_vote`], because a candidate votes for itself.
+///
+/// A node that an operator has drained (taken out of service) stands only as a last resort. It is
+/// not excluded entirely, because it may be the only node whose log is recent enough to win.
+///
+/// The disk id matters because a node with a new disk can reuse an earlier node's id. While
+/// catching up, the new node receives old membership entries that list this node id as a voter,
+/// perhaps even as the only voter. Without the disk id check, the node could elect itself based on
+/// such an outdated entry (invariant S14).
 pub struct Candidacy {
     raft: Raft,
     disk_id: String,
-    /// The end of the leader lease that this node may have granted before its start.
+    /// The time until which this node abstains from elections after a restart. The node may have
+    /// granted a leader lease before the restart, and any such lease has expired by this time.
     abstains_until: Instant,
-    /// The last entry of a log that stands in for this node's own, see [`Self::require_log`].
+    /// If set, this node votes as if its log ended with this entry, because the real log may have
+    /// lost entries. See [`Self::require_log`].
     required_log: OnceLock<Option<LogId>>,
-    /// See [`Self::notice_candidate`].
+    /// The term and node id from the latest vote request in which the candidate's log was shorter
+    /// than this node's log. See [`Self::notice_candidate`].
     outdone: Mutex<Option<Vote>>,
     is_drained: AtomicBool,
-    /// True while the election timer must stay off because this node leads, has recently heard from
-    /// a leader, or waits after a failed election. Set by [`Self::control_election_timer`].
+    /// True while the election timer must stay disabled. That is the case while this node is the
+    /// leader, has recently heard from a leader, or is backing off after a failed election. Set by
+    /// [`Self::control_election_timer`].
     is_timer_paused: AtomicBool,
-    /// The last term in which a transfer of this node's leadership has taken too long.
+    /// The last term in which a leadership transfer from this node timed out.
     failed_transfer: AtomicU64,
 }
 
@@ -84,8 +98,9 @@ impl Candidacy {
         true
     }
 
-    /// Returns whether this node votes, or did until a change that may not be committed. Such a
-    /// former voter may be the only one with that change, and must then lead to complete it.
+    /// Returns whether this node is a voter, or was a voter until a membership change that may not
+    /// be committed yet. A former voter counts because it may be the only node that has the change
+    /// in its log. It must then become the leader to complete the change.
     pub fn is_voter(&self) -> bool {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -97,8 +112,10 @@ impl Candidacy {
         })
     }
 
-    /// Checks what Raft cannot know about a request for a vote, because this node has forgotten it:
-    /// a leader lease from before its start (invariant S2), and lost log entries (invariant S18).
+    /// Checks whether this node is allowed to grant a vote. Applies two restrictions that Raft
+    /// itself does not know about. The node must honour any leader lease that it granted before
+    /// restarting (invariant S2). It must also take into account log entries that it has lost
+    /// (invariant S18).
     pub fn may_vote(&self, request: &VoteRequest<TypeConfig>) -> Result<(), Abstention> {
         let is_released = request.leadership_transfer_from == Some(LogEnd::of(&self.raft).vote);
         if Instant::now() < self.abstains_until && !is_released {
@@ -106,28 +123,34 @@ impl Candidacy {
             return Err(Abstention::OwesLease);
         }
         if self.required_log.get().is_some_and(|required| request.last_log_id < *required) {
-            sometimes!("a node that had lost entries rejected its vote");
+            sometimes!("a node that had lost entries withheld its vote");
             return Err(Abstention::LostEntries);
         }
         Ok(())
     }
 
-    /// Remembers a candidate whose log is shorter than this node's. openraft rejects it without taking
-    /// its term, and learns that only from its own next pre-vote. If this node then waited as long as
-    /// after an election of its own, it would be a term behind each time, although it may be the only
-    /// one that can win (invariant L5).
+    /// Records a vote request from a candidate whose log is shorter than this node's log. This node
+    /// will not back off when it later learns of that candidate's term.
+    ///
+    /// openraft rejects such a request without adopting the candidate's term, so this node learns
+    /// of the term only during its next pre-vote. Normally, the node would then back off, as it
+    /// does after a failed election.
+    ///
+    /// Backing off would keep this node one term behind the candidate forever. If this node is the
+    /// only one that can win, no leader might ever be elected (invariant L5).
     pub fn notice_candidate(&self, request: &VoteRequest<TypeConfig>) {
         if request.last_log_id < LogEnd::of(&self.raft).last {
             *self.outdone.lock() = Some(request.vote);
         }
     }
 
-    /// Makes this node vote as if its log ended with `last`. Can be called once.
+    /// Sets the log position that this node compares with a candidate's log when it votes. Used
+    /// after the node has lost the end of its own log. Call this at most once.
     pub fn require_log(&self, last: Option<LogId>) {
         self.required_log.get_or_init(|| last);
     }
 
-    /// Returns false while this node's log is behind the one of [`Self::require_log`].
+    /// Returns false while this node's log is behind the entry passed to [`Self::require_log`].
     pub fn has_required_log(&self) -> bool {
         self.required_log.get().is_none_or(|required| LogEnd::of(&self.raft).last >= *required)
     }
@@ -145,24 +168,27 @@ impl Candidacy {
     pub fn position(&self) -> u32 {
         let metrics = self.raft.server_metrics();
         let metrics = metrics.borrow_watched();
-        let own: NodeId = *self.raft.node_id();
+        let node_id: NodeId = *self.raft.node_id();
         let members = metrics.membership_config.membership().nodes();
-        members.filter(|(id, _)| **id < own).count() as u32
+        members.filter(|(id, _)| **id < node_id).count() as u32
     }
 
-    /// Starts an election without waiting for a timeout, since no other node of a new cluster can lead.
+    /// Starts an election immediately on the node that has created the cluster. There is no need to
+    /// wait for a timeout, because no other node can become the leader yet.
     pub async fn stand_as_creator(&self) -> Result<(), Fatal<TypeConfig>> {
         self.raft.trigger().elect(false).await
     }
 
-    /// Lets this node stand for election although it leads in `term`.
+    /// Enables the election timer after a leadership transfer has failed in `term`, so that this
+    /// node can recover by starting a new election. This call is needed because the node is still
+    /// the leader, and the timer is normally disabled on a leader.
     pub(super) fn stand_after_failed_transfer(&self, term: u64) {
         self.failed_transfer.store(term, Ordering::Relaxed);
         self.update_timer();
     }
 
-    /// Turns openraft's election timer on or off. Elections that this node triggers itself ignore
-    /// this switch, so their callers must ask [`Self::is_allowed`].
+    /// Turns openraft's election timer on or off. Code that triggers an election explicitly
+    /// bypasses the timer, and must therefore check [`Self::is_allowed`] itself.
     fn update_timer(&self) {
         let is_due = !self.is_timer_paused.load(Ordering::Relaxed)
             || self.raft.leading_term() == Some(self.failed_transfer.load(Ordering::Relaxed));
@@ -170,10 +196,14 @@ impl Candidacy {
         self.raft.runtime_config().elect(is_on);
     }
 
-    /// Keeps openraft's election timer off while this node leads, and for [`SILENT_TIMEOUTS`]
-    /// election timeouts after the last message from a leader. The timer also stays off after a
-    /// failed election, twice as long after each further one, because a new election that starts
-    /// too soon aborts the one in progress. Runs until Raft stops.
+    /// Controls when openraft's election timer is enabled. Runs until Raft stops.
+    ///
+    /// The timer is disabled while this node is the leader, and for [`SILENT_TIMEOUTS`] election
+    /// timeouts after the last message from a leader.
+    ///
+    /// If an election has not produced a leader yet, the timer is also disabled for a delay that
+    /// grows exponentially with each attempt. That election may still be in progress, and starting
+    /// a new one too soon would abort it.
     pub async fn control_election_timer(self: Arc<Self>, election_timeout: Duration) {
         let mut changes = self.raft.role_changes();
         let mut last_term_with_leader = None;
@@ -205,7 +235,7 @@ impl Candidacy {
                 }
                 failed => 1 << failed.min(DOUBLINGS_MAX),
             };
-            // A drained node leaves the others time to win first.
+            // A drained node gives the others time to win first.
             let timeouts = timeouts + if self.is_drained() { SILENT_TIMEOUTS } else { 0 };
             // The delay is staggered by node, since nodes that wait equally long would split the
             // vote.
@@ -245,7 +275,8 @@ impl Candidacy {
     }
 }
 
-/// Prints the newest membership of the Raft log. That membership may not be committed yet.
+/// Logs the cluster's voters and standbys. `members` is the newest Raft membership, which may not
+/// be committed yet.
 fn log_members(members: &StoredMembership) {
     let index = members.log_id().map(|id| id.index);
     let members = members.membership();
@@ -316,7 +347,8 @@ mod tests {
         term > 0
     }
 
-    /// Invariant S14.
+    /// Checks that a node with a new disk does not stand for election under a membership that
+    /// contains its old disk (invariant S14).
     #[tokio::test(start_paused = true)]
     async fn a_node_does_not_stand_for_election_by_the_membership_of_an_earlier_disk() {
         let [same, other] = [(); 2].map(|()| tempfile::tempdir().expect("a directory"));

@@ -1,10 +1,12 @@
-//! Fast elections, which shorten the outage after a leader's death. A follower keeps a connection
-//! to the leader; when the leader's process dies, its kernel closes that connection immediately,
-//! long before an election timeout. The follower then starts a pre-vote every few milliseconds
-//! until an election begins. If the leader is alive after all, the pre-votes are harmless: nobody
-//! grants a vote while the leader's lease holds. Once an election has begun, the follower pauses,
-//! because a new election would abort it before the candidate and a voter have written the vote to
-//! disk.
+//! Fast elections, which shorten the outage after the leader crashes.
+//!
+//! Each follower keeps a connection to the leader. When the leader's process dies, the operating
+//! system closes that connection immediately, long before the election timeout. The follower then
+//! starts a pre-vote every few milliseconds until an election begins. If the leader is still alive,
+//! the pre-votes are harmless, because no node grants a vote while the leader's lease is valid.
+//!
+//! Once an election has begun, the follower pauses. The candidate and a voter need time to write
+//! the vote to disk, and starting another election would abort the current one.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,39 +20,43 @@ use crate::raft::peers::{Peers, Purpose};
 use crate::raft::rpc::path;
 use crate::raft::{Raft, known_leader, leader_becomes};
 
-/// Interval between the pre-votes of the node with the lowest id, while the leader is unreachable.
-/// For each next node in the order of ids, the interval is longer by [`STAGGER`] plus one round
-/// trip, so that the nodes do not split the vote.
+/// Base interval between pre-votes while the leader is unreachable. The node with the lowest id
+/// uses exactly this interval. To avoid split votes, each node waits longer than the previous one
+/// in id order. The difference is [`STAGGER`] plus one round-trip time.
 const STEP: Duration = Duration::from_millis(10);
 const STAGGER: Duration = Duration::from_millis(5);
 
 /// Base time that a node waits for the result of an election before it starts another one.
 ///
-/// The node with the lowest id waits this long plus [`ROUND_TRIPS`] round trips. The next nodes
-/// wait two and three times as long, so that they do not split the vote again. The wait doubles
-/// with each election, so that eventually even the slowest disk can write its vote.
+/// The node with the lowest id waits this long plus [`ROUND_TRIPS`] round trips. The node with the
+/// second-lowest id waits twice as long, the third three times as long, and so on. This avoids
+/// another split vote. The wait doubles with each election, so that eventually even a node with a
+/// very slow disk has time to persist its vote.
 const ELECTION: Duration = Duration::from_millis(100);
 
-/// Number of network round trips from the first vote request until the other nodes know the new
-/// leader. Includes the new leader opening its connections to them.
+/// Number of network round trips that an election takes, from the first vote request until the
+/// other nodes learn who the new leader is. This includes the round trips that the new leader needs
+/// to connect to them.
 const ROUND_TRIPS: u32 = 3;
 
-/// Time limit for measuring the round trip to the leader.
+/// Timeout for measuring the round trip to the leader.
 const MEASURE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Time after which [`elect_if_down`] gives up. If the leader is still unreachable,
-/// [`watch_leader`] calls it again, so this limit resets the exponential backoff between elections.
+/// [`watch_leader`] calls that function again, which resets the exponential backoff between
+/// elections.
 const GIVE_UP_AFTER: Duration = Duration::from_secs(3);
 
-/// Time within which a connection attempt must fail to count as a sign that the leader's process is
-/// dead. A slower failure suggests a busy machine.
-const REJECTED_WITHIN: Duration = Duration::from_millis(400);
+/// If an attempt to connect to the leader fails within this time, the leader's process is assumed
+/// to be dead. A slower failure suggests that the leader's machine is only busy.
+const REFUSED_WITHIN: Duration = Duration::from_millis(400);
 
 /// Delay before the next attempt to connect to the leader.
 const RECONNECT: Duration = Duration::from_millis(100);
 
-/// Watches the connection to the leader and starts fast elections when it is lost. Runs until the
-/// node stops. Starts no elections during `startup_grace` after the node's start.
+/// Monitors the connection to the leader. If the connection is lost, starts an election without
+/// waiting for the election timeout. No election is started until the node has been running for
+/// `startup_grace`. Runs until the node stops.
 pub async fn watch_leader(
     raft: Raft,
     peers: Arc<Peers>,
@@ -84,17 +90,17 @@ async fn is_lost(raft: &Raft, link: &Link, round_trip: &mut Duration) -> bool {
     match link.connect().await {
         Ok(()) => {
             let leader = link.target;
-            let asked = Instant::now();
+            let sent_at = Instant::now();
             if link.call(path::STATUS, &(), MEASURE_TIMEOUT).await.is_ok() {
-                *round_trip = asked.elapsed();
+                *round_trip = sent_at.elapsed();
             }
             tokio::select! {
                 _ = disconnects.changed() => {}
-                _ = leader_becomes(raft, |known| known != Some(leader)) => return false,
+                _ = leader_becomes(raft, |current| current != Some(leader)) => return false,
             }
             tracing::info!(
                 leader,
-                "connection to the leader lost, electing a new one if it is down"
+                "lost the connection to the leader; will start an election if the leader is down"
             );
         }
         Err(why) => tracing::debug!("{why}"),
@@ -102,7 +108,8 @@ async fn is_lost(raft: &Raft, link: &Link, round_trip: &mut Duration) -> bool {
     true
 }
 
-/// Returns whether this node may start a fast election. A drained node leaves that to the others.
+/// Returns whether this node is allowed to start a fast election. A node that an operator has
+/// drained never starts one.
 fn may_elect(candidacy: &Candidacy) -> bool {
     candidacy.is_allowed() && !candidacy.is_drained()
 }
@@ -115,19 +122,19 @@ async fn elect_if_down(raft: &Raft, link: &Link, candidacy: &Candidacy, round_tr
     let mut voted = None;
     let mut since = begun;
     while begun.elapsed() < GIVE_UP_AFTER && may_elect(candidacy) {
-        if known_leader(raft).is_some_and(|known| known != link.target) {
+        if known_leader(raft).is_some_and(|current| current != link.target) {
             return;
         }
-        let asked = Instant::now();
+        let attempted_at = Instant::now();
         if link.connect().await.is_ok() {
             return sleep(RECONNECT).await;
         }
         // If the leader's process is dead, its machine refuses connections immediately. A slow
         // failure more likely means that the machine is busy, so it triggers no election.
-        if asked.elapsed() >= REJECTED_WITHIN {
+        if attempted_at.elapsed() >= REFUSED_WITHIN {
             continue;
         }
-        // Read the vote from Raft's core, not from the metrics: the core does not answer while it
+        // Read the vote from Raft's core, not from the metrics: the core does not respond while it
         // writes a vote to disk, so the loop waits for that write. Otherwise pre-votes would pile
         // up and all run after the write. For the same reason, do not await anything between this
         // line and `elect` below.

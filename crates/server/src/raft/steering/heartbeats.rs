@@ -1,5 +1,5 @@
-//! The leader's Raft heartbeats. openraft's own timer has one interval, but it must follow the shortest
-//! election timeout of all members.
+//! Sends the leader's Raft heartbeats. openraft's own timer has a fixed interval, but the interval
+//! must adapt to the shortest election timeout of all members.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,10 +10,11 @@ use tokio::time::sleep;
 use crate::raft::Raft;
 use crate::raft::peer_timing::PeerTiming;
 
-/// Number of times that each node hears from the leader per election timeout, at least.
+/// Minimum number of times that each node hears from the leader per election timeout.
 const PER_ELECTION_TIMEOUT: u32 = 3;
 
-/// Sends heartbeats whenever this node leads, until Raft stops. Entries and reads stand in for them.
+/// Sends heartbeats whenever this node is the leader, until Raft stops. A heartbeat is skipped if
+/// log entries or reads have recently reached all members.
 pub async fn send_heartbeats(raft: Raft, timing: Arc<PeerTiming>) {
     raft.in_each_term(|term| lead(&raft, &timing, term)).await;
 }
@@ -33,7 +34,8 @@ async fn lead(raft: &Raft, timing: &PeerTiming, term: u64) {
     }
 }
 
-/// Returns the time within which all other members have acknowledged a call of this leader.
+/// Returns the longest time that any other member has gone without acknowledging a call from this
+/// leader.
 fn longest_silence(raft: &Raft) -> Duration {
     let metrics = raft.data_metrics();
     let metrics = metrics.borrow_watched();

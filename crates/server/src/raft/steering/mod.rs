@@ -1,5 +1,6 @@
-//! All that steers openraft from outside: its settings ([`timing`]), the leader's [`heartbeats`], its
-//! [`transfer`], and when a node stands for election ([`candidacy`], [`fast_election`]).
+//! Configures and controls openraft. The submodules handle openraft's settings ([`timing`]), the
+//! leader's [`heartbeats`], leadership [`transfer`], and the decision to start an election
+//! ([`candidacy`], [`fast_election`]).
 
 pub mod candidacy;
 pub mod fast_election;

@@ -9,20 +9,20 @@ use roster_probes::limit;
 use super::candidacy::SILENT_TIMEOUTS;
 use crate::config::{Config, ConfigError};
 
-/// Time limit for sending a whole snapshot to a slow node.
+/// Timeout for sending a whole snapshot to a slow node.
 const SNAPSHOT_TRANSFER: Duration = Duration::from_secs(600);
 
-/// Returns openraft's settings for a cluster of `members` nodes. All timings follow the election
-/// timeout, which is also the leader's lease: no node votes against a leader that it heard from
-/// within that time.
+/// Returns the openraft configuration for a cluster with the given number of members. All timings
+/// are derived from the election timeout. That timeout is also the duration of the leader lease:
+/// after hearing from a leader, a node does not vote for another candidate for that long.
 pub fn raft_config(config: &Config, members: usize) -> Result<Arc<RaftConfig>, ConfigError> {
     let ms = |d: Duration| d.as_millis() as u64;
     let election = config.election_timeout;
     let raft = RaftConfig {
         cluster_name: "roster".into(),
-        // openraft uses this value both as the interval of its heartbeats and as the time limit for
-        // their responses. Roster needs a long limit but a short interval, so openraft's heartbeat
-        // timer is disabled and `send_heartbeats` triggers the heartbeats.
+        // openraft uses this value both as the interval of its heartbeats and as the timeout for
+        // their responses. Roster needs a long timeout but a short interval, so openraft's
+        // heartbeat timer is disabled and `send_heartbeats` triggers the heartbeats.
         heartbeat_interval: ms(election * 3 / 4),
         enable_heartbeat: false,
         election_timeout_min: ms(election * 4 / 5),
@@ -40,7 +40,7 @@ pub fn raft_config(config: &Config, members: usize) -> Result<Arc<RaftConfig>, C
         enable_pre_vote: Some(true),
         // `Candidacy` enables openraft's election timer once this node may stand for election.
         enable_elect: false,
-        // A restarted leader must win an election first: its state machine may lack committed
+        // A restarted leader must win an election first: its state machine may be missing committed
         // entries.
         enable_leader_restore: Some(false),
         ..RaftConfig::default()

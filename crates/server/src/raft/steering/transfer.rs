@@ -1,4 +1,4 @@
-//! Transfers of the leadership to another node.
+//! Transfers leadership to another node.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -11,8 +11,9 @@ use tokio::time::sleep;
 use super::candidacy::Candidacy;
 use crate::raft::Raft;
 
-/// Counts the transfers of this node. During one, its leader lease does not prove that it leads,
-/// because the new leader takes over without waiting for the lease to end.
+/// Counts the leadership transfers that this node has started and finished. While a transfer is in
+/// progress, the node cannot rely on its leader lease, because the new leader takes over without
+/// waiting for the lease to expire.
 #[derive(Debug, Default)]
 pub struct Transfers {
     begun: AtomicU64,
@@ -20,8 +21,9 @@ pub struct Transfers {
 }
 
 impl Transfers {
-    /// Begins to hand over to `target`, if this node leads. Raft rejects all writes until there is a new
-    /// leader, so this node stands for election again if it still leads after `limit`.
+    /// Starts transferring leadership to the `target` node, if this node is the leader. Raft
+    /// rejects all writes until there is a new leader. So if the transfer has not completed within
+    /// the `limit` timeout, this node starts a new election.
     pub async fn hand_over(
         &self,
         raft: &Raft,
@@ -29,14 +31,15 @@ impl Transfers {
         target: NodeId,
         limit: Duration,
     ) {
-        let (Some(term), own) = (raft.leading_term(), raft.clone()) else { return };
+        let Some(term) = raft.leading_term() else { return };
+        let raft_handle = raft.clone();
         tokio::spawn(async move {
             sleep(limit).await;
-            if own.leading_term() == Some(term) {
+            if raft_handle.leading_term() == Some(term) {
                 sometimes!("a transfer of the leadership failed");
                 tracing::warn!(
                     term,
-                    "node {target} has not taken over the leadership, so an election follows"
+                    "node {target} has not taken over the leadership; starting an election"
                 );
                 candidacy.stand_after_failed_transfer(term);
             }
@@ -44,7 +47,7 @@ impl Transfers {
         sometimes!("the leadership was handed over");
         self.begin();
         if let Err(fatal) = raft.trigger().transfer_leader(target).await {
-            tracing::error!("Raft stopped because of an error, and this node exits: {fatal}");
+            tracing::error!("Raft stopped because of an error, so this node is exiting: {fatal}");
         }
     }
 
@@ -56,7 +59,7 @@ impl Transfers {
         self.begun.load(Ordering::Acquire)
     }
 
-    /// Records that the first `count` transfers have ended.
+    /// Marks the first `count` leadership transfers as ended.
     pub fn end(&self, count: u64) {
         self.ended.store(count, Ordering::Release);
     }

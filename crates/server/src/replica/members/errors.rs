@@ -1,4 +1,4 @@
-//! The reasons for which the members or their leader do not change.
+//! Errors for membership changes and leadership transfers.
 
 use openraft::errors::{ChangeMembershipError, ClientWriteError, ForwardReason, RaftError};
 use roster_registry::names::NodeId;
@@ -27,20 +27,20 @@ impl From<RaftError<TypeConfig, ClientWriteError<TypeConfig>>> for Unchanged {
 /// The reason why a node was not added.
 #[derive(Debug, thiserror::Error)]
 pub enum NotAdded {
-    #[error("this node belongs to cluster {own}, not {asked}")]
-    OtherCluster { own: String, asked: String },
+    #[error("this node belongs to cluster {actual}, not {requested}")]
+    OtherCluster { actual: String, requested: String },
     #[error("this node is not the leader, or was just elected and is not ready")]
     NotLeader,
     #[error(
-        "the cluster has level {needed}, and node {node} runs a version of level {cluster_version}; start the \
-         version of the other nodes there"
+        "the cluster is at version {needed}, but node {node} only supports cluster version \
+         {cluster_version}; upgrade that node to the release that the other nodes run"
     )]
     OldVersion { node: NodeId, cluster_version: u32, needed: u32 },
     #[error("the leader cannot replace its own disk")]
     IsLeader,
     #[error(
-        "the leader does not reach node {node} at {peer}, the address that this node advertises \
-         (--advertise-peer)"
+        "the leader cannot reach node {node} at its advertised address {peer}; check \
+         --advertise-peer"
     )]
     Unreachable { node: NodeId, peer: String },
     #[error(
@@ -52,14 +52,14 @@ pub enum NotAdded {
     Unchanged(#[from] Unchanged),
 }
 
-/// The reason why no other node has become the leader.
+/// The reason why the leadership could not be transferred to another node.
 #[derive(Debug, thiserror::Error)]
 pub enum NoSuccessor {
-    #[error("no other node votes")]
+    #[error("there is no other voter")]
     NoVoter,
-    #[error("node {0} does not vote")]
+    #[error("node {0} is not a voter")]
     Standby(NodeId),
-    #[error("node {0} does not answer, or cannot lead now")]
+    #[error("node {0} is not responding, or cannot lead right now")]
     Unable(NodeId),
     #[error("node {0} has not caught up")]
     Behind(NodeId),
