@@ -1,4 +1,5 @@
-//! `roster backup`: writes a backup into a directory and deletes older ones; checks a backup.
+//! `roster backup`: writes backups into a directory, deletes old backups, and verifies backup
+//! files.
 
 use std::fs::{self, File};
 use std::io::{Seek, Write};
@@ -19,11 +20,12 @@ use tempfile::NamedTempFile;
 const PREFIX: &str = "roster-";
 const SUFFIX: &str = ".backup";
 
-/// End of the file name while a backup is being written.
+/// File name suffix of a backup that is still being written.
 const UNFINISHED: &str = ".unfinished";
 
-/// An unfinished file that has not changed for this time was left behind by an interrupted backup.
-const LEFT_BEHIND: Duration = Duration::from_secs(3_600);
+/// If an unfinished backup file has not been modified for this long, it is assumed to be left over
+/// from an interrupted backup.
+const ABANDONED_AFTER: Duration = Duration::from_secs(3_600);
 
 #[derive(Debug, clap::Args)]
 #[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
@@ -37,7 +39,8 @@ pub(super) struct Backup {
 
 #[derive(Debug, clap::Subcommand)]
 enum BackupCommand {
-    /// Verify that a backup file can be restored, and show its time and content; changes nothing
+    /// Verify that a backup file can be restored, and show when it was taken and what it contains.
+    /// Nothing is modified
     #[command(
         after_help = "Example: roster backup check roster-20261222T020000Z-1797904800.backup"
     )]
@@ -50,20 +53,22 @@ enum BackupCommand {
 
 #[derive(Debug, clap::Args)]
 struct Create {
-    /// Directory in which roster-TIME-REVISION.backup is written; use one directory per cluster. The
-    /// directory is created if its parent exists
+    /// Directory in which to create the backup file, named roster-TIME-REVISION.backup. Use a
+    /// separate directory for each cluster. The directory is created if it is missing, but its
+    /// parent must exist
     #[arg(value_name = "DIR", required = true)]
     dir: Option<PathBuf>,
-    /// Backups of this cluster to keep in the directory, including the new one; older ones are
-    /// deleted. A cluster that began anew or was restored is another cluster [default: all]
+    /// Number of this cluster's backups to keep in the directory, including the new one; older
+    /// backups are deleted. A recreated or restored cluster counts as a different cluster [default:
+    /// all]
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
     keep: Option<u32>,
-    /// Make the backup from this data directory of a stopped node, not from a running cluster. Run the
-    /// command as the directory's owner
+    /// Make the backup from this data directory, which must belong to a stopped node, instead of
+    /// from a running cluster. Run the command as the directory's owner
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
-    /// With --data-dir: leave out the log entry of this revision and all later ones, if nodes stop
-    /// at that entry
+    /// With --data-dir, leave out the log entry at this revision and all later entries. Use this to
+    /// recover if applying that entry makes the nodes stop
     #[arg(long, value_name = "REVISION", requires = "data_dir")]
     before: Option<u64>,
     #[command(flatten)]
@@ -75,7 +80,7 @@ impl Backup {
         match self.what {
             Some(BackupCommand::Check { file }) => {
                 let version = disk::Backup::open(&file).and_then(|backup| backup.read());
-                print(&described(Summary::of(&version.map_err(unusable)?)))
+                print(&describe(Summary::of(&version.map_err(unusable)?)))
             }
             None => self.create.run().await,
         }
@@ -107,7 +112,7 @@ impl Create {
         let name = file_name(summary);
         let path = dir.join(&name);
         persist(file, &path)?;
-        print(&format!("{}\n{}", escaped(&path.display().to_string()), described(summary)))?;
+        print(&format!("{}\n{}", escaped(&path.display().to_string()), describe(summary)))?;
         match self.keep {
             Some(keep) => delete_older(dir, &name, summary.began_after, keep as usize),
             None => Ok(()),
@@ -115,8 +120,8 @@ impl Create {
     }
 }
 
-/// Downloads a backup from a follower, or else from the leader. Tries the addresses of `--endpoint`
-/// last: they may work if the addresses that the nodes advertise cannot be reached from here.
+/// Downloads a backup, preferring followers over the leader. Tries the `--endpoint` addresses last,
+/// in case the addresses that the nodes advertise are unreachable from this machine.
 async fn fetch(connection: &Connection, file: &mut File) -> Result<(), CommandError> {
     let mut nodes = find_followers(connection).await?.nodes();
     nodes.extend(connection.nodes());
@@ -124,7 +129,7 @@ async fn fetch(connection: &Connection, file: &mut File) -> Result<(), CommandEr
     for node in nodes {
         match fetch_from(&connection.at(node.clone()), file).await {
             Err(CommandError::Client(error)) if error.is_retryable() => {
-                note(&format!("no backup from {}: {error}", escaped(&node)));
+                note(&format!("cannot download a backup from {}: {error}", escaped(&node)));
                 last_error = Some(error);
             }
             done => return done,
@@ -134,24 +139,24 @@ async fn fetch(connection: &Connection, file: &mut File) -> Result<(), CommandEr
 }
 
 async fn fetch_from(node: &Connection, file: &mut File) -> Result<(), CommandError> {
-    let mut pieces = client_without_retries(node)?.download("/v1/backup".into()).await?;
+    let mut chunks = client_without_retries(node)?.download("/v1/backup".into()).await?;
     let unwritable = |e| format!("cannot write the backup: {e}");
     file.set_len(0).and_then(|()| file.rewind()).map_err(unwritable)?;
-    while let Some(piece) = pieces.next().await? {
-        file.write_all(&piece).map_err(unwritable)?;
+    while let Some(chunk) = chunks.next().await? {
+        file.write_all(&chunk).map_err(unwritable)?;
     }
     Ok(())
 }
 
-/// Creates a private directory, durably. A missing parent is an error: it may be a volume that is not
-/// mounted.
+/// Creates a directory that only its owner can access, and fsyncs the parent directory. A missing
+/// parent is an error and is not created, because it may indicate that a volume is not mounted.
 fn create_dir(dir: &Path) -> Result<(), CommandError> {
     let created = fs::DirBuilder::new().mode(0o700).create(dir);
     created.map_err(|e| format!("cannot create {}: {e}", dir.display()))?;
     Ok(fsync_dir(&dir.join("..")).map_err(|e| e.to_string())?)
 }
 
-/// Renames a complete file to its final name, durably.
+/// Renames a complete file to its final name, and fsyncs the directory.
 fn persist(file: NamedTempFile, path: &Path) -> Result<(), CommandError> {
     file.persist(path).map_err(|e| problem(path, &e.error))?;
     let dir = path.parent().unwrap_or(Path::new("."));
@@ -166,7 +171,7 @@ fn unusable(e: BackupError) -> CommandError {
     CommandError::Failed(e.to_string())
 }
 
-/// Returns the name of a backup that is made now. Names sort by time.
+/// Returns the file name for a backup taken now. File names sort chronologically.
 fn file_name(summary: Summary) -> String {
     let time = humantime::format_rfc3339_seconds(SystemTime::now()).to_string();
     format!("{PREFIX}{}-{}{SUFFIX}", time.replace(['-', ':'], ""), summary.revision)
@@ -184,20 +189,24 @@ fn is_backup(name: &str) -> bool {
     parts.is_some_and(|parts| parts.into_iter().all(is_number))
 }
 
-/// Deletes the oldest backups until `keep` remain, including the one named `new`. Also deletes the
-/// unfinished files of interrupted backups.
+/// Deletes the oldest backups in `dir` until only `keep` backups remain. That count includes the
+/// backup that was just written, whose file name is `new`. Also deletes unfinished files left by
+/// interrupted backups.
 ///
-/// A backup whose name has a later time than `new`, perhaps from a wrong clock, is neither counted
-/// nor deleted. Nor is one that is not known to be of the cluster that began after `began_after`:
-/// if a cluster has lost its data and begun anew, the backups of the earlier one are all that is
-/// left of it.
+/// Two kinds of backups are neither counted nor deleted:
+///
+/// - Backups whose file names have a later time than the new backup, perhaps because of a wrong
+///   clock.
+/// - Backups that are unreadable or come from another cluster. A backup comes from another cluster
+///   if its `began_after` revision differs from this cluster's. If a cluster lost its data and was
+///   recreated, the old cluster's backups are the only remaining copy of that data.
 fn delete_older(
     dir: &Path,
     new: &str,
     began_after: Revision,
     keep: usize,
 ) -> Result<(), CommandError> {
-    let is_own = |name: &String| {
+    let is_from_this_cluster = |name: &String| {
         disk::Backup::summary_of(&dir.join(name)).is_ok_and(|of| of.began_after == began_after)
     };
     let delete = || {
@@ -209,17 +218,18 @@ fn delete_older(
                 backups.push(name);
             } else if name.starts_with(PREFIX) && name.ends_with(UNFINISHED) {
                 let changed = entry.metadata()?.modified()?;
-                if changed.elapsed().is_ok_and(|since| since > LEFT_BEHIND) {
+                if changed.elapsed().is_ok_and(|since| since > ABANDONED_AFTER) {
                     fs::remove_file(entry.path())?;
                 }
             }
         }
-        let (mut backups, others): (Vec<_>, Vec<_>) = backups.into_iter().partition(is_own);
+        let (mut backups, others): (Vec<_>, Vec<_>) =
+            backups.into_iter().partition(is_from_this_cluster);
         if let Some(newest) = others.iter().max() {
             note(&format!(
-                "--keep does not delete backups of another cluster, or unreadable ones: {} here, the \
-                 newest is {newest}. If this cluster has lost its data, restore from them. Otherwise \
-                 delete them once you do not need them",
+                "--keep does not delete backups that are unreadable or from another cluster. Found \
+                 {} of these; the newest is {newest}. If this cluster has lost its data, restore it \
+                 from one of these backups. Otherwise, delete them when you no longer need them",
                 others.len()
             ));
         }
@@ -232,7 +242,7 @@ fn delete_older(
     Ok(deleted.map_err(problem)?)
 }
 
-fn described(summary: Summary) -> String {
+fn describe(summary: Summary) -> String {
     let Summary { revision, changed_at_ms, apps, instances, shard_sets, tokens, .. } = summary;
     let changed_at = UNIX_EPOCH + Duration::from_millis(changed_at_ms);
     let last_change = match changed_at_ms {
@@ -251,7 +261,7 @@ mod tests {
 
     use super::*;
 
-    /// Writes a backup of a cluster that began after revision 0.
+    /// Writes a test backup whose `began_after` revision, which identifies the cluster, is 0.
     fn write(path: &Path) {
         write_backup(File::create(path).expect("a file"), &Version::default()).expect("written");
     }
@@ -259,12 +269,12 @@ mod tests {
     #[test]
     fn only_own_backups_are_deleted_the_oldest_first() {
         let dir = tempfile::tempdir().expect("a directory");
-        let kept = ["roster-notes.backup", "roster-20261224T020000Z-9.backup", "roster.toml"];
+        let retained = ["roster-notes.backup", "roster-20261224T020000Z-9.backup", "roster.toml"];
         let old = ["roster-20261222T020000Z-7.backup", "roster-20261223T020000Z-8.backup"];
-        for name in kept.iter().chain(&old) {
+        for name in retained.iter().chain(&old) {
             write(&dir.path().join(name));
         }
-        delete_older(dir.path(), kept[1], Revision(0), 1).expect("deleted");
+        delete_older(dir.path(), retained[1], Revision(0), 1).expect("deleted");
         let left = fs::read_dir(dir.path()).expect("readable");
         let mut left: Vec<_> = left.map(|entry| entry.expect("an entry").file_name()).collect();
         left.sort();

@@ -22,8 +22,8 @@ enum ConfigCommand {
     /// Check all settings as `roster serve` does, without starting a node
     #[command(after_help = "Example: roster config check --config /etc/roster/roster.toml")]
     Check(Check),
-    /// Show the settings that `roster serve` would get from these flags, the environment and the
-    /// file
+    /// Show the settings that `roster serve` would use, given these flags, the environment and the
+    /// settings file
     ///
     /// Each setting is shown with its source. No node is contacted.
     #[command(after_help = "Example: roster config show --effective --config roster.toml")]
@@ -52,7 +52,7 @@ struct Show {
 enum OutputFormat {
     /// Settings file for `roster serve --config`, with comments
     Toml,
-    /// JSON for programs
+    /// JSON, for scripts
     Json,
 }
 
@@ -80,7 +80,7 @@ impl Check {
         let cluster = if config.join.is_empty() {
             format!("of {} ({})", config.cluster.0.len(), config.cluster)
         } else {
-            format!("joins the cluster of {}", config.join.join(","))
+            format!("will join the cluster at {}", config.join.join(","))
         };
         print(&format!(
             "settings are valid: node {} {cluster}, data in {}",
@@ -119,7 +119,7 @@ impl Show {
     }
 }
 
-/// A setting with its value (`null` if it is not set) and the source of the value.
+/// A setting, its value (`null` if it is not set), and where that value came from.
 struct SettingEntry {
     key: String,
     value: Value,
@@ -134,7 +134,7 @@ fn usage(error: ConfigError) -> CommandError {
 fn lines(settings: &[SettingEntry]) -> String {
     let line = |SettingEntry { key, value, .. }: &SettingEntry| match value {
         Value::Null => format!("# {key} is not set"),
-        // TOML's basic strings, numbers and booleans are written like those of JSON.
+        // TOML's basic strings, numbers and booleans have the same syntax as in JSON.
         _ => format!("{key} = {value}"),
     };
     let width = settings.iter().map(|setting| line(setting).chars().count()).max().unwrap_or(0);

@@ -1,6 +1,6 @@
-//! The program `roster`, which joins the node with the client commands. `serve` and `dev` run nodes;
-//! `config`, `completion` and `man` work offline; all other commands are clients of a running
-//! cluster.
+//! The `roster` binary, which combines the node and the client commands. `serve` and `dev` run
+//! nodes; `config`, `completion` and `man` work offline; all other commands are clients of a
+//! running cluster.
 
 mod backup;
 mod config;
@@ -10,7 +10,8 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
-use roster_cli::commands::completion::{Completion, Manual};
+use roster_cli::commands::completion::{Completion, ManPages};
+use roster_cli::dev::{DEBUG_BUILD_TARGET, DEBUG_BUILD_WARNING};
 use roster_cli::show::output::{FAILED, USAGE, exit, fail};
 use roster_cli::supervise::shutdown;
 use roster_server::config::variables::{own_names, unknown_variables};
@@ -30,8 +31,9 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 /// A replicated service registry: instances, locks, elections, hash rings and shards
 #[derive(Debug, Parser)]
 #[command(name = "roster", version, max_term_width = 100)]
-#[command(after_help = "Start with `roster dev`. `roster man` lists exit codes and variables.
-The packages install the manuals in /usr/share/doc/roster/docs.")]
+#[command(after_help = "To try Roster, run `roster dev`.
+For exit codes and environment variables, see `roster man`.
+If you installed Roster from a package, the docs are in /usr/share/doc/roster/docs.")]
 struct Cli {
     #[command(subcommand)]
     command: Command,
@@ -41,12 +43,13 @@ struct Cli {
 enum Command {
     /// Run one node of a cluster
     ///
-    /// Required are --node-id, --data-dir, and either --cluster or --join. To listen on other
-    /// addresses than 127.0.0.1, a node also needs --certs or --allow-unauthenticated. To try
-    /// Roster out, use `roster dev` instead.
+    /// Requires --node-id, --data-dir, and either --cluster or --join. To listen on any address
+    /// other than 127.0.0.1, a node also needs --certs or --allow-unauthenticated. To try out
+    /// Roster, use `roster dev` instead.
     ///
-    /// Each option is also a key in the --config file, with underscores: node_id. Durations are
-    /// written as 250ms, 30s, 5m, 2h or 7d, switches as --eureka or --eureka=false.
+    /// Each option can also be set in the --config file, with underscores instead of hyphens: for
+    /// example, --node-id becomes node_id. Durations are written as 250ms, 30s, 5m, 2h or 7d.
+    /// Boolean options are written as --eureka or --eureka=false.
     #[command(
         after_help = "Example: roster serve --node-id 1 --data-dir /var/lib/roster --certs certs/1 \\
     --cluster 1=a:7500,2=b:7500,3=c:7500 --listen 0.0.0.0:7400 --peer-listen 0.0.0.0:7500"
@@ -64,9 +67,9 @@ enum Command {
     Config(Box<config::Config>),
     /// Print a completion script for a shell
     Completion(Completion),
-    /// Print manual pages
+    /// Print man pages
     #[command(name = "man")]
-    Manual(Manual),
+    ManPages(ManPages),
 }
 
 #[derive(Debug, clap::Args)]
@@ -85,13 +88,13 @@ impl Serve {
     }
 }
 
-/// Runs the command line. Exit codes: 0 success, 1 failure, 2 wrong setting or argument, 3 not
-/// found, 4 conflict, 5 no leader or no response in time. Commands that run a program pass its exit
-/// code on.
+/// Parses the command line and runs the command. Exit codes: 0 success, 1 failure, 2 invalid
+/// setting or argument, 3 not found, 4 conflict, 5 no leader or timeout. Commands that run a child
+/// process exit with its exit code.
 pub fn main() -> ExitCode {
     let matches = Cli::command().get_matches();
     let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|e| e.exit());
-    if !matches!(&cli.command, Command::Client(command) if command.starts_program()) {
+    if !matches!(&cli.command, Command::Client(command) if command.spawns_user_command()) {
         process::raise_file_limit();
     }
     match cli.command {
@@ -103,11 +106,12 @@ pub fn main() -> ExitCode {
         Command::Backup(backup) => roster_cli::run(None, backup.run()),
         Command::Config(config) => exit(config.run(&matches)),
         Command::Completion(completion) => exit(completion.run(Cli::command())),
-        Command::Manual(manual) => exit(manual.run(Cli::command())),
+        Command::ManPages(pages) => exit(pages.run(Cli::command())),
     }
 }
 
-/// Resolves a node's settings and starts logging. Prints errors and returns the exit code for them.
+/// Resolves a node's settings and starts logging. On failure, prints the error and returns the exit
+/// code.
 fn settings(serve: Serve) -> Result<Config, ExitCode> {
     let file = serve.file().map_err(|e| fail(USAGE, &e))?;
     let mut settings = serve.settings.over(file);
@@ -118,10 +122,13 @@ fn settings(serve: Serve) -> Result<Config, ExitCode> {
     settings.resolve().map_err(|e| fail(USAGE, &e))
 }
 
-/// Runs a node on its own threads.
+/// Runs a node on dedicated threads, and returns the process exit code when the node stops.
 fn serve_node(config: Config) -> ExitCode {
     if let Err(e) = owner::require_owner(&config.data_dir) {
         return fail(USAGE, &e);
+    }
+    if cfg!(debug_assertions) {
+        tracing::warn!(target: DEBUG_BUILD_TARGET, "{DEBUG_BUILD_WARNING}");
     }
     process::make_files_private();
     match Threads::start(config.threads) {

@@ -1,4 +1,4 @@
-//! The program `roster`.
+//! The `roster` binary.
 
 fn main() -> std::process::ExitCode {
     roster::main()

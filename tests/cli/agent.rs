@@ -1,4 +1,4 @@
-//! `roster run` and `roster agent`: their signals, files and exit codes.
+//! Signal handling, configuration files and exit codes of `roster run` and `roster agent`.
 
 use rustix::process::Signal;
 
@@ -12,13 +12,13 @@ async fn watch(endpoints: &str) -> Running {
 }
 
 #[tokio::test]
-async fn a_program_is_registered_drained_before_it_gets_the_signal_and_deregistered() {
+async fn a_command_is_registered_drained_before_it_gets_the_signal_and_deregistered() {
     let cluster = Cluster::start(1).await;
     let dir = tempfile::tempdir().expect("a directory");
     let endpoints = cluster.endpoints();
     let ready = dir.path().join("ready");
     let mut watch = watch(&endpoints).await;
-    let program = format!(
+    let script = format!(
         "trap '{} instance list pay --state draining -o name; exit 7' TERM; echo runs; sleep 600 & wait",
         env!("CARGO_BIN_EXE_roster")
     );
@@ -35,7 +35,7 @@ async fn a_program_is_registered_drained_before_it_gets_the_signal_and_deregiste
         &check,
     ];
     let mut run =
-        Running::start(&[&options[..], &["--", "sh", "-c", &program]].concat(), &endpoints);
+        Running::start(&[&options[..], &["--", "sh", "-c", &script]].concat(), &endpoints);
     run.line_with("runs").await;
     assert!(watch.line_with(r#""state":"starting""#).await.contains(r#""ttl":"1m""#));
     std::fs::write(ready, "").expect("it is written");
@@ -48,7 +48,7 @@ async fn a_program_is_registered_drained_before_it_gets_the_signal_and_deregiste
 }
 
 #[tokio::test]
-async fn a_program_runs_without_a_cluster_but_not_with_a_wrong_check() {
+async fn a_command_runs_without_a_cluster_but_not_with_an_invalid_check() {
     let run = async |check| {
         ended(
             &["run", "pay", "--check", check, "--", "sh", "-c", "echo ran; exit 3"],
@@ -62,19 +62,19 @@ async fn a_program_runs_without_a_cluster_but_not_with_a_wrong_check() {
 }
 
 #[tokio::test]
-async fn options_that_cannot_work_together_start_nothing() {
+async fn conflicting_options_start_nothing() {
     for (line, expected) in [
         ("run pay --check=tcp://127.0.0.1:1 --check-ca-file=ca.pem -- echo ran", "need a --check"),
         ("agent --wait-for-ports --listen=127.0.0.1:1 --metrics-listen=[::]:1", "the same port"),
     ] {
         let end = ended(&Vec::from_iter(line.split(' ')), "127.0.0.1:1").await;
         assert!(end.code == Some(2) && end.error.contains(expected), "{end:?}");
-        assert!(end.out.is_empty() && !end.error.contains("this host is"), "{end:?}");
+        assert!(end.out.is_empty() && !end.error.contains("agent started"), "{end:?}");
     }
 }
 
 #[tokio::test]
-async fn an_agent_reads_its_file_again_and_keeps_the_old_one_if_the_new_one_is_wrong() {
+async fn an_agent_reloads_its_file_and_keeps_the_old_config_if_the_new_one_is_invalid() {
     let cluster = Cluster::start(1).await;
     let dir = tempfile::tempdir().expect("a directory");
     let endpoints = cluster.endpoints();
@@ -88,10 +88,10 @@ async fn an_agent_reads_its_file_again_and_keeps_the_old_one_if_the_new_one_is_w
         watch.line_with(r#""kind":"instance""#).await;
     }
     let host = out(&["host", "show", "h"], &endpoints).await;
-    assert_eq!(host.matches("agent on h").count(), 1, "both are on one session: {host}");
+    assert_eq!(host.matches("agent on h").count(), 1, "both instances share one session: {host}");
     assert!(out(&["host", "list"], &endpoints).await.contains("2 up"));
     let drained = out(&["host", "drain", "h", "--wait"], &endpoints).await;
-    assert!(drained.contains("all subscribers know"), "{drained}");
+    assert!(drained.contains("all subscribers have seen the change"), "{drained}");
     out(&["host", "resume", "h"], &endpoints).await;
 
     write("[[service]]\nname = 'pay'\nprot = 80");
@@ -111,13 +111,16 @@ async fn an_agent_reads_its_file_again_and_keeps_the_old_one_if_the_new_one_is_w
 #[tokio::test]
 async fn the_options_of_xds_and_of_other_datacenters_are_checked() {
     for (options, expected) in [
-        ("--xds=0.0.0.0:0", "only the apps that --xds-app names"),
-        ("--remote=127.0.0.1:1", "begin with the name of the datacentre"),
-        ("--remote=service=127.0.0.1:1", "has another meaning in the names of DNS"),
-        ("--remote=dc2=127.0.0.1:1 --remote=DC2=127.0.0.1:2", "--remote names dc2 twice"),
+        ("--xds=0.0.0.0:0", "requires --xds-app"),
+        ("--remote=127.0.0.1:1", "must start with the datacentre name"),
+        ("--remote=service=127.0.0.1:1", "is reserved in DNS names"),
+        (
+            "--remote=dc2=127.0.0.1:1 --remote=DC2=127.0.0.1:2",
+            "--remote is given more than once for the datacentre dc2",
+        ),
         (
             "--remote=dc2=127.0.0.1:1 --remote-token-file=dc3=token",
-            "names dc3, but no --remote does",
+            "dc3, which is not defined with --remote",
         ),
         ("--remote=dc2=127.0.0.1:1 --remote-token-file=dc2=/missing", "--remote dc2: "),
     ] {

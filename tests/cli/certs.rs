@@ -17,7 +17,7 @@ fn read(dir: &Path, name: &str) -> String {
 }
 
 #[tokio::test]
-async fn each_node_gets_a_directory_that_its_certs_setting_can_name() {
+async fn each_node_gets_a_directory_for_its_certs_setting() {
     let dir = tempfile::tempdir().expect("a directory");
     let certs = dir.path().join("certs");
     let made = create(&certs, &["1=a.example,10.0.0.1", "2=b.example"]).await;
@@ -29,7 +29,7 @@ async fn each_node_gets_a_directory_that_its_certs_setting_can_name() {
         let key = certs.join(node).join("tls.key");
         let mode = fs::metadata(&key).expect("a key").permissions().mode();
         assert_eq!(mode & 0o777, 0o600);
-        assert!(!certs.join(node).join("ca.key").exists(), "the CA's key is for no node");
+        assert!(!certs.join(node).join("ca.key").exists(), "nodes must not get the CA's key");
     }
     let mode = fs::metadata(certs.join("ca.key")).expect("a key").permissions().mode();
     assert_eq!(mode & 0o777, 0o600);
@@ -43,7 +43,7 @@ async fn each_node_gets_a_directory_that_its_certs_setting_can_name() {
 }
 
 #[tokio::test]
-async fn more_nodes_get_the_same_ca_and_nothing_is_replaced_unasked() {
+async fn more_nodes_get_the_same_ca_and_overwriting_requires_replace() {
     let dir = tempfile::tempdir().expect("a directory");
     let certs = dir.path();
     assert_eq!(create(certs, &["1=a.example"]).await.code, Some(0));
@@ -76,7 +76,7 @@ async fn a_ca_that_cannot_sign_is_rejected() {
     fs::copy(one.path().join("ca.key"), other.path().join("ca.key")).expect("copied");
     let rejected = create(other.path(), &["2=b.example"]).await;
     assert_eq!(rejected.code, Some(1));
-    assert!(rejected.error.contains("ca.key fits no certificate in"), "{rejected:?}");
+    assert!(rejected.error.contains("ca.key does not match any certificate in"), "{rejected:?}");
     fs::remove_file(one.path().join("ca.key")).expect("removed");
     let rejected = create(one.path(), &["2=b.example"]).await;
     assert_eq!(rejected.code, Some(1));
@@ -99,10 +99,10 @@ async fn a_ca_key_of_another_user_is_rejected() {
 }
 
 #[tokio::test]
-async fn wrong_nodes_and_files_are_named() {
+async fn errors_name_the_invalid_node_or_file() {
     let dir = tempfile::tempdir().expect("a directory");
     for (node, named) in [
-        ("a.example", "is not ID=HOST"),
+        ("a.example", "expected ID=HOST"),
         ("a=a.example", "not a node id"),
         ("1=a.example:7400", "without a port"),
         ("1=", "not a host name"),
@@ -114,8 +114,8 @@ async fn wrong_nodes_and_files_are_named() {
     }
     fs::write(dir.path().join("tls.crt"), "no certificate").expect("written");
     for (from, named) in [
-        (dir.path().to_str().expect("text"), "tls.crt: no certificate in it"),
-        ("nowhere", "no such file, and not HOST:PORT"),
+        (dir.path().to_str().expect("text"), "tls.crt: no certificate found"),
+        ("nowhere", "not an existing file or a HOST:PORT address"),
     ] {
         let rejected = ended(&["cert", "show", from], "").await;
         assert_eq!((rejected.code, rejected.out.as_str()), (Some(1), ""), "{rejected:?}");

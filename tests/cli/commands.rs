@@ -90,7 +90,7 @@ impl Running {
     }
 }
 
-/// A pseudoterminal for commands under test. It never becomes their controlling terminal.
+/// A pseudoterminal for the commands under test. It never becomes their controlling terminal.
 pub struct Terminal(OwnedFd);
 
 impl Terminal {
@@ -144,7 +144,7 @@ async fn a_watch_as_json_prints_the_lines_as_the_node_sent_them() {
 }
 
 #[tokio::test]
-async fn a_watch_ends_quietly_when_its_output_is_closed() {
+async fn a_watch_exits_quietly_when_its_output_is_closed() {
     for output in ["table", "json"] {
         let node = Scripted::start([
             stream(&[BEGIN, END], Then::Break),
@@ -188,12 +188,12 @@ async fn a_watch_from_a_compacted_revision_fails_and_names_the_revision_to_resta
     let (code, _, error) = output(&["watch", "--from", "7"], &[&node]).await;
     assert_eq!(code, Some(1));
     assert!(error.contains("from revision 90"), "{error}");
-    // The command tries its only address three times, because a load balancer there might pick
-    // another node that still has the changes.
+    // The command tries its only address three times, because a load balancer at that address might
+    // pick another node that still has the changes.
     assert_eq!(node.lines(), ["GET /v1/watch?from=7&wait=5s"; 3]);
 }
 
-/// Builds a page of the history with one event.
+/// Builds a history page that contains one event.
 fn page(event: &str, next: Option<&str>, covered: &serde_json::Value) -> Action {
     let event: serde_json::Value = serde_json::from_str(event).expect("JSON");
     let page =
@@ -289,7 +289,7 @@ async fn events_of_workers_rings_and_deleted_shards_show_the_holder() {
 }
 
 #[tokio::test]
-async fn a_hanging_node_is_no_failure_while_others_answer() {
+async fn a_hanging_node_causes_no_failure_while_others_respond() {
     let hung = HungServer::start().await;
     let history = Scripted::start([page(EXPIRED, None, &json!([[1, 9]]))]).await;
     let list = hung.before(&[&history]);
@@ -315,7 +315,7 @@ async fn past_events_are_shown_up_to_the_limit_and_gaps_reported() {
 }
 
 #[tokio::test]
-async fn the_exit_code_tells_the_kind_of_failure() {
+async fn the_exit_code_identifies_the_kind_of_failure() {
     let cases = [(400, "invalid-since", 2), (404, "unknown-app", 3), (410, "compacted", 1)];
     for (status, code, exit) in cases {
         let node = Scripted::start([problem(status, code, "none")]).await;

@@ -12,7 +12,7 @@ use crate::responses;
 use crate::run::{Cluster, Running, within};
 use scripted_node::{Action, Scripted, endpoints};
 
-/// Generous limit: the demo takes up to 30 s on an idle machine.
+/// Timeout for the whole demo. Generous, because it takes up to 30 s even on an idle machine.
 const LIMIT: Duration = Duration::from_secs(90);
 
 #[tokio::test]
@@ -28,7 +28,7 @@ async fn the_demo_succeeds_and_leaves_nothing_behind() {
     let error = text(&run.stderr);
     assert!(run.status.success(), "{out}{error}");
     assert!(out.contains("A cluster of 3 nodes was started"), "{out}");
-    assert!(out.contains("work on all 7 remaining shards"), "{out}");
+    assert!(out.contains("processing all 7 remaining shards"), "{out}");
     assert!(out.contains("Shards moved: "), "{out}");
     assert_eq!(out.matches("expired: no heartbeat for").count(), 5, "{out}");
     assert!(
@@ -36,7 +36,7 @@ async fn the_demo_succeeds_and_leaves_nothing_behind() {
         "{out}"
     );
     assert!(out.contains("caches form a ring"), "{out}");
-    assert!(out.contains("Everything that the demo created is deleted."), "{out}");
+    assert!(out.contains("Everything that the demo created has been deleted."), "{out}");
 }
 
 fn roster(arguments: &[&str]) -> Child {
@@ -51,7 +51,7 @@ fn roster(arguments: &[&str]) -> Child {
         .expect("it starts")
 }
 
-/// Reads the output up to a line that contains this text, then closes the output.
+/// Reads the output up to a line that contains `text`, then closes the output.
 async fn read_up_to(process: &mut Child, text: &str) {
     let mut lines = BufReader::new(process.stdout.take().expect("its output")).lines();
     let found = async {
@@ -60,13 +60,13 @@ async fn read_up_to(process: &mut Child, text: &str) {
                 return;
             }
         }
-        panic!("its output ends before {text:?}");
+        panic!("the output ended before {text:?}");
     };
     within(text, found).await;
 }
 
 #[tokio::test]
-async fn a_demo_whose_output_is_closed_ends_quietly_and_cleans_up() {
+async fn a_demo_whose_output_is_closed_exits_quietly_and_cleans_up() {
     let cluster = Cluster::start(1).await;
     let endpoint = cluster.endpoints();
     let few = ["--instances", "10", "--workers", "2"];

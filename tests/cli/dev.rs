@@ -1,4 +1,4 @@
-//! `roster dev`: its ports, and how it stops.
+//! Port selection and shutdown of `roster dev`.
 
 use std::process::Stdio;
 use std::time::Duration;
@@ -12,8 +12,8 @@ use tokio::time::sleep;
 
 use crate::run::{Cluster, ended, roster, within};
 
-/// Interval at which a test repeats SIGINT, like a user who keeps pressing Ctrl-C.
-const ASK_EVERY: Duration = Duration::from_millis(100);
+/// Interval at which a test resends SIGINT, like a user who keeps pressing Ctrl-C.
+const SIGNAL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A running `roster dev` with its own directory for temporary data.
 struct Dev {
@@ -36,7 +36,7 @@ impl Dev {
         Self { process, lines, temporary }
     }
 
-    /// Returns the rest of the first line that contains this text.
+    /// Returns the remainder of the first line that contains `text`.
     async fn after(&mut self, text: &str) -> String {
         let found = async {
             while let Some(line) = self.lines.next_line().await.expect("text") {
@@ -44,7 +44,7 @@ impl Dev {
                     return rest.to_owned();
                 }
             }
-            panic!("its output ends before {text:?}");
+            panic!("the output ended before {text:?}");
         };
         within(text, found).await
     }
@@ -113,7 +113,7 @@ async fn clusters_on_free_ports_run_side_by_side_and_delete_what_a_killed_one_le
     })
     .await;
     let running = std::fs::read_dir(next.temporary.path()).expect("a directory").count();
-    assert_eq!(running, 2, "the data of a running cluster stays, that of the killed one is gone");
+    assert_eq!(running, 2, "only the killed cluster's data is deleted");
     signal_until_exit(&mut third).await;
     for dev in [next, beside] {
         dev.send(Signal::INT);
@@ -132,7 +132,7 @@ async fn nodes_with_data_reject_free_ports() {
     assert_eq!(dev.end().await, (Some(0), 0));
     let again = ended(&[&["dev"], &one[..]].concat(), "").await;
     assert_eq!(again.code, Some(2), "{again:?}");
-    assert!(again.error.contains("--api-port: 0 means free ports, but"), "{again:?}");
+    assert!(again.error.contains("--api-port: 0 selects any free ports, but"), "{again:?}");
 }
 
 #[tokio::test]
@@ -145,7 +145,7 @@ async fn too_high_ports_are_invalid_settings() {
 }
 
 #[tokio::test]
-async fn two_signals_at_once_count_as_one_and_nothing_is_left_behind() {
+async fn two_signals_in_quick_succession_count_as_one_and_nothing_is_left_behind() {
     let mut dev = Dev::start(&["--nodes", "1", "--api-port", "0", "--peer-port", "0"]);
     dev.after("Stop with Ctrl-C").await;
     dev.send(Signal::INT);
@@ -153,7 +153,7 @@ async fn two_signals_at_once_count_as_one_and_nothing_is_left_behind() {
     assert_eq!(dev.end().await, (Some(0), 0));
 }
 
-/// Sends signals repeatedly until the process ends, and returns its exit code.
+/// Sends signals repeatedly until the process exits, and returns its exit code.
 async fn signal_until_exit(process: &mut Child) -> Option<i32> {
     let pid = Pid::from_raw(process.id().expect("it runs") as i32).expect("a pid");
     let signalling = async {
@@ -161,7 +161,7 @@ async fn signal_until_exit(process: &mut Child) -> Option<i32> {
             kill_process(pid, Signal::INT).expect("it runs");
             tokio::select! {
                 status = process.wait() => return status.expect("a status").code(),
-                () = sleep(ASK_EVERY) => {}
+                () = sleep(SIGNAL_INTERVAL) => {}
             }
         }
     };
@@ -198,7 +198,7 @@ async fn a_demo_stopped_by_a_second_signal_prints_the_commands_to_delete_the_res
                 return;
             }
         }
-        panic!("its output ends before the first step");
+        panic!("the output ended before the first step");
     };
     within("the first step", registered).await;
     let node = frozen(&mut dev).await;
@@ -212,4 +212,24 @@ async fn a_demo_stopped_by_a_second_signal_prints_the_commands_to_delete_the_res
     kill_process(node, Signal::CONT).expect("it is there");
     dev.send(Signal::INT);
     assert_eq!(dev.end().await, (Some(0), 0));
+}
+
+#[tokio::test]
+async fn a_debug_build_says_so_once() {
+    let arguments = ["dev", "--api-port", "0", "--peer-port", "0"];
+    let mut command = roster(&arguments, "");
+    let mut process = command.stderr(Stdio::piped()).spawn().expect("it starts");
+    let mut lines = BufReader::new(process.stdout.take().expect("its output")).lines();
+    let mut printed = String::new();
+    while !printed.contains("Stop with Ctrl-C") {
+        let line = within("the welcome message", lines.next_line()).await;
+        printed += &line.expect("valid UTF-8").expect("another line");
+    }
+    let pid = Pid::from_raw(process.id().expect("it runs") as i32).expect("a pid");
+    kill_process(pid, Signal::TERM).expect("it gets the signal");
+    let output = within("its exit", process.wait_with_output()).await.expect("its log");
+    printed += &String::from_utf8_lossy(&output.stderr);
+
+    let expected = usize::from(cfg!(debug_assertions));
+    assert_eq!(printed.matches("use `cargo build --release`").count(), expected, "{printed}");
 }

@@ -17,7 +17,7 @@ async fn diagnosed(nodes: &str) -> (Ended, Value) {
 }
 
 #[tokio::test]
-async fn a_dead_node_is_the_first_cause_and_the_file_has_the_answers_of_the_others() {
+async fn a_dead_node_is_the_first_cause_and_the_file_has_the_responses_of_the_others() {
     let cluster = Cluster::start(3).await;
     let all = cluster.endpoints();
     let register = ["instance", "register", "pay", "a", "--ttl", "10m", "--metadata", "key=canary"];
@@ -34,10 +34,10 @@ async fn a_dead_node_is_the_first_cause_and_the_file_has_the_answers_of_the_othe
     // `roster diagnose` needs only one address to find the other nodes.
     let (ended, file) = diagnosed(&cluster.nodes[0]).await;
     assert_eq!(ended.code, Some(0), "{ended:?}");
-    let cause = format!("1. node 3 at {} does not answer: ", cluster.nodes[2]);
+    let cause = format!("1. node 3 at {} does not respond: ", cluster.nodes[2]);
     assert!(ended.out.starts_with("Writes succeed.") && ended.out.contains(&cause), "{ended:?}");
     for node in &file["nodes"].as_array().expect("nodes")[..2] {
-        let responses = &node["answers"];
+        let responses = &node["responses"];
         assert_eq!(responses["/v1/node/diagnostics"]["settings"]["election_timeout"], "250ms");
         assert!(responses["/v1/node/diagnostics"]["log"].is_array());
         assert!(responses["/metrics"].to_string().contains("roster_build_info"), "{responses}");
@@ -50,10 +50,10 @@ async fn a_dead_node_is_the_first_cause_and_the_file_has_the_answers_of_the_othe
 }
 
 #[tokio::test]
-async fn without_any_answer_the_addresses_are_the_cause() {
+async fn without_any_response_the_addresses_are_the_cause() {
     let (ended, file) = diagnosed(&unused_address().to_string()).await;
     assert_eq!(ended.code, Some(5), "{ended:?}");
-    assert!(ended.out.contains("1. No node answers: ") && ended.out.contains("--endpoint"));
+    assert!(ended.out.contains("1. No node responds: ") && ended.out.contains("--endpoint"));
     assert_eq!(file["causes"].as_array().map(Vec::len), Some(1), "{file}");
 }
 
@@ -96,13 +96,16 @@ async fn alarms_clocks_and_unstable_instances_are_causes() {
         "read-only (since",
         "no-workers (since",
         "slow-network (since",
-        "Instance flapping of app pay was evicted 3 times",
-        " s ahead of that of ",
+        "Instance flapping of app pay was recently evicted 3 times",
+        " s ahead of the clock of ",
         "cluster upgrade",
     ];
     assert_eq!(causes.len(), expected.len(), "{causes:?}");
     for (cause, part) in causes.iter().zip(expected) {
         assert!(cause.contains(part), "{part}: {causes:?}");
     }
-    assert!(ended.out.contains("3. slow-network") && ended.out.contains("has 3 more"), "{ended:?}");
+    assert!(
+        ended.out.contains("3. slow-network") && ended.out.contains("lists 3 more"),
+        "{ended:?}"
+    );
 }

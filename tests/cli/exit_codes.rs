@@ -78,8 +78,9 @@ const COMMANDS: &[&str] = &[
     "health",
 ];
 
-/// Checks that all commands end with this code and print something; `more` is appended to each.
-async fn all_end_with(code: i32, endpoints: &str, more: &[&str]) {
+/// Checks that every command exits with `code` and prints something. `more` is appended to each
+/// command's arguments.
+async fn assert_all_exit_with(code: i32, endpoints: &str, more: &[&str]) {
     let all = COMMANDS.iter().map(|command| async move {
         let arguments: Vec<&str> = command.split(' ').chain(more.iter().copied()).collect();
         (command, ended(&arguments, endpoints).await)
@@ -104,23 +105,23 @@ async fn all_commands_have_the_same_exit_codes_for_rejections() {
             Action::ApiResponse(status, document)
         };
         let node = Scripted::on([("/", vec![Action::Always(Box::new(rejection))])]).await;
-        all_end_with(code, &endpoints(&[&node]), &[]).await;
+        assert_all_exit_with(code, &endpoints(&[&node]), &[]).await;
     }
 }
 
 #[tokio::test]
-async fn all_commands_end_with_5_if_no_node_is_reachable() {
+async fn all_commands_exit_with_5_if_no_node_is_reachable() {
     let unused_address = unused_address().to_string();
-    all_end_with(5, &unused_address, &[]).await;
+    assert_all_exit_with(5, &unused_address, &[]).await;
     let demo = ended(&["demo"], &unused_address).await;
     assert_eq!(demo.code, Some(5), "{demo:?}");
 }
 
 #[tokio::test]
-async fn all_commands_end_with_2_for_invalid_arguments() {
+async fn all_commands_exit_with_2_for_invalid_arguments() {
     let unused_address = unused_address().to_string();
-    all_end_with(2, &unused_address, &["--no-such-flag"]).await;
-    all_end_with(2, "no-address", &[]).await;
+    assert_all_exit_with(2, &unused_address, &["--no-such-flag"]).await;
+    assert_all_exit_with(2, "no-address", &[]).await;
     let wrong = [
         "app",
         "app show",
@@ -197,8 +198,8 @@ async fn a_cluster_without_a_majority_gives_5_and_a_conflict_4() {
 }
 
 #[tokio::test]
-async fn without_a_leader_commands_that_only_read_show_old_data_and_say_so() {
-    const NOTE: &str = "what follows may be outdated";
+async fn without_a_leader_read_only_commands_show_stale_data_with_a_warning() {
+    const NOTE: &str = "the output may be stale";
     let cluster = Cluster::start(3).await;
     let endpoints = cluster.endpoints();
     let last = &cluster.nodes[2];
@@ -215,14 +216,14 @@ async fn without_a_leader_commands_that_only_read_show_old_data_and_say_so() {
         vec!["token", "create", "ci", "--grant", "read *"],
         vec!["app", "document", "put", "pay", "flow", document],
         vec!["lock", "acquire", "db", "--session", session.trim()],
-        // This read waits until the node has all of the above.
+        // This read waits until the node has applied all of the writes above.
         words("app list"),
     ] {
         out(&command, last).await;
     }
     cluster.kill(0);
     cluster.kill(1);
-    // A write fails only after the last node's lease as a leader has ended.
+    // Writes fail only after the remaining node's leader lease has expired.
     assert_eq!(ended(&words("app put mail"), last).await.code, Some(5));
 
     let reads = [
@@ -268,7 +269,7 @@ async fn without_a_leader_commands_that_only_read_show_old_data_and_say_so() {
     let (reads, _, others) = tokio::join!(reads, watches, others);
     let wrong: Vec<_> = reads.into_iter().flatten().collect();
     assert!(wrong.is_empty(), "{wrong:#?}");
-    // Old data does not prove that an app is absent, and no change is based on it.
+    // Stale data cannot prove that an app is absent, and is never used as the basis of a write.
     let others: Vec<_> = others.iter().map(|end| (end.code, end.error.contains(NOTE))).collect();
     assert_eq!(others, [(Some(5), true), (Some(5), false), (Some(5), false)]);
     out(&words("health --stale"), last).await;
@@ -278,11 +279,11 @@ async fn without_a_leader_commands_that_only_read_show_old_data_and_say_so() {
 #[tokio::test]
 async fn a_missing_command_to_run_gives_127_as_in_shells() {
     let unused_address = unused_address().to_string();
-    for (program, why) in [
+    for (executable, why) in [
         ("no-such-command", "no-such-command: command not found"),
         ("/no/such/file", "/no/such/file: no such file"),
     ] {
-        let ended = ended(&["lock", "run", "db", "--", program], &unused_address).await;
+        let ended = ended(&["lock", "run", "db", "--", executable], &unused_address).await;
         assert_eq!(ended.code, Some(127), "{ended:?}");
         assert!(ended.error.contains(why), "{ended:?}");
     }

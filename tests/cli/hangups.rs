@@ -19,7 +19,7 @@ fn unignore_hangups() {
     drop(signal(SignalKind::hangup()).expect("signals"));
 }
 
-/// Sends SIGHUP twice, as when a terminal closes: the terminal and the shell both send it.
+/// Sends SIGHUP twice, as happens when a terminal closes and both it and the shell send the signal.
 fn hang_up(process: &Child) {
     let pid = Pid::from_raw(process.id().expect("it runs") as i32).expect("a pid");
     kill_process(pid, Signal::HUP).expect("it gets the signal");
@@ -30,8 +30,8 @@ async fn code(process: &mut Child) -> Option<i32> {
     within("its end", process.wait()).await.expect("a status").code()
 }
 
-/// Starts a fake node that answers all requests of the `roster` commands tested below. Those
-/// commands keep an instance, a session or a lock alive.
+/// Starts a fake node that responds to all requests of the `roster` commands tested below, which
+/// keep an instance, a session or a lock alive.
 async fn node() -> Scripted {
     let always = |status: u16, body: serde_json::Value| {
         vec![Action::Always(Box::new(move || Action::ApiResponse(status, body.clone())))]
@@ -125,7 +125,7 @@ async fn a_local_cluster_whose_terminal_is_closed_leaves_no_directory() {
 }
 
 #[tokio::test]
-async fn a_node_whose_terminal_is_closed_stops_in_good_order() {
+async fn a_node_whose_terminal_is_closed_stops_gracefully() {
     unignore_hangups();
     let data = tempfile::tempdir().expect("a directory");
     let first = free_ports(2).expect("free ports");

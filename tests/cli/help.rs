@@ -1,4 +1,4 @@
-//! Completion scripts and manual pages cover every command.
+//! Completion scripts and man pages cover every command.
 
 use crate::run::out;
 
@@ -21,7 +21,7 @@ async fn all_commands() -> Vec<Vec<String>> {
 }
 
 #[tokio::test]
-async fn every_command_has_a_manual_page_a_completion_and_a_short_description() {
+async fn every_command_has_a_man_page_a_completion_and_a_short_description() {
     let all = all_commands().await;
     for expected in
         ["app list", "instance register", "session keep-alive", "watch", "app document put"]
@@ -43,20 +43,20 @@ async fn every_command_has_a_manual_page_a_completion_and_a_short_description() 
 }
 
 #[tokio::test]
-async fn the_manual_lists_exit_codes_and_all_contains_every_page() {
+async fn the_main_man_page_lists_exit_codes_and_all_contains_every_page() {
     let page = out(&["man"], "").await;
     for section in [".SH \"EXIT STATUS\"", ".SH ENVIRONMENT", "ROSTER_ENDPOINT"] {
         assert!(page.contains(section), "{section}");
     }
     let all = out(&["man", "--all"], "").await;
     assert!(all.starts_with(&page));
-    // Expect one manual page per command. `commands` includes `roster` itself.
+    // Expect one man page per command. `commands` includes `roster` itself.
     let commands = all_commands().await;
     assert_eq!(all.lines().filter(|line| line.starts_with(".TH ")).count(), commands.len());
     assert!(all.is_ascii(), "roff reads input byte by byte");
-    assert!(all.contains(r"\[u2026]"), "an ellipsis stays one");
+    assert!(all.contains(r"\[u2026]"), "an ellipsis is written as a roff escape");
     assert!(
         all.contains("lock\\-run") || all.contains("lock run"),
-        "commands of commands are there"
+        "nested subcommands are included"
     );
 }

@@ -148,7 +148,8 @@ async fn deleting_an_app_with_instances_needs_yes_without_a_terminal() {
     assert_eq!(node.lines(), ["DELETE /v1/apps/pay?cascade=true"]);
 }
 
-/// Starts a scripted node that is ready and answers `/v1/cluster` and `/v1/node` with these bodies.
+/// Starts a scripted node that is ready and responds to `/v1/cluster` and `/v1/node` with the given
+/// bodies.
 async fn serving(cluster: Value, node: Value) -> Scripted {
     Scripted::on([
         ("/v1/cluster", vec![Action::ApiResponse(200, cluster)]),
@@ -190,7 +191,7 @@ async fn differences_between_nodes_are_shown() {
     let second = node("2", None, Some("follower"), "ef").await;
     let text = out(&["cluster", "show"], &endpoints(&[&first, &second])).await;
     for part in [
-        "the state of node 1 and node 2 differs since revision 2048",
+        "the state of node 1 and node 2 has diverged at or before revision 2048",
         "node 2 is reachable from this machine, but not from node 1. ",
         "nobody (according to node 2), node 1 (according to node 1)",
     ] {

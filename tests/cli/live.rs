@@ -1,4 +1,4 @@
-//! Watches and other commands that keep running, against a real cluster.
+//! Watches and other long-running commands, tested against a real cluster.
 
 use rustix::process::Signal;
 
@@ -40,7 +40,7 @@ async fn watched_lists_show_new_changed_and_deleted_objects() {
     instances.line_with("deleted, deregistered").await;
     let gone = ended(&["instance", "show", "pay", "a"], &endpoints).await;
     assert_eq!(gone.code, Some(3), "{gone:?}");
-    let is_reported = gone.error.starts_with("roster: instance pay/a left at 2");
+    let is_reported = gone.error.starts_with("roster: instance pay/a was removed at 2");
     assert!(is_reported && gone.error.contains("deregistered"), "{gone:?}");
     let create = ["session", "create", "--ttl", "10m", "--name", "host-1", "-o", "name"];
     let session = out(&create, &endpoints).await;
@@ -59,7 +59,7 @@ async fn watched_lists_show_new_changed_and_deleted_objects() {
 }
 
 #[tokio::test]
-async fn of_two_commands_that_keep_an_instance_the_older_one_ends() {
+async fn the_older_of_two_keep_alive_commands_for_an_instance_exits() {
     let cluster = Cluster::start(1).await;
     let endpoints = cluster.endpoints();
     let keep = |port| {
@@ -139,13 +139,13 @@ async fn the_welcome_text_has_the_dashboard_address_and_a_working_demo_command()
     assert!(cluster.welcome.iter().any(|line| line.contains(&dashboard)), "{:?}", cluster.welcome);
     let demo = cluster.welcome.iter().find(|line| line.contains(" demo ")).expect("the command");
     // The printed command may begin with `cargo`, so take only the arguments from `demo` on.
-    let (program, arguments) = demo.trim().split_once(' ').expect("arguments");
-    assert!(program.ends_with("roster") || program == "cargo", "{demo}");
+    let (binary, arguments) = demo.trim().split_once(' ').expect("arguments");
+    assert!(binary.ends_with("roster") || binary == "cargo", "{demo}");
     let arguments: Vec<&str> = arguments.split(' ').skip_while(|word| *word != "demo").collect();
     let few = ["--instances", "10", "--workers", "2", "--rate", "600", "--seed", "7"];
     let mut demo = Running::start(&[&arguments[..], &few].concat(), "");
     demo.line_with("Until Ctrl-C the demo keeps generating changes").await;
-    for happens in ["form a ring", "registered; each one adds a shard", "= "] {
+    for happens in ["form a ring", "registered; each one adds a shard", "Summary: "] {
         demo.line_with(happens).await;
     }
     assert_eq!(demo.signal(Signal::INT).await, Some(0));
@@ -155,6 +155,6 @@ async fn the_welcome_text_has_the_dashboard_address_and_a_working_demo_command()
 
 #[cfg(target_os = "linux")]
 #[tokio::test]
-async fn all_nodes_end_when_roster_dev_is_killed() {
+async fn all_nodes_exit_when_roster_dev_is_killed() {
     Cluster::start(3).await.kill_all_at_once().await;
 }

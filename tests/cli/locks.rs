@@ -46,7 +46,7 @@ fn closed() -> Action {
     Action::ApiResponse(200, json!({"session": "4", "instances": 0, "revision": 6}))
 }
 
-/// Starts a node with a free lock. Its watch sends these lines and then stays silent.
+/// Starts a scripted node with a free lock. Its watch sends `events` and then stays silent.
 async fn free_lock(events: &[&str]) -> Scripted {
     Scripted::on([
         ("/acquire", vec![acquired()]),
@@ -89,7 +89,7 @@ async fn a_command_that_ignores_signals_is_killed_when_an_operator_breaks_its_lo
 }
 
 #[tokio::test]
-async fn a_command_is_ended_when_heartbeats_are_not_acknowledged() {
+async fn a_command_is_stopped_when_heartbeats_are_not_acknowledged() {
     let node = Scripted::on([
         ("/acquire", vec![acquired()]),
         ("/v1/watch", vec![stream(&[], Then::Stay)]),
@@ -105,7 +105,7 @@ async fn a_command_is_ended_when_heartbeats_are_not_acknowledged() {
 }
 
 #[tokio::test]
-async fn a_signal_reaches_the_command_and_the_lock_is_released_after_its_end() {
+async fn a_signal_reaches_the_command_and_the_lock_is_released_after_it_exits() {
     let node = free_lock(&[]).await;
     // The child prints `begun` only after its `exec`. If the parent shell printed it, the signal
     // could reach the forked child before `exec`, while it still has the trap, and be lost.
@@ -119,11 +119,12 @@ async fn a_signal_reaches_the_command_and_the_lock_is_released_after_its_end() {
 }
 
 #[tokio::test]
-async fn a_lock_is_held_until_the_program_behind_a_stopped_shell_has_ended() {
+async fn a_lock_is_held_until_the_child_of_a_stopped_shell_has_exited() {
     let node = free_lock(&[]).await;
     let dir = tempfile::tempdir().expect("a directory");
     let done = dir.path().join("done");
-    // Perl is no shell, so its child gets no signal. It takes its time after the shell has ended.
+    // Perl is not a shell, so its child receives no signal and keeps running for a while after the
+    // shell has exited.
     let perl = r#"$| = 1; $shell = getppid; $child = fork or exec "sleep", 600;
         $SIG{TERM} = sub {
             select undef, undef, undef, 0.01 while getppid == $shell; select undef, undef, undef, 0.2;
@@ -158,23 +159,23 @@ async fn a_lock_that_is_not_acquired_in_time_runs_nothing_and_leaves_no_session(
 #[tokio::test]
 async fn a_command_that_cannot_run_has_the_exit_code_of_a_shell() {
     let node = free_lock(&[]).await;
-    for (program, expected, why) in [
+    for (executable, expected, why) in [
         ("/nowhere/at/all", 127, "/nowhere/at/all: no such file"),
         ("roster-has-no-such", 127, "roster-has-no-such: command not found"),
         ("/", 126, "cannot run /: "),
     ] {
-        let lock = ["lock", "run", "db", "--", program];
-        let lead = ["election", "campaign", "db", "--value", "a", "--", program];
+        let lock = ["lock", "run", "db", "--", executable];
+        let lead = ["election", "campaign", "db", "--value", "a", "--", executable];
         for run in [&lock[..], &lead[..]] {
             let (code, _, error) = output(run, &[&node]).await;
             assert_eq!(code, Some(expected), "{error}");
             assert!(error.contains(why), "{error}");
         }
     }
-    assert!(node.lines().is_empty(), "looked for before anything is waited for");
+    assert!(node.lines().is_empty(), "the executable is checked before any request");
 }
 
-/// Waits until a process has ended or is a zombie.
+/// Waits until a process has exited or is a zombie.
 async fn ended(pid: &str) {
     let stat = format!("/proc/{pid}/stat");
     let runs = || std::fs::read_to_string(&stat).is_ok_and(|stat| !stat.contains(") Z "));
@@ -194,7 +195,7 @@ async fn pids(running: &mut Running) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn a_command_and_its_children_end_when_the_holder_is_killed() {
+async fn a_command_and_its_children_exit_when_the_holder_is_killed() {
     let node = free_lock(&[]).await;
     let mut running = Running::start(&["lock", "run", "db", "--", "sh", "-c", TWO], &[&node]);
     let pids = pids(&mut running).await;
@@ -205,7 +206,7 @@ async fn a_command_and_its_children_end_when_the_holder_is_killed() {
 }
 
 #[tokio::test]
-async fn at_a_terminal_the_command_ends_when_the_holder_is_killed() {
+async fn at_a_terminal_the_command_exits_when_the_holder_is_killed() {
     let node = free_lock(&[]).await;
     let terminal = Terminal::open();
     let run = ["lock", "run", "db", "--", "sh", "-c", TWO];
@@ -220,7 +221,7 @@ async fn at_a_terminal_the_command_ends_when_the_holder_is_killed() {
 }
 
 #[tokio::test]
-async fn at_a_terminal_the_children_of_the_command_end_when_the_lock_is_lost() {
+async fn at_a_terminal_the_children_of_the_command_exit_when_the_lock_is_lost() {
     let gate = Arc::new(Notify::new());
     let broken = Action::After(gate.clone(), Box::new(stream(&[BROKEN], Then::Stay)));
     let node = Scripted::on([
@@ -247,7 +248,7 @@ async fn at_a_terminal_the_children_of_the_command_end_when_the_lock_is_lost() {
 }
 
 #[tokio::test]
-async fn a_background_process_survives_a_command_that_ends_normally() {
+async fn a_background_process_survives_a_command_that_exits_normally() {
     let node = free_lock(&[]).await;
     let leaves = "sleep 600 >/dev/null 2>&1 & echo $!";
     let (code, out, error) =
@@ -320,7 +321,7 @@ async fn a_cluster_lost_during_the_wait_is_a_temporary_failure() {
     .await;
     let (code, _, error) = output(&["lock", "run", "db", "--", "true"], &[&node]).await;
     assert_eq!(code, Some(5), "{error}");
-    assert!(error.contains("no heartbeat of session 4 was answered in time"), "{error}");
+    assert!(error.contains("no heartbeat of session 4 was acknowledged in time"), "{error}");
 }
 
 #[tokio::test]
@@ -439,7 +440,7 @@ async fn locks_and_elections_are_shown_as_tables() {
 }
 
 #[tokio::test]
-async fn watched_locks_and_elections_follow_the_events_of_their_kind() {
+async fn watched_locks_and_elections_subscribe_to_the_events_of_their_kind() {
     let empty = |list: &str| json!({list: [], "next_cursor": null, "revision": 9});
     let session = responses::session(json!({}));
     for (command, response, kinds) in [

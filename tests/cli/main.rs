@@ -1,7 +1,8 @@
-//! The command line as users and scripts see it: its output and its exit codes. Most tests run the
-//! program against a server that gives prepared answers.
+//! Tests of the command line as users and scripts see it: output and exit codes. Most tests run the
+//! binary against a server that returns scripted responses.
 
 mod agent;
+mod agent_logs;
 mod certs;
 mod commands;
 mod demo;

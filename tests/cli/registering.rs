@@ -17,7 +17,7 @@ fn registered() -> Action {
 }
 
 #[tokio::test]
-async fn a_kept_instance_is_deregistered_when_the_command_is_stopped() {
+async fn a_keep_alive_instance_is_deregistered_when_the_command_is_stopped() {
     let deleted = json!({"app": "pay", "id": "a", "incarnation": 2, "revision": 3});
     let node = Scripted::on([
         ("PUT /v1/apps/pay/instances/a", vec![registered()]),
@@ -36,7 +36,7 @@ async fn a_kept_instance_is_deregistered_when_the_command_is_stopped() {
     );
 }
 
-/// The result of an item that has succeeded.
+/// Returns the result of a successful batch item.
 fn done() -> Value {
     json!({"app": "pay", "id": "a", "incarnation": 2, "revision": 9})
 }
@@ -66,8 +66,8 @@ async fn a_file_is_sent_in_batches_of_5000_lines() {
     let sent: Vec<usize> = node
         .received()
         .iter()
-        .map(|asked| {
-            let body: Value = serde_json::from_str(&asked.body).expect("JSON");
+        .map(|request| {
+            let body: Value = serde_json::from_str(&request.body).expect("JSON");
             assert_eq!(body["items"][0]["op"], "register");
             body["items"].as_array().expect("items").len()
         })
@@ -118,7 +118,7 @@ async fn a_file_used_for_registering_can_be_used_for_deregistering() {
 }
 
 #[tokio::test]
-async fn instances_from_a_file_are_kept_although_a_line_was_rejected() {
+async fn instances_from_a_file_stay_registered_although_a_line_was_rejected() {
     let file = file("{\"app\":\"pay\",\"id\":\"a\"}\nno JSON\n");
     let opened = json!({"session": "4", "ttl": "60s", "heartbeat_interval": "20s", "revision": 2});
     let closed = json!({"session": "4", "instances": 1, "revision": 9});

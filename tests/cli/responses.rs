@@ -1,5 +1,5 @@
-//! Complete answers for scripted nodes. Each function takes the fields that matter to a test, and
-//! adds all others that a node sends.
+//! Builds complete responses for scripted nodes. Each function takes the fields that matter to a
+//! test, and fills in the remaining fields that a node sends.
 
 use roster_client::{Incarnation, Revision};
 use roster_registry::names::SessionId;
@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 fn with(defaults: Value, fields: Value) -> Value {
     let (Value::Object(mut all), Value::Object(fields)) = (defaults, fields) else {
-        panic!("answers are objects");
+        panic!("responses must be JSON objects");
     };
     all.extend(fields);
     all.into()

@@ -12,8 +12,8 @@ fn ring() -> Value {
     })
 }
 
-/// Runs a command against a scripted node that gives these answers. Returns the exit code, output,
-/// errors and requests.
+/// Runs a command against a scripted node that sends the given responses. Returns the exit code,
+/// standard output, standard error and the requests that the node received.
 async fn run(
     arguments: &[&str],
     responses: Vec<Action>,
@@ -100,7 +100,7 @@ async fn a_simulation_shows_the_keys_that_would_move() {
 
     simulated["workers"][1]["weight_after"] = 0.into();
     let (_, out, _, _) = run(&["ring", "simulate", "fetchers"], respond(simulated)).await;
-    assert!(out.contains("\nnobody would own the keys"), "{out}");
+    assert!(out.contains("\nthe keys would have no owner"), "{out}");
 }
 
 #[tokio::test]
@@ -184,7 +184,10 @@ async fn workers_left_out_of_a_full_ring_are_shown() {
     full["left_out"] = json!(["f8", "f\u{1b}9"]);
     let (_, out, error, _) = run(&["ring", "get", "fetchers"], respond(full)).await;
     let last = out.lines().last().expect("a line");
-    assert_eq!(last, r"not on the ring, which is full: f8, f\u{1b}9", "{error}");
+    assert_eq!(
+        last, r"the ring is full, so these instances are not on it: f8, f\u{1b}9",
+        "{error}"
+    );
 }
 
 fn shard(name: &str, holder: Option<&str>, fencing_token: u64) -> Value {
@@ -313,7 +316,7 @@ async fn shard_sets_are_created_shown_and_deleted() {
         "moves_omitted": 0, "voluntary": 0, "fewest": 0,
         "loads": [{"worker": "f1", "before": 1, "after": 0}]});
     let (_, out, _, _) = run(&["shards", "plan", "polling", "--leave", "f1"], respond(plan)).await;
-    assert!(out.contains("\nnobody would work on these shards"), "{out}");
+    assert!(out.contains("\nthese shards would be unassigned"), "{out}");
 
     let (_, out, _, _) = run(&["shards", "delete", "polling"], respond(changed)).await;
     assert_eq!(out, "shard set polling was deleted at revision 7\n");

@@ -7,7 +7,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::{AsyncBufRead, AsyncBufReadExt, BufReader, Lines};
 use tokio::process::{Child, ChildStderr, ChildStdout, Command};
 
-/// Time limit of each step, generous for machines that are busy with other tests.
+/// Timeout of each step. Generous, because the machine may be busy with other tests.
 const LIMIT: Duration = Duration::from_secs(90);
 
 pub async fn within<T>(what: &str, future: impl Future<Output = T>) -> T {
@@ -24,6 +24,8 @@ pub fn roster(arguments: &[&str], endpoints: &str) -> Command {
         .env("XDG_CONFIG_HOME", "/nowhere")
         .env_remove("ROSTER_CA_FILE")
         .env_remove("ROSTER_DATA_DIR")
+        .env_remove("ROSTER_LOG")
+        .env_remove("ROSTER_LOG_FORMAT")
         .env_remove("ROSTER_TOKEN")
         .env_remove("ROSTER_TOKEN_FILE")
         .env_remove("NO_COLOR")
@@ -62,7 +64,7 @@ async fn next_with(lines: &mut Lines<impl AsyncBufRead + Unpin>, text: &str) -> 
                 return line;
             }
         }
-        panic!("its output ends before {text:?}");
+        panic!("the output ended before {text:?}");
     };
     within(text, found).await
 }
@@ -82,12 +84,12 @@ impl Running {
         Self { process, lines, errors }
     }
 
-    /// Returns the next output line that contains this text.
+    /// Returns the next output line that contains `text`.
     pub async fn line_with(&mut self, text: &str) -> String {
         next_with(&mut self.lines, text).await
     }
 
-    /// Returns the next line on standard error that contains this text.
+    /// Returns the next line on standard error that contains `text`.
     pub async fn error_with(&mut self, text: &str) -> String {
         next_with(&mut self.errors, text).await
     }
@@ -103,7 +105,7 @@ impl Running {
         self.code().await
     }
 
-    /// Waits until the process has ended and returns the exit code.
+    /// Waits until the process has exited and returns the exit code.
     pub async fn code(mut self) -> Option<i32> {
         within("its end", self.process.wait()).await.expect("a status").code()
     }
@@ -173,7 +175,7 @@ impl Cluster {
         kill_process(self.pids[node], Signal::KILL).expect("it runs");
     }
 
-    /// Kills `roster dev` itself, and waits until its nodes have ended.
+    /// Kills `roster dev` itself, and waits until its nodes have exited.
     #[cfg(target_os = "linux")]
     pub async fn kill_all_at_once(mut self) {
         use rustix::event::{PollFd, PollFlags, Timespec, poll};

@@ -38,7 +38,7 @@ impl Secured {
                     return variables.to_owned();
                 }
             }
-            panic!("its output ends before the line to paste");
+            panic!("the output ended before the export line");
         };
         let line = within("the line to paste", line).await;
         let pair = |word: &str| {
@@ -47,7 +47,7 @@ impl Secured {
         };
         let variables: Vec<_> = line.split(' ').map(pair).collect();
         let endpoint = variables[0].1.clone();
-        // Reads the rest of the output, since the process would block if nobody did.
+        // Drain the rest of the output, because the process would otherwise block on a full pipe.
         tokio::spawn(async move { while let Ok(Some(_)) = lines.next_line().await {} });
         Self { process, dir, endpoint, variables }
     }
@@ -103,11 +103,11 @@ async fn a_token_can_do_what_it_was_granted_until_it_is_revoked() {
     assert_exit(&end(&mut by(token, &["instance", "list", "cart"])).await, 1, "read cart");
 
     let limit = ["token", "update", "ci", "--quota", "objects=2"];
-    assert_exit(&end(&mut cluster.command(&limit)).await, 0, "new quotas");
+    assert_exit(&end(&mut cluster.command(&limit)).await, 0, "quotas of token ci were updated");
     let one_more = ["instance", "register", "pay-1", "b"];
     assert_exit(&end(&mut by(token, &one_more)).await, 1, "its quota objects=2");
 
-    // After a rotation, the former token is invalid. Only the file's owner can read the new one.
+    // After a rotation, the old token is invalid. Only the file's owner can read the new token.
     let file = cluster.dir.path().join("ci.token");
     let out = file.to_str().expect("text");
     let rotated = end(&mut cluster.command(&["token", "rotate", "ci", "--out", out])).await;
@@ -165,14 +165,18 @@ async fn errors_say_how_to_reach_a_secured_cluster() {
         "new CA",
     );
     let other = format!("{other}/ca.crt");
-    assert_exit(&end(&mut with("ROSTER_CA_FILE", &other)).await, 1, &format!("no CA in {other}"));
+    assert_exit(
+        &end(&mut with("ROSTER_CA_FILE", &other)).await,
+        1,
+        &format!("not issued by any CA in {other}"),
+    );
     let plain = cluster.endpoint.trim_start_matches("https://");
     // When a token is set, the command uses TLS for an address without a scheme.
     assert_exit(&end(&mut with("ROSTER_ENDPOINT", plain)).await, 0, "INSTANCES");
     assert_exit(
         &end(&mut roster(&["app", "list"], plain)).await,
         2,
-        "write https:// instead of http://",
+        "use https:// instead of http://",
     );
     cluster.stop().await;
 }
@@ -225,7 +229,7 @@ async fn a_login_and_the_admin_socket_replace_the_variables() {
     assert_exit(&end(&mut run(&same)).await, 2, "login.toml");
     let mut without_need = run(&[&same[..], &["--ca-file", ca]].concat());
     assert_exit(&end(without_need.env("ROSTER_TOKEN", token.trim())).await, 0, "dev may");
-    assert_exit(&end(&mut run(&["logout"])).await, 0, "is deleted");
+    assert_exit(&end(&mut run(&["logout"])).await, 0, "was deleted");
     assert_exit(&end(&mut run(&["logout"])).await, 0, "no login is stored");
     cluster.stop().await;
 }
@@ -249,8 +253,8 @@ async fn the_socket_and_the_data_directory_of_another_user_are_rejected() {
     let data = dir.path().display().to_string();
     let backups = tempfile::tempdir().expect("one");
     let backups = backups.path().display().to_string();
-    let asked = end(roster(&["whoami"], "").env("ROSTER_DATA_DIR", &data)).await;
-    assert_exit(&asked, 2, "a process of user 0 answers at this socket");
+    let whoami = end(roster(&["whoami"], "").env("ROSTER_DATA_DIR", &data)).await;
+    assert_exit(&whoami, 2, "the process listening on this socket belongs to user 0");
     let port = roster_cli::dev::free_ports(1).expect("a free port");
     let list = format!("--cluster=1=127.0.0.1:{port}");
     let serve = ["serve", "--node-id=1", &list, "--data-dir", &data];
@@ -307,13 +311,13 @@ async fn a_token_does_not_go_unencrypted_to_an_address_that_a_node_reports() {
             Scripted::on([("/v1/cluster", vec![Action::ApiResponse(200, cluster.clone())])]).await;
         let mut command = roster(&arguments, &format!("http://{}", node.address));
         let ended = end(command.env("ROSTER_TOKEN", "rst_ci_1")).await;
-        assert!(ended.error.contains("would get the token unencrypted"), "{ended:?}");
+        assert!(ended.error.contains("the token would be sent unencrypted"), "{ended:?}");
         assert!(node.received().len() > 1 && other.received().is_empty(), "{ended:?}");
     }
 }
 
 #[tokio::test]
-async fn escape_sequences_in_an_answer_do_not_reach_the_terminal() {
+async fn escape_sequences_in_a_response_do_not_reach_the_terminal() {
     let scaling = json!({"desired": 1, "current": 1, "min": 1, "max": 1, "reason": "\u{1b}[2J",
         "victims": [], "shards": 0, "history": []});
     let node = Scripted::start([Action::ApiResponse(200, scaling)]).await;

@@ -17,7 +17,7 @@ fn opened() -> Action {
     Action::ApiResponse(201, session)
 }
 
-fn heard() -> Action {
+fn acknowledged() -> Action {
     Action::ApiResponse(200, json!({"ttl": "30ms", "heartbeat_interval": "10ms", "revision": 4}))
 }
 
@@ -33,21 +33,24 @@ fn outage() -> impl Iterator<Item = Action> {
 }
 
 #[tokio::test]
-async fn a_session_that_survives_an_outage_longer_than_its_ttl_is_kept() {
-    let always = vec![Action::Always(Box::new(heard))];
+async fn a_session_that_survives_an_outage_longer_than_its_ttl_stays_alive() {
+    let always = vec![Action::Always(Box::new(acknowledged))];
     let node = node(outage().chain(always).collect()).await;
     let mut keep = Running::start(&["session", "keep-alive", "-o", "name"], &[&node]);
     assert_eq!(keep.line().await, "4");
     node.wait_for_requests_with(HEARTBEAT, 30).await;
     let (code, error) = keep.signal(Signal::INT).await;
     assert_eq!(code, Some(0), "{error}");
-    assert!(error.contains("heartbeats of session 4 are not answered; retrying"), "{error}");
-    assert!(error.contains("heartbeats of session 4 are answered again"), "{error}");
+    assert!(
+        error.contains("heartbeats of session 4 are not being acknowledged; retrying"),
+        "{error}"
+    );
+    assert!(error.contains("heartbeats of session 4 are acknowledged again"), "{error}");
     assert_eq!(node.received_with(CLOSE).len(), 1, "Ctrl-C ends it");
 }
 
 #[tokio::test]
-async fn a_session_that_expired_in_an_outage_ends_the_command_with_3() {
+async fn a_session_that_expired_in_an_outage_makes_the_command_exit_with_3() {
     let deleted = [problem(404, "unknown-session", "none")];
     let node = node(outage().chain(deleted).collect()).await;
     let (code, _, error) = output(&["session", "keep-alive"], &[&node]).await;

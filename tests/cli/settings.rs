@@ -97,7 +97,7 @@ fn a_boolean_variable_accepts_yes_no_and_digits() {
     }
     let wrong = config(&["check"], &file, &[("ROSTER_LEASE_READS", "maybe")]);
     assert_eq!(wrong.status.code(), Some(2));
-    assert!(text(&wrong.stderr).contains("write true or false"), "{}", text(&wrong.stderr));
+    assert!(text(&wrong.stderr).contains("expected true or false"), "{}", text(&wrong.stderr));
 }
 
 #[test]

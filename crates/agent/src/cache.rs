@@ -1,63 +1,71 @@
-//! The instances of the apps that this host asks about, from which DNS, xDS and Consul's reads are
-//! answered. The first question about a name has it looked up, and its apps fetched and followed. A
-//! name that nobody asks about any more is dropped.
+//! The cache of app instances from which the agent serves DNS, xDS and Consul reads. The first
+//! query for a name triggers a lookup, after which the matching apps are loaded and watched. Names
+//! that are no longer queried are evicted.
 //!
-//! This file has what is known and who waits for what. The `follower` talks to the nodes, in numbered
-//! *rounds* of look-ups, and a `listing` is what a reader gets.
+//! This file holds the cached state and the logic by which readers wait for it. `updater` talks to
+//! the nodes, and `listing` builds the snapshots that readers receive.
+//!
+//! A *round* is one batch of name lookups. Rounds are numbered, and only one runs at a time.
 
-mod follower;
 mod listing;
+mod updater;
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub(crate) use follower::Follower;
-use listing::{Instances, Own, Policy};
+use listing::{Instances, LocalOverlay, Policy};
 pub(crate) use listing::{Listed, Listing};
 use parking_lot::Mutex;
 use roster_client::Revision;
-use roster_registry::limits::SPELLED_BYTES_MAX;
+use roster_registry::limits::CASE_INSENSITIVE_BYTES_MAX;
 use roster_registry::names::AppName;
 use roster_wire::subscriber::LEASE;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, timeout, timeout_at};
+pub(crate) use updater::CacheUpdater;
 
-use crate::callers::Stamp;
+use crate::downstreams::Stamp;
 use crate::host::Wanted;
 use crate::publish::Progress;
 
-/// Time without a question after which a name is dropped, unless no node answers.
+/// How long a name stays cached after its last query. The limit does not apply while an entry is
+/// stale, so that cached data remains available during an outage.
 const IDLE_MAX: Duration = Duration::from_secs(10 * 60);
 
-/// Time for which it is believed that a name has no app.
+/// TTL of the negative cache: how long to remember that no app matches a name.
 const ABSENT_FOR: Duration = Duration::from_secs(1);
 
-/// Longest wait for the first look-up of a name, which is enough to pass a silent node, and for a later one.
+/// Maximum time that a reader waits for the first lookup of a name. This leaves enough time to try
+/// a second node if the first node does not respond.
 const FIRST_WAIT: Duration = Duration::from_secs(3);
+/// Maximum time that a reader waits for a cached name to be refreshed.
 const REFRESH_WAIT: Duration = Duration::from_millis(500);
 
-/// Age beyond which a question about the name of the datacentre has it looked up again.
+/// How long the datacentre name is cached before a query triggers a new lookup.
 const DATACENTER_FOR: Duration = Duration::from_secs(60);
 
-/// Maximum number of apps, and of names without one. The least recently asked are dropped.
+/// Maximum number of cached apps. The least recently queried are evicted first.
 const APPS_MAX: usize = 10_000;
+/// Maximum number of negative cache entries (names that match no app).
 const ABSENT_MAX: usize = 1_000;
 
 pub(crate) struct Cache {
-    /// The name of the datacentre, unless it is home.
+    /// The name of the remote datacentre, or `None` for the agent's own cluster.
     pub remote: Option<String>,
     state: Mutex<State>,
-    /// Notified when a name is to be looked up, and when the set of apps has changed.
+    /// Notified when a name needs a lookup.
     wants: Notify,
+    /// Notified when the set of cached apps changes, so that the watches are restarted.
     regrouped: Notify,
-    /// Notified when there is something new to keep.
+    /// Notified when the cache has changes to persist.
     pub changed: Arc<Notify>,
-    /// Wakes all that wait when a watch has left its node. A long poll would notice such a failure later.
+    /// Notified when a watch disconnects from its node. Long-poll requests to the nodes restart on
+    /// this signal, instead of waiting until they detect the failure themselves.
     pub moved: Notify,
-    /// The name of the cluster's datacentre, which each round brings.
+    /// The cluster's datacentre name. The nodes include this name in every lookup response.
     datacenter: watch::Sender<Result<String, Unknown>>,
     wanted: watch::Receiver<Arc<Wanted>>,
     progress: watch::Receiver<Progress>,
@@ -65,47 +73,56 @@ pub(crate) struct Cache {
 
 #[derive(Default)]
 struct State {
-    /// By [`key_of`] their names.
+    /// The cache entries, keyed by [`key_of`].
     entries: BTreeMap<String, Entry>,
-    /// The number of the last round that has begun.
+    /// The number of the most recently started round.
     round: u64,
-    /// When it began, while it is under way; when the last one ended, and why it failed.
+    /// When the current round started, or `None` if no round is running.
     round_began_at: Option<Instant>,
     round_ended_at: Option<Instant>,
+    /// The error from the last round, or `None` if that round succeeded.
     failure: Option<Unknown>,
-    /// The first round that knows all that this host has learned by other ways, see [`Cache::doubt`].
+    /// The number of the oldest round that is still fresh enough for a read with
+    /// [`Need::Ordered`]. Such a read does not use results from older rounds. See
+    /// [`Cache::invalidate`].
     floor: u64,
-    /// While apps are loaded: a revision that they will have.
+    /// Set while new apps are being loaded. The loaded data will be at this revision or a later
+    /// revision.
     loading: Option<Revision>,
-    /// The oldest and the newest revision whose acknowledgement is owed.
+    /// The oldest and newest revisions for which a node has requested an acknowledgement that the
+    /// agent has not sent yet.
     owed: Option<(Revision, Revision)>,
     began_after: Revision,
-    /// The end of the last round that has succeeded, and whether one is wanted even without a name.
+    /// When a lookup last succeeded.
     looked_up_at: Option<Instant>,
+    /// True if the cache needs the datacentre name. That name is part of every lookup response, so
+    /// the cache then sends a lookup request even if it has no apps to look up.
     wants_datacenter: bool,
 }
 
-/// A name, in any case.
+/// The cache entry for one name. It holds all apps that match the name case-insensitively.
 struct Entry {
     apps: BTreeMap<AppName, App>,
-    /// Whether the token may read it, by the last look-up that was answered.
+    /// Whether the token may read this name, according to the last lookup that got a response.
     is_readable: bool,
     is_pinned: bool,
-    asked_at: Instant,
-    /// The last time at which a client waited for its changes.
+    queried_at: Instant,
+    /// When a client last waited for changes to this entry.
     awaited_at: Option<Instant>,
-    /// Set from the wish for a look-up until one has succeeded.
+    /// When a lookup was requested. Cleared once a lookup succeeds.
     wanted_at: Option<Instant>,
-    /// The last round that has succeeded for it; 0 for none.
+    /// The number of the last round that succeeded for this name, or 0 if there is none yet.
     verified: u64,
     last_round: Option<Round>,
-    /// The revision of its last change, and a number that each change raises.
+    /// The revision of the entry's last change.
     changed: Revision,
+    /// A counter that is incremented on every change.
     changes: u64,
     listing: Option<Arc<Listing>>,
-    /// What `listing` was made with; `None` if the apps have changed since.
-    made_with: Option<Own>,
-    news: watch::Sender<()>,
+    /// The parameters that were used to merge this host's own services into `listing`. Reset to
+    /// `None` when the cached apps change.
+    made_with: Option<LocalOverlay>,
+    updates: watch::Sender<()>,
 }
 
 struct Round {
@@ -119,66 +136,71 @@ struct App {
     instances: Instances,
     policy: Policy,
     stage: Stage,
-    /// It has all changes up to this revision, and a look-up has shown one at `expected`.
+    /// The cached app includes all changes up to this revision.
     as_of: Revision,
+    /// The revision at which the app last changed, as reported by the most recent lookup.
     expected: Revision,
-    /// The last time at which a node said that it lacks no change.
+    /// When a node last confirmed that the cached app is up to date.
     confirmed: Option<Instant>,
 }
 
 #[derive(Clone, Copy, Default, PartialEq)]
 enum Stage {
-    /// It comes from the data directory.
+    /// The app was restored from the data directory.
     #[default]
-    Kept,
+    Restored,
     Loaded,
-    /// One of the present watches has it.
+    /// The app is included in one of the running watches.
     Watched,
 }
 
-/// How new a response must be.
+/// The freshness that a read requires.
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum Need {
-    /// As new as the watch has made it.
-    Followed,
-    /// Also at least as new as all that this host has written or read before.
+    /// The read accepts the data that is currently in the cache, even if it is out of date.
+    Cached,
+    /// The result must not be older than any data that this host has already written or read.
     Ordered,
-    /// As new as the cluster, or none.
+    /// Fully up to date with the cluster. The read fails if that cannot be confirmed.
     Consistent,
 }
 
 #[derive(Clone)]
 pub(crate) struct View {
     pub listing: Arc<Listing>,
-    /// Set if no node has confirmed it for a lease: how long that is, as far as it is known.
+    /// Set if the listing is stale, which means that no node has confirmed within [`LEASE`] that it
+    /// is up to date. The value is the time since the last confirmation, or [`LEASE`] if that time
+    /// is unknown.
     pub stale_for: Option<Duration>,
-    /// False if none has done so since this agent started.
+    /// True if, at any time since this agent started, a node has confirmed that the cached instance
+    /// list is up to date.
     pub was_confirmed: bool,
     pub stamp: Stamp,
 }
 
-/// The reason why nothing can be said about a name.
+/// The reason why the cache cannot return a result for a name.
 #[derive(Clone, Debug, thiserror::Error)]
 pub(crate) enum Unknown {
-    #[error("the token may not read it: {0}")]
+    #[error("read access was denied: {0}")]
     Rejected(String),
-    #[error("no node of Roster answers: {0}")]
+    #[error("no Roster node is responding: {0}")]
     Unreachable(String),
 }
 
 impl Unknown {
     fn late() -> Self {
-        Self::Unreachable(format!("not within {FIRST_WAIT:?}"))
+        Self::Unreachable(format!("timed out after {FIRST_WAIT:?}"))
     }
 }
 
-/// A reader's question: its time, and the round that it needs.
+/// A read that may have to wait for a lookup. The first field is the time at which the read
+/// started. The second field is the number of the oldest round whose results the read accepts.
 #[derive(Clone, Copy)]
-struct Question(Instant, u64);
+struct PendingRead(Instant, u64);
 
-/// What the data directory has of the cache.
+/// The cache as it is stored in the data directory.
 #[derive(Default, Serialize, Deserialize)]
-pub(crate) struct KeptCache {
+pub(crate) struct PersistedCache {
     began_after: Revision,
     datacenter: Option<String>,
     names: BTreeMap<String, (Revision, BTreeMap<AppName, Instances>)>,
@@ -189,55 +211,62 @@ pub(crate) struct KeptCache {
 #[derive(Default)]
 pub(crate) struct Stats {
     pub apps: usize,
-    pub old_apps: usize,
+    pub stale_apps: usize,
     pub instances: usize,
     pub rounds: u64,
-    /// The names that the token may not read.
+    /// The number of queried names that the token may not read.
     pub rejected_names: usize,
-    /// Why the last round has failed.
+    /// The error from the last round, or `None` if that round succeeded.
     pub failure: Option<Unknown>,
 }
 
-/// Returns what all spellings of a name have in common.
+/// Returns the cache key for a name. Case variants of a name share one key, unless the name is too
+/// long for case-insensitive lookup.
 pub(crate) fn key_of(name: &str) -> String {
-    if name.len() <= SPELLED_BYTES_MAX { name.to_ascii_lowercase() } else { name.into() }
+    if name.len() <= CASE_INSENSITIVE_BYTES_MAX { name.to_ascii_lowercase() } else { name.into() }
 }
 
 impl Cache {
     pub fn new(
         remote: Option<String>,
-        kept: KeptCache,
+        persisted: PersistedCache,
         wanted: watch::Receiver<Arc<Wanted>>,
         progress: watch::Receiver<Progress>,
     ) -> Self {
         let entry = |(key, (changed, apps)): (String, (_, BTreeMap<_, _>))| {
             let app = |(name, instances)| {
-                let policy = kept.policies.get(&name).copied().unwrap_or_default();
+                let policy = persisted.policies.get(&name).copied().unwrap_or_default();
                 (name, App { instances, policy, ..App::default() })
             };
             let apps = apps.into_iter().map(app).collect();
             (key, Entry { apps, wanted_at: Some(Instant::now()), changed, ..Entry::new() })
         };
-        let valid = kept.names.into_iter().filter(|(key, _)| AppName::check(key).is_ok());
+        let valid = persisted.names.into_iter().filter(|(key, _)| AppName::check(key).is_ok());
         let entries = valid.map(entry).collect();
-        let began_after = kept.began_after;
+        let began_after = persisted.began_after;
         let state = Mutex::new(State { entries, began_after, floor: 1, ..State::default() });
         let (wants, regrouped, changed, moved) = Default::default();
-        let datacenter = watch::Sender::new(kept.datacenter.ok_or_else(Unknown::late));
+        let datacenter = watch::Sender::new(persisted.datacenter.ok_or_else(Unknown::late));
         Self { remote, state, wants, regrouped, changed, moved, datacenter, wanted, progress }
     }
 
-    pub fn to_keep(&self) -> KeptCache {
+    pub fn to_persisted(&self) -> PersistedCache {
         let state = self.state.lock();
         let known = state.entries.iter().filter(|(_, entry)| !entry.apps.is_empty());
         let names = known.map(|(key, entry)| (key.clone(), (entry.changed, entry.instances())));
         let datacenter = self.datacenter.borrow().clone().ok();
         let policies = state.entries.values().flat_map(Entry::policies).collect();
-        KeptCache { began_after: state.began_after, datacenter, names: names.collect(), policies }
+        PersistedCache {
+            began_after: state.began_after,
+            datacenter,
+            names: names.collect(),
+            policies,
+        }
     }
 
-    /// Returns the name of the cluster's datacentre, if that takes no wait.
-    pub fn datacenter_at_once(&self) -> Option<String> {
+    /// Returns the cluster's datacentre name if it is cached, without waiting. Schedules a lookup
+    /// if the name is missing or due for a refresh.
+    pub fn try_datacenter(&self) -> Option<String> {
         let mut state = self.state.lock();
         if state.looked_up_at.is_none_or(|at| at.elapsed() > DATACENTER_FOR) {
             state.wants_datacenter = true;
@@ -246,17 +275,19 @@ impl Cache {
         self.datacenter.borrow().clone().ok()
     }
 
-    /// Returns the name of the cluster's datacentre. Takes at most [`FIRST_WAIT`]. There is no default,
-    /// since clients keep what they are told first.
+    /// Returns the cluster's datacentre name, waiting at most [`FIRST_WAIT`]. Fails if the name is
+    /// still unknown. A default name would be harmful, because clients keep using the first name
+    /// that they receive.
     pub async fn datacenter(&self) -> Result<String, Unknown> {
-        let mut news = self.datacenter.subscribe();
-        if self.datacenter_at_once().is_none() {
-            drop(timeout(FIRST_WAIT, news.changed()).await);
+        let mut updates = self.datacenter.subscribe();
+        if self.try_datacenter().is_none() {
+            drop(timeout(FIRST_WAIT, updates.changed()).await);
         }
-        news.borrow().clone()
+        updates.borrow().clone()
     }
 
-    /// Follows a valid name from now on, whether anybody asks or not.
+    /// Keeps `name` cached and watched from now on, even if it is never queried. The name must be
+    /// valid.
     pub fn pin(&self, name: &str) {
         let mut state = self.state.lock();
         let entry = state.entries.entry(key_of(name)).or_insert_with(Entry::new);
@@ -264,13 +295,13 @@ impl Cache {
         self.want(entry);
     }
 
-    /// Has a [`key_of`] looked up, without waiting for that.
+    /// Schedules a lookup of a cache key (see [`key_of`]) without waiting for the result.
     pub fn look_up(&self, key: &str) {
         self.want(self.state.lock().entries.entry(key.into()).or_insert_with(Entry::new));
     }
 
-    /// Returns why a look-up would not succeed soon: the last one has found no node, or the present one
-    /// takes too long.
+    /// Returns an error if a lookup is unlikely to succeed soon. This is the case if the last
+    /// lookup request could not reach any node, or if the current request is taking too long.
     pub fn outage(&self) -> Option<Unknown> {
         let state = self.state.lock();
         let is_late = state.round_began_at.is_some_and(|at| at.elapsed() >= FIRST_WAIT);
@@ -278,29 +309,42 @@ impl Cache {
         failure.or_else(|| is_late.then(Unknown::late))
     }
 
-    /// Waits until the apps of a [`key_of`] may differ from those with this stamp.
-    pub async fn news(&self, key: &str, since: Stamp) {
+    /// Waits until the entry for `key` changes. Returns immediately if the entry is missing or has
+    /// already changed after version `since`. Spurious wakeups are possible.
+    pub async fn wait_for_update(&self, key: &str, since: Stamp) {
         let is_same = |entry: &&Entry| entry.changes == since.changes;
-        let news = self.state.lock().entries.get(key).filter(is_same).map(|it| it.news.subscribe());
-        if let Some(mut news) = news {
-            drop(news.changed().await);
+        let updates =
+            self.state.lock().entries.get(key).filter(is_same).map(|it| it.updates.subscribe());
+        if let Some(mut updates) = updates {
+            drop(updates.changed().await);
         }
     }
 
-    /// Has a name looked up.
+    /// Schedules a lookup for an entry.
     fn want(&self, entry: &mut Entry) {
         entry.wanted_at.get_or_insert_with(Instant::now);
         self.wants.notify_one();
     }
 
-    /// Notes that this host has written or read something that the watch may not have brought yet.
-    pub fn doubt(&self) {
+    /// Invalidates the cache for reads that use [`Need::Ordered`]. Each such read then waits until
+    /// the requested name has been fetched from the cluster again.
+    ///
+    /// Call this method when the host has written or read data that the cache may not have received
+    /// yet.
+    pub fn invalidate(&self) {
         let mut state = self.state.lock();
         state.floor = state.round + 1;
+        let datacenter = self.remote.as_deref();
+        tracing::debug!(
+            datacenter,
+            round = state.floor,
+            "cache invalidated; ordered reads will wait for the next lookup in the cluster"
+        );
     }
 
-    /// Waits until all apps have what was noted by [`Self::doubt`], for a client that is about to read
-    /// them. Returns false if that takes longer than a lease.
+    /// Waits until all cached apps include the changes made before the last call to
+    /// [`Self::invalidate`]. Call this when a client is about to read the apps. Returns false if
+    /// the wait takes longer than [`LEASE`].
     pub async fn catch_up(&self) -> bool {
         let now = Instant::now();
         let mut keys = Vec::new();
@@ -313,18 +357,18 @@ impl Cache {
             }
             state.floor
         };
-        let news_if_lagging = |key| {
+        let subscribe_if_lagging = |key| {
             let mut state = self.state.lock();
             let entry = state.entries.get_mut(key).filter(|it| !it.apps.is_empty())?;
-            // A round that had begun before takes the wish with it.
+            // A round that started before the invalidation clears the lookup request, so renew it.
             if entry.verified < round {
                 self.want(entry);
             }
-            (entry.verified < round || entry.is_behind()).then(|| entry.news.subscribe())
+            (entry.verified < round || entry.is_behind()).then(|| entry.updates.subscribe())
         };
         for key in &keys {
-            while let Some(mut news) = news_if_lagging(key) {
-                if timeout_at(now + LEASE, news.changed()).await.is_err() {
+            while let Some(mut updates) = subscribe_if_lagging(key) {
+                if timeout_at(now + LEASE, updates.changed()).await.is_err() {
                     return false;
                 }
             }
@@ -332,30 +376,35 @@ impl Cache {
         true
     }
 
-    /// Returns the apps of a name in lower case, if that takes no wait.
-    pub fn at_once(&self, key: &str) -> Option<View> {
-        self.read(&mut self.state.lock(), key, Need::Followed, &mut None).ok()?.ok()
+    /// Looks up the apps that are cached under `key` (see [`key_of`]), without waiting. Returns
+    /// `None` if the lookup fails or the result is not available yet.
+    pub fn try_get(&self, key: &str) -> Option<View> {
+        self.read(&mut self.state.lock(), key, Need::Cached, &mut None).ok()?.ok()
     }
 
-    /// Returns the apps of a valid name. Takes at most [`FIRST_WAIT`].
+    /// Returns the apps that match `name`, which must be valid. Waits at most [`FIRST_WAIT`].
     pub async fn get(&self, name: &str, need: Need) -> Result<View, Unknown> {
         let key = key_of(name);
-        let mut question = None;
+        let mut pending = None;
         loop {
-            let (mut news, until) = {
+            let (mut updates, until) = {
                 let mut state = self.state.lock();
-                let news =
-                    state.entries.entry(key.clone()).or_insert_with(Entry::new).news.subscribe();
-                match self.read(&mut state, &key, need, &mut question) {
+                let updates =
+                    state.entries.entry(key.clone()).or_insert_with(Entry::new).updates.subscribe();
+                match self.read(&mut state, &key, need, &mut pending) {
                     Ok(response) => return response,
-                    Err(until) => (news, until),
+                    Err(until) => (updates, until),
                 }
             };
-            drop(timeout_at(until, news.changed()).await);
+            drop(timeout_at(until, updates.changed()).await);
         }
     }
 
-    /// Returns the apps of a valid name once they are not what a client `has`, or else at `until`.
+    /// Waits until the cached instance list for the app name `name` changes, or until the deadline
+    /// `until`. The name must be valid.
+    ///
+    /// The `has` callback receives the current list, and must return true if the client already has
+    /// that list. The wait ends as soon as `has` returns false.
     pub async fn wait(
         &self,
         name: &str,
@@ -364,90 +413,95 @@ impl Cache {
         until: Instant,
     ) -> Result<View, Unknown> {
         loop {
-            let mut news = {
+            let mut updates = {
                 let mut state = self.state.lock();
                 let entry = state.entries.entry(key_of(name)).or_insert_with(Entry::new);
                 entry.awaited_at = Some(Instant::now());
-                entry.news.subscribe()
+                entry.updates.subscribe()
             };
             let view = self.get(name, need).await?;
             if !has(&view.listing) || until <= Instant::now() {
                 return Ok(view);
             }
-            need = Need::Followed;
-            // No event tells of a new app, or of a change on this host during an outage.
-            drop(timeout_at(until.min(Instant::now() + ABSENT_FOR), news.changed()).await);
+            need = Need::Cached;
+            // Poll as well, because no event announces a new app, or a local change during an
+            // outage.
+            drop(timeout_at(until.min(Instant::now() + ABSENT_FOR), updates.changed()).await);
         }
     }
 
-    /// Answers a question, or fails with the time until which it should wait for news.
+    /// Tries to serve a read from the cache. Returns `Ok` with the result of the read, or
+    /// `Err(deadline)` if the reader must wait for an update. The reader should try again after the
+    /// update or at the deadline.
     fn read(
         &self,
         state: &mut State,
         key: &str,
         need: Need,
-        question: &mut Option<Question>,
+        pending: &mut Option<PendingRead>,
     ) -> Result<Result<View, Unknown>, Instant> {
         let now = Instant::now();
         let entry = state.entries.get_mut(key).ok_or(now)?;
-        entry.asked_at = now;
+        entry.queried_at = now;
         let last = entry.last_round.as_ref();
-        let is_absence_old =
+        let is_absence_expired =
             entry.apps.is_empty() && last.is_none_or(|it| it.ended_at + ABSENT_FOR <= now);
-        let Question(asked_at, round) = *question.get_or_insert(Question(
+        let PendingRead(queried_at, round) = *pending.get_or_insert(PendingRead(
             now,
             match need {
-                _ if is_absence_old => state.round + 1,
+                _ if is_absence_expired => state.round + 1,
                 Need::Consistent => state.round + 1,
                 Need::Ordered => state.floor,
-                Need::Followed => 1,
+                Need::Cached => 1,
             },
         ));
-        // That a name had no app says nothing about now.
-        let may_be_old = !entry.apps.is_empty() && need != Need::Consistent;
+        // An expired negative result must not be served: the app may exist by now.
+        let may_be_stale = !entry.apps.is_empty() && need != Need::Consistent;
         let failure = last.filter(|it| it.number >= round).and_then(|it| it.failure.as_ref());
-        if let Some(why) = failure.filter(|_| !may_be_old) {
+        if let Some(why) = failure.filter(|_| !may_be_stale) {
             return Ok(Err(why.clone()));
         }
         let is_verified = entry.verified >= round;
         if !is_verified && entry.wanted_at.is_none() {
+            let datacenter = self.remote.as_deref();
+            tracing::debug!(datacenter, name = key, "cache miss; scheduling a lookup");
             entry.wanted_at = Some(now);
             self.wants.notify_one();
         }
-        if !is_verified || (entry.is_behind() && need != Need::Followed) {
+        if !is_verified || (entry.is_behind() && need != Need::Cached) {
             // All readers share the wait for a refresh, so that an outage delays only the first.
             let since = entry.wanted_at.or(last.map(|it| it.ended_at)).unwrap_or(now);
             let wait = if last.is_some() { REFRESH_WAIT } else { FIRST_WAIT };
-            let until = if may_be_old { since + wait } else { asked_at + FIRST_WAIT };
+            let until = if may_be_stale { since + wait } else { queried_at + FIRST_WAIT };
             if now < until && failure.is_none() {
                 return Err(until);
             }
-            if !may_be_old {
+            if !may_be_stale {
                 return Ok(Err(Unknown::late()));
             }
         }
         let stale_for = entry.apps.values().filter_map(|app| app.stale_for(now)).max();
         let wanted = self.wanted.borrow();
         let progress = self.progress.borrow();
-        let own = Own {
+        let overlay = LocalOverlay {
             number: wanted.number,
             session: progress.session_number().filter(|_| self.remote.is_none()),
             is_stale: stale_for.is_some(),
         };
         let listing = match entry.listing.take() {
-            Some(listing) if entry.made_with == Some(own) => listing,
+            Some(listing) if entry.made_with == Some(overlay) => listing,
             before => {
                 let mut apps = entry.instances();
-                own.apply(&mut apps, &wanted, &progress);
+                overlay.apply(&mut apps, &wanted, &progress);
                 let mut policies = BTreeMap::from_iter(entry.policies());
                 if self.remote.is_some() {
-                    // A zone of another datacentre is not near, whatever its name is.
+                    // A zone in another datacentre is never local, even if it has the same name.
                     policies.values_mut().for_each(|it| it.own_zone_first = None);
                 }
                 Listing::after(before, apps, policies, entry.changed, state.began_after)
             }
         };
-        (entry.listing, entry.made_with) = (Some(listing.clone()), Some(own));
+        (entry.listing, entry.made_with) = (Some(listing.clone()), Some(overlay));
         let as_of = entry.apps.values().map(|app| app.as_of).min().unwrap_or_default();
         let was_confirmed = entry.apps.values().all(|app| app.confirmed.is_some());
         Ok(Ok(View {
@@ -458,12 +512,13 @@ impl Cache {
         }))
     }
 
-    /// Drops the names that are idle, and the least recently asked of those that exceed a limit.
+    /// Evicts cache entries that have not been queried for a while. If the cache exceeds a size
+    /// limit, also evicts the least recently queried entries.
     fn shrink(&self) {
         let mut state = self.state.lock();
         let now = Instant::now();
         let mut ranked = Vec::from_iter(&state.entries);
-        ranked.sort_by_key(|(_, entry)| Reverse((entry.is_pinned, entry.asked_at)));
+        ranked.sort_by_key(|(_, entry)| Reverse((entry.is_pinned, entry.queried_at)));
         let mut apps = 0;
         let mut absent = 0;
         let mut dropped = Vec::new();
@@ -476,12 +531,14 @@ impl Cache {
                 apps > APPS_MAX
             };
             let is_idle = !entry.is_pinned
-                && entry.asked_at + IDLE_MAX <= now
+                && entry.queried_at + IDLE_MAX <= now
                 && entry.apps.values().all(|app| app.stale_for(now).is_none());
             dropped.extend((is_too_much || is_idle).then(|| key.clone()));
         }
         for key in dropped {
             if state.entries.remove(&key).is_some_and(|entry| !entry.apps.is_empty()) {
+                let datacenter = self.remote.as_deref();
+                tracing::debug!(datacenter, name = key, "evicted from the cache");
                 self.regroup();
             }
         }
@@ -502,7 +559,7 @@ impl Cache {
             rejected_names: failures.filter(|it| matches!(it, Unknown::Rejected(_))).count(),
             failure: state.failure.clone(),
             apps: apps().count(),
-            old_apps: apps().filter(|app| app.stale_for(now).is_some()).count(),
+            stale_apps: apps().filter(|app| app.stale_for(now).is_some()).count(),
             instances: apps().map(|app| app.instances.len()).sum(),
             rounds: state.round,
         }
@@ -515,7 +572,7 @@ impl Entry {
             apps: BTreeMap::new(),
             is_readable: false,
             is_pinned: false,
-            asked_at: Instant::now(),
+            queried_at: Instant::now(),
             awaited_at: None,
             wanted_at: None,
             verified: 0,
@@ -524,7 +581,7 @@ impl Entry {
             changes: 1,
             listing: None,
             made_with: None,
-            news: watch::Sender::new(()),
+            updates: watch::Sender::new(()),
         }
     }
 
@@ -533,7 +590,7 @@ impl Entry {
     }
 
     fn is_awaited(&self) -> bool {
-        self.news.receiver_count() > 0
+        self.updates.receiver_count() > 0
     }
 
     fn instances(&self) -> BTreeMap<AppName, Instances> {
@@ -544,11 +601,11 @@ impl Entry {
         self.apps.iter().map(|(name, app)| (name.clone(), app.policy))
     }
 
-    /// Notes that its apps have changed at a revision.
+    /// Records that the entry's apps changed at `revision`, and wakes waiting readers.
     fn touch(&mut self, revision: Revision) {
         self.changes += 1;
         (self.changed, self.made_with) = (self.changed.max(revision), None);
-        self.news.send_replace(());
+        self.updates.send_replace(());
     }
 }
 

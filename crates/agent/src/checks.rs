@@ -1,16 +1,16 @@
 //! Health checks: their definitions, and the tasks that run them and apply their thresholds.
 
 mod command;
+mod definition;
+mod explain;
 mod grpc;
 mod http;
 mod resolver;
 pub(crate) mod tls;
 mod transport;
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::RangeInclusive;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -26,89 +26,34 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
+pub use definition::Check;
+use definition::{Outcome, TIMEOUT};
 pub(crate) use resolver::Resolver;
 use transport::Address;
 
+use crate::error::ValidationError;
+
 const INTERVAL: Duration = Duration::from_secs(5);
-const TIMEOUT: Duration = Duration::from_secs(2);
 const UNHEALTHY_AFTER: u32 = 2;
 
-/// The default jitter is the interval divided by this.
+/// The default jitter, as a fraction of the health check interval (10 means one tenth).
 const JITTER_PARTS: u32 = 10;
 
-/// Bounds of an interval, a timeout and a TTL.
+/// The allowed range for a check's interval, timeout and TTL.
 const TIMES: RangeInclusive<Duration> =
     Duration::from_millis(10)..=Duration::from_secs(366 * 24 * 60 * 60);
 
-/// In its first minute, a check that has not passed yet runs at least every second.
+/// Maximum interval for a new check that has not passed yet. It applies for [`STARTING_TIME`].
 const STARTING_INTERVAL: Duration = Duration::from_secs(1);
 const STARTING_TIME: Duration = Duration::from_secs(60);
 
-/// A pass outlasts a restart of the agent by this much longer than it would have counted. A service
-/// cannot report while no agent runs, and the times on disk are some seconds old.
+/// Extra time for which a passing health check stays valid after an agent restart. This is needed
+/// because services cannot report their health while the agent is down. The timestamps saved on
+/// disk can also be a few seconds old.
 const RESTART_GRACE: Duration = Duration::from_secs(15);
 
-/// A health check, with exactly one of `http`, `tcp`, `grpc`, `command` and `ttl`.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct Check {
-    /// Unique within the agent. By default made from the id of its service.
-    pub id: Option<String>,
-    /// Stands before its text in the instance's health; its id by default.
-    pub name: Option<String>,
-    /// A text for people, which Consul's clients read back.
-    pub notes: String,
-    /// A URL that must answer with an expected status. It may have `USER:PASSWORD@`.
-    pub http: Option<String>,
-    /// Up to 10 redirects are followed, and the last response counts.
-    pub follow_redirects: bool,
-    /// `GET` by default.
-    pub method: Option<String>,
-    pub headers: BTreeMap<String, String>,
-    pub body: String,
-    /// The expected statuses; all from 200 to 299 if empty.
-    pub status: Vec<u16>,
-    /// A text that the first 4 MiB of the response's body must have.
-    pub contains: Option<String>,
-    /// `HOST:PORT`, which must accept a connection.
-    pub tcp: Option<String>,
-    /// `HOST:PORT` or `HOST:PORT/SERVICE`, which must answer `SERVING` to `grpc.health.v1`.
-    pub grpc: Option<String>,
-    /// `tcp` and `grpc` use TLS.
-    pub tls: bool,
-    /// Any certificate is accepted.
-    pub tls_skip_verify: bool,
-    /// The name that the certificate must have; the host by default.
-    pub tls_server_name: Option<String>,
-    /// The CAs that are trusted instead of the system's. Like the next two, it is in PEM format and
-    /// is read for each run.
-    pub ca_file: Option<PathBuf>,
-    /// A client certificate, with its chain.
-    pub cert_file: Option<PathBuf>,
-    pub key_file: Option<PathBuf>,
-    /// A program with its arguments, which must exit with 0.
-    pub command: Vec<String>,
-    /// The service reports by itself at the agent's port, and fails if it is silent for this long.
-    pub ttl: Option<Span>,
-    /// From the start of one run to that of the next; 5 s by default.
-    pub interval: Option<Span>,
-    /// The limit of a whole run; 2 s by default.
-    pub timeout: Option<Span>,
-    /// A random time up to this is added to each interval; a tenth of it by default.
-    pub jitter: Option<Span>,
-    /// Passes in a row that make the service healthy; 1 by default.
-    pub healthy_after: Option<u32>,
-    /// Failures in a row that make a healthy service unhealthy; 2 by default.
-    pub unhealthy_after: Option<u32>,
-    /// The check counts as passed until its first result.
-    pub starts_healthy: bool,
-    /// The service is removed once the check has not passed for this long, at least a minute.
-    pub deregister_after: Option<Span>,
-    /// It must not call a loopback address, since it came from a caller that could not do that itself.
-    pub avoids_loopback: bool,
-}
-
-/// Deserializes and validates checks. An error gets its position in a file only from within a visitor.
+/// Deserializes and validates a list of checks. Validation runs inside a serde visitor, because
+/// only errors raised there carry a position in the file.
 pub(crate) fn valid<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Check>, D::Error> {
     Ok(Vec::<Valid>::deserialize(deserializer)?.into_iter().map(|Valid(check)| check).collect())
 }
@@ -136,9 +81,6 @@ impl<'de> Visitor<'de> for Validator {
     }
 }
 
-/// What a run of a check has found, as text for people.
-type Outcome = Result<String, String>;
-
 enum Kind {
     Probe(Probe),
     Ttl(Duration),
@@ -152,7 +94,7 @@ enum Probe {
 }
 
 impl Check {
-    pub(crate) fn validate(&self) -> Result<(), String> {
+    pub(crate) fn validate(&self) -> Result<(), ValidationError> {
         self.kind()?;
         let jitter = self.jitter.filter(|Span(jitter)| jitter > TIMES.end());
         let times = [
@@ -164,27 +106,30 @@ impl Check {
         if let Some((field, _)) =
             times.iter().find(|(_, it)| it.is_some_and(|it| !TIMES.contains(&it.0)))
         {
-            return Err(format!("the {field} of a check must be from 10ms to a year"));
+            return Err(format!("the {field} of a check must be from 10ms to a year").into());
         }
         if [self.healthy_after, self.unhealthy_after].contains(&Some(0)) {
             return Err("healthy_after and unhealthy_after must be at least 1".into());
         }
         if self.http.is_none() && (self.contains.is_some() || !self.status.is_empty()) {
-            return Err("a status or a text can be expected only of an HTTP check".into());
+            return Err("`status` and `contains` are valid only for HTTP checks".into());
         }
         if self.cert_file.is_some() != self.key_file.is_some() {
             return Err("a client certificate needs both cert_file and key_file".into());
         }
         if self.ca_file.is_some() && self.tls_skip_verify {
-            return Err("tls_skip_verify leaves ca_file without effect; remove one of them".into());
+            return Err("ca_file has no effect with tls_skip_verify; remove one of them".into());
         }
         if self.names_files() && self.http.is_none() && !self.tls {
-            return Err("ca_file, cert_file and key_file need http, or tls = true".into());
+            return Err(
+                "ca_file, cert_file and key_file are valid only if `http` is set or `tls` is true"
+                    .into(),
+            );
         }
         Ok(())
     }
 
-    /// Returns whether it runs a program or reads a file, with the rights of the agent.
+    /// Returns whether the check runs a command or reads a file with the agent's privileges.
     pub(crate) fn is_privileged(&self) -> bool {
         !self.command.is_empty() || self.names_files()
     }
@@ -193,7 +138,7 @@ impl Check {
         self.ca_file.is_some() || self.cert_file.is_some() || self.key_file.is_some()
     }
 
-    fn kind(&self) -> Result<Kind, String> {
+    fn kind(&self) -> Result<Kind, ValidationError> {
         let probe = match (&self.http, &self.tcp, &self.grpc, &self.command[..], self.ttl) {
             (Some(url), None, None, [], None) => {
                 Probe::Http(Box::new(http::Probe::new(url, self)?))
@@ -209,7 +154,7 @@ impl Check {
 }
 
 impl Probe {
-    /// Runs the check once. The text begins with what was checked.
+    /// Runs the check once. The resulting message starts with the target that was checked.
     async fn run(&self, limit: Duration, resolver: &Resolver) -> Outcome {
         let mut if_late = Err(format!("no response within {}", String::from(Span(limit))));
         let run = async {
@@ -223,41 +168,43 @@ impl Probe {
             }
         };
         let outcome = timeout(limit, run).await.unwrap_or(if_late);
-        let label = |text: String| match self {
-            Self::Http(probe) => format!("{probe}: {text}"),
-            Self::Tcp(address) => format!("TCP {address}: {text}"),
-            Self::Grpc(probe) => format!("gRPC {probe}: {text}"),
-            Self::Command(command) => format!("{}: {text}", command[0]),
+        let label = |message: String| match self {
+            Self::Http(probe) => format!("{probe}: {message}"),
+            Self::Tcp(address) => format!("TCP {address}: {message}"),
+            Self::Grpc(probe) => format!("gRPC {probe}: {message}"),
+            Self::Command(command) => format!("{}: {message}", command[0]),
         };
         outcome.map(label).map_err(label)
     }
 }
 
-/// Returns a text as one line that fits an instance's health.
+/// Converts a string to a single line that fits into an instance's health detail.
 pub(crate) fn short(text: &str) -> String {
     let text = text.trim();
     let text = &text[..text.floor_char_boundary(HEALTH_DETAIL_BYTES_MAX)];
     text.replace(char::is_control, " ")
 }
 
-/// What the checks of an agent share.
+/// State shared by all checks of an agent.
 pub(crate) struct Context {
     /// Notified whenever the result of a check changes.
     pub changed: Arc<Notify>,
     pub resolver: Resolver,
 }
 
-/// A running check. Dropping it ends the check.
+/// A running check. Dropping it stops the check.
 pub(crate) struct Monitor {
     pub check: Check,
     verdict: Arc<Verdict>,
     _task: AbortOnDropHandle<()>,
 }
 
-/// The result of a check after its thresholds.
+/// The status of a check after its pass and failure thresholds have been applied.
 struct Verdict {
+    /// The id of the check, for logging.
+    id: String,
     tally: Mutex<Tally>,
-    /// Restarts the TTL.
+    /// Notified when the service reports its status, which restarts the TTL.
     reported: Notify,
     context: Arc<Context>,
 }
@@ -265,15 +212,15 @@ struct Verdict {
 #[derive(Clone)]
 struct Tally {
     health: Health,
-    /// The time since which the check is healthy, or is not.
+    /// When the check last switched between healthy and not healthy.
     since: Instant,
-    /// Number of results in a row that contradict `health`.
+    /// Number of consecutive results that contradict `health`.
     streak: u32,
-    /// The wall clock at the last result, in milliseconds since 1970.
+    /// The time of the last result, in Unix milliseconds.
     at_ms: u64,
 }
 
-/// What a check has found before a restart of the agent.
+/// The last result of a check, persisted across agent restarts.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct LastResult {
     health: Health,
@@ -287,9 +234,17 @@ impl Tally {
 }
 
 impl Monitor {
-    /// Starts a check, which keeps the result of the one with its id until it has its own.
-    /// Its time of failing begins anew, since whoever defines it again is alive.
-    pub fn replacing(before: Option<Self>, check: &Check, context: &Arc<Context>) -> Self {
+    /// Starts a health check when a service is registered. `before` is the service's previous
+    /// check, if any. Its result stays in effect until the new check produces a result.
+    ///
+    /// The timer that measures how long the check has been failing is reset, because the new
+    /// registration shows that the service is alive.
+    pub fn replacing(
+        before: Option<Self>,
+        id: &str,
+        check: &Check,
+        context: &Arc<Context>,
+    ) -> Self {
         before.iter().for_each(|it| it.verdict.tally.lock().since = Instant::now());
         let tally = match before {
             Some(before) if (Check { id: check.id.clone(), ..before.check.clone() }) == *check => {
@@ -305,17 +260,18 @@ impl Monitor {
                 Tally::new(Health::new(status, ""), wall_ms())
             }
         };
-        Self::start(check, tally, Duration::MAX, context)
+        Self::start(id, check, tally, Duration::MAX, context)
     }
 
-    /// Starts a check without a result, and runs it at once.
-    pub fn probing_now(check: &Check, context: &Arc<Context>) -> Self {
+    /// Starts a check with no previous result, and runs it immediately.
+    pub fn probing_now(id: &str, check: &Check, context: &Arc<Context>) -> Self {
         let tally = Tally::new(Health::new(HealthStatus::Starting, ""), wall_ms());
-        Self::start(check, tally, Duration::ZERO, context)
+        Self::start(id, check, tally, Duration::ZERO, context)
     }
 
-    /// Starts a check with its result from before a restart. A pass that is too old by now does not count.
-    pub fn resuming(last: LastResult, check: &Check, context: &Arc<Context>) -> Self {
+    /// Resumes a check after the agent has restarted. `last` is the result saved before the
+    /// restart. If that result was a pass and has expired, it is discarded.
+    pub fn resuming(last: LastResult, id: &str, check: &Check, context: &Arc<Context>) -> Self {
         let LastResult { mut health, at_ms } = last;
         let counts_for =
             check.ttl.or(check.interval).map_or(INTERVAL, |Span(it)| it) + RESTART_GRACE;
@@ -324,19 +280,31 @@ impl Monitor {
         if health.status == HealthStatus::Healthy && left.is_zero() {
             health = Health::new(HealthStatus::Starting, "");
         }
-        Self::start(check, Tally::new(health, at_ms), left, context)
+        Self::start(id, check, Tally::new(health, at_ms), left, context)
     }
 
-    /// The first run or report is due `within` this time, if that is shorter than usual.
-    fn start(check: &Check, tally: Tally, within: Duration, context: &Arc<Context>) -> Self {
-        let verdict =
-            Verdict { tally: Mutex::new(tally), reported: Notify::new(), context: context.clone() };
+    /// Spawns a task that runs a health check. The first run starts no later than `within` from
+    /// now. For a TTL check, `within` instead limits how long the task waits for the first status
+    /// report.
+    fn start(
+        id: &str,
+        check: &Check,
+        tally: Tally,
+        within: Duration,
+        context: &Arc<Context>,
+    ) -> Self {
+        let verdict = Verdict {
+            id: id.into(),
+            tally: Mutex::new(tally),
+            reported: Notify::new(),
+            context: context.clone(),
+        };
         let verdict = Arc::new(verdict);
-        let task = tokio::spawn(verdict.clone().follow(check.clone(), within));
+        let task = tokio::spawn(verdict.clone().run(check.clone(), within));
         Self { check: check.clone(), verdict, _task: AbortOnDropHandle::new(task) }
     }
 
-    /// Returns whether the agent runs it.
+    /// Returns whether the agent runs this check itself, which is true for all but TTL checks.
     pub fn is_probe(&self) -> bool {
         self.check.ttl.is_none()
     }
@@ -350,33 +318,33 @@ impl Monitor {
         self.verdict.tally.lock().health.clone()
     }
 
-    /// Returns the time since which the check has not been healthy; `None` if it is.
+    /// Returns when the check stopped being healthy, or `None` if it is healthy.
     pub fn failing_since(&self) -> Option<Instant> {
         let tally = self.verdict.tally.lock();
         (tally.health.status != HealthStatus::Healthy).then_some(tally.since)
     }
 
-    /// Takes a service's report for its TTL check.
-    pub fn report(&self, passes: bool, text: &str) {
+    /// Records the status that a service reported for its TTL check.
+    pub fn report(&self, passes: bool, detail: &str) {
         self.verdict
-            .set(if passes { HealthStatus::Healthy } else { HealthStatus::Unhealthy }, text);
+            .set(if passes { HealthStatus::Healthy } else { HealthStatus::Unhealthy }, detail);
         self.verdict.reported.notify_one();
     }
 }
 
 impl Verdict {
-    async fn follow(self: Arc<Self>, check: Check, mut within: Duration) {
+    async fn run(self: Arc<Self>, check: Check, mut within: Duration) {
         match check.kind() {
             Ok(Kind::Probe(probe)) => self.probe(&probe, &check, within).await,
             Ok(Kind::Ttl(ttl)) => loop {
                 let limit = ttl.min(std::mem::replace(&mut within, ttl));
                 if timeout(limit, self.reported.notified()).await.is_err() {
-                    let text = format!("no report within {}", String::from(Span(ttl)));
-                    self.set(HealthStatus::Unhealthy, &text);
+                    let detail = format!("no report within {}", String::from(Span(ttl)));
+                    self.set(HealthStatus::Unhealthy, &detail);
                     self.reported.notified().await;
                 }
             },
-            Err(why) => self.set(HealthStatus::Unhealthy, &why),
+            Err(why) => self.set(HealthStatus::Unhealthy, &why.message),
         }
     }
 
@@ -386,7 +354,7 @@ impl Verdict {
         let limit = or(check.timeout, TIMEOUT);
         let jitter = or(check.jitter, interval / JITTER_PARTS);
         let first = Instant::now();
-        // The checks of a file start together, and should not run together.
+        // Checks from the same file start at the same time, so spread out their first runs.
         sleep(jitter.min(STARTING_INTERVAL).mul_f64(fastrand::f64()).min(within)).await;
         loop {
             let began = Instant::now();
@@ -401,7 +369,7 @@ impl Verdict {
         }
     }
 
-    /// Applies the thresholds to the outcome of a run, and returns the status after it.
+    /// Counts the outcome of one run towards the thresholds, and returns the resulting status.
     fn count(&self, check: &Check, outcome: Outcome) -> HealthStatus {
         let (next, needed) = match outcome {
             Ok(_) => (HealthStatus::Healthy, check.healthy_after.unwrap_or(1)),
@@ -416,23 +384,38 @@ impl Verdict {
             } else if tally.streak >= needed {
                 next
             } else {
+                tracing::debug!(
+                    check = self.id,
+                    status = status.as_str(),
+                    outcome = ?outcome.as_deref().map(short).map_err(|why| short(why)),
+                    streak = tally.streak,
+                    threshold = needed,
+                    "the check keeps its status until enough consecutive runs give the new result"
+                );
                 return status;
             }
         };
-        let (Ok(text) | Err(text)) = outcome;
-        self.set(status, &text);
+        let (Ok(detail) | Err(detail)) = outcome;
+        self.set(status, &detail);
         status
     }
 
-    fn set(&self, status: HealthStatus, text: &str) {
+    fn set(&self, status: HealthStatus, detail: &str) {
         let mut tally = self.tally.lock();
-        let health = Health::new(status, short(text));
+        let health = Health::new(status, short(detail));
         let [was_healthy, is_healthy] =
             [tally.health.status, status].map(|it| it == HealthStatus::Healthy);
         if was_healthy != is_healthy {
             tally.since = Instant::now();
         }
         if tally.health != health && !(was_healthy && is_healthy) {
+            tracing::debug!(
+                check = self.id,
+                previous = tally.health.status.as_str(),
+                status = status.as_str(),
+                detail = health.detail.as_str(),
+                "check result changed"
+            );
             self.context.changed.notify_one();
         }
         (tally.health, tally.streak, tally.at_ms) = (health, 0, wall_ms());

@@ -1,12 +1,10 @@
-//! The TCP connections of a port, and their limits. No client can keep another out, or delay the
-//! heartbeats and the checks, which run on the same thread.
+//! Accepts TCP connections on a port and enforces connection limits. The limits prevent one client
+//! from locking out the others. They also prevent a client from delaying heartbeats and health
+//! checks, which run on the same thread.
 
 use std::collections::BTreeMap;
-use std::future::poll_fn;
 use std::net::IpAddr;
-use std::pin::pin;
-use std::sync::{Arc, Weak};
-use std::task::Poll;
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
@@ -18,122 +16,97 @@ use hyper_util::service::TowerToHyperService;
 use parking_lot::Mutex;
 use roster_world::{Listener, Socket};
 use rustix::process::{Resource, getrlimit};
-use tokio::sync::{OwnedMutexGuard, Semaphore};
 use tokio::task::yield_now;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use crate::Agent;
+use crate::metrics::Metrics;
+use crate::tasks::Tasks;
 
-/// A port, or the checks of one token, take at most one in this many of the files that the process may open.
+/// Each listening port may use at most `1 / FILE_PARTS` of the process's file descriptor limit. The
+/// same cap applies to each tenant's health checks.
 const FILE_PARTS: u64 = 4;
 
-/// Pause after a failure of a port, such as a lack of file descriptors.
+/// Delay before retrying after a socket error, such as running out of file descriptors.
 pub(crate) const RETRY_AFTER: Duration = Duration::from_millis(200);
 
-/// Time for which an HTTP connection may stay open without a request. Longer than clients keep theirs.
+/// Idle timeout for HTTP connections. It is longer than the idle timeouts that clients use.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 
-/// Time for which a client may leave a response unread.
+/// How long a client may stall without reading its response.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The time from which a step of a task counts as costly.
-const COSTLY: Duration = Duration::from_micros(200);
-
-/// Maximum size of a request's head.
+/// Maximum size of the request line and headers.
 const HEAD_BYTES_MAX: usize = 32 * 1024;
 
-/// Size of the different answers that may be on their way, beyond which only small ones are sent.
+/// Limit on the total size of the responses that clients have not read yet. Identical responses are
+/// counted once. When the limit is reached, new large responses are rejected.
 const OUTBOX_BYTES_MAX: usize = 256 << 20;
 const SMALL_RESPONSE_BYTES: usize = 128 << 10;
 
-/// The large responses that clients have not read yet. Equal ones take their memory once.
+/// Limits the memory used by large responses that clients have not read yet. Identical responses
+/// share one buffer.
 #[derive(Default)]
-pub(crate) struct Outbox(Mutex<Vec<Weak<Bytes>>>);
+pub(crate) struct Outbox(Arc<Mutex<Vec<UnreadBody>>>);
+
+struct UnreadBody {
+    body: Bytes,
+    /// Number of responses that are being sent from this buffer.
+    responses: usize,
+}
+
+/// A guard that keeps an [`UnreadBody`] alive for one response. The guard is dropped when the last
+/// byte of the response has been sent.
+struct BodyGuard {
+    unread: Arc<Mutex<Vec<UnreadBody>>>,
+    body: Bytes,
+}
 
 impl Outbox {
-    /// Returns the body to send; `None` if there is no room for it.
+    /// Returns the body to send, or `None` if the outbox is full.
     pub fn admit(&self, body: Bytes) -> Option<Bytes> {
         if body.len() <= SMALL_RESPONSE_BYTES {
             return Some(body);
         }
-        let mut known = self.0.lock();
-        known.retain(|it| it.strong_count() > 0);
-        let all = || known.iter().filter_map(Weak::upgrade);
-        if let Some(same) = all().find(|it| std::ptr::eq(&it[..], &body[..]) || **it == body) {
-            return Some(shared(same));
-        }
-        if all().map(|it| it.len()).sum::<usize>() >= OUTBOX_BYTES_MAX {
+        let mut unread = self.0.lock();
+        let same = unread.iter_mut().find(|it| is_same_buffer(&it.body, &body) || it.body == body);
+        let body = if let Some(same) = same {
+            same.responses += 1;
+            same.body.clone()
+        } else if unread.iter().map(|it| it.body.len()).sum::<usize>() < OUTBOX_BYTES_MAX {
+            unread.push(UnreadBody { body: body.clone(), responses: 1 });
+            body
+        } else {
             return None;
-        }
-        let body = Arc::new(body);
-        known.push(Arc::downgrade(&body));
-        Some(shared(body))
-    }
-}
-
-/// Returns bytes that keep this reference until the last of them is sent.
-fn shared(body: Arc<Bytes>) -> Bytes {
-    struct Owner(Arc<Bytes>);
-    impl AsRef<[u8]> for Owner {
-        fn as_ref(&self) -> &[u8] {
-            &self.0
-        }
-    }
-    Bytes::from_owner(Owner(body))
-}
-
-/// Lets costly steps run one at a time, with all other tasks in between.
-pub(crate) struct Turns(Semaphore);
-
-impl Turns {
-    pub fn new() -> Self {
-        Self(Semaphore::new(1))
-    }
-
-    pub async fn take(&self) {
-        let _turn = self.0.acquire().await;
-        yield_now().await;
-    }
-
-    /// Runs work whose cost is not known beforehand. After each step that was costly, it waits for a turn.
-    pub async fn pace<T>(&self, work: impl Future<Output = T>) -> T {
-        let mut work = pin!(work);
-        loop {
-            let step = poll_fn(|context| {
-                let began = Instant::now();
-                match work.as_mut().poll(context) {
-                    Poll::Pending if began.elapsed() > COSTLY => Poll::Ready(None),
-                    step => step.map(Some),
-                }
-            });
-            match step.await {
-                Some(result) => return result,
-                None => self.take().await,
-            }
-        }
-    }
-}
-
-/// Lets those with the same key go one at a time.
-pub(crate) struct TurnsBy<K>(Mutex<BTreeMap<K, Arc<tokio::sync::Mutex<()>>>>);
-
-impl<K: Ord> TurnsBy<K> {
-    pub fn new() -> Self {
-        Self(Mutex::default())
-    }
-
-    pub async fn take(&self, key: K) -> OwnedMutexGuard<()> {
-        let turn = {
-            let mut all = self.0.lock();
-            all.retain(|_, turn| Arc::strong_count(turn) > 1);
-            all.entry(key).or_default().clone()
         };
-        turn.lock_owned().await
+        Some(Bytes::from_owner(BodyGuard { unread: self.0.clone(), body }))
     }
 }
 
-/// Returns `limit`, or less if the process may not open that many files for one purpose.
+fn is_same_buffer(one: &[u8], other: &[u8]) -> bool {
+    std::ptr::eq(one, other)
+}
+
+impl AsRef<[u8]> for BodyGuard {
+    fn as_ref(&self) -> &[u8] {
+        &self.body
+    }
+}
+
+impl Drop for BodyGuard {
+    fn drop(&mut self) {
+        self.unread.lock().retain_mut(|it| {
+            if is_same_buffer(&it.body, &self.body) {
+                it.responses -= 1;
+            }
+            it.responses > 0
+        });
+    }
+}
+
+/// Returns `limit`, capped at `1 / FILE_PARTS` of the process's file descriptor limit. The cap
+/// applies separately to each listening port, and to the health checks that are registered with
+/// each token.
 pub(crate) fn share_of_files(limit: u64) -> usize {
     let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
     limit.min(files / FILE_PARTS) as usize
@@ -142,13 +115,14 @@ pub(crate) fn share_of_files(limit: u64) -> usize {
 /// An open connection.
 pub(crate) struct Connection {
     pub client: IpAddr,
-    /// Whether it has a request under way, and since when that is so.
+    /// Whether a request is in progress, and when that last changed.
     activity: Mutex<(bool, Instant)>,
     end: CancellationToken,
 }
 
 impl Connection {
-    /// Runs a request. Connections without one are closed first.
+    /// Runs a request and marks the connection as busy meanwhile. Idle connections are evicted
+    /// before busy ones.
     pub async fn busy_with<T>(&self, request: impl Future<Output = T>) -> T {
         *self.activity.lock() = (true, Instant::now());
         let response = request.await;
@@ -157,18 +131,22 @@ impl Connection {
     }
 }
 
-/// Serves each connection until the agent stops. Beyond `limit`, a new one takes the place of the most
-/// idle one of the client that has most. Rejecting it would lock out all local programs together, since
-/// they have one address.
+/// Accepts and serves connections until the agent stops.
+///
+/// At `limit`, a new connection evicts the longest-idle connection of the client that has the most
+/// connections. Rejecting new connections instead would lock out all local processes, because they
+/// share one address.
 pub(crate) fn accept<F: Future<Output = ()> + Send + 'static>(
-    agent: &Agent,
+    tasks: &Tasks,
+    metrics: &Metrics,
     listener: Box<dyn Listener>,
     limit: u64,
     serve: impl Fn(Box<dyn Socket>, Arc<Connection>) -> F + Send + 'static,
 ) {
     let limit = share_of_files(limit);
-    let own = agent.clone();
-    agent.spawn(async move {
+    let connection_tasks = tasks.clone();
+    let closed_connections = metrics.closed_connections.clone();
+    tasks.spawn(async move {
         let mut open = Vec::<Arc<Connection>>::new();
         loop {
             let Ok((socket, client)) = listener.accept().await else {
@@ -180,7 +158,7 @@ pub(crate) fn accept<F: Future<Output = ()> + Send + 'static>(
             }
             if open.len() >= limit {
                 close_one(&mut open);
-                own.0.counters.closed_connections.inc();
+                closed_connections.inc();
             }
             socket.limit_stalls(STALL_TIMEOUT);
             let activity = Mutex::new((false, Instant::now()));
@@ -190,7 +168,7 @@ pub(crate) fn accept<F: Future<Output = ()> + Send + 'static>(
             let connection = Arc::new(connection);
             open.push(connection.clone());
             let served = serve(socket, connection);
-            own.spawn(async move {
+            connection_tasks.spawn(async move {
                 end.run_until_cancelled(served).await;
                 end.cancel();
             });
@@ -208,9 +186,9 @@ fn close_one(open: &mut Vec<Arc<Connection>>) {
     }
 }
 
-/// The address from which a request has come. It is among the request's extensions.
+/// The client's IP address, stored in the request extensions.
 #[derive(Clone, Copy)]
-pub(crate) struct Caller(pub IpAddr);
+pub(crate) struct ClientAddr(pub IpAddr);
 
 /// Serves HTTP on a connection.
 pub(crate) async fn serve_http(
@@ -220,7 +198,7 @@ pub(crate) async fn serve_http(
 ) {
     let router = TowerToHyperService::new(router);
     let service = service_fn(move |mut request: http::Request<_>| {
-        request.extensions_mut().insert(Caller(connection.client));
+        request.extensions_mut().insert(ClientAddr(connection.client));
         let connection = connection.clone();
         let response = router.call(request);
         async move { connection.busy_with(response).await }
@@ -235,7 +213,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn unread_answers_take_bounded_memory_and_keep_no_equal_or_small_one_out() {
+    fn a_full_outbox_still_admits_identical_and_small_responses() {
         let outbox = Outbox::default();
         let large = Bytes::from(vec![0; OUTBOX_BYTES_MAX]);
         let unread = [outbox.admit(large.clone()), outbox.admit(large.clone())];

@@ -1,5 +1,6 @@
-//! The clusters of which an agent is a client, and the rule by which its callers fail over. It registers
-//! only at home. Each cluster has a cache and tasks of its own, so none delays another.
+//! The clusters that an agent reads from, and the rule for failing over between them. The agent
+//! registers services only in its local (*home*) cluster. Each cluster has its own cache and tasks,
+//! so a slow cluster does not delay the others.
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -10,40 +11,35 @@ use roster_registry::names::AppName;
 
 use crate::cache::{Cache, Listing, Unknown, View};
 
-/// The place of the agent's own cluster among the [`Datacenters`].
+/// The index of the agent's own cluster in [`Datacenters`].
 pub(crate) const HOME: usize = 0;
-
-/// A cluster in another datacentre.
-#[derive(Clone, Debug)]
-pub struct Remote {
-    /// The name by which callers ask for it: a DNS label in lower case.
-    pub name: String,
-    pub client: Client,
-}
 
 pub(crate) struct Datacenter {
     pub client: Client,
     pub cache: Arc<Cache>,
 }
 
-/// Home, and then the remote ones in the order of failover.
+/// The local datacentre, followed by the remote ones in failover order.
 pub(crate) struct Datacenters(pub Vec<Datacenter>);
 
-/// Where a caller wants its instances. The numbers are places among the [`Datacenters`].
+/// The datacentres in which to look for instances. The numbers are indexes into [`Datacenters`].
 #[derive(Clone, Copy)]
 pub(crate) enum Scope {
     Only(usize),
-    /// At home, or else elsewhere if the app's policy at home allows it.
+    /// Prefers the local datacentre. Fails over to another datacentre only if the app's policy in
+    /// the local datacentre allows failover.
     ByPolicy,
-    /// There, or else elsewhere.
+    /// Prefers the given datacentre, and fails over regardless of the app's policy.
     Preferably(usize),
 }
 
 impl Datacenter {
-    /// Returns the apps of a [`key_of`](crate::cache::key_of), if that takes no wait. Nobody waits for a remote
-    /// cluster that is down.
-    pub fn at_once(&self, key: &str) -> Option<Result<View, Unknown>> {
-        self.cache.at_once(key).map(Ok).or_else(|| {
+    /// Returns the cached apps for a key (see [`key_of`](crate::cache::key_of)) without waiting.
+    ///
+    /// A cache miss normally returns `None`. If the datacentre is remote and its cluster is down, a
+    /// miss returns an error instead, so that the caller does not wait for that cluster.
+    pub fn try_get(&self, key: &str) -> Option<Result<View, Unknown>> {
+        self.cache.try_get(key).map(Ok).or_else(|| {
             let outage = self.cache.remote.as_ref().and_then(|_| self.cache.outage())?;
             self.cache.look_up(key);
             Some(Err(outage))
@@ -60,7 +56,12 @@ impl Deref for Datacenters {
 }
 
 impl Datacenters {
-    /// Returns the remote ones with their names.
+    /// Returns the cache of the agent's own cluster.
+    pub fn home_cache(&self) -> &Arc<Cache> {
+        &self[HOME].cache
+    }
+
+    /// Returns the remote datacentres with their names.
     pub fn remotes(&self) -> impl Iterator<Item = (&str, &Datacenter)> {
         self.iter().filter_map(|it| Some((it.cache.remote.as_deref()?, it)))
     }
@@ -69,11 +70,17 @@ impl Datacenters {
         self.iter().position(|it| it.cache.remote.as_deref() == Some(name))
     }
 
-    /// Returns the list of the datacentre whose instances a caller gets. `look` returns the
-    /// list at a place, or `None` if that takes a wait; then so does this. `app_in` chooses among the
-    /// spellings of the name.
+    /// Chooses the datacentre whose instances a client should get, and returns the cached instances
+    /// of that datacentre.
     ///
-    /// Only a list without an instance that is up is a reason to fail over, and never a silent cluster.
+    /// The `look` callback reads the cache of the datacentre with the given index. It returns
+    /// `None` if the read would have to wait, and this function then returns `None` too.
+    ///
+    /// Several cached apps can have the same name apart from letter case. The `app_in` callback
+    /// picks the one that the client requested.
+    ///
+    /// Failover happens only if the preferred datacentre has no instance that is up. An unreachable
+    /// cluster never causes a failover.
     pub fn choose(
         &self,
         scope: Scope,
@@ -105,7 +112,15 @@ impl Datacenters {
         }
         let mut unconfirmed = None;
         for place in (0..self.len()).filter(|place| *place != first) {
-            match look(place)?.ok().filter(|far| has(far, is_up)) {
+            let view = look(place)?.inspect_err(|error| {
+                tracing::debug!(
+                    datacenter = self[place].cache.remote.as_deref(),
+                    app = app_in(&near.listing).map(|it| it.as_str()),
+                    %error,
+                    "cannot fail over to this datacentre"
+                );
+            });
+            match view.ok().filter(|far| has(far, is_up)) {
                 Some(far) if far.stale_for.is_none() => return Some(Ok(far)),
                 far => unconfirmed = unconfirmed.or(far),
             }

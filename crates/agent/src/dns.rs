@@ -1,77 +1,61 @@
-//! DNS on UDP and TCP: A, AAAA and SRV for `APP.service.ZONE`, from the agent's cache.
-//! No query is ever forwarded. docs/guides/dns.md says what real resolvers need, and why.
+//! A DNS server for UDP and TCP that serves A, AAAA and SRV records for `APP.service.ZONE` from the
+//! agent's cache. It never forwards queries. docs/guides/dns.md describes what real resolvers need,
+//! and why.
 
 mod addresses;
 mod names;
+mod query_log;
+mod settings;
 mod target;
 mod udp;
 mod zone;
 
-use std::collections::BTreeMap;
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use roster_util::weak_map::WeakMap;
 use roster_world::{Listener, Socket};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 
+pub use settings::Settings;
 use udp::Udp;
 pub use zone::{Transport, Zone};
 
-use crate::connections::{Connection, RETRY_AFTER, Turns, accept};
-use crate::{Agent, AgentError};
+use crate::agent::Agent;
+use crate::connections::{Connection, RETRY_AFTER, accept};
+use crate::error::AgentError;
+use crate::metrics::Metrics;
+use crate::tasks::Tasks;
+use crate::yield_queue::YieldQueue;
 
-/// Maximum size of a query. One with the longest name and the usual options has a tenth of it.
+/// Maximum size of a query. This leaves a wide margin: a query with the longest possible name and
+/// typical EDNS options is about a tenth of this size.
 const QUERY_BYTES_MAX: usize = 4096;
 
-/// Maximum number of TCP connections, and the time that one gets for each query and its response.
+/// Maximum number of TCP connections.
 const CONNECTIONS_MAX: u64 = 256;
+/// Timeout for receiving one TCP query and sending its response.
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Maximum number of queries by UDP that wait for the nodes, in all and of one asker. Further ones get
-/// SERVFAIL.
+/// Maximum number of UDP queries that may be waiting for uncached data at the same time. Further
+/// queries get SERVFAIL.
 const WAITING_MAX: usize = 1_024;
-const WAITING_OF_ONE_MAX: usize = 256;
+/// Like [`WAITING_MAX`], but for the queries of a single client.
+const WAITING_PER_CLIENT_MAX: usize = 256;
 
-/// Maximum number of free TCP ports to try for one whose UDP port is free, too.
+/// When binding port 0, the maximum number of attempts to find a port that is free for both TCP and
+/// UDP.
 const PORTS_TRIED_MAX: usize = 16;
 
-/// What the agent answers.
-#[derive(Clone, Debug)]
-pub struct Settings {
-    /// The domain, such as `roster` or `consul`.
-    pub zone: String,
-    /// The apps that are shown: names, or their beginnings followed by `*`. DNS has no tokens, so
-    /// everybody who reaches the port sees these.
-    pub apps: Vec<String>,
-    /// Time for which resolvers may keep the instances of an app, in whole seconds.
-    pub ttl: Duration,
-    /// Whether a response that is too long for UDP tells the resolver to ask again by TCP.
-    pub truncates: bool,
-}
-
-impl Settings {
-    /// Returns the defaults for showing these apps.
-    pub fn of(apps: Vec<String>) -> Self {
-        Self { zone: "roster".into(), apps, ttl: Duration::ZERO, truncates: true }
-    }
-
-    /// Returns whether a name is among the apps that are shown, if texts are compared by `equals`.
-    fn shows(&self, name: &str, equals: fn(&str, &str) -> bool) -> bool {
-        self.apps.iter().any(|pattern| match pattern.strip_suffix('*') {
-            Some(beginning) => name.get(..beginning.len()).is_some_and(|it| equals(it, beginning)),
-            None => equals(name, pattern),
-        })
-    }
-}
-
-/// Answers at `address` until the agent stops, and returns that address with its port, which is a
-/// free one for 0.
+/// Serves DNS on `address` until the agent stops, and returns the bound address. Port 0 selects a
+/// free port.
 ///
 /// # Errors
-/// The port is not available.
+/// Fails if the address cannot be bound.
 pub async fn serve(
     agent: &Agent,
     address: SocketAddr,
@@ -80,21 +64,22 @@ pub async fn serve(
     let failed = |source| AgentError::Listen { callers: "DNS", address, source };
     let (tcp, udp) = bind(address).await.map_err(failed)?;
     let address = tcp.local_addr().map_err(failed)?;
-    start(agent, tcp, udp, zone);
+    start(agent.tasks(), agent.metrics(), tcp, udp, zone);
     Ok(address)
 }
 
-/// Spawns the server. Not a part of [`serve`], since the tasks of an async function are compiled in
-/// the crate that calls it.
-fn start(agent: &Agent, tcp: Box<dyn Listener>, udp: Udp, zone: Arc<Zone>) {
-    agent.spawn(serve_udp(agent.clone(), Arc::new(udp), zone.clone()));
-    let turns = Arc::new(Turns::new());
-    accept(agent, tcp, CONNECTIONS_MAX, move |mut socket, connection| {
+/// Spawns the server's tasks. This function is not async, so the code of the tasks is compiled in
+/// this crate. If the async [`serve`] spawned them directly, that code would be compiled in the
+/// crate that calls `serve`.
+fn start(tasks: &Tasks, metrics: &Metrics, tcp: Box<dyn Listener>, udp: Udp, zone: Arc<Zone>) {
+    tasks.spawn(serve_udp(tasks.clone(), Arc::new(udp), zone.clone()));
+    let queue = Arc::new(YieldQueue::new());
+    accept(tasks, metrics, tcp, CONNECTIONS_MAX, move |mut socket, connection| {
         let zone = zone.clone();
-        let turns = turns.clone();
+        let queue = queue.clone();
         async move {
             while let Ok(Ok(())) =
-                timeout(EXCHANGE_TIMEOUT, exchange(&mut socket, &connection, &zone, &turns)).await
+                timeout(EXCHANGE_TIMEOUT, exchange(&mut socket, &connection, &zone, &queue)).await
             {
             }
         }
@@ -116,48 +101,49 @@ async fn bind(address: SocketAddr) -> io::Result<(Box<dyn Listener>, Udp)> {
     both().await
 }
 
-async fn serve_udp(agent: Agent, socket: Arc<Udp>, zone: Arc<Zone>) {
+async fn serve_udp(tasks: Tasks, socket: Arc<Udp>, zone: Arc<Zone>) {
     let mut packet = vec![0; QUERY_BYTES_MAX];
     let mut control = Udp::control_buffer();
-    // Each query that waits has a clone of its asker's entry, and one of `all`.
-    let all = Arc::new(());
-    let mut askers = BTreeMap::<IpAddr, Arc<()>>::new();
+    let total = Arc::new(Semaphore::new(WAITING_MAX));
+    let per_client = WeakMap::default();
+    let try_acquire = |client| {
+        let of_total = total.clone().try_acquire_owned().ok()?;
+        let limit =
+            per_client.get_or_insert_with(client, || Semaphore::new(WAITING_PER_CLIENT_MAX));
+        Some((of_total, limit.try_acquire_owned().ok()?))
+    };
     loop {
         let Ok((length, route)) = socket.receive(&mut packet, &mut control).await else {
             sleep(RETRY_AFTER).await;
             continue;
         };
         let query = &packet[..length];
-        let asker = route.asker.ip();
-        let Some(reply) = zone.respond_at_once(query, asker, Transport::Udp) else { continue };
-        let has_room = || {
-            Arc::strong_count(&all) <= WAITING_MAX
-                && askers.get(&asker).is_none_or(|it| Arc::strong_count(it) <= WAITING_OF_ONE_MAX)
-        };
-        if reply.lacks.is_none() || !has_room() {
-            socket.send(&zone.counted(reply), route);
+        let client = route.client.ip();
+        let Some(mut reply) = zone.try_respond(query, client, Transport::Udp) else { continue };
+        let Some(permits) = reply.miss.as_ref().and_then(|_| try_acquire(client)) else {
+            reply.explain_unawaited_miss();
+            socket.send(&zone.finish(reply), route);
             continue;
-        }
-        askers.retain(|_, waiting| Arc::strong_count(waiting) > 1);
-        let places = (all.clone(), askers.entry(asker).or_default().clone());
+        };
         let socket = socket.clone();
         let zone = zone.clone();
         let query = query.to_vec();
-        agent.spawn(async move {
-            if let Some(response) = zone.respond(&query, asker, Transport::Udp).await {
+        tasks.spawn(async move {
+            if let Some(response) = zone.respond(&query, client, Transport::Udp).await {
                 socket.send(&response, route);
             }
-            drop(places);
+            drop(permits);
         });
     }
 }
 
-/// Answers one query. By TCP, each message begins with its length.
+/// Reads one query from a TCP connection and sends the response. Both are prefixed with their
+/// length.
 async fn exchange(
     socket: &mut Box<dyn Socket>,
     connection: &Connection,
     zone: &Zone,
-    turns: &Turns,
+    queue: &YieldQueue,
 ) -> io::Result<()> {
     let length = usize::from(socket.read_u16().await?);
     if length > QUERY_BYTES_MAX {
@@ -166,7 +152,7 @@ async fn exchange(
     let mut query = vec![0; length];
     socket.read_exact(&mut query).await?;
     let response = connection.busy_with(async {
-        turns.take().await;
+        queue.wait().await;
         zone.respond(&query, connection.client, Transport::Tcp).await
     });
     let response = response.await.ok_or(io::ErrorKind::InvalidData)?;

@@ -1,6 +1,8 @@
-//! The files with the services of a host: Roster's in TOML, and Consul's in JSON and HCL.
-//! `deploy/agent.toml` is an example.
+//! Reads service files: Roster's own TOML format, and Consul's JSON and HCL formats. See
+//! `deploy/agent.toml` for an example.
 
+mod consul;
+mod content;
 mod toml;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,31 +14,22 @@ use std::path::{Path, PathBuf};
 
 use rustix::process::geteuid;
 
-use crate::consul::files as consul;
-use crate::{AgentError, Check, Service};
+use crate::checks::Check;
+use crate::error::AgentError;
+use crate::service::Service;
 
-/// Maximum size of a file, and number of files in a directory.
+/// Maximum size of a service file.
 const FILE_BYTES_MAX: usize = 4 * 1024 * 1024;
+/// Maximum number of service files in a directory.
 const FILES_MAX: usize = 10_000;
 
-/// What a file or a directory defines.
+/// The definitions read from a set of service files.
 #[derive(Debug, Default)]
 pub struct Definitions {
     pub services: Vec<Service>,
-    /// What else it has, each as `FILE:LINE: TEXT`. No text has a setting's value, which may be secret.
+    /// Warnings about ignored settings, each formatted as `FILE:LINE: MESSAGE`. They never include
+    /// a setting's value, which may be secret.
     pub without_effect: Vec<String>,
-}
-
-/// Something with its offset in a file, in bytes.
-pub(crate) type At<T> = (usize, T);
-
-/// What one file has.
-#[derive(Default)]
-pub(crate) struct Content {
-    pub services: Vec<At<Service>>,
-    /// Checks with the id of their service, which may be in another file.
-    pub checks: Vec<At<(String, Check)>>,
-    pub without_effect: Vec<At<String>>,
 }
 
 #[derive(Clone, Copy, PartialEq)]
@@ -76,17 +69,22 @@ impl std::fmt::Display for Place<'_> {
     }
 }
 
-/// Reads files, and the `*.toml`, `*.json` and `*.hcl` of directories in the order of their names. A
-/// single file with another name is TOML.
+/// Reads the service files at `paths`. For a directory, reads its `*.toml`, `*.json` and `*.hcl`
+/// files in name order. An explicitly named file with any other extension is parsed as TOML.
 ///
 /// # Errors
-/// `FILE:LINE: PROBLEM`, or why a file cannot be read or trusted.
+/// Fails if a file cannot be read or is invalid. Errors in a file's content are formatted as
+/// `FILE:LINE: PROBLEM`.
+///
+/// Also fails if an untrusted file defines a check that runs a command or reads a file. A file is
+/// untrusted if it is world-writable, or if its owner is neither root nor the current user. The
+/// same rule applies to a directory in `paths`, and makes all its files untrusted.
 pub fn read(paths: &[impl AsRef<Path>]) -> Result<Definitions, AgentError> {
     let mut files = Vec::new();
     for path in paths.iter().map(AsRef::as_ref) {
         let metadata = fs::metadata(path).map_err(|e| AgentError::io("read", path, e))?;
         let found = if metadata.is_dir() { files_in(path)? } else { vec![path.into()] };
-        // Whoever may write to the directory could put a link to any file of root there.
+        // Anyone who can write to the directory could add a symlink to any file owned by root.
         let open_dir = (metadata.is_dir() && !is_trusted(&metadata)).then_some(path);
         files.extend(found.into_iter().map(|file| (file, open_dir)));
     }
@@ -100,24 +98,29 @@ fn files_in(dir: &Path) -> Result<Vec<PathBuf>, AgentError> {
     let mut files = Vec::new();
     for entry in fs::read_dir(dir).map_err(failed)? {
         let path = entry.map_err(failed)?.path();
-        // A link that leads nowhere stays, so that reading it fails.
+        // Keep dangling symlinks, so that reading them reports an error.
         if Format::of(&path).is_some() && fs::metadata(&path).map_or(true, |it| it.is_file()) {
             files.push(path);
         }
         if files.len() > FILES_MAX {
-            return Err(failed(io::Error::other(format!("it has more than {FILES_MAX} files"))));
+            return Err(failed(io::Error::other(format!(
+                "the directory contains more than {FILES_MAX} service files"
+            ))));
         }
     }
     files.sort();
     Ok(files)
 }
 
-fn text_of(path: &Path) -> io::Result<(Metadata, String)> {
+fn read_file(path: &Path) -> io::Result<(Metadata, String)> {
     let file = fs::File::open(path)?;
     let mut bytes = Vec::new();
     (&file).take(FILE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes)?;
     if bytes.len() > FILE_BYTES_MAX {
-        let why = format!("it has more than {FILE_BYTES_MAX} bytes; split it into a directory");
+        let why = format!(
+            "the file contains more than {FILE_BYTES_MAX} bytes; split it into smaller files, and \
+             pass their directory to --file"
+        );
         return Err(io::Error::other(why));
     }
     Ok((file.metadata()?, String::from_utf8(bytes).map_err(io::Error::other)?))
@@ -127,19 +130,22 @@ fn is_trusted(metadata: &Metadata) -> bool {
     [0, geteuid().as_raw()].contains(&metadata.uid()) && metadata.mode() & 0o002 == 0
 }
 
-/// What the files have that were read so far.
+/// The definitions accumulated from the files read so far.
 #[derive(Default)]
 struct Sum<'a> {
-    /// By their ids.
+    /// The services, keyed by id.
     services: BTreeMap<String, (Place<'a>, Format, Service)>,
     checks: Vec<(Place<'a>, (String, Check))>,
     without_effect: Vec<(Place<'a>, String)>,
 }
 
 impl<'a> Sum<'a> {
-    /// Reads one more file. `open_dir` is its directory, if others may change that.
+    /// Reads one file and adds its definitions.
+    ///
+    /// If other users can modify the directory that contains the file, pass that directory as
+    /// `open_dir`. The file is then untrusted, and is rejected if it contains a privileged setting.
     fn add(&mut self, path: &'a Path, open_dir: Option<&Path>) -> Result<(), AgentError> {
-        let (metadata, text) = text_of(path).map_err(|e| AgentError::io("read", path, e))?;
+        let (metadata, text) = read_file(path).map_err(|e| AgentError::io("read", path, e))?;
         let ends: Vec<_> = text.match_indices('\n').map(|(at, _)| at).collect();
         let place = |at: usize| Place { path, line: 1 + ends.partition_point(|end| *end < at) };
         let format = Format::of(path).unwrap_or(Format::Toml);
@@ -164,14 +170,15 @@ impl<'a> Sum<'a> {
         Ok(())
     }
 
-    /// Among Consul's files, the last service with an id counts, as it does there.
+    /// Adds a service. If two Consul files define the same id, the later one wins, as in Consul. A
+    /// duplicate id that involves a TOML file is an error.
     fn add_service(
         &mut self,
         place: Place<'a>,
         format: Format,
         service: Service,
     ) -> Result<(), AgentError> {
-        service.validate().map_err(|problem| place.error(problem))?;
+        service.validate().map_err(|error| place.error(error.message))?;
         let id = service.id().to_owned();
         match self.services.insert(id.clone(), (place, format, service)) {
             Some((earlier, of_earlier, _)) if [format, of_earlier].contains(&Format::Toml) => {
@@ -181,7 +188,10 @@ impl<'a> Sum<'a> {
             }
             Some((earlier, ..)) => self.without_effect.push((
                 earlier,
-                format!("the service {id:?} has no effect: the one at {place} has the same id"),
+                format!(
+                    "this definition of the service {id:?} is ignored, because the definition at \
+                     {place} has the same id"
+                ),
             )),
             None => {}
         }
@@ -192,7 +202,7 @@ impl<'a> Sum<'a> {
         let mut check_ids = BTreeSet::new();
         let mut claim = |place: Place<'_>, id: String| {
             let taken =
-                || place.error(format!("another check has the id {id:?}; set another `id`"));
+                || place.error(format!("the check id {id:?} is already in use; set a unique `id`"));
             check_ids.insert(id.clone()).then_some(()).ok_or_else(taken)
         };
         let mut in_order: Vec<_> = self.services.values().collect();
@@ -204,10 +214,11 @@ impl<'a> Sum<'a> {
             let unknown = || place.error(format!("no file has a service with the id {id:?}"));
             let (.., service) = self.services.get_mut(&id).ok_or_else(unknown)?;
             claim(place, check.id.clone().unwrap_or_default())?;
-            // The ids that come from the number of the service's own checks must not change.
+            // Fix the ids of the existing checks first, because default ids depend on the number of
+            // checks.
             let own = service.named_checks().map(|(id, it)| Check { id: Some(id), ..it.clone() });
             service.checks = own.chain([check]).collect();
-            service.validate().map_err(|problem| place.error(problem))?;
+            service.validate().map_err(|error| place.error(error.message))?;
         }
         self.without_effect.sort();
         let line = |(place, text)| format!("{place}: {text}");
@@ -215,14 +226,5 @@ impl<'a> Sum<'a> {
             services: self.services.into_values().map(|(.., service)| service).collect(),
             without_effect: self.without_effect.into_iter().map(line).collect(),
         })
-    }
-}
-
-impl Content {
-    /// Returns the offset of a service or a check that runs a command or reads a file.
-    fn first_privileged(&self) -> Option<usize> {
-        let service = self.services.iter().find(|(_, service)| service.is_privileged());
-        let check = self.checks.iter().find(|(_, (_, check))| check.is_privileged());
-        service.map(|(at, _)| *at).or(check.map(|(at, _)| *at))
     }
 }

@@ -1,60 +1,67 @@
-//! The services of this host with their running checks, and the instances that follow from them.
+//! The services of this host, their running checks, and the instances derived from them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use roster_client::{Health, HealthStatus, Registration};
 use roster_registry::limits::HEALTH_DETAIL_BYTES_MAX;
+use roster_util::leaky_bucket::LeakyBucket;
 use roster_wire::app::dns_label;
 use roster_wire::instance::{id_on_host, service_id};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use crate::checks::{Context, LastResult, Monitor, Resolver, short};
 use crate::connections::share_of_files;
+use crate::service::Service;
+use crate::settings::Settings;
 use crate::store::Stored;
-use crate::{Service, Settings};
 
-/// An instance may change its health this often in quick succession, and from then on once per
-/// [`CHANGE_EVERY`]. Leaving service is never held back, so a flapping instance stays out.
+/// Burst size of the rate limit on an instance's health changes. After the burst, one change is
+/// allowed per [`CHANGE_EVERY`]. Becoming unhealthy is never delayed, so a flapping instance stays
+/// out of service.
 const CHANGES_AT_ONCE: u32 = 8;
 const CHANGE_EVERY: Duration = Duration::from_secs(30);
 
-/// Minimum time before a new text replaces that of an instance that is still not healthy, if other
-/// checks fail now, and if the same ones do.
+/// Minimum interval between updates to the message that explains why an instance is unhealthy. This
+/// interval applies when the set of failing checks has changed.
 const NAMES_EVERY: Duration = Duration::from_secs(1);
+/// Minimum interval between updates to the message that explains why an instance is unhealthy. It
+/// applies while the set of failing checks stays the same.
 const DETAIL_EVERY: Duration = Duration::from_secs(60);
 
-/// Shortest time of failing after which a service is removed, as in Consul.
+/// Minimum time that a check must fail before its service is deregistered, as in Consul.
 const DEREGISTER_AFTER_MIN: Duration = Duration::from_secs(60);
 
 /// The app and the id of an instance.
 pub(crate) type Key = (String, String);
 
-/// What the cluster should know of this host.
+/// The desired state: the instances that should be registered for this host.
 #[derive(Debug, Default)]
 pub(crate) struct Wanted {
-    /// Grows with every change.
+    /// A version number that is incremented on every change.
     pub number: u64,
     pub instances: BTreeMap<Key, Arc<Registration>>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Origin {
-    /// The file or the command line.
+    /// The service was defined in a service file or on the command line.
     File,
-    /// A client of Consul.
+    /// The service was registered by a Consul client.
     Port,
 }
 
-/// What the callers of an agent may use of its machine.
+/// Limits on the host resources that an agent's clients may use.
 #[derive(Clone, Copy)]
 pub(crate) struct Limits {
     pub services: usize,
-    /// The checks of all services together. Each may keep a file open.
+    /// Maximum number of checks across all services. Each check may hold a file descriptor.
     pub checks: usize,
-    /// Look-ups for checks that run at a time. Tokio has 512 threads for all blocking work.
+    /// Maximum number of concurrent DNS lookups for checks. Tokio has only 512 threads for all
+    /// blocking work.
     pub look_ups: usize,
 }
 
@@ -71,7 +78,8 @@ pub(crate) struct Host {
     checks: Arc<Context>,
     pub limits: Limits,
     pub services: BTreeMap<String, Entry>,
-    /// While the agent starts: the results of its earlier process, by the id of the check.
+    /// The check results of the previous agent process, keyed by check id. Used only during
+    /// startup.
     results: BTreeMap<String, LastResult>,
 }
 
@@ -80,20 +88,92 @@ pub(crate) struct Entry {
     pub origin: Origin,
     /// The running checks by their ids.
     pub monitors: BTreeMap<String, Monitor>,
-    /// A health that hides those of the checks, such as maintenance.
+    /// A health status that overrides the check results, such as maintenance.
     pub forced: Option<Health>,
-    /// The instance with the health that was last let through.
+    /// The instance's registration. Health changes are rate-limited, so the health stored here may
+    /// lag behind the check results.
     record: Arc<Registration>,
     changed_at: Instant,
-    /// The ids of the checks that did not pass then, and whether each had a text.
+    /// The ids of the checks that were failing at `changed_at`, and whether each had any output.
     failing: Vec<(String, bool)>,
-    /// The time at which all of [`CHANGES_AT_ONCE`] are available again.
-    rested_at: Instant,
+    /// Limits how often the health may change; see [`CHANGES_AT_ONCE`].
+    rate_limit: LeakyBucket,
+    /// Whether a health update is waiting for the rate limit. Used to log each delay only once.
+    is_delayed: bool,
+}
+
+/// The [`Host`] as shared between tasks, with a channel that carries the instances to publish.
+pub(crate) struct SharedHost {
+    host: Mutex<Host>,
+    /// Notified when the services or their check results change.
+    changed: Arc<Notify>,
+    wanted: watch::Sender<Arc<Wanted>>,
+}
+
+impl SharedHost {
+    /// Creates the shared state for this machine's services, and starts their health checks. See
+    /// [`Host::restore`] for the last three arguments.
+    pub fn new(
+        settings: Settings,
+        limits: Limits,
+        stored: Vec<Stored>,
+        of_file: Vec<Service>,
+        results: BTreeMap<String, LastResult>,
+    ) -> Self {
+        let changed = Arc::new(Notify::new());
+        let mut host = Host::new(settings, changed.clone(), limits);
+        host.restore(stored, of_file, results);
+        let wanted = Wanted { number: 1, instances: host.instances() };
+        Self { host: Mutex::new(host), changed, wanted: watch::Sender::new(Arc::new(wanted)) }
+    }
+
+    /// Locks the host. Use [`Self::change`] for modifications that must be published.
+    pub fn lock(&self) -> MutexGuard<'_, Host> {
+        self.host.lock()
+    }
+
+    /// Calls the `change` closure to modify this machine's services. Then sends the updated
+    /// instances to the agent's caches and to the task that registers them with the cluster.
+    pub fn change<T>(&self, change: impl FnOnce(&mut Host) -> T) -> T {
+        let mut host = self.host.lock();
+        let result = change(&mut host);
+        self.update_wanted(&mut host);
+        self.changed.notify_one();
+        result
+    }
+
+    /// Recomputes which instances should be registered for `host`, and notifies the watch channel's
+    /// receivers if the result has changed. The caller must already hold the lock on `host`.
+    pub fn update_wanted(&self, host: &mut Host) {
+        let instances = host.instances();
+        self.wanted.send_if_modified(|wanted| {
+            let is_new = wanted.instances != instances;
+            if is_new {
+                *wanted = Arc::new(Wanted { number: wanted.number + 1, instances });
+            }
+            is_new
+        });
+    }
+
+    /// Returns the instances that should currently be registered.
+    pub fn wanted(&self) -> Arc<Wanted> {
+        self.wanted.borrow().clone()
+    }
+
+    /// Subscribes to changes of [`Self::wanted`].
+    pub fn subscribe(&self) -> watch::Receiver<Arc<Wanted>> {
+        self.wanted.subscribe()
+    }
+
+    /// Waits until a service or a check result changes. Only one task may wait at a time.
+    pub async fn changed(&self) {
+        self.changed.notified().await;
+    }
 }
 
 impl Host {
-    /// `changed` is notified whenever the result of a check changes.
-    pub fn new(settings: Settings, changed: Arc<Notify>, limits: Limits) -> Self {
+    /// Creates a host without services. `changed` is notified whenever a check result changes.
+    fn new(settings: Settings, changed: Arc<Notify>, limits: Limits) -> Self {
         let checks = Arc::new(Context { changed, resolver: Resolver::new(limits.look_ups) });
         Self { settings, checks, limits, services: BTreeMap::new(), results: BTreeMap::new() }
     }
@@ -105,57 +185,92 @@ impl Host {
         if old.is_none() && dns_label(&service.name).is_none() {
             tracing::warn!(
                 app = service.name,
-                "this name is no DNS label, so DNS leaves the app out"
+                "the app name is not a valid DNS label, so the app is not served over DNS"
             );
         }
+        tracing::debug!(
+            service = id,
+            app = service.name,
+            port = service.port,
+            checks = service.checks.len(),
+            ?origin,
+            replaces = old.is_some(),
+            "local service added"
+        );
         let monitors = service.named_checks().map(|(id, check)| {
             let before = old.as_mut().and_then(|old| old.monitors.remove(&id));
             let monitor = match self.results.remove(&id) {
-                Some(last) => Monitor::resuming(last, check, &self.checks),
-                None => Monitor::replacing(before, check, &self.checks),
+                Some(last) => Monitor::resuming(last, &id, check, &self.checks),
+                None => Monitor::replacing(before, &id, check, &self.checks),
             };
             (id, monitor)
         });
         let monitors = monitors.collect();
         let forced = old.as_ref().and_then(|old| old.forced.clone());
-        let (health, changed_at, failing, rested_at) = match old {
-            Some(old) => (old.record.health.clone(), old.changed_at, old.failing, old.rested_at),
-            None => (health_of(&monitors), Instant::now(), failing(&monitors), Instant::now()),
+        let is_delayed = old.as_ref().is_some_and(|old| old.is_delayed);
+        let (health, changed_at, failing, rate_limit) = match old {
+            Some(old) => (old.record.health.clone(), old.changed_at, old.failing, old.rate_limit),
+            None => (
+                health_of(&monitors),
+                Instant::now(),
+                failing(&monitors),
+                LeakyBucket::new(Instant::now()),
+            ),
         };
         let record = Arc::new(Registration { health, ..service.registration(&self.settings) });
-        let entry =
-            Entry { service, origin, monitors, forced, record, changed_at, failing, rested_at };
+        let entry = Entry {
+            service,
+            origin,
+            monitors,
+            forced,
+            record,
+            changed_at,
+            failing,
+            rate_limit,
+            is_delayed,
+        };
         self.services.insert(id, entry);
     }
 
     pub fn replace_all(&mut self, origin: Origin, services: Vec<Service>) {
         let stays = |id: &str| services.iter().any(|service| service.id() == id);
-        self.services.retain(|id, entry| entry.origin != origin || stays(id));
+        let removed = self.services.extract_if(.., |id, it| it.origin == origin && !stays(id));
+        for (service, _) in removed {
+            tracing::debug!(service, "local service removed");
+        }
         services.into_iter().for_each(|service| self.put(origin, service));
+    }
+
+    pub fn remove(&mut self, id: &str) {
+        if self.services.remove(id).is_some() {
+            tracing::debug!(service = id, "local service removed");
+        }
     }
 
     pub fn clear(&mut self) {
         self.services.clear();
     }
 
-    /// Sets or ends the health that hides a service's checks. Returns false for an unknown service.
+    /// Sets or clears a service's health override. Returns false if the service is unknown.
     pub fn force(&mut self, id: &str, health: Option<Health>) -> bool {
         let health = health.map(|health| Health::new(health.status, short(&health.detail)));
         self.services.get_mut(id).map(|entry| entry.forced = health).is_some()
     }
 
-    /// Returns whether the agent runs a check of the service that is this instance.
+    /// Returns whether the service with this instance id has a check that the agent runs itself, as
+    /// opposed to a TTL check.
     pub fn is_probed(&self, instance: &str) -> bool {
         let entry = service_id(instance, &self.settings.name).and_then(|id| self.services.get(id));
         entry.is_some_and(|it| it.monitors.values().any(Monitor::is_probe))
     }
 
-    /// Lets the service that is this instance be starting until these checks have passed again.
+    /// Resets the agent-run checks of the service with this instance id. The service counts as
+    /// starting until they pass again.
     pub fn probe_again(&mut self, instance: &str) {
         let id = service_id(instance, &self.settings.name);
         let Some(entry) = id.and_then(|id| self.services.get_mut(id)) else { return };
-        for monitor in entry.monitors.values_mut().filter(|it| it.is_probe()) {
-            *monitor = Monitor::probing_now(&monitor.check, &self.checks);
+        for (id, monitor) in entry.monitors.iter_mut().filter(|(_, it)| it.is_probe()) {
+            *monitor = Monitor::probing_now(id, &monitor.check, &self.checks);
         }
     }
 
@@ -164,7 +279,8 @@ impl Host {
         self.services.values().find(|entry| entry.monitors.contains_key(check))
     }
 
-    /// Adds the services of the file and of the data directory, as they were before a restart.
+    /// Adds the services from the service files (`of_file`) and the data directory (`stored`).
+    /// Their checks resume from `results`, which were persisted before the restart.
     pub fn restore(
         &mut self,
         stored: Vec<Stored>,
@@ -197,27 +313,31 @@ impl Host {
         entries.filter(|it| it.origin == Origin::Port || it.forced.is_some()).map(stored).collect()
     }
 
-    /// Returns the last result of each check, by its id. The services of an agent that leaves may stop,
-    /// so the next one runs its checks before it believes them.
+    /// Returns the last result of each check, keyed by check id.
+    ///
+    /// Set `is_leaving` if the agent is deregistering its services. The services may then be about
+    /// to stop, which would make the results outdated. In that case, only the results of TTL checks
+    /// are returned, so that the agent reruns all other checks when it next starts.
     pub fn results(&self, is_leaving: bool) -> BTreeMap<String, LastResult> {
         let monitors = self.services.values().flat_map(|entry| &entry.monitors);
         let monitors = monitors.filter(|(_, it)| !(is_leaving && it.is_probe()));
         monitors.map(|(id, monitor)| (id.clone(), monitor.last_result())).collect()
     }
 
-    /// Removes the services whose checks have failed for as long as they allow. Returns whether
-    /// there were any.
+    /// Removes each service whose check has been failing for longer than the check's
+    /// `deregister_after` setting. Returns whether any service was removed.
     pub fn remove_failed(&mut self, now: Instant) -> bool {
         let failed =
             self.services.extract_if(.., |_, it| it.removal_due().is_some_and(|at| at <= now));
         let failed: Vec<_> = failed.map(|(id, _)| id).collect();
         for service in &failed {
-            tracing::info!(service, "removed: its check has failed for too long");
+            tracing::info!(service, "removed a service whose check has been failing for too long");
         }
         !failed.is_empty()
     }
 
-    /// Returns the instances, with those changes of their health that the limits let through.
+    /// Returns the instances to register for this host's services. First updates each service's
+    /// health status, unless the update has to wait because health updates are rate-limited.
     pub fn instances(&mut self) -> BTreeMap<Key, Arc<Registration>> {
         let now = Instant::now();
         let name = &self.settings.name;
@@ -228,7 +348,8 @@ impl Host {
         self.services.iter_mut().map(instance).collect()
     }
 
-    /// Returns the next time at which the instances change without a new result of a check.
+    /// Returns the time of the next scheduled action, which is either a delayed health change or an
+    /// automatic deregistration.
     pub fn next_due(&self) -> Option<Instant> {
         let times = |entry: &Entry| [entry.change_due(&entry.health()), entry.removal_due()];
         self.services.values().flat_map(times).flatten().min()
@@ -240,8 +361,9 @@ fn failing(monitors: &BTreeMap<String, Monitor>) -> Vec<(String, bool)> {
     failing.map(|(id, it)| (id.clone(), !it.health().detail.is_empty())).collect()
 }
 
-/// Returns the status of the worst check. The text has each check that does not pass, as `NAME: TEXT`,
-/// with `; ` between them. A single check without a name needs none.
+/// Combines a service's check results into one health value with the worst status. The detail lists
+/// each failing check as `NAME: OUTPUT`, separated by `; `. The name is omitted if the service has
+/// a single unnamed check.
 fn health_of(monitors: &BTreeMap<String, Monitor>) -> Health {
     let all = monitors.iter().map(|(id, it)| (it.check.name.as_ref().unwrap_or(id), it.health()));
     let (passing, failing): (Vec<_>, Vec<_>) =
@@ -255,13 +377,14 @@ fn health_of(monitors: &BTreeMap<String, Monitor>) -> Health {
     }
 }
 
-/// The names come first in the room that a health has, and the texts share the rest.
+/// Formats the names and outputs of failing checks as one string of limited length. Each output is
+/// truncated to an equal share of the space that the check names leave free.
 fn named(checks: &[(&String, Health)]) -> String {
     let names: usize = checks.iter().map(|(name, _)| name.len() + ": ; ".len()).sum();
     let each = HEALTH_DETAIL_BYTES_MAX.saturating_sub(names) / checks.len();
     let part = |(name, Health { detail, .. }): &(&String, Health)| {
-        let text = &detail[..detail.floor_char_boundary(each)];
-        let part = if text.is_empty() { name.to_string() } else { format!("{name}: {text}") };
+        let output = &detail[..detail.floor_char_boundary(each)];
+        let part = if output.is_empty() { name.to_string() } else { format!("{name}: {output}") };
         part.replace("; ", ", ")
     };
     short(&Vec::from_iter(checks.iter().map(part)).join("; "))
@@ -272,13 +395,12 @@ impl Entry {
         self.forced.clone().unwrap_or_else(|| health_of(&self.monitors))
     }
 
-    /// Returns the time from which `health` may replace that of the record; `None` if it need not.
+    /// Returns the earliest time at which `health` may be published, or `None` if no update is
+    /// needed.
     fn change_due(&self, health: &Health) -> Option<Instant> {
         let known = &self.record.health;
-        let with_left = |changes: u32| {
-            let spent = CHANGE_EVERY * (CHANGES_AT_ONCE - changes);
-            self.rested_at.checked_sub(spent).unwrap_or(self.changed_at)
-        };
+        let with_left =
+            |changes: u32| self.rate_limit.ready_at(CHANGE_EVERY * (CHANGES_AT_ONCE - changes));
         let within_limit = with_left(1);
         match (known.status, health.status) {
             (HealthStatus::Healthy, HealthStatus::Healthy) => None,
@@ -287,7 +409,8 @@ impl Entry {
             (was, is) if was != is || known.detail.is_empty() || self.forced.is_some() => {
                 Some(within_limit)
             }
-            // A text must not use up the changes that the service needs for its return.
+            // Detail-only updates must leave enough rate limit budget for the service to become
+            // healthy again.
             _ if self.failing != failing(&self.monitors) => {
                 Some(with_left(CHANGES_AT_ONCE / 2).max(self.changed_at + NAMES_EVERY))
             }
@@ -297,13 +420,20 @@ impl Entry {
 
     fn take_health(&mut self, now: Instant) {
         let health = self.health();
-        if self.change_due(&health).is_none_or(|due| now < due) {
-            return;
-        }
+        let was_delayed = std::mem::take(&mut self.is_delayed);
+        let Some(due) = self.change_due(&health) else { return };
         let service = self.service.id();
         let status = health.status.as_str();
-        tracing::info!(service, detail = health.detail.as_str(), "{status}");
-        (self.changed_at, self.rested_at) = (now, self.rested_at.max(now) + CHANGE_EVERY);
+        if now < due {
+            if !was_delayed {
+                tracing::debug!(service, status, delay = ?(due - now), "health update delayed by the rate limit");
+            }
+            self.is_delayed = true;
+            return;
+        }
+        tracing::info!(service, status, detail = health.detail.as_str(), "health changed");
+        self.changed_at = now;
+        self.rate_limit.charge(now, CHANGE_EVERY);
         self.failing = failing(&self.monitors);
         Arc::make_mut(&mut self.record).health = health;
     }

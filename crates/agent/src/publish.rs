@@ -1,5 +1,7 @@
-//! Makes the cluster know this host and its instances, on one session, and puts right whatever
-//! differs there: after an outage, in a new or restored cluster, or after somebody else's change.
+//! Registers this host and its instances with the cluster. All instances share one session.
+//!
+//! If the cluster's records differ from the local state, this module updates the records. That can
+//! happen after an outage, in a new or restored cluster, or after a change by another client.
 
 mod slot;
 
@@ -23,56 +25,76 @@ use roster_wire::host::HostBody;
 use roster_wire::instance::service_id;
 use roster_wire::query::PollParams;
 use roster_wire::session::SessionView;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::Agent;
-use crate::host::{Key, Wanted};
+use crate::host::{Key, SharedHost, Wanted};
+use crate::settings::Settings;
+use crate::tasks::Tasks;
 use slot::{Slot, Writer};
 
-/// Time after which the instances of the session are compared with the cluster's even if none has
-/// changed, in milliseconds. It is random, so that the agents of a fleet do not ask together.
+/// Minimum and maximum interval between periodic audits, in milliseconds. An audit compares the
+/// agent's instances with those registered in the cluster, and runs even if nothing has changed.
+/// The interval is random so that agents do not all poll at the same time.
 const AUDIT_EVERY_MS: Range<u64> = 30_000..60_000;
 
-/// Shortest time between two such comparisons, and the time after one that has failed.
+/// Minimum interval between audits, which compare the local instances with the cluster's.
 const AUDIT_PAUSE: Duration = Duration::from_millis(250);
+/// Delay before retrying a failed audit, which compares the local instances with the cluster's.
 const AUDIT_RETRY_AFTER: Duration = Duration::from_secs(5);
 
-/// Pause after a failed round, in milliseconds. The client has already retried for seconds.
+/// Range of the random delay before a failed attempt to publish is retried, in milliseconds. The
+/// API client has already retried for several seconds before it reports a failure.
 const RETRY_AFTER_MS: Range<u64> = 500..2_500;
 
-/// Maximum number of registrations on their way, and of long polls for the instances of a duplicate.
+/// Maximum number of concurrent registration requests. Also limits the number of concurrent long
+/// polls. The agent uses a long poll to watch an instance when another process has already
+/// registered the same id.
 const CALLS_AT_ONCE: usize = 16;
 
-/// Time after which the instances of a duplicate are read again even if those long polls have no news.
+/// How often the agent fetches an instance again when another process has registered the same id.
+/// The agent does so even if its long poll on that instance reports no change.
 const DUPLICATE_READ_EVERY: Duration = Duration::from_secs(5);
 
-/// Time for which a newcomer must be healthy before it replaces a process at its own address, whose
-/// answers its checks may have got. A program that cannot have its port has usually ended by then:
-/// gunicorn tries for 5 s. It is at most this part of the TTL, so that a dead predecessor is not evicted
-/// meanwhile.
+/// How long a new service must be healthy before it replaces an old process's registration with the
+/// same id and address.
+///
+/// The old process may still own the port, so the health checks may be testing the wrong process.
+/// In that case, the new process cannot bind the port, and usually exits within this time. For
+/// example, gunicorn gives up after 5 s.
 const PROBATION: Duration = Duration::from_secs(6);
+/// Limits [`PROBATION`] to this fraction of the session TTL.
+///
+/// `PROBATION` is how long a new service waits before it takes over another process's registration.
+/// If that process has died, the limit lets the takeover happen before the cluster evicts the
+/// registration.
 const PROBATION_PER_TTL: f64 = 0.4;
 
-/// What is wrong while the lease is not safe. The client goes on in both cases, and does not tell which.
+/// The message reported when heartbeats are not acknowledged, so the session's lease may have
+/// expired. The cause is either an unresponsive cluster or an invalid token. The message names
+/// both, because the API client keeps retrying in either case and does not report the cause.
 pub(crate) const UNACKNOWLEDGED: &str =
-    "no heartbeat is acknowledged: no node answers, or the token is no longer valid";
+    "heartbeats are not acknowledged: either no node is responding or the token is no longer valid";
 
-/// The last [`Wanted`] that was tried. The maps are by the id of the service.
+/// The result of the latest attempt to publish a [`Wanted`] state. The maps are keyed by service
+/// id.
 #[derive(Debug, Default)]
 pub(crate) struct Progress {
     pub number: u64,
-    /// The whole id of the last session, which may be that of an earlier process.
+    /// The full id of the latest session, which may have been opened by a previous agent process.
     pub session: Option<String>,
-    /// `None` while this process has no session.
+    /// The lease of this process's session, or `None` if the process has no session.
     pub lease: Option<Lease>,
-    /// The reason why the cluster may lack something.
+    /// The error, if the attempt failed. After a failure, some changes may not have reached the
+    /// cluster.
     pub failure: Option<Error>,
     pub rejections: BTreeMap<String, Error>,
-    /// The same services, and during a failure those that were rejected before, also by an earlier process.
+    /// The ids of the services that the cluster has rejected. If the latest attempt to publish the
+    /// services succeeded, this set equals the keys of `rejections`. If the attempt failed, the set
+    /// also includes ids that were rejected earlier, even before an agent restart.
     pub rejected: BTreeSet<String>,
     pub incarnations: BTreeMap<String, Incarnation>,
-    /// The services whose id another process has.
+    /// The services whose instance id is registered by another process.
     pub replaced: BTreeSet<String>,
 }
 
@@ -83,65 +105,92 @@ impl Progress {
 }
 
 pub(crate) struct Publisher {
-    agent: Agent,
-    /// `resumes` is the last session.
+    client: Client,
+    host: Arc<SharedHost>,
+    host_name: String,
+    /// Notified when a session has been opened, so that its id is persisted.
+    session_opened: Arc<Notify>,
+    /// The settings for opening a session. They include the id of the latest session (`resumes`),
+    /// so that the session can be resumed if it still exists.
     settings: SessionSettings,
     open: Option<Open>,
     slots: BTreeMap<Key, Slot>,
     progress: watch::Sender<Progress>,
 }
 
-/// A session, and what the cluster has on it whenever that changes.
+/// An open session, and a stream that yields the cluster's view of it after each change.
 struct Open {
     session: SessionHandle,
     listings: BoxStream<'static, Result<(Revision, SessionView), Error>>,
-    /// Keeps the log from repeating itself.
-    is_unanswered: bool,
+    /// Whether heartbeats are currently unacknowledged. Used to log only the transitions.
+    is_unacknowledged: bool,
 }
 
 impl Publisher {
-    pub fn new(agent: Agent, progress: watch::Sender<Progress>) -> Self {
-        let host = &agent.0.settings;
+    pub fn new(
+        client: Client,
+        settings: &Settings,
+        host: Arc<SharedHost>,
+        progress: watch::Sender<Progress>,
+        session_opened: Arc<Notify>,
+    ) -> Self {
+        let host_name = settings.name.clone();
         let settings = SessionSettings {
-            name: format!("{} on {}", host.role, host.name),
-            ttl: host.ttl,
+            name: format!("{} on {}", settings.role, settings.name),
+            ttl: settings.ttl,
             host: Some(HostBody {
-                name: host.name.as_str().into(),
-                address: Some(host.ip.as_str().into()),
+                name: settings.name.as_str().into(),
+                address: Some(settings.ip.as_str().into()),
                 version: Some(env!("CARGO_PKG_VERSION").into()),
-                zone: Some(host.zone.as_str().into()),
+                zone: Some(settings.zone.as_str().into()),
             }),
             resumes: progress.borrow().session.clone(),
         };
-        Self { agent, settings, open: None, slots: BTreeMap::new(), progress }
+        Self {
+            client,
+            host,
+            host_name,
+            session_opened,
+            settings,
+            open: None,
+            slots: BTreeMap::new(),
+            progress,
+        }
     }
 
-    /// Runs until the agent stops, and then closes the session if it is to leave.
-    pub async fn run(mut self) {
-        let agent = self.agent.clone();
-        agent.0.stop.run_until_cancelled(self.follow(agent.0.wanted.subscribe())).await;
-        if let Some(Open { session, .. }) = self.open.filter(|_| agent.0.leave.is_cancelled()) {
+    /// Runs until the agent stops. Then closes the session, unless the agent is only restarting.
+    pub async fn run(mut self, tasks: Tasks) {
+        let changes = self.host.subscribe();
+        tasks.stop_token().run_until_cancelled(self.reconcile(changes)).await;
+        if let Some(Open { session, .. }) = self.open.filter(|_| tasks.is_leaving()) {
+            tracing::debug!("closing the session, which deregisters all instances");
             session.try_close().await;
         }
     }
 
-    async fn follow(&mut self, mut changes: watch::Receiver<Arc<Wanted>>) {
+    async fn reconcile(&mut self, mut changes: watch::Receiver<Arc<Wanted>>) {
         let mut was_failing = false;
         loop {
             let wanted = changes.borrow_and_update().clone();
             let failure = self.publish(&wanted).await.err();
-            // A host that only asks may have a token that opens no session.
+            // A host without services may use a read-only token, which cannot open a session.
             let is_unlisted = wanted.instances.is_empty()
                 && failure.as_ref().is_some_and(|why| why.is(Code::Forbidden));
             match (&failure, was_failing) {
                 (Some(why), false) if is_unlisted => {
-                    tracing::info!("the cluster will not list this host: {why}");
+                    tracing::info!(
+                        error = %why,
+                        "this host will not appear in the cluster's host list, because the token \
+                         is not allowed to open a session"
+                    );
                 }
                 (Some(why), false) => tracing::warn!(
-                    "cannot register; the checks go on, and so do the attempts: {why}"
+                    error = %why,
+                "cannot register; retrying while the checks keep running"
                 ),
-                (None, true) => tracing::info!("the cluster has all services again"),
-                (Some(_), true) | (None, false) => {}
+                (None, true) => tracing::info!("all services are registered again"),
+                (Some(why), true) => tracing::debug!(error = %why, "registration failed again"),
+                (None, false) => {}
             }
             was_failing = failure.is_some();
             self.report(&wanted, failure);
@@ -154,8 +203,8 @@ impl Publisher {
             tokio::select! {
                 Ok(()) = changes.changed() => {}
                 () = sleep_until(retry_at.unwrap_or_else(Instant::now)), if retry_at.is_some() => {}
-                () = duplicate_changed(&self.agent.0.client, &self.slots), if !was_failing => {
-                    self.slots.values_mut().for_each(Slot::doubt_duplicate);
+                () = duplicate_changed(&self.client, &self.slots), if !was_failing => {
+                    self.slots.values_mut().for_each(Slot::invalidate_duplicate);
                 }
                 listed = next_listing(self.open.as_mut()) => match listed {
                     Ok((revision, session)) => self.audit(revision, session),
@@ -165,13 +214,16 @@ impl Publisher {
         }
     }
 
-    /// Has the services checked again whose passes may have been those of a duplicate that has ended. Returns
-    /// whether there are any.
+    /// Reruns the health checks of services whose duplicate has stopped. Returns whether any checks
+    /// were restarted.
+    ///
+    /// A duplicate is another process that registered the same instance id at the same address.
+    /// Earlier checks may have reached the duplicate instead of the agent's own service.
     fn probe_again(&mut self) -> bool {
         let mut has_any = false;
         for ((_, id), slot) in &mut self.slots {
             if slot.take_need_of_probe() {
-                self.agent.change(|host| host.probe_again(id));
+                self.host.change(|host| host.probe_again(id));
                 has_any = true;
             }
         }
@@ -179,12 +231,13 @@ impl Publisher {
     }
 
     fn forget_session(&mut self, why: &Error) {
-        tracing::warn!("registering all services again: {why}");
+        tracing::warn!(error = %why, "the session has ended; registering all services again");
         self.open = None;
         self.slots.values_mut().for_each(Slot::forget);
     }
 
-    /// Sends what the cluster lacks. Fails if that is worth another attempt soon.
+    /// Sends the writes that bring the cluster in line with `wanted`. An error means that the
+    /// attempt should be retried soon.
     async fn publish(&mut self, wanted: &Wanted) -> Result<(), Error> {
         let ttl = self.settings.ttl.unwrap_or(Duration::from_millis(TTL_MS_DEFAULT));
         let probation = PROBATION.min(ttl.mul_f64(PROBATION_PER_TTL));
@@ -194,12 +247,12 @@ impl Publisher {
             }
         }
         for (key, slot) in &mut self.slots {
-            let is_probed = self.agent.0.host.lock().is_probed(&key.1);
+            let is_probed = self.host.lock().is_probed(&key.1);
             slot.want(wanted.instances.get(key), is_probed, probation);
         }
         let session = self.session().await?;
-        let writer = Writer { client: &self.agent.0.client, session: &session };
-        // Those that have gone come last, so that a service which changes its id is never missing.
+        let writer = Writer { client: &self.client, session: &session };
+        // Deregister last, so that a service that changes its id is never missing.
         for is_wanted in [true, false] {
             let due = self.slots.iter_mut().filter(|(_, slot)| slot.is_wanted() == is_wanted);
             let due = due.filter(|(_, slot)| slot.is_due());
@@ -218,25 +271,27 @@ impl Publisher {
         Ok(())
     }
 
-    /// Returns the whole id of the session, which it opens if there is none.
+    /// Returns the session id, including its secret part. Opens a session first if none is open.
     async fn session(&mut self) -> Result<String, Error> {
         if let Some(open) = &self.open {
             return Ok(open.session.id().into());
         }
-        let session = self.agent.0.client.keep_session(&self.settings).await?;
+        let session = self.client.keep_session(&self.settings).await?;
         let id = session.id().to_owned();
         self.settings.resumes = Some(id.clone());
         self.progress.send_modify(|progress| progress.session = Some(id.clone()));
-        self.agent.0.remember.notify_one();
+        self.session_opened.notify_one();
+        tracing::debug!(session = %session_number(&id), "session opened");
         self.open = Some(Open {
-            listings: listings(self.agent.0.client.clone(), id.clone()),
+            listings: listings(self.client.clone(), id.clone()),
             session,
-            is_unanswered: false,
+            is_unacknowledged: false,
         });
         Ok(id)
     }
 
-    /// `failure` counts as a rejection of all services if it is about the token.
+    /// Updates the shared [`Progress`]. If `failure` is a permanent error, such as an invalid
+    /// access token, every service is reported as rejected.
     fn report(&self, wanted: &Wanted, failure: Option<Error>) {
         let of_all =
             failure.as_ref().filter(|why| !why.is_retryable() && !why.is(Code::UnknownSession));
@@ -248,7 +303,7 @@ impl Publisher {
             ..Progress::default()
         };
         for ((_, id), slot) in self.slots.iter().filter(|(_, slot)| slot.is_wanted()) {
-            let Some(id) = service_id(id, &self.agent.0.settings.name) else { continue };
+            let Some(id) = service_id(id, &self.host_name) else { continue };
             progress
                 .rejections
                 .extend(slot.rejection().or(of_all).map(|why| (id.into(), why.clone())));
@@ -262,7 +317,8 @@ impl Publisher {
         self.progress.send_replace(progress);
     }
 
-    /// Compares the slots with what the session had at a revision.
+    /// Compares the agent's record of each instance with `session`, which the cluster reported at
+    /// `revision`. Invalidates the records that do not match.
     fn audit(&mut self, revision: Revision, session: SessionView) {
         let listed = session.instances.into_iter().map(|it| ((it.app, it.id), it.revision));
         let listed = BTreeMap::from_iter(listed);
@@ -279,8 +335,9 @@ fn any_ms(range: Range<u64>) -> Duration {
     Duration::from_millis(fastrand::u64(range))
 }
 
-/// Reads a session whenever one of its instances changes, and at the latest after [`AUDIT_EVERY_MS`].
-/// An error means that it has ended.
+/// Returns a stream that yields the session's current state. The stream yields an item whenever one
+/// of the session's instances changes, and at least every [`AUDIT_EVERY_MS`]. An error means that
+/// the session has ended.
 fn listings(
     client: Client,
     id: String,
@@ -312,16 +369,18 @@ async fn read_session(
     Ok((response.revision.unwrap_or_default(), response.json()?))
 }
 
-/// Cancel safe.
+/// Waits for the cluster to send the next update of the session's state. While waiting, logs any
+/// change in the heartbeat status. This function is cancel safe.
 async fn next_listing(open: Option<&mut Open>) -> Result<(Revision, SessionView), Error> {
-    let Some(Open { session, listings, is_unanswered }) = open else { return pending().await };
-    let mut on_status = |status| match (status, replace(is_unanswered, status == Unacknowledged)) {
-        (Unacknowledged, false) => {
-            tracing::warn!("{UNACKNOWLEDGED}; the services of this host may be evicted");
-        }
-        (Acknowledged, true) => tracing::info!("the heartbeats are answered again"),
-        (Unacknowledged, true) | (Acknowledged, false) => {}
-    };
+    let Some(Open { session, listings, is_unacknowledged }) = open else { return pending().await };
+    let mut on_status =
+        |status| match (status, replace(is_unacknowledged, status == Unacknowledged)) {
+            (Unacknowledged, false) => {
+                tracing::warn!("{UNACKNOWLEDGED}; the services of this host may be evicted");
+            }
+            (Acknowledged, true) => tracing::info!("heartbeats are acknowledged again"),
+            (Unacknowledged, true) | (Acknowledged, false) => {}
+        };
     on_status(if session.lease().is_safe() { Acknowledged } else { Unacknowledged });
     tokio::select! {
         Some(listed) = listings.next() => listed,
@@ -329,7 +388,9 @@ async fn next_listing(open: Option<&mut Open>) -> Result<(Revision, SessionView)
     }
 }
 
-/// Waits until an instance that another process has may have changed, or a probation is over.
+/// Waits until the agent should recheck an instance id that another process has registered. Returns
+/// when that registration may have changed. Also returns when the agent's own service has been
+/// healthy for long enough to take over the id.
 async fn duplicate_changed(client: &Client, slots: &BTreeMap<Key, Slot>) {
     let held =
         slots.iter().filter_map(|(key, slot)| Some((key.clone(), slot.duplicate_read_at()?)));

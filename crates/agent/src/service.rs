@@ -1,4 +1,4 @@
-//! The definition of a service, from the file, the command line or a client of Consul.
+//! The definition of a service, which comes from a file, the command line or a Consul client.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -14,45 +14,47 @@ use roster_wire::consul::Extras;
 use roster_wire::instance::check_tags;
 use serde::{Deserialize, Serialize};
 
-use crate::Settings;
 use crate::checks::{self, Check};
+use crate::error::ValidationError;
+use crate::settings::Settings;
 
-/// Maximum length of an agent's name, and of a service's id. Together they fit an instance's id.
+/// Maximum length of the host name. Together with the service id, it must fit into an instance id.
 const NAME_BYTES_MAX: usize = 255;
 const ID_BYTES_MAX: usize = 512;
 
 /// Maximum number of checks of one service.
 const CHECKS_MAX: usize = 32;
 
-/// Maximum size of a service's [`Extras`], which leaves room for the address of its host.
+/// Maximum size of a service's [`Extras`]. They are stored in the instance's `payload` field, which
+/// must also have space for the host's address.
 const EXTRAS_BYTES_MAX: usize = PAYLOAD_BYTES_MAX / 4;
 
-/// A service on the agent's host, which becomes one instance. It is healthy while all its checks
-/// pass, and so also without any.
+/// A service on the agent's host, which is registered as one instance. It is healthy while all of
+/// its checks pass. A service without checks is always healthy.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Service {
-    /// The app.
+    /// The name of the app that the service belongs to.
     pub name: String,
-    /// Unique within the agent; the name by default.
+    /// The service id, unique within the agent. Defaults to `name`.
     pub id: Option<String>,
-    /// An IP address or a host name; that of the agent by default.
+    /// The service's IP address or host name. Defaults to the agent's address.
     pub ip: Option<String>,
-    /// 0 for none.
+    /// The service's port, or 0 if it has none.
     #[serde(default)]
     pub port: u16,
     #[serde(default)]
     pub version: String,
-    /// That of the agent by default.
+    /// The availability zone. Defaults to the agent's zone.
     #[serde(default)]
     pub zone: String,
-    /// 1 to 1,024; 1 by default.
+    /// The load-balancing weight, from 1 to 1,024. Defaults to 1.
     pub weight: Option<u16>,
     #[serde(default)]
     pub metadata: BTreeMap<String, String>,
     #[serde(default)]
     pub tags: Vec<String>,
-    /// What only Consul's clients give and read.
+    /// Additional fields that only Consul clients set and read.
     #[serde(default, skip_serializing_if = "Extras::is_empty")]
     pub consul: Extras,
     #[serde(default, rename = "check", deserialize_with = "checks::valid")]
@@ -67,28 +69,35 @@ impl Service {
     /// Checks the service against the cluster's limits.
     ///
     /// # Errors
-    /// A text that names the wrong field.
-    pub fn validate(&self) -> Result<(), String> {
-        AppName::check(&self.name).map_err(|why| format!("name {why}"))?;
-        validate_id("id", self.id(), ID_BYTES_MAX)?;
+    /// Fails with a message that names the invalid field.
+    pub fn validate(&self) -> Result<(), ValidationError> {
+        AppName::check(&self.name)
+            .map_err(|why| ValidationError::in_field("name", format!("name {why}")))?;
+        validate_id("id", self.id(), ID_BYTES_MAX)
+            .map_err(|why| ValidationError::in_field("id", why))?;
         self.ip.as_deref().map_or(Ok(()), validate_ip)?;
-        validate_text("version", &self.version)?;
-        validate_text("zone", &self.zone)?;
+        validate_line("version", &self.version)?;
+        validate_line("zone", &self.zone)?;
         if self.weight.is_some_and(|weight| !(1..=WEIGHT_MAX).contains(&weight)) {
-            return Err(format!("weight must be 1 to {WEIGHT_MAX}"));
+            return Err(format!("weight must be 1 to {WEIGHT_MAX}").into());
         }
         let bytes: usize = self.metadata.iter().map(|(key, value)| key.len() + value.len()).sum();
         if self.metadata.len() > METADATA_ENTRIES_MAX || bytes > METADATA_BYTES_MAX {
             return Err(format!(
-                "metadata may have {METADATA_ENTRIES_MAX} entries and {METADATA_BYTES_MAX} bytes"
-            ));
+                "metadata is limited to {METADATA_ENTRIES_MAX} entries and {METADATA_BYTES_MAX} bytes"
+            )
+            .into());
         }
-        check_tags(&self.tags).map_err(|why| format!("tags {why}"))?;
+        check_tags(&self.tags)
+            .map_err(|why| ValidationError::in_field("tags", format!("tags {why}")))?;
         if self.consul.to_payload().len() > EXTRAS_BYTES_MAX {
-            return Err(format!("tagged addresses may have {EXTRAS_BYTES_MAX} bytes as JSON"));
+            return Err(format!(
+                "tagged addresses are limited to {EXTRAS_BYTES_MAX} bytes as JSON"
+            )
+            .into());
         }
         if self.checks.len() > CHECKS_MAX {
-            return Err(format!("a service may have {CHECKS_MAX} checks"));
+            return Err(format!("a service may have at most {CHECKS_MAX} checks").into());
         }
         let mut ids = BTreeSet::new();
         self.named_checks().try_for_each(|(id, check)| {
@@ -96,7 +105,7 @@ impl Service {
             if ids.insert(id.clone()) {
                 Ok(())
             } else {
-                Err(format!("two checks have the id {id:?}"))
+                Err(format!("two checks have the id {id:?}").into())
             }
         })
     }
@@ -105,8 +114,9 @@ impl Service {
         self.checks.iter().any(Check::is_privileged)
     }
 
-    /// Returns the checks with their ids. As in Consul, a single check is `service:ID`, and several
-    /// are `service:ID:1` and so on, unless they have ids of their own.
+    /// Returns the checks with their ids. A check without an explicit id gets a default id, as in
+    /// Consul. The default is `service:ID` if the service has only one check. Otherwise, the
+    /// defaults are `service:ID:1`, `service:ID:2` and so on.
     pub(crate) fn named_checks(&self) -> impl Iterator<Item = (String, &Check)> {
         self.checks.iter().zip(1..).map(|(check, number)| {
             let by_position = || match self.checks.len() {
@@ -142,12 +152,12 @@ pub(crate) fn validate_host(settings: &Settings) -> Result<(), String> {
     if settings.ttl.is_some_and(|ttl| !ttls.contains(&ttl.as_millis())) {
         return Err("the TTL must be from 1s to 24h".into());
     }
-    validate_text("zone", &settings.zone)?;
+    validate_line("zone", &settings.zone)?;
     validate_ip(&settings.ip)
 }
 
-fn validate_text(field: &str, text: &str) -> Result<(), String> {
-    if text.len() > TEXT_BYTES_MAX || text.contains(char::is_control) {
+fn validate_line(field: &str, value: &str) -> Result<(), String> {
+    if value.len() > TEXT_BYTES_MAX || value.contains(char::is_control) {
         return Err(format!("{field} must be one line of at most {TEXT_BYTES_MAX} bytes"));
     }
     Ok(())
@@ -161,22 +171,23 @@ fn validate_id(what: &str, id: &str, bytes_max: usize) -> Result<(), String> {
     Ok(())
 }
 
-fn validate_ip(text: &str) -> Result<(), String> {
-    match text.parse::<IpAddr>() {
-        Ok(ip) if ip.is_unspecified() => {
-            Err(format!("ip {text} stands for all interfaces; give the one that others reach"))
-        }
-        Err(_) if !is_host_name(text) => {
-            Err(format!("ip {text:?} must be an IP address or a host name, without a port"))
+fn validate_ip(address: &str) -> Result<(), String> {
+    match address.parse::<IpAddr>() {
+        Ok(ip) if ip.is_unspecified() => Err(format!(
+            "ip {address} stands for all interfaces; use an address that other hosts can reach"
+        )),
+        Err(_) if !is_host_name(address) => {
+            Err(format!("ip {address:?} must be an IP address or a host name, without a port"))
         }
         Ok(_) | Err(_) => Ok(()),
     }
 }
 
-/// Returns whether a text is a host name that every resolver accepts. Go's drops a target of only
-/// digits and dots, and returns the others with an error.
-pub(crate) fn is_host_name(text: &str) -> bool {
-    let name = text.strip_suffix('.').unwrap_or(text);
+/// Returns whether a string is a host name that every resolver accepts. Names with only digits and
+/// dots are excluded: Go's resolver drops such an SRV target, and returns an error along with the
+/// remaining targets.
+pub(crate) fn is_host_name(address: &str) -> bool {
+    let name = address.strip_suffix('.').unwrap_or(address);
     name.len() <= 253
         && name.split('.').all(|label| dns_label(label).is_some())
         && name.contains(|c: char| c.is_ascii_alphabetic())

@@ -1,57 +1,67 @@
-//! The data directory. Many clients of Consul register only once, so their registrations must outlast a
-//! power failure. The other files only spare callers a restart of the agent, and may be lost.
+//! The agent's data directory. It stores the registrations of Consul clients, which must survive a
+//! power failure because many of those clients register only once. It also stores state files that
+//! let the agent restart without its clients noticing. Those files are safe to lose.
 
 use std::borrow::Cow;
 use std::fs::{self, DirBuilder, File};
-use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
+use std::io;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use roster_client::Health;
+use roster_util::atomic_file::{self, Durability};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Mutex, Notify};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-use crate::{AgentError, Service, boot_id};
+use crate::error::AgentError;
+use crate::service::Service;
+use crate::tasks::Tasks;
 
 const SERVICES: &str = "services.json";
 
-/// The texts of the token for which this agent works as a tenant, one in each line.
+/// The file that stores a tenant's token secrets, one per line. The agent runs a separate internal
+/// agent, called a tenant, for each token that Consul clients send.
 const SECRETS: &str = "secrets";
 
-/// A file that may be lost, and the shortest pause between two writes of it.
-pub(crate) struct Kept(Cow<'static, str>, Duration);
+/// Describes a state file: its name and the minimum interval between writes. Losing a state file is
+/// harmless.
+pub(crate) struct StateFile(Cow<'static, str>, Duration);
 
-pub(crate) const STATE: Kept = Kept::new("state.msgpack", Duration::from_millis(50));
-pub(crate) const CALLERS: Kept = Kept::new("callers.msgpack", Duration::from_millis(50));
-pub(crate) const CACHE: Kept = Kept::new("cache.msgpack", Duration::from_secs(2));
-pub(crate) const RESPONSES: Kept = Kept::new("answers.msgpack", Duration::from_secs(10));
+pub(crate) const STATE: StateFile = StateFile::new("state.msgpack", Duration::from_millis(50));
+pub(crate) const DOWNSTREAMS: StateFile =
+    StateFile::new("callers.msgpack", Duration::from_millis(50));
+pub(crate) const CACHE: StateFile = StateFile::new("cache.msgpack", Duration::from_secs(2));
+pub(crate) const RESPONSES: StateFile =
+    StateFile::new("responses.msgpack", Duration::from_secs(10));
 
-impl Kept {
+impl StateFile {
     const fn new(name: &'static str, pause: Duration) -> Self {
         Self(Cow::Borrowed(name), pause)
     }
 
-    /// Returns the same file for a remote datacentre, or this one for none.
+    /// Prefixes the file name with the name of the remote datacentre `remote`. If `remote` is
+    /// `None`, the file name is unchanged.
     pub fn of(self, remote: Option<&str>) -> Self {
         let Self(name, pause) = self;
         Self(remote.map(|remote| format!("{remote}.{name}").into()).unwrap_or(name), pause)
     }
 }
 
-/// Large files get longer pauses, so that each takes at most this many bytes per second.
+/// Maximum average write rate for each state file. Larger files are written less often.
 const BYTES_PER_SECOND: f64 = 100_000.0;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Stored {
     pub service: Service,
-    /// Set during maintenance.
+    /// The health override, which is set during maintenance.
     pub forced: Option<Health>,
-    /// The service is in the agent's file, and is here only for its maintenance.
+    /// True if the service is defined in a service file. Such a service is stored here only to
+    /// preserve its maintenance status.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_in_file: bool,
 }
@@ -61,9 +71,10 @@ pub(crate) struct Store(Option<Directory>);
 
 struct Directory {
     path: PathBuf,
-    /// The numbers of its device and its inode.
+    /// The directory's device and inode numbers.
     numbers: [u64; 2],
-    /// The lock against other agents, until this one has stopped. The mutex keeps writes in order.
+    /// The file lock that keeps other agents out until this one stops. The mutex also serializes
+    /// writes.
     lock: Arc<Mutex<Option<Lock>>>,
 }
 
@@ -71,7 +82,8 @@ struct Lock(File);
 
 impl Drop for Lock {
     fn drop(&mut self) {
-        // Closing would not do while a check's process has been forked and has not begun.
+        // Unlock explicitly. Closing is not enough while a forked check process has not called exec
+        // yet.
         drop(self.0.unlock());
     }
 }
@@ -92,20 +104,22 @@ impl Store {
         Ok(Self(Some(Directory { path: path.into(), numbers, lock })))
     }
 
-    /// Returns a text that differs after a reboot, and for a copy of the directory.
+    /// Returns a string that identifies this directory. It changes after a reboot, and differs for
+    /// a copy of the directory.
     pub fn identity(&self) -> String {
         let [device, inode] = self.0.as_ref().map_or([0; 2], |dir| dir.numbers);
         format!("{} {device:016x} {inode:016x}", boot_id())
     }
 
-    /// Leaves the directory to the next agent.
+    /// Releases the directory lock, so that another agent can use the directory.
     pub async fn close(&self) {
         if let Some(dir) = &self.0 {
             dir.lock.lock().await.take();
         }
     }
 
-    /// Reads the registrations. They are trusted no more than the port by which they came.
+    /// Reads the persisted registrations. They are validated as strictly as new registrations from
+    /// Consul clients, and invalid ones are skipped.
     pub fn services(&self) -> Result<Vec<Stored>, AgentError> {
         let Some((path, json)) = self.read(SERVICES)? else { return Ok(Vec::new()) };
         let mut stored: Vec<Stored> = serde_json::from_slice(&json)
@@ -113,54 +127,78 @@ impl Store {
         stored.retain(|Stored { service, .. }| {
             let rejection = service
                 .is_privileged()
-                .then(|| "only the agent's file may name commands and files".into());
-            let Some(why) = rejection.or_else(|| service.validate().err()) else { return true };
-            tracing::error!(service = service.id(), "left out of {}: {why}", path.display());
+                .then(|| "checks that run commands or read files are only allowed in the agent's service files".into());
+            let Some(why) = rejection.or_else(|| Some(service.validate().err()?.message)) else { return true };
+            tracing::error!(service = service.id(), file = %path.display(), error = %why, "ignoring an invalid persisted service");
             false
         });
         Ok(stored)
     }
 
-    /// Replaces the registrations by what `services` returns once earlier writes have ended.
+    /// Waits for earlier writes to finish, then replaces the persisted registrations with the
+    /// result of `services`.
     pub async fn save(&self, services: impl FnOnce() -> Vec<Stored>) -> Result<(), AgentError> {
-        self.write(SERVICES, true, services, |it| Ok(serde_json::to_vec(it)?)).await.map(drop)
+        self.write(SERVICES, Durability::Fsync, services, |it| Ok(serde_json::to_vec(it)?))
+            .await
+            .map(drop)
     }
 
     pub async fn save_secrets(
         &self,
         secrets: impl FnOnce() -> Vec<String>,
     ) -> Result<(), AgentError> {
-        self.write(SECRETS, true, secrets, |it| Ok(it.join("\n").into())).await.map(drop)
+        self.write(SECRETS, Durability::Fsync, secrets, |it| Ok(it.join("\n").into()))
+            .await
+            .map(drop)
     }
 
-    /// Returns what was kept in a file; the default if that is missing or damaged.
-    pub fn recall<T: DeserializeOwned + Default>(&self, Kept(name, _): &Kept) -> T {
+    /// Loads a state file. Returns the default value if the file is missing or damaged.
+    pub fn load<T: DeserializeOwned + Default>(&self, StateFile(name, _): &StateFile) -> T {
         let parse = |(path, bytes): (PathBuf, Vec<u8>)| {
             rmp_serde::from_slice(&bytes).map_err(|e| format!("{} is damaged: {e}", path.display()))
         };
         let read = self.read(name).map_err(|why| why.to_string());
-        let recalled = read.and_then(|file| file.map(parse).transpose());
-        recalled
-            .inspect_err(|why| tracing::warn!("{why}; starting without it"))
+        let loaded = read.and_then(|file| file.map(parse).transpose());
+        loaded
+            .inspect_err(
+                |error| tracing::warn!(%error, "cannot load a state file; starting without it"),
+            )
             .ok()
             .flatten()
             .unwrap_or_default()
     }
 
     /// Writes a file now, and returns its size.
-    pub async fn note<T: Serialize + Send + 'static>(
+    pub async fn write_now<T: Serialize + Send + 'static>(
         &self,
-        Kept(name, _): &Kept,
+        StateFile(name, _): &StateFile,
         content: impl FnOnce() -> T,
     ) -> Result<usize, AgentError> {
-        self.write(name, false, content, |it| rmp_serde::to_vec_named(it).map_err(io::Error::other))
-            .await
+        self.write(name, Durability::NoFsync, content, |it| {
+            rmp_serde::to_vec_named(it).map_err(io::Error::other)
+        })
+        .await
     }
 
-    /// Writes a file whenever its content has `changed`, and a last time after `stop`.
-    pub async fn keep<T: Serialize + Send + 'static>(
+    /// Spawns a task that writes `content` to a file whenever `changed` is notified, and once more
+    /// when the agent stops.
+    pub fn persist<T: Serialize + Send + 'static>(
+        self: &Arc<Self>,
+        tasks: &Tasks,
+        file: StateFile,
+        changed: Arc<Notify>,
+        content: impl Fn() -> T + Send + Sync + 'static,
+    ) {
+        let store = self.clone();
+        let stop = tasks.stop_token().clone();
+        tasks.spawn_graceful(async move {
+            store.write_on_change(&file, &changed, &stop, content).await;
+        });
+    }
+
+    async fn write_on_change<T: Serialize + Send + 'static>(
         &self,
-        file: &Kept,
+        file: &StateFile,
         changed: &Notify,
         stop: &CancellationToken,
         content: impl Fn() -> T,
@@ -168,9 +206,9 @@ impl Store {
         let mut was_failing = false;
         while self.0.is_some() {
             let is_last = stop.run_until_cancelled(changed.notified()).await.is_none();
-            let written = self.note(file, &content).await;
+            let written = self.write_now(file, &content).await;
             if let (Err(why), false) = (&written, was_failing) {
-                tracing::warn!("{why}; callers may notice a restart of the agent");
+                tracing::warn!(error = %why, "cannot write a state file; if the agent restarts, it may lose state, which can affect its clients");
             }
             was_failing = written.is_err();
             if is_last {
@@ -193,23 +231,30 @@ impl Store {
     async fn write<T: Send + 'static>(
         &self,
         name: &str,
-        is_durable: bool,
+        durability: Durability,
         content: impl FnOnce() -> T,
         encode: fn(&T) -> io::Result<Vec<u8>>,
     ) -> Result<usize, AgentError> {
         let Some(dir) = &self.0 else { return Ok(0) };
-        // A write goes on if its caller is cancelled, so it takes the turn with it.
-        let turn = dir.lock.clone().lock_owned().await;
+        // The write continues even if the caller is cancelled, so it must own the lock guard.
+        let guard = dir.lock.clone().lock_owned().await;
         let path = dir.path.join(name);
         let to = path.clone();
         let content = content();
         let written = roster_world::blocking(move || {
-            turn.as_ref().ok_or_else(|| io::Error::other("the agent has stopped"))?;
+            guard.as_ref().ok_or_else(|| io::Error::other("the agent has stopped"))?;
             let bytes = encode(&content)?;
-            replace(&to, &bytes, is_durable).map(|()| bytes.len())
+            replace(&to, &bytes, durability).map(|()| bytes.len())
         });
         written.await.flatten().map_err(|e| AgentError::io("write", path, e))
     }
+}
+
+/// Returns an id that changes with every reboot. It is empty on systems other than Linux.
+pub(crate) fn boot_id() -> &'static str {
+    static ID: LazyLock<String> =
+        LazyLock::new(|| fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default());
+    &ID
 }
 
 /// Reads what [`Store::save_secrets`] has written to a data directory.
@@ -219,19 +264,12 @@ pub(crate) fn secrets_in(dir: &Path) -> Result<Vec<String>, AgentError> {
     Ok(text.lines().map(Into::into).collect())
 }
 
-fn replace(path: &Path, bytes: &[u8], is_durable: bool) -> io::Result<()> {
-    if !is_durable && fs::read(path).is_ok_and(|old| old == bytes) {
+/// Replaces a file atomically. With [`Durability::NoFsync`], the write is skipped if the file
+/// already has the same contents.
+fn replace(path: &Path, bytes: &[u8], durability: Durability) -> io::Result<()> {
+    if durability == Durability::NoFsync && fs::read(path).is_ok_and(|old| old == bytes) {
         return Ok(());
     }
-    let new = path.with_extension("new");
-    drop(fs::remove_file(&new));
-    // The headers of a check may have secrets, and the id of the session is one.
-    let mut file = File::options().write(true).create_new(true).mode(0o600).open(&new)?;
-    file.write_all(bytes)?;
-    if !is_durable {
-        return fs::rename(&new, path);
-    }
-    file.sync_all()?;
-    fs::rename(&new, path)?;
-    path.parent().map_or(Ok(()), |dir| File::open(dir)?.sync_all())
+    // Only the owner can read the file, which matters: session ids and check headers are secret.
+    atomic_file::replace(path, bytes, durability)
 }

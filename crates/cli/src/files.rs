@@ -1,5 +1,5 @@
-//! Writes files atomically: under a temporary name first, then renamed, so that no reader sees an
-//! incomplete file.
+//! Writes files atomically. Each file is written under a temporary name and then renamed, so that
+//! no reader sees an incomplete file.
 
 use std::fs::{self, File, Metadata, Permissions};
 use std::io::{self, Write};
@@ -9,16 +9,16 @@ use std::path::{Path, PathBuf};
 use rustix::process::geteuid;
 use tempfile::NamedTempFile;
 
-/// Mode of files with secrets: only their owner can read them.
+/// Unix permissions for files that contain secrets. Only the file's owner has access.
 pub(crate) const PRIVATE: u32 = 0o600;
 
-/// Mode bits that let the group or everyone write.
+/// The Unix permission bits that give write access to the group and to other users.
 const WRITABLE_BY_OTHERS: u32 = 0o022;
 
 /// The reason why a file was not written.
 #[derive(Debug, thiserror::Error)]
 pub enum FileError {
-    #[error("{} exists already", .0.display())]
+    #[error("{} already exists", .0.display())]
     Exists(PathBuf),
     #[error(
         "{} is a link or belongs to another user, and others can write to its directory; use a directory \
@@ -40,8 +40,8 @@ pub(crate) struct StagedFile<'a> {
 }
 
 impl<'a> StagedFile<'a> {
-    /// Writes the text to a temporary file in the directory of `path`. Fails if `path` exists, unless
-    /// `replaces` is set.
+    /// Writes `text` to a temporary file in the same directory as `path`. Fails if `path` exists,
+    /// unless `replaces` is set.
     pub fn write(path: &'a Path, mode: u32, text: &str, replaces: bool) -> Result<Self, FileError> {
         if !replaces && path.exists() {
             return Err(FileError::Exists(path.into()));
@@ -79,9 +79,11 @@ impl<'a> StagedFile<'a> {
     }
 }
 
-/// Returns the metadata of a file, or `None` if there is no such file. Fails if another user may
-/// have planted the file: others can write to its directory, and the file is a link, or belongs
-/// neither to the caller nor to the directory's owner.
+/// Returns a file's metadata, or `None` if the file does not exist.
+///
+/// Fails if another user may have planted the file. That is possible only in a directory that other
+/// users can write to. In such a directory, the file must not be a link, and must belong to the
+/// current user or to the directory's owner.
 fn trusted_metadata(path: &Path) -> Result<Option<Metadata>, FileError> {
     let Ok(dir) = fs::metadata(dir_of(path)) else { return Ok(None) };
     if dir.mode() & WRITABLE_BY_OTHERS == 0 {
@@ -100,8 +102,8 @@ fn dir_of(path: &Path) -> &Path {
 }
 
 fn copy_access(from: &Metadata, to: &File) -> io::Result<()> {
-    let own = to.metadata()?;
-    if (own.uid(), own.gid()) != (from.uid(), from.gid()) {
+    let current = to.metadata()?;
+    if (current.uid(), current.gid()) != (from.uid(), from.gid()) {
         fchown(to, Some(from.uid()), Some(from.gid()))?;
     }
     to.set_permissions(from.permissions())
@@ -112,8 +114,8 @@ pub(crate) fn write(path: &Path, mode: u32, text: &str, replaces: bool) -> Resul
     StagedFile::write(path, mode, text, replaces)?.persist()
 }
 
-/// Adds `.old` to the name of a file, and a number if that name is taken, so that another file can
-/// take its place. Returns the new name; `None` if there is no such file.
+/// Renames a file by appending `.old`, plus a number if that name is taken. Returns the new path,
+/// or `None` if the file does not exist or cannot be renamed.
 pub(crate) fn rename_to_old(path: &Path) -> Option<PathBuf> {
     let named = |number: u32| {
         let mut old = path.as_os_str().to_owned();
@@ -152,7 +154,7 @@ mod tests {
     fn a_planted_file_is_rejected_in_a_directory_that_others_can_write_to() {
         let dir = tempfile::tempdir().expect("a directory");
         let set_mode = |mode| fs::set_permissions(dir.path(), Permissions::from_mode(mode));
-        let is_taken = |path: &Path| {
+        let is_accepted = |path: &Path| {
             let file = StagedFile::write(path, PRIVATE, "new", true).expect("written");
             file.with_access_of_replaced().is_ok()
         };
@@ -160,13 +162,13 @@ mod tests {
         write(&path, PRIVATE, "old", false).expect("written");
         std::os::unix::fs::symlink(&path, &link).expect("a link");
         set_mode(0o1777).expect("a mode");
-        assert!(is_taken(&path) && !is_taken(&link));
+        assert!(is_accepted(&path) && !is_accepted(&link));
         // Only root can change the owner of a file.
         if geteuid().is_root() {
             std::os::unix::fs::chown(&path, Some(1), None).expect("another owner");
-            assert!(!is_taken(&path));
+            assert!(!is_accepted(&path));
             set_mode(0o755).expect("a mode");
-            assert!(is_taken(&path));
+            assert!(is_accepted(&path));
         }
     }
 }

@@ -1,9 +1,9 @@
 //! The client commands of `roster`, the local test cluster (`roster dev`) and `roster demo`.
 //!
-//! The package `roster` joins them with `roster serve` into one program.
+//! The `roster` package combines these commands with `roster serve` into one binary.
 //!
-//! The directories depend one way: `demo` on `dev`, that on `commands`, those on `connect` and
-//! `supervise`, and all on `show`.
+//! Module dependencies point one way: `demo` depends on `dev`, `dev` on `commands`, and `commands`
+//! on `connect` and `supervise`. All of them depend on `show`.
 
 pub mod commands;
 pub mod connect;
@@ -19,47 +19,48 @@ use crate::commands::{
     agent, app, cert, cluster, diagnose, election, events, health, host, instance, lock, login,
     node, nova, ring, run_service, session, shards, token, watch,
 };
-use crate::show::output::{CommandError, Running, USAGE, exit, fail};
+use crate::show::output::{CommandError, CommandFuture, USAGE, exit, fail};
 use crate::supervise::child_guard;
 
-const SERVICES_ARE_APPS: &str = "a service is called an app here. `roster app list` shows them, \
-    `roster instance list APP` shows the instances of one, and `roster instance register` or \
+const SERVICES_ARE_APPS: &str = "Roster calls a service an app. `roster app list` shows all apps, \
+    `roster instance list APP` shows an app's instances, and `roster instance register` or \
     `roster run` adds an instance";
 
 #[derive(Debug, clap::Subcommand)]
 pub enum Command {
-    /// Run a cluster on this machine for trying Roster out
+    /// Run a local cluster for trying out Roster
     ///
-    /// Starts the nodes and an agent with DNS, prints their addresses, and runs until Ctrl-C. Other commands use the
-    /// default ports of this cluster, unless --endpoint, the environment or `roster login` selects
-    /// another cluster.
+    /// Starts the nodes and an agent that serves DNS, prints their addresses, and runs until
+    /// Ctrl-C. Other commands connect to this cluster's default ports, unless you select another
+    /// cluster with --endpoint, environment variables or `roster login`.
     Dev(dev::Dev),
-    /// Run a demo: workers share out work and take over from a worker that crashes
+    /// Run a demo in which workers share work and take over from a worker that crashes
     ///
-    /// The demo first plays this scenario. Then it makes random changes until Ctrl-C, so that the
-    /// web dashboard has something to show; it prints the dashboard's address. At the end, it
-    /// deletes everything that it created.
+    /// The demo first runs a scripted part that simulates the crash. Then it prints the address of
+    /// the web dashboard and makes random changes until Ctrl-C, so that the dashboard has something
+    /// to show. On exit, the demo deletes everything that it created.
     ///
     /// The demo uses the same cluster as other commands (see --endpoint). If none is configured and
     /// `roster dev` is not running, it starts a temporary cluster.
     Demo(demo::Demo),
-    /// Run a program, and keep it registered with the result of its health checks
+    /// Run a command, register it as a service, and report the results of its health checks
     ///
-    /// The service is registered as starting, and is healthy once its checks pass. On SIGTERM or
-    /// Ctrl-C it is drained, gets the signal, and is deregistered when it has ended. The exit code
-    /// is that of the program. Without a program, this does the same for a service that runs already.
+    /// The service is registered in the state `starting`, and becomes healthy once its checks pass.
+    /// On SIGTERM or Ctrl-C, roster takes the service out of rotation (drains it) and forwards the
+    /// signal. When the command has exited, roster deregisters the service and exits with the same
+    /// code. If no command is given, roster registers and checks a service that is already running.
     ///
-    /// Other signals are passed on at once, and orphans are reaped, so a container needs no other
-    /// init. A systemd unit needs KillMode=mixed.
+    /// Other signals are forwarded immediately, and orphaned processes are reaped, so a container
+    /// needs no separate init process. In a systemd unit, set KillMode=mixed.
     #[command(
         after_help = "Example: roster run pay --port 8080 --check http://127.0.0.1:8080/health -- ./pay"
     )]
     Run(Box<run_service::RunService>),
-    /// Check and register the services of this host; serve Consul's clients and DNS
+    /// Register and health-check the services on this host; serve DNS and the Consul agent API
     ///
-    /// Services come from --file, or register themselves as they would with Consul's agent. While
-    /// no node answers, the checks go on, and DNS and reads are answered from what the agent knew.
-    /// On SIGTERM or Ctrl-C, its services are deregistered.
+    /// Services are defined in --file, or register themselves as they would with a Consul agent. If
+    /// no node is reachable, health checks continue, and DNS queries and reads are served from the
+    /// agent's cache. On SIGTERM or Ctrl-C, the agent deregisters its services.
     #[command(
         after_help = "Example: roster agent --file agent.toml --dns 127.0.0.1:8600 --dns-app '*'"
     )]
@@ -88,13 +89,13 @@ pub enum Command {
     /// Print apps, instances, locks and other objects, then every change to them until Ctrl-C
     ///
     /// After a disconnect, the watch resumes on another node without losing changes, and prints a
-    /// notice to standard error. --app, --lock and --election add up: you get the changes of each
-    /// one that you name.
+    /// notice to standard error. --app, --lock and --election can be combined: changes to any of
+    /// the named objects are shown.
     Watch(watch::Watch),
     /// Show past changes and their reasons
     ///
-    /// Each node keeps its own history of changes, by default for 7 days. So the oldest changes may
-    /// differ between nodes.
+    /// Each node keeps its own history of changes, by default for 7 days, so the oldest available
+    /// changes may differ between nodes.
     Events(events::Events),
     /// Show which worker owns a key on an app's hash ring; create and delete rings
     ///
@@ -103,10 +104,10 @@ pub enum Command {
     Ring(ring::Ring),
     /// Show which worker holds which shard; create and change shard sets
     ///
-    /// A shard set divides work among workers: for example, 10 workers share the polling of 1,000
-    /// registered instances. Each polled instance is a shard, and is assigned to one worker. The
-    /// workers register as instances of an app of their own. To divide arbitrary keys instead, see
-    /// `roster ring`.
+    /// A shard set divides work among workers. For example, 10 workers can share the job of polling
+    /// 1,000 registered instances. Each polled instance is a shard, and is assigned to one worker.
+    /// The workers themselves register as instances of a separate app. To distribute arbitrary keys
+    /// among workers, use `roster ring` instead.
     Shards(shards::Shards),
     /// Run a command while holding a lock; show, acquire and release locks
     ///
@@ -118,7 +119,7 @@ pub enum Command {
     /// An election picks one leader among your own processes; the other candidates wait in a queue.
     /// For the leader of the Roster cluster itself, see `roster node lead`.
     Election(election::Election),
-    /// Show the nodes, the leader and problems; control the removal of expired instances
+    /// Show the cluster's nodes, leader and problems; control the removal of expired instances
     Cluster(cluster::Cluster),
     /// List and remove nodes, choose the leader, and prepare a node for maintenance
     ///
@@ -130,16 +131,17 @@ pub enum Command {
     Token(token::TokenCommands),
     /// Store a cluster's addresses, CA file and access token as the default for later commands
     ///
-    /// The token is read from the terminal, or from standard input; `roster token create` makes
-    /// one. Everything is stored in ~/.config/roster/login.toml, which only its owner can read.
+    /// The token is read from the terminal or from standard input. To create a token, use
+    /// `roster token create`. The settings are stored in ~/.config/roster/login.toml, which only
+    /// you can read.
     Login(login::LoginCommand),
     /// Delete the addresses and token that `roster login` stored; the token stays valid
     Logout,
     /// Show the name and the grants (permissions) of the access token in use
     Whoami(token::Whoami),
-    /// Show the services of OpenStack Nova
+    /// List the registered OpenStack Nova services
     Nova(nova::Nova),
-    /// Say where services are, to those who look for them under this name
+    /// Print a hint that Roster calls services "apps", with the commands to use instead
     #[command(hide = true, alias = "services", disable_help_flag = true)]
     Service {
         #[arg(allow_hyphen_values = true)]
@@ -148,32 +150,33 @@ pub enum Command {
     /// Diagnose a cluster, and write a file for a bug report
     ///
     /// Queries all nodes and prints the most likely problems, each with what to do next. The file
-    /// has the nodes' states, metrics, settings, log lines and recent changes. App names, instance
-    /// ids and addresses appear in it. Tokens, documents and the data that instances attach (such
-    /// as metadata) do not. In a secured cluster, collecting settings and log lines needs a token
+    /// contains the nodes' status, metrics, settings, log lines and recent changes. It includes app
+    /// names, instance ids and addresses, but no tokens, documents or data attached to instances
+    /// (such as metadata). In a secured cluster, collecting settings and log lines requires a token
     /// with the grant `admin *`.
     Diagnose(diagnose::Diagnose),
     /// Check whether nodes are ready to serve requests
     ///
-    /// A node is ready if it reaches a leader, has caught up with it, can write to disk and is not
-    /// drained. Each address in --endpoint is checked. The exit code is 0 only if all of these
-    /// nodes are ready.
+    /// A node is ready if it can reach the leader, has caught up with the leader, can write to disk
+    /// and is not drained. Each address in --endpoint is checked. The exit code is 0 only if all of
+    /// these nodes are ready.
     Health(health::Health),
-    /// Run a command that is killed when its parent process ends
+    /// Run a command that is killed when its parent process exits
     #[command(hide = true)]
     RunFor(child_guard::RunFor),
-    /// Kill this process group when standard input ends
+    /// Kill this process group when standard input is closed
     #[command(hide = true)]
     GuardGroup(child_guard::GuardGroup),
 }
 
 impl Command {
-    /// Returns whether the command may start a program of the user, which inherits its limits.
-    pub fn starts_program(&self) -> bool {
+    /// Returns whether this subcommand may start a user-supplied command as a child process. Such a
+    /// child would inherit the resource limits of this process.
+    pub fn spawns_user_command(&self) -> bool {
         matches!(self, Self::Run(_) | Self::Lock(_) | Self::Election(_) | Self::RunFor(_))
     }
 
-    /// Runs the command to its end. If it fails, prints the reason. Returns the exit code.
+    /// Runs the command to completion, prints the error if it fails, and returns the exit code.
     pub fn run(self) -> ExitCode {
         match self {
             Self::RunFor(run) => run.run(),
@@ -216,7 +219,7 @@ pub fn run(
     run_boxed(threads, Box::pin(command))
 }
 
-fn run_boxed(threads: Option<usize>, command: Running<'_>) -> ExitCode {
+fn run_boxed(threads: Option<usize>, command: CommandFuture<'_>) -> ExitCode {
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
     if let Some(threads) = threads {
         runtime.worker_threads(threads);
@@ -224,7 +227,7 @@ fn run_boxed(threads: Option<usize>, command: Running<'_>) -> ExitCode {
     match runtime.enable_all().build() {
         Ok(runtime) => {
             let code = exit(runtime.block_on(command));
-            // A look-up of a name may still hang, and nothing can end it.
+            // A DNS lookup may still be blocked, and cannot be cancelled.
             runtime.shutdown_timeout(std::time::Duration::from_secs(1));
             code
         }

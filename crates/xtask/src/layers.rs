@@ -1,7 +1,13 @@
-//! Checks that the modules of each crate depend one way.
+//! Checks that there are no dependency cycles between the modules of a crate.
 //!
-//! Two modules are compared where their paths part: if `a::x` uses `b::y`, then `a` depends on `b`.
-//! What a module and its own submodules use of each other does not count, nor do comments and tests.
+//! A dependency is recorded at the level where two module paths diverge: if `a::x` uses `b::y`,
+//! then `a` depends on `b`. Uses between a module and its own submodules are ignored, as are
+//! comments and tests.
+//!
+//! That rule misses cycles that pass through a parent module. For example, if the crate root
+//! defines a struct with fields from `a` and `b`, the two modules can reach each other through that
+//! struct. For the crates listed in [`WITHOUT_UPWARD_USES`], a second check therefore forbids using
+//! items from a parent module.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -9,11 +15,21 @@ use std::path::Path;
 
 use crate::run::root;
 
-/// The crates that have rooms, and down to which depth their modules are checked.
-const CRATES: [(&str, usize); 4] =
-    [("api", 2), ("crates/compat", 1), ("crates/server", 1), ("crates/cli", 1)];
+/// The crates to check for dependency cycles between modules. The number says how many levels of
+/// nested modules are checked.
+const CRATES: [(&str, usize); 5] = [
+    ("api", 2),
+    ("crates/compat", 1),
+    ("crates/server", 1),
+    ("crates/agent", 3),
+    ("crates/cli", 1),
+];
 
-/// For each module, those that it depends on.
+/// The crates in which a module must not use items from its parent modules or from the crate root.
+/// Each entry also lists the parent modules that are exempt from this rule.
+const WITHOUT_UPWARD_USES: [(&str, &[&str]); 1] = [("crates/agent", &["cache", "cache::updater"])];
+
+/// A dependency graph that maps each module to the modules that it depends on.
 type Graph = BTreeMap<String, BTreeSet<String>>;
 
 #[test]
@@ -24,7 +40,36 @@ fn the_modules_of_each_crate_depend_one_way() {
         Some(format!("{name}: {}", circle(&graph(&files, *depth))?.join(" -> ")))
     });
     let circles: Vec<_> = circles.collect();
-    assert!(circles.is_empty(), "modules use each other in a circle: {circles:#?}");
+    assert!(circles.is_empty(), "found dependency cycles between modules: {circles:#?}");
+}
+
+#[test]
+fn no_module_uses_items_of_its_ancestors() {
+    for (name, exempt) in WITHOUT_UPWARD_USES {
+        let mut files = BTreeMap::new();
+        read(&root().join(name).join("src"), &[], &mut files);
+        let uses = upward_uses(&files, exempt);
+        assert!(uses.is_empty(), "{name}: move these items into modules of their own: {uses:#?}");
+    }
+}
+
+/// Finds the places where a module uses an item that one of its ancestor modules defines or
+/// re-exports.
+fn upward_uses(files: &BTreeMap<Vec<String>, String>, exempt: &[&str]) -> Vec<String> {
+    let mut uses = Vec::new();
+    for (module, source) in files {
+        for used in paths(module, source) {
+            // The item is defined in the module whose path is the longest prefix of the item's path
+            // that has a source file.
+            let length = (1..=used.len()).rfind(|length| files.contains_key(&used[..*length]));
+            let owner = &used[..length.unwrap_or(0)];
+            let is_ancestor = owner.len() < module.len() && module.starts_with(owner);
+            if is_ancestor && !exempt.contains(&owner.join("::").as_str()) {
+                uses.push(format!("{} uses crate::{}", module.join("::"), used.join("::")));
+            }
+        }
+    }
+    uses
 }
 
 /// Reads the source of each module in a directory.
@@ -59,7 +104,8 @@ fn graph(files: &BTreeMap<Vec<String>, String>, depth: usize) -> Graph {
     graph
 }
 
-/// Returns the paths that begin with `crate` or `super` in a module's source, from the crate's root.
+/// Finds the paths in a module's source that start with `crate` or `super`, and returns them
+/// relative to the crate root.
 fn paths(module: &[String], source: &str) -> Vec<Vec<String>> {
     let code = source.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default();
     let lines = code.lines().filter(|line| !line.trim_start().starts_with("//"));
@@ -73,7 +119,9 @@ fn paths(module: &[String], source: &str) -> Vec<Vec<String>> {
     found
 }
 
-/// Reads the path or group of paths at the start of `text`, which continues `path`. Returns the rest.
+/// Parses a Rust path, or a `{…}` group of paths, at the start of `text`, and adds the results to
+/// `found`. The `path` argument holds the preceding segments, which are prepended to each result.
+/// Returns the unparsed remainder of `text`.
 fn follow<'a>(text: &'a str, mut path: Vec<String>, found: &mut Vec<Vec<String>>) -> &'a str {
     let mut text = text.trim_start();
     if text.starts_with('{') {
@@ -96,9 +144,11 @@ fn follow<'a>(text: &'a str, mut path: Vec<String>, found: &mut Vec<Vec<String>>
     rest
 }
 
-/// Returns a circle, whose first and last module are the same.
+/// Returns a dependency cycle, if there is one, as a list that starts and ends with the same
+/// module.
 fn circle(graph: &Graph) -> Option<Vec<String>> {
-    // Removes modules that depend on none of the rest. Each that remains leads to a circle.
+    // Repeatedly remove the modules that depend on no remaining module. Every module that is left
+    // leads to a cycle.
     let mut rest = graph.clone();
     while let Some(end) = rest.keys().find(|it| !rest[*it].iter().any(|to| rest.contains_key(to))) {
         rest.remove(&end.clone());
@@ -137,6 +187,23 @@ fn files_of_one_directory_count_only_at_their_depth() {
         [("a", "use crate::a::x;"), ("a::x", "use super::y::Y;"), ("a::y", "use super::{A, x};")];
     assert_eq!(circle_in(&files, 1), None);
     assert_eq!(circle_in(&files, 2).as_deref(), Some("a::x a::y a::x"));
+}
+
+#[test]
+fn a_cycle_through_the_crate_root_or_a_parent_is_found() {
+    let files = [
+        ("a", "use crate::{Shared, b::B};"),
+        ("a::x", "use super::{A, y::Y};"),
+        ("a::y", "use crate::b;"),
+        ("b", "fn f(shared: &crate::Shared) {}"),
+    ];
+    let module = |path: &str| path.split("::").map(String::from).collect();
+    let files = files.iter().map(|(path, source)| (module(path), (*source).into())).collect();
+    assert_eq!(
+        upward_uses(&files, &[]),
+        ["a uses crate::Shared", "a::x uses crate::a::A", "b uses crate::Shared"]
+    );
+    assert_eq!(upward_uses(&files, &["a"]).len(), 2);
 }
 
 #[test]

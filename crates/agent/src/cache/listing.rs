@@ -1,5 +1,5 @@
-//! The instances of a name as readers get them: the cluster's, corrected by what this host knows
-//! better of its own services.
+//! The instance lists that readers receive: the cluster's data, overlaid with this host's more
+//! recent knowledge of its own services.
 
 use std::any::Any;
 use std::collections::{BTreeMap, VecDeque};
@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use crate::host::Wanted;
 use crate::publish::Progress;
 
-/// Maximum number of answers that are kept with a listing.
+/// Maximum number of derived values, such as encoded responses, that are cached per listing.
 const DERIVED_MAX: usize = 8;
 
 pub(crate) type Instances = BTreeMap<InstanceId, Listed>;
@@ -27,15 +27,16 @@ pub(crate) type Instances = BTreeMap<InstanceId, Listed>;
 pub(crate) struct Listed {
     pub instance: Arc<Instance>,
     pub state: State,
-    /// The wall clock when it came into service, or else at its registration, in milliseconds since 1970.
+    /// When the instance came into service, in Unix milliseconds. If the agent did not observe
+    /// that, this is the registration time.
     #[serde(default)]
     pub serving_since_ms: u64,
 }
 
-/// The part of an app's policy that is about its callers.
+/// The parts of an app's policy that affect how clients choose instances.
 #[derive(Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Policy {
-    /// 0 for none.
+    /// The warm-up period in milliseconds, or 0 if there is no warm-up.
     pub warm_up_ms: u64,
     pub own_zone_first: Option<u16>,
     pub failover: bool,
@@ -49,7 +50,7 @@ impl From<AppView> for Policy {
 
 impl From<InstanceView> for Listed {
     fn from(view: InstanceView) -> Self {
-        // A state that only a newer node knows is not known to be in service.
+        // Treat a state that this version does not know as out of service.
         let state = State::ALL.into_iter().find(|it| it.as_str() == view.state);
         let profile = Profile {
             ip: view.ip,
@@ -76,7 +77,8 @@ impl From<InstanceView> for Listed {
 }
 
 impl Listed {
-    /// Returns it with another profile. An operator's override stays.
+    /// Returns a copy of this instance with a different profile. A state override set by an
+    /// operator is preserved.
     fn with(&self, profile: Profile) -> Self {
         let status = self.instance.profile.health().status;
         let is_overridden = !self.state.is_in_service() && self.state != status.state(false);
@@ -101,19 +103,24 @@ fn profile_of(record: &Registration) -> Profile {
     }
 }
 
-/// All that decides how the services of this host change a listing.
+/// The parameters for merging this host's own services into a cached list of instances.
 #[derive(Clone, Copy, PartialEq)]
-pub(super) struct Own {
-    /// That of [`Wanted`].
+pub(super) struct LocalOverlay {
+    /// The version of the local services; see [`Wanted::number`].
     pub number: u64,
     pub session: Option<SessionId>,
     pub is_stale: bool,
 }
 
-impl Own {
-    /// A service that has failed or gone is left out at once. Anything else waits for the cluster, which
-    /// may reject it, unless no node answers. Even then, an app gets a new service only if the cluster
-    /// has accepted another one of it.
+impl LocalOverlay {
+    /// Updates the cached instances in `apps` with the current state of this host's services.
+    ///
+    /// - Failures and removals always take effect immediately.
+    /// - Additions and other updates normally take effect once the cluster has accepted them. If
+    ///   the cache is stale, they take effect immediately.
+    ///
+    /// Even if the cache is stale, a service is added only to an app in which this host already has
+    /// a registered instance.
     pub fn apply(
         self,
         apps: &mut BTreeMap<AppName, Instances>,
@@ -150,19 +157,21 @@ impl Own {
     }
 }
 
-/// The apps of one name at one time.
+/// An immutable snapshot of the apps that match one name.
 pub(crate) struct Listing {
     pub apps: BTreeMap<AppName, Instances>,
     policies: BTreeMap<AppName, Policy>,
-    /// The revision of its last change, or a later one: it grows with each change.
+    /// The listing's version. It increases with every change to the listing, and is never lower
+    /// than the cluster revision of the last change.
     pub revision: Revision,
-    /// The revision after which the cluster began.
+    /// The cluster's initial revision. Every change in the cluster has a higher revision.
     pub began_after: Revision,
     derived: Mutex<VecDeque<(String, Arc<dyn Any + Send + Sync>)>>,
 }
 
 impl Listing {
-    /// Returns the listing that follows `before`, which is the same one if nothing differs.
+    /// Builds a new snapshot of the given apps and policies. If nothing has changed, returns the
+    /// previous snapshot, `before`.
     pub(super) fn after(
         before: Option<Arc<Self>>,
         apps: BTreeMap<AppName, Instances>,
@@ -188,7 +197,8 @@ impl Listing {
         self.policies.get(app).copied().unwrap_or_default()
     }
 
-    /// Returns what `make` makes of it, which is kept under `key` for those who ask the same.
+    /// Returns the value cached under `key` for this listing, calling `make` to compute it on a
+    /// cache miss.
     pub fn derived<T: Any + Send + Sync>(&self, key: &str, make: impl FnOnce() -> T) -> Arc<T> {
         let mut derived = self.derived.lock();
         let known = derived.iter().find(|(known, _)| known == key);

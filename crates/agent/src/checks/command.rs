@@ -1,4 +1,4 @@
-//! The check that runs a program.
+//! The health check that runs a command.
 
 use std::process::Stdio;
 
@@ -7,9 +7,9 @@ use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::io::{AsyncRead, AsyncReadExt, copy, sink};
 use tokio::process::Command;
 
-use super::Outcome;
+use super::definition::Outcome;
 
-/// Kills all that a check has started when the check ends, also by its timeout.
+/// A guard that kills the check's process group when the check finishes or times out.
 struct Group(Option<Pid>);
 
 impl Drop for Group {
@@ -19,7 +19,8 @@ impl Drop for Group {
     }
 }
 
-/// Runs a program, which passes by exiting with 0. The text has the beginning of its output.
+/// Runs a command, which passes if it exits with status 0. The resulting message includes the start
+/// of the command's output.
 pub(super) async fn run(command: &[String]) -> Outcome {
     let mut child = Command::new(&command[0])
         .args(&command[1..])
@@ -31,11 +32,11 @@ pub(super) async fn run(command: &[String]) -> Outcome {
         .spawn()
         .map_err(|e| format!("cannot run it: {e}"))?;
     let group = Group(child.id().and_then(|id| Pid::from_raw(id.try_into().ok()?)));
-    let out = beginning(child.stdout.take());
-    let err = beginning(child.stderr.take());
+    let out = read_prefix(child.stdout.take());
+    let err = read_prefix(child.stderr.take());
     let ended = async {
         let status = child.wait().await;
-        // A process that it has left behind would keep the pipes open.
+        // Kill leftover child processes, which would keep the pipes open.
         drop(group);
         status
     };
@@ -46,9 +47,10 @@ pub(super) async fn run(command: &[String]) -> Outcome {
     if status.success() { Ok(text) } else { Err(text) }
 }
 
-/// Reads a pipe to its end, and returns as much as an instance's health has room for.
-async fn beginning(pipe: Option<impl AsyncRead + Unpin>) -> String {
-    let (Some(mut pipe), mut bytes) = (pipe, Vec::new()) else { return String::new() };
+/// Reads a pipe to the end, and returns the prefix that fits into an instance's health detail.
+async fn read_prefix(pipe: Option<impl AsyncRead + Unpin>) -> String {
+    let Some(mut pipe) = pipe else { return String::new() };
+    let mut bytes = Vec::new();
     drop((&mut pipe).take(HEALTH_DETAIL_BYTES_MAX as u64).read_to_end(&mut bytes).await);
     drop(copy(&mut pipe, &mut sink()).await);
     String::from_utf8_lossy(&bytes).into_owned()

@@ -1,5 +1,5 @@
-//! The gRPC check: one call of `grpc.health.v1.Health/Check`. Its two messages have one field each,
-//! so they are encoded here. See <https://github.com/grpc/grpc/blob/master/doc/health-checking.md>.
+//! The gRPC check: one call of `grpc.health.v1.Health/Check`. See
+//! <https://github.com/grpc/grpc/blob/master/doc/health-checking.md>.
 
 use std::fmt;
 
@@ -9,39 +9,58 @@ use http::header::{CONTENT_TYPE, TE};
 use http::{HeaderMap, Request};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper_util::rt::{TokioExecutor, TokioIo};
+use prost::Message;
 
-use super::transport::{Address, explain, over};
-use super::{Check, Outcome, Resolver};
+use super::definition::{Check, Outcome};
+use super::explain::explain;
+use super::resolver::Resolver;
+use super::transport::{Address, over};
+use crate::error::ValidationError;
+use crate::grpc::{PREFIX_BYTES, framed};
 
-/// The length of a longer name would take more than one byte in the request.
-const SERVICE_BYTES_MAX: u8 = 127;
+/// Maximum length of the name of a gRPC service.
+const SERVICE_BYTES_MAX: usize = 127;
 
 const RESPONSE_BYTES_MAX: usize = 1024;
 
-/// Protobuf's tags of field 1, as a text and as a number.
-const TEXT_FIELD: u8 = 0x0a;
-const NUMBER_FIELD: u8 = 0x08;
+#[derive(Message)]
+struct HealthCheckRequest {
+    #[prost(string, tag = "1")]
+    service: String,
+}
+
+#[derive(Message)]
+struct HealthCheckResponse {
+    #[prost(enumeration = "ServingStatus", tag = "1")]
+    status: i32,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration)]
+enum ServingStatus {
+    Unknown = 0,
+    Serving = 1,
+    NotServing = 2,
+}
 
 pub(super) struct Probe {
     address: Address,
-    /// Empty for the server as a whole.
+    /// The gRPC service to check, or empty to check the whole server.
     service: String,
 }
 
 impl Probe {
-    pub fn new(target: &str, check: &Check) -> Result<Self, String> {
+    pub fn new(target: &str, check: &Check) -> Result<Self, ValidationError> {
         let (address, service) = target.split_once('/').unwrap_or((target, ""));
-        if service.len() > SERVICE_BYTES_MAX.into() {
-            return Err(format!("the name of a gRPC service may have {SERVICE_BYTES_MAX} bytes"));
+        if service.len() > SERVICE_BYTES_MAX {
+            return Err(
+                format!("a gRPC service name must not exceed {SERVICE_BYTES_MAX} bytes").into()
+            );
         }
         Ok(Self { address: Address::parse(address, check)?, service: service.into() })
     }
 
     fn request(&self) -> http::Result<Request<Full<Bytes>>> {
-        let length = self.service.len() as u8;
-        // A byte for "not compressed" and four for the length precede the message.
-        let body =
-            [&[0, 0, 0, 0, length + 2, TEXT_FIELD, length], self.service.as_bytes()].concat();
+        let body = framed(&HealthCheckRequest { service: self.service.clone() });
         let scheme = if self.address.is_tls() { "https" } else { "http" };
         Request::post(format!("{scheme}://{}/grpc.health.v1.Health/Check", self.address))
             .header(CONTENT_TYPE, "application/grpc")
@@ -62,16 +81,24 @@ impl Probe {
             let (head, body) = response.into_parts();
             let body =
                 Limited::new(body, RESPONSE_BYTES_MAX).collect().await.map_err(|e| explain(&*e))?;
-            // A response without a message has its status among the headers.
+            // A trailers-only response carries its status in the headers.
             call_status(body.trailers().unwrap_or(&head.headers))?;
-            match body.to_bytes().get(5..) {
-                Some([NUMBER_FIELD, 1, ..]) => Ok("SERVING".into()),
-                Some([NUMBER_FIELD, 2, ..]) => Err("NOT_SERVING".into()),
-                _ => Err("UNKNOWN".into()),
+            let body = body.to_bytes();
+            let response = first_message(&body).and_then(|it| HealthCheckResponse::decode(it).ok());
+            match response.unwrap_or_default().status() {
+                ServingStatus::Serving => Ok("SERVING".into()),
+                ServingStatus::NotServing => Err("NOT_SERVING".into()),
+                ServingStatus::Unknown => Err("UNKNOWN".into()),
             }
         })
         .await
     }
+}
+
+/// Returns the first message in `body`, without its prefix. Any bytes after it are ignored.
+fn first_message(body: &[u8]) -> Option<&[u8]> {
+    let ([_, length @ ..], rest) = body.split_first_chunk::<PREFIX_BYTES>()?;
+    rest.get(..u32::from_be_bytes(*length) as usize)
 }
 
 fn call_status(trailers: &HeaderMap) -> Result<(), String> {

@@ -1,5 +1,5 @@
-//! The HTTP check. Its text never has the body of the response, or the password or the query of the
-//! URL, since all who may read the app see it.
+//! The HTTP check. Its output is visible to everyone who may read the app, so it never includes the
+//! response body or the URL's password or query string.
 
 use std::fmt;
 
@@ -19,19 +19,22 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, duplex, join, split};
 use tokio_util::io::InspectWriter;
 use url::{ParseError, Position, Url};
 
+use super::definition::{Check, Outcome};
+use super::resolver::Resolver;
 use super::transport::{Address, over, without_password};
-use super::{Check, Outcome, Resolver};
+use crate::error::ValidationError;
 
-/// Reading ends after this much of a body, so that an endless one costs little.
+/// Maximum amount of a response body to read, in MiB. This bounds the cost of an endless body.
 const BODY_MIB_MAX: usize = 4;
 
 const HEADERS_MAX: usize = 1000;
 const REDIRECTS_MAX: usize = 10;
 
-/// As in Consul. A server that can answer in several formats then picks the same one.
+/// The value of the `Accept` header. Consul sends the same value, so a server that supports several
+/// formats responds to Roster and to Consul in the same format.
 const ACCEPTED: &str = "text/plain, text/*, */*";
 
-/// What [`Url`] leaves in a path, and Consul escapes.
+/// Characters that Consul escapes in a URL path but [`Url`] does not.
 const ESCAPED_IN_PATH: &AsciiSet = &CONTROLS.add(b'|').add(b'^');
 
 pub(super) struct Probe {
@@ -47,62 +50,66 @@ enum Step {
 }
 
 impl Probe {
-    pub fn new(text: &str, check: &Check) -> Result<Self, String> {
-        let url = match Url::parse(text) {
-            Err(ParseError::EmptyHost) => Url::parse(&text.replacen("://:", "://localhost:", 1)),
+    pub fn new(input: &str, check: &Check) -> Result<Self, ValidationError> {
+        let url = match Url::parse(input) {
+            Err(ParseError::EmptyHost) => Url::parse(&input.replacen("://:", "://localhost:", 1)),
             parsed => parsed,
         };
-        let shown = without_password(text);
+        let shown = without_password(input);
         let url = match url {
             Ok(url) if is_http(&url) => url,
             Ok(_) | Err(ParseError::RelativeUrlWithoutBase) => {
-                return Err(format!("{shown:?} is not a URL that begins with http:// or https://"));
+                return Err(
+                    format!("{shown:?} is not a URL that begins with http:// or https://").into()
+                );
             }
-            Err(why) if text.contains('@') => {
+            Err(why) if input.contains('@') => {
                 return Err(format!(
                     "{shown:?} is not a URL: {why}; in a password, write / ? # as %2F %3F %23"
-                ));
+                )
+                .into());
             }
-            Err(why) => return Err(format!("{shown:?} is not a URL: {why}")),
+            Err(why) => return Err(format!("{shown:?} is not a URL: {why}").into()),
         };
         if let Some(status) = check.status.iter().find(|status| !(200..600).contains(*status)) {
-            return Err(format!("{status} is not the status of a response"));
+            return Err(format!("{status} is not a valid HTTP response status").into());
         }
         Self::of(url, check.clone())
     }
 
-    fn of(url: Url, check: Check) -> Result<Self, String> {
+    fn of(url: Url, check: Check) -> Result<Self, ValidationError> {
         let host = url.host_str().unwrap_or_default();
         let port = url.port_or_known_default().unwrap_or_default();
         let address = Address::new(host, port, url.scheme() == "https", &check)?;
         Ok(Self { request: request(&url, &check)?, url, address, check })
     }
 
-    /// Keeps `if_late` at what counts if the time runs out.
+    /// Runs the check, following redirects. As it progresses, it updates `if_late` with the outcome
+    /// to report if the check times out.
     pub async fn run(&self, resolver: &Resolver, if_late: &mut Outcome) -> Outcome {
         let mut redirected: Option<Box<Self>> = None;
         for _ in 0..=REDIRECTS_MAX {
-            let label = |text| match &redirected {
-                Some(probe) => format!("redirected to {}: {text}", probe.place()),
-                None => text,
+            let label = |message| match &redirected {
+                Some(probe) => format!("redirected to {}: {message}", probe.place()),
+                None => message,
             };
             match redirected
                 .as_deref()
                 .unwrap_or(self)
-                .ask(resolver, if_late)
+                .send(resolver, if_late)
                 .await
                 .map_err(label)?
             {
-                Step::Passed(text) => return Ok(label(text)),
+                Step::Passed(message) => return Ok(label(message)),
                 Step::Redirect(next) => redirected = Some(next),
             }
         }
         Err(format!("more than {REDIRECTS_MAX} redirects"))
     }
 
-    async fn ask(&self, resolver: &Resolver, if_late: &mut Outcome) -> Result<Step, String> {
+    async fn send(&self, resolver: &Resolver, if_late: &mut Outcome) -> Result<Step, String> {
         let stream = TokioIo::new(writing_first(self.address.connect(resolver, &[]).await?));
-        // Servers of a few lines mind the case of a header's name, and are careless with their own.
+        // Minimal servers often expect title-case header names and send sloppy headers themselves.
         let handshake = http1::Builder::new()
             .title_case_headers(true)
             .allow_obsolete_multiline_headers_in_responses(true)
@@ -139,31 +146,32 @@ impl Probe {
             };
         }
         let mut body = Body { incoming, bytes_left: BODY_MIB_MAX << 20 };
-        if let Some(text) = self.check.contains.as_deref().filter(|text| !text.is_empty()) {
-            let lacking = format!("{status}, but without {text:?}");
-            *if_late = Err(format!("{lacking} until the timeout"));
-            if !body.has(text).await {
+        if let Some(needle) = self.check.contains.as_deref().filter(|needle| !needle.is_empty()) {
+            let mismatch = format!("{status}, but without {needle:?}");
+            *if_late = Err(format!("{mismatch} until the timeout"));
+            if !body.contains(needle).await {
                 let is_cut = body.bytes_left == 0;
                 return Err(if is_cut {
-                    format!("{lacking} in its first {BODY_MIB_MAX} MiB")
+                    format!("{mismatch} in the first {BODY_MIB_MAX} MiB of the response body")
                 } else {
-                    lacking
+                    mismatch
                 });
             }
         }
         *if_late = Ok(status.to_string());
-        // A server logs an error if its client leaves early.
+        // Read the rest of the body, because servers log an error if the client disconnects early.
         while body.next().await.is_some() {}
         Ok(Step::Passed(status.to_string()))
     }
 
-    /// Returns the request that follows a redirect, without the secrets that are not for its target.
+    /// Builds the request that follows a redirect. Credentials are removed if the redirect leads to
+    /// another origin or host.
     fn redirected(&self, status: StatusCode, location: &HeaderValue) -> Result<Self, String> {
         if !self.check.follow_redirects {
             return Err("follow_redirects is off".into());
         }
         let url = self.url.join(&String::from_utf8_lossy(location.as_bytes()));
-        let url = url.ok().filter(is_http).ok_or("its Location is not a URL of HTTP")?;
+        let url = url.ok().filter(is_http).ok_or("the Location header is not an HTTP URL")?;
         let mut check = self.check.clone();
         if status <= StatusCode::SEE_OTHER {
             check.method.take_if(|method| method != "HEAD");
@@ -178,13 +186,15 @@ impl Probe {
             check.body.clear();
             (check.cert_file, check.key_file, check.tls_server_name) = (None, None, None);
         }
-        Self::of(url, check)
+        Self::of(url, check).map_err(|error| error.message)
     }
 
-    /// Returns `HOST:PORT/PATH`, unless those may be parts of a password with an unescaped `/`.
+    /// Returns `HOST:PORT/PATH` for display, or a placeholder if the URL has an `@` after the host.
+    /// Such a URL may contain a password with an unescaped `/`, so displaying it could leak part of
+    /// the password.
     fn place(&self) -> String {
         if self.url[Position::BeforePath..].contains('@') {
-            return "a URL with @ after its host".into();
+            return "<URL hidden: an @ after the host may indicate a password>".into();
         }
         format!("{}{}", self.address, self.url.path())
     }
@@ -215,9 +225,10 @@ fn request(url: &Url, check: &Check) -> Result<Request<Full<Bytes>>, String> {
         request = request.header(AUTHORIZATION, format!("Basic {pair}"));
     }
     let request = request.body(Full::from(check.body.clone()));
-    let mut request = request.map_err(|e| format!("the request of a check: {e}"))?;
+    let mut request =
+        request.map_err(|e| format!("cannot build the request for this check: {e}"))?;
     if check.headers.len() > HEADERS_MAX {
-        return Err(format!("a check may have {HEADERS_MAX} headers"));
+        return Err(format!("a check may have at most {HEADERS_MAX} headers"));
     }
     for (name, value) in &check.headers {
         let header = HeaderName::try_from(name).ok().zip(HeaderValue::try_from(value).ok());
@@ -226,31 +237,32 @@ fn request(url: &Url, check: &Check) -> Result<Request<Full<Bytes>>, String> {
             request.headers_mut().insert(name, value);
         }
     }
-    // hyper sends no length for an empty body, and some servers answer that with 411.
+    // hyper omits Content-Length for an empty body, which some servers reject with 411.
     if [Method::POST, Method::PUT, Method::PATCH].contains(request.method()) {
         request.headers_mut().insert(CONTENT_LENGTH, check.body.len().into());
     }
     Ok(request)
 }
 
-/// Reads nothing before the first write. A server such as `nc -l` answers before it is asked, which
-/// hyper would take for an error.
+/// Wraps a stream so that reads are held back until the first write. A server such as `nc -l`
+/// responds before it receives the request, which hyper would treat as an error.
 fn writing_first(stream: impl AsyncRead + AsyncWrite) -> impl AsyncRead + AsyncWrite {
     let (reader, writer) = split(stream);
-    // The gate has no bytes, and ends when its other side is dropped.
+    // The gate yields no bytes, and reaches EOF when its other side is dropped.
     let (gate, other_side) = duplex(1);
     let mut other_side = Some(other_side);
     join(gate.chain(reader), InspectWriter::new(writer, move |_| drop(other_side.take())))
 }
 
-/// The body of a response, up to [`BODY_MIB_MAX`].
+/// A response body, truncated to [`BODY_MIB_MAX`] MiB.
 struct Body {
     incoming: Incoming,
     bytes_left: usize,
 }
 
 impl Body {
-    /// An error counts as the end: many servers close TLS without notice.
+    /// Returns the next chunk of the body. An error is treated as the end of the body, because many
+    /// servers close TLS connections without a `close_notify`.
     async fn next(&mut self) -> Option<Bytes> {
         if self.bytes_left == 0 {
             return None;
@@ -261,12 +273,12 @@ impl Body {
         Some(part)
     }
 
-    async fn has(&mut self, text: &str) -> bool {
+    async fn contains(&mut self, needle: &str) -> bool {
         let mut window = Vec::new();
         while let Some(part) = self.next().await {
-            window.drain(..window.len().saturating_sub(text.len()));
+            window.drain(..window.len().saturating_sub(needle.len()));
             window.extend_from_slice(&part);
-            if String::from_utf8_lossy(&window).contains(text) {
+            if String::from_utf8_lossy(&window).contains(needle) {
                 return true;
             }
         }

@@ -1,47 +1,39 @@
-//! The look-ups of checks. Each takes a thread until the system's resolver gives up, which may be long after
-//! its check has. Without a limit, they would take the threads that write the data directory.
+//! Limits the DNS lookups of health checks. Each lookup blocks a thread until the system resolver
+//! gives up, which can be long after the check has timed out. Without a limit, lookups could use up
+//! the threads that write to the data directory.
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use futures::future::{BoxFuture, FutureExt, Shared};
-use parking_lot::Mutex;
+use roster_util::single_flight::SingleFlight;
 use tokio::sync::Semaphore;
 
 type Found = Result<Vec<SocketAddr>, String>;
 
 pub(crate) struct Resolver {
-    turns: Arc<Semaphore>,
-    /// By `HOST:PORT`.
-    running: Arc<Mutex<BTreeMap<String, Shared<BoxFuture<'static, Found>>>>>,
+    permits: Arc<Semaphore>,
+    /// The lookups in flight, keyed by `HOST:PORT`.
+    running: SingleFlight<String, Found>,
 }
 
 impl Resolver {
-    /// At most `running_max` look-ups run at a time.
+    /// Creates a resolver that runs at most `running_max` lookups concurrently.
     pub fn new(running_max: usize) -> Self {
-        Self { turns: Arc::new(Semaphore::new(running_max)), running: Arc::default() }
+        Self { permits: Arc::new(Semaphore::new(running_max)), running: SingleFlight::default() }
     }
 
-    /// Looks up `HOST:PORT`, or joins the look-up of it that still runs.
+    /// Resolves `HOST:PORT`. Concurrent calls for the same address share one lookup.
     pub(super) async fn look_up(&self, authority: &str) -> Found {
-        let running = self.running.lock().get(authority).cloned();
-        if let Some(running) = running {
+        if let Some(running) = self.running.join(authority) {
             return running.await;
         }
-        let turn = self.turns.clone().acquire_owned().await;
-        let all = self.running.clone();
+        let permit = self.permits.clone().acquire_owned().await;
         let name = authority.to_owned();
-        let start = || {
-            let task = tokio::spawn(async move {
-                let found = roster_world::look_up(name.clone()).await;
-                all.lock().remove(&name);
-                drop(turn);
-                found.map_err(|e| e.to_string())
-            });
-            task.map(|ended| ended.map_err(|e| e.to_string())?).boxed().shared()
+        let look_up = || async move {
+            let found = roster_world::look_up(name).await;
+            drop(permit);
+            found.map_err(|e| e.to_string())
         };
-        let running = self.running.lock().entry(authority.into()).or_insert_with(start).clone();
-        running.await
+        self.running.join_or_spawn(authority.into(), look_up).await
     }
 }

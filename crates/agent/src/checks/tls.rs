@@ -1,4 +1,4 @@
-//! TLS for checks, and texts that name the way out when it fails.
+//! TLS for health checks, with error messages that explain how to fix a failed handshake.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,16 +14,18 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::sign::CertifiedKey;
 use rustls::{
-    AlertDescription, CertificateError, ClientConfig, DigitallySignedStruct, InconsistentKeys,
-    InvalidMessage, SignatureScheme,
+    AlertDescription, ClientConfig, DigitallySignedStruct, InconsistentKeys, SignatureScheme,
 };
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-use super::{Check, transport};
+use super::definition::Check;
+use super::explain::{explain, explain_tls};
+use crate::error::ValidationError;
 
-const NOTHING_IN_COMMON: &str = "the server may have only CBC ciphers, RSA key exchange or TLS \
-    before 1.2, which Roster lacks; enable ECDHE with AES-GCM there, or check with a command";
+const NOTHING_IN_COMMON: &str = "the server may support only CBC ciphers, RSA key exchange or TLS \
+    before 1.2, which Roster does not; enable ECDHE with AES-GCM on the server, or use a \
+    command check";
 
 pub(super) const WANTS_CERTIFICATE: &str =
     "the server asks for a client certificate; set cert_file and key_file to one that it trusts";
@@ -34,15 +36,19 @@ pub(super) struct Tls {
     skips_verify: bool,
     ca_file: Option<PathBuf>,
     cert_and_key_file: Option<(PathBuf, PathBuf)>,
-    /// The server of the last connection has asked for a client certificate.
+    /// Whether the server requested a client certificate on the last connection.
     is_asked: Arc<AtomicBool>,
 }
 
 impl Tls {
-    /// An IPv6 `host` is in brackets.
-    pub fn new(host: &str, check: &Check) -> Result<Self, String> {
+    /// Creates the TLS settings for a check. An IPv6 `host` is given in brackets.
+    pub fn new(host: &str, check: &Check) -> Result<Self, ValidationError> {
         let name = check.tls_server_name.as_deref().unwrap_or(host.trim_matches(['[', ']']));
-        let wrong = |_| "tls_server_name or the host cannot be the name in a certificate";
+        let wrong = |_| {
+            let message = "the TLS server name is not valid; it is taken from tls_server_name, \
+                           which defaults to the host that the check connects to";
+            ValidationError::in_field("tls_server_name", message.into())
+        };
         Ok(Self {
             name: name.to_owned().try_into().map_err(wrong)?,
             skips_verify: check.tls_skip_verify,
@@ -56,7 +62,8 @@ impl Tls {
         self.is_asked.load(Ordering::Relaxed)
     }
 
-    /// Offers these application protocols (ALPN). Reads the files anew, so that renewed ones count.
+    /// Performs the TLS handshake, offering `protocols` through ALPN. The certificate files are
+    /// read on every call, so renewed certificates take effect.
     pub async fn connect(
         &self,
         socket: Box<dyn Socket>,
@@ -69,7 +76,7 @@ impl Tls {
         config.client_auth_cert_resolver =
             Arc::new(Identity { key, is_asked_for: self.is_asked.clone() });
         config.alpn_protocols = protocols.iter().map(|it| it.as_bytes().to_vec()).collect();
-        // A resumed session would pass with a certificate that has expired since.
+        // With session resumption, the check would keep passing after the certificate has expired.
         config.resumption = Resumption::disabled();
         let stream = TlsConnector::from(Arc::new(config)).connect(self.name.clone(), socket).await;
         stream.map_err(|e| explain_handshake(&e, self.is_asked_for_certificate()))
@@ -87,7 +94,8 @@ impl Tls {
         }
     }
 
-    /// The errors have nothing of the files' content.
+    /// Loads the client certificate and key, if configured. Error messages never include file
+    /// contents.
     fn key(&self) -> Result<Option<Arc<CertifiedKey>>, String> {
         let Some((cert_file, key_file)) = &self.cert_and_key_file else { return Ok(None) };
         let unusable = |file: &Path, why: &str| format!("cannot use {}: {why}", file.display());
@@ -95,21 +103,22 @@ impl Tls {
         let chain =
             CertificateDer::pem_slice_iter(&read(cert_file)?).collect::<Result<Vec<_>, _>>();
         let chain = chain.ok().filter(|chain| !chain.is_empty());
-        let chain =
-            chain.ok_or_else(|| unusable(cert_file, "it has no certificate in PEM format"))?;
-        let key = PrivateKeyDer::from_pem_slice(&read(key_file)?)
-            .map_err(|_| unusable(key_file, "it has no unencrypted key in PEM format"))?;
+        let chain = chain
+            .ok_or_else(|| unusable(cert_file, "the file contains no certificate in PEM format"))?;
+        let key = PrivateKeyDer::from_pem_slice(&read(key_file)?).map_err(|_| {
+            unusable(key_file, "the file contains no unencrypted key in PEM format")
+        })?;
         let key = default_provider().key_provider.load_private_key(key);
         let key = CertifiedKey::new(chain, key.map_err(|e| unusable(key_file, &e.to_string()))?);
-        // Any other fault of the certificate is for the server to judge.
+        // Leave all other validation of the certificate to the server.
         if key.keys_match() == Err(InconsistentKeys::KeyMismatch.into()) {
-            return Err(unusable(key_file, "it is not the key of cert_file"));
+            return Err(unusable(key_file, "the key does not match the certificate in cert_file"));
         }
         Ok(Some(Arc::new(key)))
     }
 }
 
-/// The client certificate of one connection, if there is one.
+/// Supplies the optional client certificate for one TLS connection.
 #[derive(Debug)]
 struct Identity {
     key: Option<Arc<CertifiedKey>>,
@@ -127,7 +136,9 @@ impl ResolvesClientCert for Identity {
     }
 }
 
-/// A server rejects the ciphers and the lack of a certificate with the same alert, or just closes.
+/// Explains a failed TLS handshake. Servers send the same alert, or just close the connection, for
+/// both unsupported ciphers and a missing client certificate. `has_asked_for_certificate`
+/// distinguishes the two cases.
 fn explain_handshake(error: &io::Error, has_asked_for_certificate: bool) -> String {
     use AlertDescription::{HandshakeFailure, InsufficientSecurity, ProtocolVersion};
     use rustls::Error::{AlertReceived, PeerIncompatible};
@@ -138,59 +149,17 @@ fn explain_handshake(error: &io::Error, has_asked_for_certificate: bool) -> Stri
             | PeerIncompatible(_),
         ) => format!("TLS: {why}"),
         Some(error @ AlertReceived(_)) if has_asked_for_certificate => {
-            format!("{}; {why}", explain(error))
+            format!("{}; {why}", explain_tls(error))
         }
-        Some(error) => explain(error),
-        None => format!("TLS: {}; {why}", transport::explain(error)),
+        Some(error) => explain_tls(error),
+        None => format!("TLS: {}; {why}", explain(error)),
     }
-}
-
-pub(super) fn explain(error: &rustls::Error) -> String {
-    let why = match error {
-        rustls::Error::InvalidCertificate(fault) => explain_certificate(fault),
-        rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType) => {
-            "the server does not use it at this port".into()
-        }
-        other => other.to_string(),
-    };
-    format!("TLS: {why}")
-}
-
-fn explain_certificate(fault: &CertificateError) -> String {
-    let (what, mend) = match fault {
-        CertificateError::UnknownIssuer => {
-            ("is from an unknown CA".into(), "name that in ca_file or trust it on this system")
-        }
-        CertificateError::NotValidForNameContext { expected, .. } => (
-            format!("lacks {} in its subjectAltName", expected.to_str()),
-            "set tls_server_name to a name that is there",
-        ),
-        CertificateError::Expired | CertificateError::ExpiredContext { .. } => {
-            ("has expired".into(), "renew it")
-        }
-        CertificateError::BadSignature => (
-            "has an RSA key below 2,048 bits, or is from another CA of a trusted name".into(),
-            "issue another",
-        ),
-        CertificateError::Other(other) => match other.0.downcast_ref() {
-            Some(webpki::Error::CaUsedAsEndEntity) => (
-                "is also a CA, which Roster rejects even if that is trusted".into(),
-                "issue one with basicConstraints=CA:FALSE",
-            ),
-            Some(webpki::Error::UnsupportedCertVersion) => {
-                ("is of X.509 version 1".into(), "issue one with a subjectAltName")
-            }
-            _ => (format!("is rejected: {other}"), "issue another"),
-        },
-        other => (format!("is rejected: {other}"), "issue another"),
-    };
-    format!("the server's certificate {what}; {mend}, or set tls_skip_verify")
 }
 
 /// Returns TLS settings that accept every certificate, as for `tls_skip_verify`.
 ///
 /// # Errors
-/// The cryptography supports no safe version of TLS.
+/// Fails if the crypto provider supports no safe TLS version.
 pub fn tls_without_verification() -> Result<Arc<ClientConfig>, rustls::Error> {
     let builder = ClientConfig::builder_with_provider(Arc::new(default_provider()));
     let builder = builder.with_safe_default_protocol_versions()?;

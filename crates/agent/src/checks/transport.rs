@@ -1,17 +1,20 @@
-//! The connections of checks. Each run opens a new one, so that it notices a closed port.
+//! Connections for health checks. Each run opens a new connection, so that it notices a closed
+//! port.
 
-use std::error::Error;
+use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::pin;
-use std::{fmt, io};
 
 use http::uri::Authority;
 use roster_world::Socket;
 use tokio_rustls::client::TlsStream;
 use tokio_util::either::Either;
 
+use super::definition::{Check, TIMEOUT};
+use super::explain::explain;
+use super::resolver::Resolver;
 use super::tls::{self, Tls};
-use super::{Check, Resolver, TIMEOUT};
+use crate::error::ValidationError;
 
 type Stream = Either<Box<dyn Socket>, Box<TlsStream<Box<dyn Socket>>>>;
 
@@ -19,21 +22,27 @@ pub(super) struct Address {
     /// `HOST:PORT`.
     authority: String,
     tls: Option<Tls>,
-    /// The addresses of a name share this time.
+    /// The total connect timeout, shared by all addresses that the host name resolves to.
     timeout: std::time::Duration,
     avoids_loopback: bool,
 }
 
 impl Address {
     /// Parses `HOST:PORT`.
-    pub fn parse(text: &str, check: &Check) -> Result<Self, String> {
+    pub fn parse(text: &str, check: &Check) -> Result<Self, ValidationError> {
         let wrong = || format!("{:?} is not HOST:PORT", without_password(text));
         let authority: Authority = text.parse().map_err(|_| wrong())?;
         Self::new(authority.host(), authority.port_u16().ok_or_else(wrong)?, check.tls, check)
     }
 
-    /// An IPv6 `host` is in brackets. An empty one is this host, as in Consul.
-    pub fn new(host: &str, port: u16, is_tls: bool, check: &Check) -> Result<Self, String> {
+    /// Creates the address of a check. An IPv6 `host` is given in brackets. An empty `host` means
+    /// `localhost`, as in Consul.
+    pub fn new(
+        host: &str,
+        port: u16,
+        is_tls: bool,
+        check: &Check,
+    ) -> Result<Self, ValidationError> {
         let host = if host.is_empty() { "localhost" } else { host };
         let timeout = check.timeout.map_or(TIMEOUT, |timeout| timeout.0);
         Ok(Self {
@@ -48,8 +57,8 @@ impl Address {
         self.tls.is_some()
     }
 
-    /// Explains why a connection has brought no response. With TLS 1.3, a server rejects a client only
-    /// after the handshake, and some do so by closing.
+    /// Explains why no response arrived on a connection. With TLS 1.3, a server rejects a client
+    /// certificate only after the handshake, and some servers do so by closing the connection.
     pub fn explain(&self, error: &hyper::Error) -> String {
         let why = explain(error);
         if self.tls.as_ref().is_some_and(Tls::is_asked_for_certificate) && !error.is_parse() {
@@ -58,7 +67,7 @@ impl Address {
         why
     }
 
-    /// Connects, and with TLS offers these application protocols (ALPN).
+    /// Opens a connection. If it uses TLS, `protocols` are offered through ALPN.
     pub async fn connect(&self, resolver: &Resolver, protocols: &[&str]) -> Result<Stream, String> {
         let mut addresses = match self.authority.parse::<SocketAddr>() {
             Ok(address) => vec![address],
@@ -68,8 +77,8 @@ impl Address {
             let is_here = |ip: IpAddr| ip.is_loopback() || ip.is_unspecified();
             addresses.retain(|address| !is_here(address.ip().to_canonical()));
             if addresses.is_empty() {
-                let why = "a check from another address may not call the loopback addresses of the \
-                           agent's host; give it the address of its service";
+                let why = "a check registered by a remote client may not use a loopback address of the \
+                           agent's host; use the service's own address";
                 return Err(why.into());
             }
         }
@@ -86,7 +95,8 @@ impl fmt::Display for Address {
     }
 }
 
-/// Runs `exchange` while it drives hyper's `connection`, so that both end with the check.
+/// Runs `exchange` while driving hyper's `connection` in the same task, so that cancelling the
+/// check stops both.
 pub(super) async fn over<T>(connection: impl Future, exchange: impl Future<Output = T>) -> T {
     let mut exchange = pin!(exchange);
     tokio::select! {
@@ -96,25 +106,8 @@ pub(super) async fn over<T>(connection: impl Future, exchange: impl Future<Outpu
     exchange.await
 }
 
-/// Returns the first cause of an error, since hyper calls most of them "connection error".
-pub(super) fn explain(error: &(dyn Error + 'static)) -> String {
-    if let Some(error) = error.downcast_ref::<io::Error>() {
-        return match (error.kind(), error.get_ref()) {
-            (io::ErrorKind::UnexpectedEof, _) => "the server has closed the connection".into(),
-            (_, Some(inner)) => explain(inner),
-            (kind, None) => kind.to_string(),
-        };
-    }
-    if let Some(error) = error.downcast_ref() {
-        return tls::explain(error);
-    }
-    if error.downcast_ref().is_some_and(hyper::Error::is_parse) {
-        return format!("the response is not valid HTTP/1: {error}");
-    }
-    error.source().map_or_else(|| error.to_string(), explain)
-}
-
-/// Returns a text that cannot be parsed without all that may be a user and a password.
+/// Redacts everything before the last `@` in an unparsable address or URL, because that part may
+/// contain a user name and password.
 pub(super) fn without_password(text: &str) -> String {
     text.rsplit_once('@').map_or_else(|| text.into(), |(_, rest)| format!("…@{rest}"))
 }

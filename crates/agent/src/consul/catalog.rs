@@ -1,8 +1,11 @@
-//! `catalog/register` and `catalog/deregister`, by which services without an agent get in. The service `ID`
-//! of the node `NODE` is the persistent instance `ID@NODE`, and nobody runs its checks.
+//! The `catalog/register` and `catalog/deregister` endpoints, which manage external services
+//! (services without an agent). Each service is stored as a persistent instance named `ID@NODE`,
+//! where `ID` is the service id and `NODE` is the Consul node name. The service's checks are never
+//! run.
 //!
-//! Roster has no record of such a node, so each of its services has a copy of its address, metadata and
-//! checks. A token shares these only among the apps that it may join, so no team redirects another's service.
+//! Roster has no record for an external node, so each service stores a copy of the node's address,
+//! metadata and checks. A request updates a copy only if the request's token may register instances
+//! in that service's app. This prevents one team from redirecting another team's service.
 
 use std::collections::BTreeMap;
 use std::mem::take;
@@ -24,23 +27,30 @@ use serde_json::{Map, Value};
 use tokio::sync::Mutex;
 use tokio::time::sleep;
 
-use super::messages::{self, Fields};
 use super::reads::require_own;
-use super::{Rejection, bad_request, detached, failed, forbidden, identify, parameter};
+use super::rejection::{Rejection, bad_request, failed, forbidden};
+use super::request::{detached, identify, parameter};
+use crate::cache::Cache;
 use crate::checks::short;
-use crate::service::validate_host;
-use crate::{Agent, Service, Settings};
+use crate::consul_schema::{self, Fields};
+use crate::error::ValidationError;
+use crate::service::{Service, validate_host};
+use crate::settings::Settings;
+use crate::tasks::Tasks;
 
-/// Maximum number of rounds of a change. More than two are needed only while others write, so each is
-/// followed by a random pause that grows by this much.
+/// Maximum number of read-modify-write rounds for one change. More than two are needed only when
+/// there are concurrent writers.
 const ROUNDS_MAX: u32 = 12;
+/// How much the maximum random backoff grows after each failed read-modify-write attempt.
 const PAUSE_PER_ROUND: Duration = Duration::from_millis(40);
 
-/// Fields of a request, of its service and of its checks that are accepted and have no effect.
+/// Top-level request fields that are accepted but ignored.
 const IGNORED: [&str; 6] =
     ["Locality", "Namespace", "Partition", "PeerName", "Token", "WriteRequest"];
+/// Service fields that are accepted but ignored.
 const IGNORED_OF_SERVICE: [&str; 5] =
     ["ContentHash", "CreateIndex", "Datacenter", "ModifyIndex", "PeerName"];
+/// Check fields that are accepted but ignored.
 const IGNORED_OF_CHECK: [&str; 11] = [
     "CreateIndex",
     "Definition",
@@ -55,24 +65,27 @@ const IGNORED_OF_CHECK: [&str; 11] = [
     "Type",
 ];
 
-pub(super) fn router(agent: &Agent) -> Router {
+pub(super) fn router(client: Client, cache: Arc<Cache>, tasks: Tasks) -> Router {
     Router::new()
         .route("/v1/catalog/register", put(register))
         .route("/v1/catalog/deregister", put(deregister))
-        .with_state(Arc::new(Catalog { agent: agent.clone(), turn: Arc::default() }))
+        .with_state(Arc::new(Catalog { client, cache, tasks, lock: Arc::default() }))
 }
 
 struct Catalog {
-    agent: Agent,
-    /// Changes at one agent come one after the other, so only those at several can meet.
-    turn: Arc<Mutex<()>>,
+    client: Client,
+    /// The cache of the local datacentre.
+    cache: Arc<Cache>,
+    tasks: Tasks,
+    /// Serializes catalog changes within this agent, so conflicts arise only between agents.
+    lock: Arc<Mutex<()>>,
 }
 
-/// A service of an outside node.
+/// A service on an external node.
 #[derive(Clone)]
 struct Member {
     app: String,
-    /// Without the node's name.
+    /// The service id, without the `@NODE` suffix.
     id: String,
     record: Registration,
     extras: Extras,
@@ -83,7 +96,7 @@ struct Member {
 struct Addition {
     node: String,
     address: Option<String>,
-    /// Without checks.
+    /// The node's details, excluding its checks.
     details: OutsideNode,
     skips_node_update: bool,
     service: Option<Service>,
@@ -92,9 +105,9 @@ struct Addition {
 
 struct Check {
     id: String,
-    /// `None` for a check of the whole node.
+    /// The id of the checked service, or `None` for a node-level check.
     service: Option<String>,
-    /// `None` if it passes.
+    /// The failure message, or `None` if the check passes.
     failure: Option<String>,
 }
 
@@ -127,7 +140,7 @@ async fn deregister(
         match (&service, &check) {
             (Some(service), _) => members.retain(|it| it.id != *service),
             (None, Some(check)) => members.iter_mut().for_each(|it| it.forget_check(check)),
-            // In Consul, a variable that is not set removes a whole node.
+            // Consul would remove the whole node here, even if the cause is just an unset variable.
             (None, None) if is_about_service && !members.is_empty() => {
                 return Err(bad_request(
                     "ServiceID is empty, so nothing was removed; leave the field out to remove all \
@@ -142,41 +155,45 @@ async fn deregister(
 }
 
 impl Catalog {
-    /// Parses a body. Neither it nor the query, which Consul would ignore, may name another datacentre.
+    /// Parses a request body. Fails if the body or the query string names a datacentre other than
+    /// the local one. This is stricter than Consul, which ignores the query string.
     async fn fields(&self, uri: &Uri, body: &[u8]) -> Result<Fields, Rejection> {
         let mut fields = Fields::parse(body).map_err(bad_request)?;
         let in_body = fields.take::<String>("Datacenter").map_err(bad_request)?;
         for named in [in_body, parameter(uri, "dc"), parameter(uri, "datacenter")] {
             let named = named.as_deref().filter(|it| !it.is_empty());
-            require_own(&self.agent, named, "since an agent registers only there").await?;
+            require_own(&self.cache, named, "because the agent cannot write to other datacentres")
+                .await?;
         }
         Ok(fields)
     }
 
-    /// In Consul, the agent of a host would remove the service again.
+    /// Fails if `node` is a host that runs an agent. In Consul, a service registered on such a host
+    /// through the catalog would be removed by the host's agent.
     async fn reject_host(&self, node: &str) -> Result<(), Rejection> {
         let call = Call::get(path(&["v1", "health", "node", node]).map_err(failed)?);
-        let checks = self.agent.0.client.send(call).await.and_then(|it| it.json::<Vec<Value>>());
+        let checks = self.client.send(call).await.and_then(|it| it.json::<Vec<Value>>());
         if checks.map_err(failed)?.iter().any(|check| check["CheckID"] == "serfHealth") {
             return Err(bad_request(format!(
-                "{node:?} is a host with an agent; use its /v1/agent/service/register, or another Node"
+                "the host {node:?} runs its own agent; register the service with that agent at \
+                 /v1/agent/service/register, or choose a different name in the Node field"
             )));
         }
         Ok(())
     }
 
-    /// Brings the services of a node to what `apply` makes of them. It ends with a round that finds nothing
-    /// to write, so that a service which another agent has just added gets the change, too.
+    /// Updates the services of a node with `apply`. Repeats until a round has nothing left to
+    /// write, so that a service added concurrently by another agent is updated too.
     async fn change(
         self: Arc<Self>,
         node: String,
         apply: impl Fn(&mut Vec<Member>) -> Result<(), Rejection> + Send + Sync + 'static,
     ) -> Result<Json<bool>, Rejection> {
-        let agent = self.agent.clone();
-        let turn = self.turn.clone().lock_owned().await;
+        let tasks = self.tasks.clone();
+        let guard = self.lock.clone().lock_owned().await;
         let rounds = async move {
-            let client = &self.agent.0.client;
-            let _turn = turn;
+            let client = &self.client;
+            let _guard = guard;
             let (_, grants) = identify(client).await.map_err(failed)?;
             let mut is_written = false;
             for round in 0..ROUNDS_MAX {
@@ -189,7 +206,7 @@ impl Catalog {
                     Ok(_) | Err(_) => return Ok(Json(true)),
                 };
                 let written = write(client, writes).await;
-                self.agent.0.cache.doubt();
+                self.cache.invalidate();
                 match written {
                     Ok(()) => is_written = true,
                     Err(why) if is_conflict(&why) => {}
@@ -197,14 +214,16 @@ impl Catalog {
                 }
                 sleep(PAUSE_PER_ROUND.mul_f64(fastrand::f64()) * round).await;
             }
-            let why = format!("somebody else keeps changing the services of {node:?}; try again\n");
+            let why =
+                format!("another client keeps changing the services of {node:?}; try again\n");
             if is_written { Ok(Json(true)) } else { Err((StatusCode::CONFLICT, why)) }
         };
-        detached(&agent, rounds).await
+        detached(&tasks, rounds).await
     }
 }
 
-/// Returns the services of a node with their instances, the oldest first.
+/// Returns the Consul services of a node, oldest first. Each service is paired with the Roster
+/// instance that represents it.
 async fn read(
     client: &Client,
     node: &str,
@@ -220,13 +239,15 @@ async fn read(
 }
 
 enum Write<'a> {
-    /// With the instance that it replaces.
+    /// Stores a Consul service as a Roster instance. The second field is the existing instance to
+    /// replace, if any.
     Put(&'a Member, Option<&'a Instance>),
     Delete(&'a Instance),
 }
 
-/// Returns the writes that lead from one list of services to the other. A new service comes first, since the
-/// cluster may reject it.
+/// Returns the writes that change a node's list of services from `before` to `after`. The write
+/// that adds a new service comes first. If the cluster rejects that write, the list is therefore
+/// left unchanged.
 fn plan<'a>(
     before: &'a [(Member, Instance)],
     after: &'a [Member],
@@ -274,7 +295,7 @@ fn is_conflict(error: &Error) -> bool {
 }
 
 impl Addition {
-    fn parse(mut fields: Fields) -> Result<Self, String> {
+    fn parse(mut fields: Fields) -> Result<Self, ValidationError> {
         let one = fields.take::<Map<_, _>>("Check")?;
         let more = fields.take::<Vec<Map<_, _>>>("Checks")?.unwrap_or_default();
         let checks = one.into_iter().chain(more).map(Fields::of).map(Check::parse);
@@ -317,7 +338,7 @@ impl Addition {
             None if known.is_some() => {}
             None => {
                 return Err(bad_request(format!(
-                    "Roster keeps no node without a service; register {node:?} together with one"
+                    "Roster does not store nodes without services; register {node:?} with a service"
                 )));
             }
         }
@@ -327,29 +348,32 @@ impl Addition {
     }
 }
 
-fn service(mut fields: Fields) -> Result<Service, String> {
-    fields.reject(&["Name"], "here the name of a service is in its field Service")?;
-    fields
-        .reject(&["Check", "Checks"], "here checks stand beside the service, with a ServiceID")?;
+fn service(mut fields: Fields) -> Result<Service, ValidationError> {
+    fields.reject(&["Name"], "this endpoint takes the service name in the field Service")?;
+    fields.reject(
+        &["Check", "Checks"],
+        "this endpoint takes checks at the top level, with a ServiceID",
+    )?;
     fields.ignore(&IGNORED_OF_SERVICE);
-    messages::service_named_by("Service", fields)
+    consul_schema::service_named_by("Service", fields)
 }
 
 impl Check {
-    fn parse(mut fields: Fields) -> Result<Self, String> {
+    fn parse(mut fields: Fields) -> Result<Self, ValidationError> {
         let id = fields.take::<String>("CheckID")?;
         let name = fields.take::<String>("Name")?;
         let id = id.or_else(|| name.clone()).ok_or("a check needs a CheckID or a Name")?;
         let passes = match fields.take::<String>("Status")?.as_deref() {
             Some("unknown") => true,
-            status => status.map_or(Ok(false), messages::passes)?,
+            status => status.map_or(Ok(false), consul_schema::passes)?,
         };
-        // The catalogue shows one check for each service, so only this text tells which to change.
-        let texts = [Some(id.clone()), name.filter(|it| *it != id), fields.take("Output")?];
-        let text = short(&Vec::from_iter(texts.into_iter().flatten()).join(": "));
+        // The catalog shows one check per service, so only this message identifies the failing
+        // check.
+        let parts = [Some(id.clone()), name.filter(|it| *it != id), fields.take("Output")?];
+        let message = short(&Vec::from_iter(parts.into_iter().flatten()).join(": "));
         let service = fields.take("ServiceID")?;
         fields.end(&IGNORED_OF_CHECK)?;
-        Ok(Self { id, service, failure: (!passes).then_some(text) })
+        Ok(Self { id, service, failure: (!passes).then_some(message) })
     }
 
     fn apply(&self, members: &mut [&mut Member]) -> Result<(), Rejection> {
@@ -364,7 +388,7 @@ impl Check {
                 Some(id) if *id == member.id => &mut member.extras.failing,
                 Some(_) => continue,
             };
-            failing.extend(self.failure.clone().map(|text| (self.id.clone(), text)));
+            failing.extend(self.failure.clone().map(|message| (self.id.clone(), message)));
         }
         Ok(())
     }
@@ -372,7 +396,7 @@ impl Check {
 
 impl Member {
     fn new(service: &Service, host: &Settings, failing: BTreeMap<String, String>) -> Self {
-        // Without an address of its own, the service follows that of its node.
+        // A service without its own address uses the node's address.
         let node_address = service.ip.as_ref().map(|_| host.ip.clone());
         Self {
             app: service.name.clone(),
@@ -387,7 +411,9 @@ impl Member {
         }
     }
 
-    /// Returns `None` unless the instance is an outside service of this node, named in any case.
+    /// Converts an instance to an external service, which is a service registered through Consul's
+    /// catalog API. Returns `None` unless the instance is such a service and belongs to the Consul
+    /// node `node`. Node names are compared case-insensitively.
     fn of(instance: &Instance, node: &str, may_join: bool) -> Option<Self> {
         let payload = &instance.payload.0;
         let is_of_node = instance.persistent
@@ -409,7 +435,7 @@ impl Member {
         self.extras.node_address.as_ref().unwrap_or(&self.record.ip)
     }
 
-    /// Its checks stay.
+    /// Updates the node's address and details, and preserves its checks.
     fn set_node(&mut self, address: &str, node: OutsideNode) {
         *self.extras.node_address.as_mut().unwrap_or(&mut self.record.ip) = address.into();
         self.extras.node = OutsideNode { failing: take(&mut self.extras.node.failing), ..node };
@@ -422,12 +448,12 @@ impl Member {
         }
     }
 
-    /// Returns its record, with the health that follows from the checks.
+    /// Returns the service's registration, with its health derived from the checks.
     fn registration(&self) -> Registration {
         let failing = self.extras.node.failing.values().chain(self.extras.failing.values());
         let health = match &Vec::from_iter(failing.map(String::as_str))[..] {
             [] => Health::default(),
-            texts => Health::new(HealthStatus::Unhealthy, short(&texts.join("; "))),
+            messages => Health::new(HealthStatus::Unhealthy, short(&messages.join("; "))),
         };
         Registration { health, payload: self.extras.to_payload(), ..self.record.clone() }
     }

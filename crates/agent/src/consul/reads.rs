@@ -1,4 +1,4 @@
-//! Reads of one service, which the cache answers.
+//! Consul reads for a single service, which are served from the cache.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,23 +16,28 @@ use roster_wire::consul::{
 };
 use tokio::time::Instant;
 
-use super::{Rejection, bad_request};
-use crate::Agent;
-use crate::cache::{Listing, Need, Unknown, View};
-use crate::connections::{Outbox, Turns};
-use crate::datacenters::HOME;
+use super::rejection::{Rejection, bad_request};
+use crate::cache::{Cache, Listing, Need, Unknown, View};
+use crate::connections::Outbox;
+use crate::datacenters::{Datacenters, HOME};
+use crate::yield_queue::YieldQueue;
 
-/// A response about more instances waits for its turn.
+/// Maximum number of instances in a response that is encoded immediately. Larger responses wait in
+/// a [`YieldQueue`], which lets other tasks run first.
 const CHEAP_INSTANCES_MAX: usize = 100;
 
 struct Reads {
-    agent: Agent,
-    turns: Arc<Turns>,
+    datacenters: Arc<Datacenters>,
+    queue: Arc<YieldQueue>,
     outbox: Arc<Outbox>,
 }
 
-pub(super) fn router(agent: &Agent, turns: Arc<Turns>, outbox: Arc<Outbox>) -> Router {
-    let reads = Arc::new(Reads { agent: agent.clone(), turns, outbox });
+pub(super) fn router(
+    datacenters: Arc<Datacenters>,
+    queue: Arc<YieldQueue>,
+    outbox: Arc<Outbox>,
+) -> Router {
+    let reads = Arc::new(Reads { datacenters, queue, outbox });
     let of_service = |form| {
         let reads = reads.clone();
         get(
@@ -45,33 +50,41 @@ pub(super) fn router(agent: &Agent, turns: Arc<Turns>, outbox: Arc<Outbox>) -> R
         .route("/v1/catalog/service/{name}", of_service(Form::Catalog))
 }
 
-/// Parses the query of a request, and returns it with the place of the datacentre that it asks.
-pub(super) async fn query(agent: &Agent, uri: &Uri) -> Result<(Query, usize), Rejection> {
+/// Parses the query string of a request. Returns the parsed query and the position of the requested
+/// datacentre in `datacenters`.
+pub(super) async fn query(
+    datacenters: &Datacenters,
+    uri: &Uri,
+) -> Result<(Query, usize), Rejection> {
     let pairs = form_urlencoded::parse(uri.query().unwrap_or_default().as_bytes());
     let query = Query::parse(pairs.into_owned()).map_err(invalid)?;
-    let asked = query.datacenter.as_deref();
-    if let Some(place) = asked.and_then(|name| agent.0.datacenters.place_of_remote(name)) {
+    let requested = query.datacenter.as_deref();
+    if let Some(place) = requested.and_then(|name| datacenters.place_of_remote(name)) {
         return Ok((query, place));
     }
-    require_own(agent, asked, "or one of the agent's --remote").await?;
+    require_own(datacenters.home_cache(), requested, "or a datacentre configured with --remote")
+        .await?;
     Ok((query, HOME))
 }
 
-/// Fails if a client has named another datacentre than that of home. `hint` tells about the others.
+/// Fails if the client requested a datacentre other than the local one. `hint` is appended to the
+/// error message.
 pub(super) async fn require_own(
-    agent: &Agent,
-    asked: Option<&str>,
+    cache: &Cache,
+    requested: Option<&str>,
     hint: &str,
 ) -> Result<(), Rejection> {
-    let Some(asked) = asked else { return Ok(()) };
-    match datacenter(agent).await? {
-        own if own == asked => Ok(()),
-        own => Err(bad_request(format!("dc must be {own}, the --datacenter of the nodes, {hint}"))),
+    let Some(requested) = requested else { return Ok(()) };
+    match datacenter(cache).await? {
+        own if own == requested => Ok(()),
+        own => Err(bad_request(format!(
+            "the requested datacentre must be {own} (the cluster's --datacenter setting) {hint}"
+        ))),
     }
 }
 
-pub(super) async fn datacenter(agent: &Agent) -> Result<String, Rejection> {
-    agent.0.cache.datacenter().await.map_err(|why| not_known("the name of the datacentre", &why))
+pub(super) async fn datacenter(cache: &Cache) -> Result<String, Rejection> {
+    cache.datacenter().await.map_err(|why| not_known("cannot get the datacentre name", &why))
 }
 
 fn invalid((name, why): Invalid) -> Rejection {
@@ -86,14 +99,16 @@ fn not_known(what: &str, why: &Unknown) -> Rejection {
     (status, format!("{what}: {why}\n"))
 }
 
-/// Returns the response with a list. `stale_for` is set while no node confirms it.
+/// Builds a JSON response with Consul's index and staleness headers. `stale_for` is set if no node
+/// has confirmed the data recently.
 pub(super) fn respond(
     outbox: &Outbox,
     body: Bytes,
     index: Option<u64>,
     stale_for: Option<Duration>,
 ) -> Result<Response, Rejection> {
-    let full = "too many large responses are still unread; try again in some seconds\n";
+    let full = "too many large responses are waiting for clients to read them; try again in a few \
+                seconds\n";
     let body = outbox.admit(body).ok_or_else(|| (StatusCode::TOO_MANY_REQUESTS, full.into()))?;
     let known_leader = if stale_for.is_none() { "true" } else { "false" };
     let age_ms =
@@ -110,8 +125,8 @@ pub(super) fn respond(
 impl Reads {
     async fn read(&self, name: &str, form: Form, uri: &Uri) -> Result<Response, Rejection> {
         AppName::check(name).map_err(|why| bad_request(format!("the name {why}")))?;
-        let (query, place) = query(&self.agent, uri).await?;
-        let cache = &self.agent.0.datacenters[place].cache;
+        let (query, place) = query(&self.datacenters, uri).await?;
+        let cache = &self.datacenters[place].cache;
         let need = if query.is_consistent { Need::Consistent } else { Need::Ordered };
         let until = Instant::now() + query.wait;
         let mut view = match query.index {
@@ -120,15 +135,15 @@ impl Reads {
         };
         let size = |view: &View| view.listing.apps.values().map(|it| it.len()).sum::<usize>();
         if view.as_ref().is_ok_and(|view| size(view) > CHEAP_INSTANCES_MAX) {
-            self.turns.take().await;
+            self.queue.wait().await;
             // A drain may have been acknowledged meanwhile.
-            view = cache.get(name, Need::Followed).await;
+            view = cache.get(name, Need::Cached).await;
         }
         let View { listing, stale_for, .. } =
             view.map_err(|why| not_known(&format!("service {name:?}"), &why))?;
         let datacenter = match &cache.remote {
             Some(name) => name.clone(),
-            None => datacenter(&self.agent).await?,
+            None => datacenter(self.datacenters.home_cache()).await?,
         };
         let selection = query.selection.of(form);
         let body = listing.derived(&format!("{form:?} {selection:?} {datacenter}"), || {

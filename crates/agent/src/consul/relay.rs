@@ -1,6 +1,8 @@
-//! Reads about all services and about the cluster, which the nodes answer: the cache would have to
-//! follow every app for them. Equal queries at the same time are one to the nodes. While no node answers, a
-//! client gets the last response to the same question.
+//! Forwards two kinds of Consul queries to the nodes: queries about all services, and queries about
+//! the cluster itself. Serving them from the cache would require watching every app.
+//!
+//! Identical concurrent queries share one request to the nodes. While the nodes are unreachable,
+//! clients get the last cached response to the same query.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,10 +14,11 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use axum::{Json, Router};
 use bytes::Bytes;
-use futures::future::{BoxFuture, FutureExt, Shared, WeakShared};
 use http::Uri;
 use parking_lot::Mutex;
 use roster_client::{Call, Client, Error, path};
+use roster_util::single_flight::{Flight, SingleFlight};
+use roster_util::weak_map::WeakMap;
 use roster_wire::consul::{INDEX, KNOWN_LEADER, LAST_CONTACT, Query};
 use roster_world::wall_ms;
 use serde::{Deserialize, Serialize};
@@ -23,12 +26,12 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::reads::{self, query};
-use super::{Rejection, bad_request, failed};
-use crate::Agent;
+use super::rejection::{Rejection, bad_request, failed};
 use crate::cache::Cache;
 use crate::connections::Outbox;
-use crate::datacenters::Datacenter;
-use crate::store::RESPONSES;
+use crate::datacenters::{Datacenter, Datacenters};
+use crate::store::{RESPONSES, Store};
+use crate::tasks::Tasks;
 
 const PATHS: [&str; 5] = [
     "/v1/agent/members",
@@ -38,7 +41,8 @@ const PATHS: [&str; 5] = [
     "/v1/status/peers",
 ];
 
-/// The lists of checks. The last is empty, and stands for every other status.
+/// The routes that list health checks by status. A request for any other status is treated as a
+/// request for `warning`, which always returns an empty list.
 const STATE_PATHS: [&str; 4] = [
     "/v1/health/state/any",
     "/v1/health/state/passing",
@@ -46,30 +50,30 @@ const STATE_PATHS: [&str; 4] = [
     "/v1/health/state/warning",
 ];
 
-/// Time for which the nodes are tried before an old response is given.
+/// How long to retry the nodes before falling back to a cached response.
 const RETRY_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Longest wait of a blocking query, so that a dead connection is noticed. Consul's may end early,
-/// too, and its clients then ask again.
+/// Maximum time that a blocking query waits. The limit ensures that a dead connection is detected.
+/// Consul clients retry a query that ends early, because Consul itself may end queries early.
 const WAIT_MAX: Duration = Duration::from_secs(30);
 
-/// The wait of a blocking query while no node answers.
+/// How long a blocking query waits while the nodes are unreachable.
 const WAIT_WITHOUT_NODES: Duration = Duration::from_secs(2);
 
-/// Maximum number of different blocking queries at the nodes, beyond which they do not block.
+/// Maximum number of distinct blocking queries forwarded to the nodes. Further queries return
+/// without blocking.
 const POLLS_MAX: usize = 32;
 
-/// Maximum number of last answers beyond which those about a node are not kept.
-const KEPT_MAX: usize = 64;
-
-type Asking = BoxFuture<'static, Result<Relayed, Error>>;
+/// Limit on the number of cached responses. When the cache is full, responses about individual
+/// hosts (nodes, in Consul's terms) are no longer added.
+const CACHED_MAX: usize = 64;
 
 /// The path and the index of a blocking query, and whether it is `consistent`.
-type Question = (String, u64, bool);
+type PollKey = (String, u64, bool);
 
 struct Relays {
-    agent: Agent,
-    /// By the place of their datacentre.
+    datacenters: Arc<Datacenters>,
+    /// One relay per datacentre, in the same order as `datacenters`.
     all: Vec<Arc<Relay>>,
     outbox: Arc<Outbox>,
 }
@@ -78,19 +82,19 @@ struct Relay {
     client: Client,
     cache: Arc<Cache>,
     /// The last response for each path.
-    kept: Mutex<BTreeMap<String, Relayed>>,
+    cached: Mutex<BTreeMap<String, Relayed>>,
     changed: Arc<Notify>,
-    /// The blocking queries at the nodes.
-    polls: Mutex<BTreeMap<Question, WeakShared<Asking>>>,
-    /// The other requests, by their path and whether they are `consistent`.
-    requests: Mutex<BTreeMap<(String, bool), Arc<Requests>>>,
+    /// The blocking queries in flight to the nodes.
+    polls: SingleFlight<PollKey, Result<Relayed, Error>>,
+    /// The non-blocking requests, keyed by path and `consistent` flag.
+    requests: WeakMap<(String, bool), Requests>,
 }
 
-/// Equal requests, which go to the nodes one at a time.
+/// A group of identical requests, which are sent to the nodes one at a time.
 #[derive(Default)]
 struct Requests {
     begun: AtomicU64,
-    /// The number and the response of the last one.
+    /// The sequence number and response of the last completed request.
     last: tokio::sync::Mutex<Option<(u64, Result<Relayed, Error>)>>,
 }
 
@@ -98,27 +102,32 @@ struct Requests {
 struct Relayed {
     body: Bytes,
     index: Option<u64>,
-    /// The wall clock when it was current, in milliseconds since 1970.
+    /// When the data was last known to be current, in Unix milliseconds.
     current_at_ms: u64,
     has_leader: bool,
 }
 
-pub(super) fn router(agent: &Agent, outbox: Arc<Outbox>) -> Router {
+pub(super) fn router(
+    datacenters: Arc<Datacenters>,
+    store: &Arc<Store>,
+    tasks: &Tasks,
+    outbox: Arc<Outbox>,
+) -> Router {
     let relay = |Datacenter { client, cache }: &Datacenter| {
         let file = RESPONSES.of(cache.remote.as_deref());
         let relay = Arc::new(Relay {
             client: client.retrying_for(RETRY_TIMEOUT),
             cache: cache.clone(),
-            kept: Mutex::new(agent.0.store.recall(&file)),
+            cached: Mutex::new(store.load(&file)),
             changed: Arc::default(),
-            polls: Mutex::default(),
-            requests: Mutex::default(),
+            polls: SingleFlight::default(),
+            requests: WeakMap::default(),
         });
-        let keeping = relay.clone();
-        agent.keep(file, relay.changed.clone(), move |_| keeping.kept.lock().clone());
+        let persisted = relay.clone();
+        store.persist(tasks, file, relay.changed.clone(), move || persisted.cached.lock().clone());
         relay
     };
-    let all = agent.0.datacenters.iter().map(relay).collect();
+    let all = datacenters.iter().map(relay).collect();
     let route = |router: Router<_>, path: &'static str| {
         router.route(path, get(move |State(relays), uri| read(relays, path, uri)))
     };
@@ -129,16 +138,19 @@ pub(super) fn router(agent: &Agent, outbox: Arc<Outbox>) -> Router {
         .route("/v1/health/state/{state}", get(checks))
         .route("/v1/catalog/node/{*name}", of_node("catalog"))
         .route("/v1/health/node/{*name}", of_node("health"))
-        .route("/v1/catalog/datacenters", get(datacenters))
-        .with_state(Arc::new(Relays { agent: agent.clone(), all, outbox }))
+        .route("/v1/catalog/datacenters", get(list_datacenters))
+        .with_state(Arc::new(Relays { datacenters, all, outbox }))
 }
 
-/// The nodes know nothing of other datacentres.
-async fn datacenters(State(relays): State<Arc<Relays>>, uri: Uri) -> Result<Response, Rejection> {
-    query(&relays.agent, &uri).await?;
-    let home = reads::datacenter(&relays.agent).await?;
-    let remotes =
-        relays.agent.0.datacenters.remotes().map(|(name, _)| name).filter(|it| *it != home);
+/// Lists the local and remote datacentres. The agent builds this list, because the nodes do not
+/// know about other datacentres.
+async fn list_datacenters(
+    State(relays): State<Arc<Relays>>,
+    uri: Uri,
+) -> Result<Response, Rejection> {
+    query(&relays.datacenters, &uri).await?;
+    let home = reads::datacenter(relays.datacenters.home_cache()).await?;
+    let remotes = relays.datacenters.remotes().map(|(name, _)| name).filter(|it| *it != home);
     Ok(Json(Vec::from_iter([home.as_str()].into_iter().chain(remotes))).into_response())
 }
 
@@ -163,16 +175,17 @@ async fn checks(
 }
 
 async fn read(relays: Arc<Relays>, path: &str, uri: Uri) -> Result<Response, Rejection> {
-    let (Query { index, wait, is_consistent, .. }, place) = query(&relays.agent, &uri).await?;
+    let (Query { index, wait, is_consistent, .. }, place) =
+        query(&relays.datacenters, &uri).await?;
     let relay = &relays.all[place];
     let wait = if wait.is_zero() { WAIT_MAX } else { wait.min(WAIT_MAX) };
-    let kept = || relay.kept.lock().get(path).cloned();
+    let cached = || relay.cached.lock().get(path).cloned();
     let response = match relay.poll(path, index, is_consistent, wait) {
         None => relay.request(path, is_consistent).await,
         Some((poll, true)) => poll.await,
         Some((mut poll, false)) => match timeout(wait, &mut poll).await {
             Ok(response) => response,
-            Err(_) => match kept().filter(|it| it.index == Some(index)) {
+            Err(_) => match cached().filter(|it| it.index == Some(index)) {
                 Some(same) => Ok(same),
                 None => poll.await,
             },
@@ -181,18 +194,19 @@ async fn read(relays: Arc<Relays>, path: &str, uri: Uri) -> Result<Response, Rej
     let response = match response {
         Ok(response) => response,
         Err(Error::Rejected(problem)) if problem.status < 500 && !problem.retryable => {
-            // What the token may no longer read is not given in an outage either.
-            if relay.kept.lock().remove(path).is_some() {
+            // Drop the cached response, so that data the token can no longer read is not served
+            // during an outage.
+            if relay.cached.lock().remove(path).is_some() {
                 relay.changed.notify_one();
             }
             return Err(failed(Error::Rejected(problem)));
         }
         Err(why) => {
-            let old = kept().filter(|_| !is_consistent).ok_or_else(|| failed(why))?;
-            if old.index == Some(index) {
+            let stale = cached().filter(|_| !is_consistent).ok_or_else(|| failed(why))?;
+            if stale.index == Some(index) {
                 sleep(wait.min(WAIT_WITHOUT_NODES)).await;
             }
-            Relayed { has_leader: false, ..old }
+            Relayed { has_leader: false, ..stale }
         }
     };
     let age = Duration::from_millis(wall_ms().saturating_sub(response.current_at_ms));
@@ -205,49 +219,51 @@ async fn read(relays: Arc<Relays>, path: &str, uri: Uri) -> Result<Response, Rej
 }
 
 impl Relay {
-    /// Returns the query that waits at the nodes for a change after `index`, and whether it is a new one.
-    /// `None` if the client's query is not to block.
+    /// Sends the nodes a blocking query, which waits for a change after `index`. If an identical
+    /// query is already in flight, shares that query instead. Returns the query and whether it was
+    /// newly started, or `None` if the request should not block.
     fn poll(
         self: &Arc<Self>,
         path: &str,
         index: u64,
         is_consistent: bool,
         wait: Duration,
-    ) -> Option<(Shared<Asking>, bool)> {
-        let mut polls = self.polls.lock();
-        let key = (path.into(), index, is_consistent);
-        polls.retain(|_, poll| poll.upgrade().is_some_and(|it| it.peek().is_none()));
-        if let Some(running) = polls.get(&key).and_then(WeakShared::upgrade) {
+    ) -> Option<(Flight<Result<Relayed, Error>>, bool)> {
+        let key = (path.to_owned(), index, is_consistent);
+        if let Some(running) = self.polls.join(&key) {
             return Some((running, false));
         }
-        if index == 0 || polls.len() >= POLLS_MAX {
+        if index == 0 || self.polls.in_flight() >= POLLS_MAX {
             return None;
         }
-        let poll =
-            self.clone().ask(path.into(), Some((index, wait)), is_consistent).boxed().shared();
-        polls.extend(poll.downgrade().map(|weak| (key, weak)));
-        Some((poll, true))
+        let start = || self.clone().fetch(path.into(), Some((index, wait)), is_consistent);
+        Some(self.polls.join_or_start(key, start))
     }
 
-    /// Returns the response to a request that has begun after this call, and so has all earlier writes.
+    /// Fetches `path` from the nodes. If a request for `path` is already in flight, the caller
+    /// waits for that request to finish. All waiting callers then share one new request. The
+    /// response therefore reflects all writes made before the call.
     async fn request(self: &Arc<Self>, path: &str, is_consistent: bool) -> Result<Relayed, Error> {
-        let requests = {
-            let mut all = self.requests.lock();
-            all.retain(|_, requests| Arc::strong_count(requests) > 1);
-            all.entry((path.into(), is_consistent)).or_default().clone()
-        };
+        let key = (path.to_owned(), is_consistent);
+        let requests = self.requests.get_or_insert_with(key, Requests::default);
         let next = requests.begun.load(Ordering::Relaxed);
         let mut last = requests.last.lock().await;
         if let Some((_, response)) = last.as_ref().filter(|(number, _)| *number >= next) {
             return response.clone();
         }
         let number = requests.begun.fetch_add(1, Ordering::Relaxed);
-        last.insert((number, self.clone().ask(path.into(), None, is_consistent).await)).1.clone()
+        last.insert((number, self.clone().fetch(path.into(), None, is_consistent).await)).1.clone()
     }
 
-    /// No other parameter changes these answers. With `stale`, a query would stay at a node that is cut
-    /// off; without a leader, it gets old data anyway.
-    async fn ask(
+    /// Sends one request to the nodes and caches the response.
+    ///
+    /// Only the query parameters `consistent`, `index` and `wait` are forwarded. The other
+    /// parameters do not affect the response.
+    ///
+    /// In particular, `stale` is not forwarded, because the query could then be stuck waiting on a
+    /// partitioned node. When there is no leader, nodes return stale data even without that
+    /// parameter.
+    async fn fetch(
         self: Arc<Self>,
         path: String,
         blocks: Option<(u64, Duration)>,
@@ -277,17 +293,18 @@ impl Relay {
             has_leader: header(KNOWN_LEADER) != Some("false"),
             body: response.body.clone(),
         };
-        // Traefik waits here for any change, and then reads each service once. It would keep an old list.
-        self.cache.doubt();
+        // Traefik waits here for any change and then reads each service only once, so those reads
+        // must not return a stale list.
+        self.cache.invalidate();
         let wakes = blocks.is_some_and(|(index, _)| Some(index) != response.index);
         if wakes && !self.cache.catch_up().await {
-            return Err(Error::Background("the cache has not got the change yet".into()));
+            return Err(Error::Background("the cache has not received the change yet".into()));
         }
-        let mut kept = self.kept.lock();
+        let mut cached = self.cached.lock();
         let is_fixed = PATHS.contains(&path.as_str()) || STATE_PATHS.contains(&path.as_str());
-        let has_room = is_fixed || kept.len() < KEPT_MAX || kept.contains_key(&path);
-        if has_room
-            && kept.insert(path, response.clone()).is_none_or(|old| old.body != response.body)
+        let has_capacity = is_fixed || cached.len() < CACHED_MAX || cached.contains_key(&path);
+        if has_capacity
+            && cached.insert(path, response.clone()).is_none_or(|old| old.body != response.body)
         {
             self.changed.notify_one();
         }

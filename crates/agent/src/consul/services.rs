@@ -1,5 +1,7 @@
-//! The writes of `/v1/agent/…`: the services and checks of this host. An id may have slashes, which clients do
-//! not escape.
+//! The `/v1/agent/…` routes that modify this host's services and checks. Ids may contain slashes,
+//! which clients do not escape.
+
+use std::sync::Arc;
 
 use axum::extract::{Path, State};
 use axum::routing::put;
@@ -8,52 +10,78 @@ use bytes::Bytes;
 use http::{StatusCode, Uri};
 use roster_client::{Error, Health, HealthStatus};
 use roster_registry::access::{Grants, Level};
+use roster_util::weak_map::WeakMap;
+use tokio::sync::{Mutex, OwnedMutexGuard};
 
-use super::messages::{self, Fields, passes};
-use super::{Rejection, bad_request, detached, forbidden, parameter, unknown};
-use crate::connections::Caller;
+use super::rejection::{Rejection, bad_request, forbidden, unknown};
+use super::request::{detached, parameter};
+use crate::checks::{Check, short};
+use crate::connections::ClientAddr;
+use crate::consul_schema::{self, Fields, passes};
+use crate::error::ValidationError;
 use crate::host::{Host, Limits, Origin};
-use crate::store::STATE;
-use crate::{Agent, Check, Service};
+use crate::registrar::Registrar;
+use crate::service::Service;
+use crate::tasks::Tasks;
 
-pub(super) fn router(agent: &Agent) -> Router {
+/// Shared state for the HTTP handlers that modify services.
+struct Writes {
+    registrar: Arc<Registrar>,
+    /// One lock per service id. It ensures that rolling back a rejected registration cannot
+    /// overwrite a concurrent change to the same service.
+    locks: WeakMap<String, Mutex<()>>,
+    tasks: Tasks,
+}
+
+impl Writes {
+    async fn lock(&self, id: &str) -> OwnedMutexGuard<()> {
+        self.locks.get_or_insert_with(id.into(), Mutex::default).lock_owned().await
+    }
+}
+
+pub(super) fn router(registrar: Arc<Registrar>, tasks: Tasks) -> Router {
     Router::new()
         .route("/v1/agent/service/register", put(register))
         .route("/v1/agent/service/deregister/{*id}", put(deregister))
         .route("/v1/agent/service/maintenance/{*id}", put(maintenance))
         .route("/v1/agent/check/register", put(register_check))
         .route("/v1/agent/check/deregister/{*id}", put(deregister_check))
-        .with_state(agent.clone())
+        .with_state(Arc::new(Writes { registrar, locks: WeakMap::default(), tasks }))
 }
 
-/// Returns the routes by which services report for their TTL checks.
-pub(super) fn reports(agent: &Agent) -> Router {
+/// Returns the routes through which services report the status of their TTL checks.
+pub(super) fn reports(registrar: Arc<Registrar>) -> Router {
     let report = |passes| {
-        put(move |State(agent), Path(id): Path<String>, uri: Uri| async move {
-            report(&agent, &id, passes, &parameter(&uri, "note").unwrap_or_default()).await
-        })
+        put(
+            move |State(registrar): State<Arc<Registrar>>, Path(id): Path<String>, uri: Uri| async move {
+                report(&registrar, &id, passes, &parameter(&uri, "note").unwrap_or_default()).await
+            },
+        )
     };
     Router::new()
         .route("/v1/agent/check/update/{*id}", put(update))
         .route("/v1/agent/check/pass/{*id}", report(true))
         .route("/v1/agent/check/warn/{*id}", report(true))
         .route("/v1/agent/check/fail/{*id}", report(false))
-        .with_state(agent.clone())
+        .with_state(registrar)
 }
 
-/// Returns a service that a client may change, with an id in each of its checks.
+/// Returns a copy of the service `id`, if it exists. In the copy, every check has an explicit id.
+/// Fails if the service is defined in a file, because clients may not change such services.
 fn changeable(host: &Host, id: &str) -> Result<Option<Service>, Rejection> {
     let Some(entry) = host.services.get(id) else { return Ok(None) };
     if entry.origin == Origin::File {
         let why = format!(
-            "the service {id:?} is in the agent's file; change it there, or use another id\n"
+            "the service {id:?} is defined in one of the agent's service files; edit that file, \
+             or use a different id\n"
         );
         return Err((StatusCode::FORBIDDEN, why));
     }
     Ok(Some(with_check_ids(entry.service.clone())))
 }
 
-/// Without this, the ids of checks would change with their number.
+/// Gives every check an explicit id. Default ids depend on the number of checks, so they would
+/// change when one is added or removed.
 fn with_check_ids(service: Service) -> Service {
     let checks = service.named_checks().map(|(id, check)| Check { id: Some(id), ..check.clone() });
     Service { checks: checks.collect(), ..service }
@@ -76,7 +104,7 @@ fn put_service(host: &mut Host, service: Service) -> Result<(), Rejection> {
         ("checks", other_checks + service.checks.len(), checks),
     ] {
         if count > limit {
-            let why = format!("this agent takes at most {limit} {what}; deregister some first\n");
+            let why = format!("this agent accepts at most {limit} {what}; deregister some first\n");
             return Err((StatusCode::TOO_MANY_REQUESTS, why));
         }
     }
@@ -84,67 +112,102 @@ fn put_service(host: &mut Host, service: Service) -> Result<(), Rejection> {
     Ok(())
 }
 
-/// Stores a change, and waits a moment for the cluster, so that the client's next read sees it.
-async fn settle(agent: &Agent, id: &str) -> Result<Option<Error>, Rejection> {
-    let (saved, rejection) = tokio::join!(agent.save(), agent.flush(id));
+/// Persists a change and waits briefly for the cluster to receive it, so that the client's next
+/// read sees it.
+async fn settle(registrar: &Registrar, id: &str) -> Result<Option<Error>, Rejection> {
+    let (saved, rejection) = tokio::join!(registrar.save(), registrar.flush(id));
     saved.map_err(|why| (StatusCode::INTERNAL_SERVER_ERROR, format!("{why}\n")))?;
     Ok(rejection)
 }
 
 async fn register(
-    State(agent): State<Agent>,
-    Extension(caller): Extension<Caller>,
+    State(writes): State<Arc<Writes>>,
+    Extension(client): Extension<ClientAddr>,
     grants: Option<Extension<Grants>>,
     uri: Uri,
     body: Bytes,
 ) -> Result<(), Rejection> {
-    let mut service =
-        with_check_ids(Fields::parse(&body).and_then(messages::service).map_err(bad_request)?);
-    service.checks.iter_mut().for_each(|check| check.avoids_loopback = !caller.0.is_loopback());
+    let service = Fields::parse(&body).and_then(consul_schema::service).map_err(|error| {
+        // Do not log the message: it may quote values from the body, which can be secrets.
+        tracing::debug!(
+            client = %client.0,
+            field = error.field.as_deref().map(short),
+            "rejected an invalid registration from a Consul client"
+        );
+        bad_request(error)
+    })?;
+    try_register(&writes, client, grants, uri, service).await.inspect_err(|(status, error)| {
+        tracing::debug!(
+            client = %client.0,
+            status = status.as_u16(),
+            error = short(error),
+            "rejected a registration from a Consul client"
+        );
+    })
+}
+
+async fn try_register(
+    writes: &Writes,
+    client: ClientAddr,
+    grants: Option<Extension<Grants>>,
+    uri: Uri,
+    service: Service,
+) -> Result<(), Rejection> {
+    let mut service = with_check_ids(service);
+    service.checks.iter_mut().for_each(|check| check.avoids_loopback = !client.0.is_loopback());
     let id = service.id().to_owned();
     let replaces_checks =
         parameter(&uri, "replace-existing-checks").is_some_and(|it| it != "false");
-    // Its checks would run before the cluster has rejected it.
+    // Check the grant here, or the service's checks would run before the cluster rejects it.
     if let Some(Extension(grants)) = grants {
         let rejected = |why| forbidden(format!("the token may not register the service: {why}"));
         grants.require(Level::Join, &service.name).map_err(rejected)?;
     }
-    let turn = agent.0.changes.take(id.clone()).await;
-    let before = agent.change(|host| {
+    let guard = writes.lock(&id).await;
+    let before = writes.registrar.host.change(|host| {
         let before = changeable(host, &id)?;
         // As in Consul, a check stays unless the new registration has one with its id.
         let old = before.iter().flat_map(|before| &before.checks).filter(|_| !replaces_checks);
-        let kept: Vec<_> =
+        let retained: Vec<_> =
             old.filter(|old| service.checks.iter().all(|new| new.id != old.id)).cloned().collect();
-        service.checks.extend(kept);
+        service.checks.extend(retained);
         put_service(host, service).map(|()| before)
     })?;
-    detached(&agent.clone(), async move {
-        let _turn = turn;
-        keep_or_undo(&agent, &id, before).await
+    let registrar = writes.registrar.clone();
+    detached(&writes.tasks, async move {
+        let _guard = guard;
+        keep_or_undo(&registrar, &id, before).await
     })
     .await
 }
 
-/// Stores a registration, or goes back to what was `before` it if the cluster rejects it.
-async fn keep_or_undo(agent: &Agent, id: &str, before: Option<Service>) -> Result<(), Rejection> {
-    let Some(Error::Rejected(problem)) = settle(agent, id).await? else { return Ok(()) };
-    agent.change(|host| match before {
+/// Persists a registration. If the cluster rejects it, rolls back to the previous definition,
+/// `before`.
+async fn keep_or_undo(
+    registrar: &Registrar,
+    id: &str,
+    before: Option<Service>,
+) -> Result<(), Rejection> {
+    let Some(Error::Rejected(problem)) = settle(registrar, id).await? else { return Ok(()) };
+    registrar.host.change(|host| match before {
         Some(before) => host.put(Origin::Port, before),
-        None => drop(host.services.remove(id)),
+        None => host.remove(id),
     });
-    settle(agent, id).await?;
-    Err((StatusCode::FORBIDDEN, format!("the cluster rejects the service: {}\n", problem.detail)))
+    settle(registrar, id).await?;
+    Err((StatusCode::FORBIDDEN, format!("the cluster rejected the service: {}\n", problem.detail)))
 }
 
-async fn deregister(State(agent): State<Agent>, Path(id): Path<String>) -> Result<(), Rejection> {
-    let _turn = agent.0.changes.take(id.clone()).await;
-    agent.change(|host| changeable(host, &id).map(|_| drop(host.services.remove(&id))))?;
-    settle(&agent, &id).await.map(drop)
+async fn deregister(
+    State(writes): State<Arc<Writes>>,
+    Path(id): Path<String>,
+) -> Result<(), Rejection> {
+    let _guard = writes.lock(&id).await;
+    writes.registrar.host.change(|host| changeable(host, &id).map(|_| host.remove(&id)))?;
+    settle(&writes.registrar, &id).await.map(drop)
 }
 
 async fn maintenance(
-    State(agent): State<Agent>,
+    State(writes): State<Arc<Writes>>,
     Path(id): Path<String>,
     uri: Uri,
 ) -> Result<(), Rejection> {
@@ -154,75 +217,83 @@ async fn maintenance(
         "false" | "f" | "0" => None,
         _ => return Err(bad_request("enable must be true or false")),
     };
-    if !agent.change(|host| host.force(&id, health)) {
+    if !writes.registrar.host.change(|host| host.force(&id, health)) {
         return Err(unknown("service", &id));
     }
-    settle(&agent, &id).await.map(drop)
+    settle(&writes.registrar, &id).await.map(drop)
 }
 
 async fn register_check(
-    State(agent): State<Agent>,
-    Extension(caller): Extension<Caller>,
+    State(writes): State<Arc<Writes>>,
+    Extension(client): Extension<ClientAddr>,
     body: Bytes,
 ) -> Result<(), Rejection> {
     let (id, check) =
-        Fields::parse(&body).and_then(messages::check_of_service).map_err(bad_request)?;
-    let _turn = agent.0.changes.take(id.clone()).await;
-    agent.change(|host| {
+        Fields::parse(&body).and_then(consul_schema::check_of_service).map_err(bad_request)?;
+    let _guard = writes.lock(&id).await;
+    writes.registrar.host.change(|host| {
         let mut service = changeable(host, &id)?.ok_or_else(|| unknown("service", &id))?;
         service.checks.retain(|old| old.id != check.id);
-        service.checks.push(Check { avoids_loopback: !caller.0.is_loopback(), ..check });
+        service.checks.push(Check { avoids_loopback: !client.0.is_loopback(), ..check });
         put_service(host, service)
     })?;
-    settle(&agent, &id).await.map(drop)
+    settle(&writes.registrar, &id).await.map(drop)
 }
 
 async fn deregister_check(
-    State(agent): State<Agent>,
+    State(writes): State<Arc<Writes>>,
     Path(check): Path<String>,
 ) -> Result<(), Rejection> {
-    let id = agent.change(|host| {
+    let id = writes.registrar.host.change(|host| {
         let id =
             host.owner_of(&check).ok_or_else(|| unknown("check", &check))?.service.id().to_owned();
         let mut service = changeable(host, &id)?.ok_or_else(|| unknown("service", &id))?;
         service.checks.retain(|old| old.id.as_ref() != Some(&check));
         put_service(host, service).map(|()| id)
     })?;
-    settle(&agent, &id).await.map(drop)
+    settle(&writes.registrar, &id).await.map(drop)
 }
 
 async fn update(
-    State(agent): State<Agent>,
+    State(registrar): State<Arc<Registrar>>,
     Path(id): Path<String>,
     body: Bytes,
 ) -> Result<(), Rejection> {
     let parse = || {
         let mut fields = Fields::parse(&body)?;
         let is_passing = passes(&fields.take::<String>("Status")?.unwrap_or_default())?;
-        Ok::<_, String>((is_passing, fields.take::<String>("Output")?.unwrap_or_default()))
+        Ok::<_, ValidationError>((is_passing, fields.take::<String>("Output")?.unwrap_or_default()))
     };
     let (is_passing, output) = parse().map_err(bad_request)?;
-    report(&agent, &id, is_passing, &output).await
+    report(&registrar, &id, is_passing, &output).await
 }
 
-/// Takes a report for a TTL check. Only one that changes its status waits for the cluster.
-async fn report(agent: &Agent, check: &str, passes: bool, text: &str) -> Result<(), Rejection> {
+/// Records a status report for a TTL check. If the status changes, waits briefly for the cluster to
+/// receive the new status.
+async fn report(
+    registrar: &Registrar,
+    check: &str,
+    passes: bool,
+    output: &str,
+) -> Result<(), Rejection> {
     let changed = {
-        let mut host = agent.0.host.lock();
+        let mut host = registrar.host.lock();
         let entry = host.owner_of(check).ok_or_else(|| unknown("check", check))?;
         let monitor = &entry.monitors[check];
         if monitor.check.ttl.is_none() {
-            return Err(bad_request(format!("the check {check:?} has no TTL: the agent runs it")));
+            return Err(bad_request(format!(
+                "the check {check:?} is not a TTL check, so it accepts no reports"
+            )));
         }
         let before = monitor.health().status;
-        monitor.report(passes, text);
+        monitor.report(passes, output);
         let changed = (monitor.health().status != before).then(|| entry.service.id().to_owned());
-        changed.inspect(|_| agent.pass_on(&mut host))
+        changed.inspect(|_| registrar.host.update_wanted(&mut host))
     };
     if let Some(id) = changed {
-        // The agent's own task tells of a data directory that cannot be written.
-        let noted = async { agent.0.store.note(&STATE, || agent.state()).await };
-        drop(tokio::join!(noted, agent.flush(&id)));
+        // Write errors are ignored here, because the background task that persists the state logs
+        // them.
+        drop(tokio::join!(registrar.save_restart_state(), registrar.flush(&id)));
     }
     Ok(())
 }

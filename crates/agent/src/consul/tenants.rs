@@ -1,6 +1,9 @@
-//! Callers at an address that others reach, such as containers on a bridge. Each sends a token, and each
-//! token gets an agent of its own, its *tenant*: with a session, services, a cache and a data directory. So the
-//! nodes decide what it may do, and it sees nothing of the host's agent or of other tenants (invariant S22).
+//! Serves Consul clients on non-loopback addresses, such as containers on a bridge network.
+//!
+//! Each client sends a token. Each token gets a separate agent, called a *tenant*, with its own
+//! session, services, cache and data directory. A tenant calls the Roster nodes with its client's
+//! token, so the nodes decide what the tenant may do. A tenant cannot see the host's agent or other
+//! tenants (invariant S22).
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -18,87 +21,114 @@ use http::header::AUTHORIZATION;
 use hyper::service::Service;
 use hyper_util::service::TowerToHyperService;
 use parking_lot::Mutex;
-use roster_client::Token;
+use roster_client::{Client, Token};
 use roster_registry::access::{Grants, LOCAL};
 use roster_registry::names::TokenName;
+use roster_util::weak_map::WeakMap;
 use roster_wire::token::PREFIX;
 use sha2::{Digest, Sha256};
 use tokio::time::{Instant, sleep};
 
-use super::{Rejection, Resources, detached, failed, forbidden, identify, parameter};
-use crate::connections::{Caller, TurnsBy};
+use super::rejection::{Rejection, failed, forbidden};
+use super::request::{detached, identify, parameter};
+use super::routes::{self, Resources};
+use crate::agent::{Agent, TenantAgents};
+use crate::connections::ClientAddr;
+use crate::error::AgentError;
 use crate::host::Limits;
+use crate::settings::Settings;
 use crate::store::{Stored, secrets_in};
-use crate::{Agent, AgentError, Settings};
+use crate::tasks::Tasks;
 
-/// The directory in the data directory that has one for each tenant.
+/// The subdirectory of the data directory that contains one directory per tenant.
 const DIRECTORY: &str = "tokens";
 
-/// Interval at which the nodes are asked whether the secrets are still valid.
+/// Interval at which the tenants' token secrets are revalidated with the nodes.
 const VERIFY_EVERY: Duration = Duration::from_secs(5);
 
-/// Time without a request after which a tenant without services ends. Longer than any blocking query.
+/// Idle timeout for a tenant that has no services. It is longer than any blocking query.
 const IDLE_MAX: Duration = Duration::from_secs(15 * 60);
 
-/// Time for which the services of a token are remembered after the nodes have rejected it. The cluster
-/// may be empty by mistake, until a backup is restored.
+/// How long a tenant's services are retained after the nodes reject its token. The rejection may be
+/// temporary, for example if the cluster was wiped by mistake and a backup is about to be restored.
 const SUSPENDED_MAX: Duration = Duration::from_secs(60 * 60);
 
-/// The pause after a wrong token, in which no other new one from that address goes to the nodes.
+/// How long to wait after a token fails verification before verifying the next unknown token from
+/// the same IP address.
 const PAUSE_AFTER_REJECTION: Duration = Duration::from_millis(100);
 
 const TENANTS_MAX: usize = 256;
 
-const NO_TOKEN: &str = "at this address, send a token of Roster (rst_…) as X-Consul-Token; `roster token create` makes one";
+const NO_TOKEN: &str = "this address requires a Roster token (rst_…) in X-Consul-Token; create one \
+    with `roster token create`";
 
-/// Admits and dismisses the tenants of an agent.
-pub(super) struct Tenants {
-    host: Agent,
+/// Starts and stops tenants. A tenant is a separate agent that runs inside the host's agent. There
+/// is one tenant for each token that Consul clients use.
+struct Tenants {
+    /// The Roster API client of the host's agent.
+    client: Client,
+    settings: Arc<Settings>,
+    tasks: Tasks,
+    active: Mutex<BTreeMap<TokenName, Arc<Tenant>>>,
+    /// The agents of the active tenants. The host's `/metrics` endpoint also reads this map.
+    agents: TenantAgents,
     resources: Resources,
-    /// Held while a tenant is admitted or dismissed.
+    /// Held while a tenant is being started or stopped.
     changing: tokio::sync::Mutex<()>,
-    /// The turns of the addresses from which new secrets come.
-    new_secrets: TurnsBy<IpAddr>,
+    /// One mutex per client address. It ensures that only one new token secret from that address is
+    /// verified at a time.
+    new_secrets: WeakMap<IpAddr, tokio::sync::Mutex<()>>,
     suspended: Mutex<BTreeMap<TokenName, Suspended>>,
 }
 
-/// What a tenant had when its last secret was rejected. It returns only with that very secret.
+/// The saved services of a stopped tenant. A tenant is an embedded agent that serves the callers of
+/// one token. It is stopped when the cluster has rejected all of its secrets. The services are
+/// restored only if the last rejected secret becomes valid again.
 struct Suspended {
     secret: String,
     services: Vec<Stored>,
     since: Instant,
 }
 
-pub(crate) struct Tenant {
-    pub agent: Agent,
+struct Tenant {
+    agent: Agent,
     router: Router,
     access: Mutex<Access>,
 }
 
 struct Access {
-    /// The whole texts of the token that its callers have shown and no node has rejected since.
+    /// The full token strings that clients have presented. A string is removed when a node rejects
+    /// it.
     secrets: Vec<String>,
     last_rejected: String,
-    /// `None` after a restart, until a node has answered.
+    /// The token's grants. `None` after a restart, until a node has responded.
     grants: Option<Grants>,
     used_at: Instant,
 }
 
-/// Returns the routes of a port at which every request needs a token, and starts the tenants that the data
-/// directory has.
+/// Returns the router for a port that requires a token on every request. Each token is served by
+/// its own in-process agent (a tenant). This function also restarts the tenants that were saved in
+/// the data directory.
 pub(super) fn router(host: &Agent, resources: Resources) -> Router {
-    let (changing, suspended) = Default::default();
-    let new_secrets = TurnsBy::new();
-    let tenants =
-        Arc::new(Tenants { host: host.clone(), resources, changing, new_secrets, suspended });
+    let tenants = Arc::new(Tenants {
+        client: host.client().clone(),
+        settings: host.settings().clone(),
+        tasks: host.tasks().clone(),
+        active: Mutex::default(),
+        agents: host.tenants().clone(),
+        resources,
+        changing: tokio::sync::Mutex::default(),
+        new_secrets: WeakMap::default(),
+        suspended: Mutex::default(),
+    });
     tenants.resume();
-    host.0.tasks.spawn(tenants.clone().run());
+    tenants.tasks.spawn_graceful(tenants.clone().run());
     Router::new().fallback(serve).with_state(tenants)
 }
 
 async fn serve(
     State(tenants): State<Arc<Tenants>>,
-    Extension(Caller(from)): Extension<Caller>,
+    Extension(ClientAddr(from)): Extension<ClientAddr>,
     mut request: Request,
 ) -> Result<Response, Rejection> {
     let (name, secret) = token(&request).ok_or_else(|| forbidden(NO_TOKEN))?;
@@ -110,26 +140,28 @@ async fn serve(
         request.extensions_mut().insert(grants);
     }
     let response = TowerToHyperService::new(tenant.router.clone()).call(request);
-    let response = tenant.agent.0.stop.run_until_cancelled(response).await;
+    let response = tenant.agent.tasks().stop_token().run_until_cancelled(response).await;
     let response = response.filter(|_| tenant.accepts(&secret));
     Ok(response.ok_or_else(|| forbidden("the token is no longer valid"))?.into_response())
 }
 
-/// Returns the name and the text of the token, from any place where Consul takes one.
+/// Extracts the access token from a request, and returns the token's name and the token itself.
+/// Like Consul, this function checks the query string and the `X-Consul-Token` and `Authorization`
+/// headers.
 fn token(request: &Request) -> Option<(TokenName, String)> {
     let header = |name| request.headers().get(name)?.to_str().ok();
     let bearer = header(AUTHORIZATION.as_str()).and_then(|it| it.split_once(' '));
     let bearer = bearer.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"));
     let in_query = parameter(request.uri(), "token");
-    let places = [in_query.as_deref(), header("x-consul-token"), bearer.map(|(_, text)| text)];
-    let text = places.into_iter().flatten().map(str::trim).find(|text| !text.is_empty())?;
-    let (name, _) = text.strip_prefix(PREFIX)?.split_once('_')?;
-    Some((name.parse().ok()?, text.into()))
+    let places = [in_query.as_deref(), header("x-consul-token"), bearer.map(|(_, secret)| secret)];
+    let secret = places.into_iter().flatten().map(str::trim).find(|secret| !secret.is_empty())?;
+    let (name, _) = secret.strip_prefix(PREFIX)?.split_once('_')?;
+    Some((name.parse().ok()?, secret.into()))
 }
 
 impl Tenants {
     fn tenant(&self, name: &TokenName) -> Option<Arc<Tenant>> {
-        self.host.0.tenants.lock().get(name).cloned()
+        self.active.lock().get(name).cloned()
     }
 
     fn tenant_with(&self, name: &TokenName, secret: &str) -> Option<Arc<Tenant>> {
@@ -137,19 +169,21 @@ impl Tenants {
     }
 
     fn dir(&self) -> Option<PathBuf> {
-        self.host.0.settings.data_dir.as_ref().map(|it| it.join(DIRECTORY))
+        self.settings.data_dir.as_ref().map(|it| it.join(DIRECTORY))
     }
 
-    /// Asks the nodes about a new secret, and returns its tenant.
+    /// Asks the nodes to verify a token secret that this agent has not verified yet. Returns the
+    /// token's tenant, which is a separate embedded agent that serves only this token.
     async fn authenticate(
         self: Arc<Self>,
         from: IpAddr,
         name: TokenName,
         secret: String,
     ) -> Result<Arc<Tenant>, Rejection> {
-        let turn = self.new_secrets.take(from).await;
-        detached(&self.host.clone(), async move {
-            let _turn = turn;
+        let lock = self.new_secrets.get_or_insert_with(from, tokio::sync::Mutex::default);
+        let guard = lock.lock_owned().await;
+        detached(&self.tasks.clone(), async move {
+            let _guard = guard;
             if let Some(tenant) = self.tenant_with(&name, &secret) {
                 return Ok(tenant);
             }
@@ -164,19 +198,21 @@ impl Tenants {
 
     /// Returns the grants of a token. Fails with 403 if the secret is not valid.
     async fn verify(&self, name: &TokenName, secret: &str) -> Result<Grants, Rejection> {
-        let client = self.host.0.client.with_token(Token::Text(secret.into())).map_err(failed)?;
+        let client = self.client.with_token(Token::Text(secret.into())).map_err(failed)?;
         let (known_as, grants) = identify(&client).await.map_err(failed)?;
-        // An open node takes any text, and so does the admin socket.
+        // A node without authentication accepts any token, and so does the admin socket.
         if known_as.as_deref() != Some(name.as_str()) || name.as_str() == LOCAL {
             return Err(forbidden(
-                "the agent reaches the nodes where they check no tokens, so it takes no callers at \
-                 this address; see /usr/share/doc/roster/docs/operating/security.md",
+                "the agent cannot authenticate clients at this address, because its connection to \
+                 the cluster does not require a token; see \
+                 /usr/share/doc/roster/docs/operating/security.md",
             ));
         }
         Ok(grants)
     }
 
-    /// Forgets the secrets of a tenant that the nodes reject. Without a response, they stay valid.
+    /// Revalidates a tenant's secrets, and removes any that the nodes reject. Secrets stay valid
+    /// while the nodes are unreachable.
     async fn verify_all(&self, name: &TokenName, tenant: &Tenant) {
         let secrets = tenant.access.lock().secrets.clone();
         for secret in secrets {
@@ -198,12 +234,12 @@ impl Tenants {
         if let Some(tenant) = self.tenant(&name) {
             self.verify_all(&name, &tenant).await;
         }
-        let _turn = self.changing.lock().await;
+        let _guard = self.changing.lock().await;
         self.dismiss_if_over(&name).await;
         let broken = |why| (StatusCode::INTERNAL_SERVER_ERROR, format!("{why}\n"));
         let tenant = match self.tenant(&name) {
             Some(tenant) => tenant,
-            None if self.host.0.tenants.lock().len() >= TENANTS_MAX => {
+            None if self.active.lock().len() >= TENANTS_MAX => {
                 let why = format!("an agent serves at most {TENANTS_MAX} tokens at a time\n");
                 return Err((StatusCode::TOO_MANY_REQUESTS, why));
             }
@@ -213,8 +249,11 @@ impl Tenants {
                 let tenant = self.start(name, &secret, Vec::new()).map_err(broken)?;
                 if let Some(Suspended { services, .. }) = suspended.filter(|it| it.secret == secret)
                 {
-                    tenant.agent.change(|host| host.restore(services, Vec::new(), BTreeMap::new()));
-                    tenant.agent.save().await.map_err(broken)?;
+                    let registrar = tenant.agent.registrar();
+                    registrar
+                        .host
+                        .change(|host| host.restore(services, Vec::new(), BTreeMap::new()));
+                    registrar.save().await.map_err(broken)?;
                 }
                 tenant
             }
@@ -239,21 +278,22 @@ impl Tenants {
         let settings = Settings {
             role: format!("agent for {name}"),
             data_dir: self.dir().map(|it| it.join(name.as_str())),
-            // Their tokens are the agent's own.
+            // Tenants get no remotes, because those use the host agent's own tokens.
             remotes: Vec::new(),
-            ..self.host.0.settings.clone()
+            ..Settings::clone(&self.settings)
         };
-        let client = self.host.0.client.with_token(Token::Text(secret.into()));
+        let client = self.client.with_token(Token::Text(secret.into()));
         let client = client.map_err(|why| AgentError::Invalid(why.to_string()))?;
-        let agent = Agent::start_within(Limits::of_tenant(), client, settings, Vec::new())?;
+        let agent = Agent::start_with_limits(Limits::of_tenant(), client, settings, Vec::new())?;
         let last_rejected = String::new();
         let used_at = Instant::now();
         let access = Mutex::new(Access { secrets, last_rejected, grants: None, used_at });
         let tenant =
-            Arc::new(Tenant { router: super::router(&agent, &self.resources), agent, access });
+            Arc::new(Tenant { router: routes::router(&agent, &self.resources), agent, access });
         tenant.share_secrets();
-        tracing::info!(token = name.as_str(), "serving the callers with this token");
-        self.host.0.tenants.lock().insert(name, tenant.clone());
+        tracing::info!(token = name.as_str(), "started a tenant");
+        self.agents.lock().insert(name.clone(), tenant.agent.clone());
+        self.active.lock().insert(name, tenant.clone());
         Ok(tenant)
     }
 
@@ -267,29 +307,31 @@ impl Tenants {
                 secrets.last().cloned().map(|last| self.start(name, &last, secrets)).transpose()
             });
             if let Err(why) = started {
-                tracing::error!("{why}; the callers with this token must register again");
+                tracing::error!(error = %why, "cannot restore a tenant; its services must register again");
             }
         }
     }
 
-    /// Keeps the tenants in line with their tokens, and ends them with the host's agent.
+    /// Periodically revalidates the token of each tenant. A tenant is a separate agent that runs
+    /// inside the main agent and serves one token. When the main agent stops, this task stops all
+    /// tenants.
     async fn run(self: Arc<Self>) {
-        let all = || self.host.0.tenants.lock().clone();
+        let all = || self.active.lock().clone();
         let tend = async {
             loop {
                 let tenants = all();
                 join_all(tenants.iter().map(|(name, tenant)| self.verify_all(name, tenant))).await;
                 for name in tenants.keys() {
-                    let _turn = self.changing.lock().await;
+                    let _guard = self.changing.lock().await;
                     self.dismiss_if_over(name).await;
                 }
                 self.retry_suspended().await;
                 sleep(VERIFY_EVERY).await;
             }
         };
-        self.host.0.stop.run_until_cancelled(tend).await;
+        self.tasks.stop_token().run_until_cancelled(tend).await;
         let tenants = all();
-        if self.host.0.leave.is_cancelled() {
+        if self.tasks.is_leaving() {
             join_all(tenants.values().map(|tenant| tenant.agent.stop())).await;
         } else {
             join_all(tenants.values().map(|tenant| tenant.agent.stop_for_restart())).await;
@@ -309,22 +351,23 @@ impl Tenants {
         join_all(secrets.into_iter().map(retry)).await;
     }
 
-    /// Ends a tenant that has no valid secret, or nothing to do.
+    /// Stops a tenant if it has no valid secret left, or if it is idle and has no services.
     async fn dismiss_if_over(&self, name: &TokenName) {
         let Some(tenant) = self.tenant(name) else { return };
         let why = match &*tenant.access.lock() {
-            access if access.secrets.is_empty() => "it is no longer valid",
+            access if access.secrets.is_empty() => "the tenant's token is no longer valid",
             access
                 if access.used_at.elapsed() > IDLE_MAX
-                    && tenant.agent.0.wanted.borrow().instances.is_empty() =>
+                    && tenant.agent.registrar().host.wanted().instances.is_empty() =>
             {
-                "nobody uses it"
+                "the tenant is idle"
             }
             _ => return,
         };
-        tracing::info!(token = name.as_str(), "no longer serving this token: {why}");
-        self.host.0.tenants.lock().remove(name);
-        let services = tenant.agent.0.host.lock().to_store();
+        tracing::info!(token = name.as_str(), reason = why, "stopping a tenant");
+        self.active.lock().remove(name);
+        self.agents.lock().remove(name);
+        let services = tenant.agent.registrar().host.lock().to_store();
         if !services.is_empty() {
             let secret = tenant.access.lock().last_rejected.clone();
             let since = Instant::now();
@@ -332,7 +375,7 @@ impl Tenants {
         }
         tenant.agent.stop().await;
         if let Err(why) = self.remove_dir(name).await {
-            tracing::warn!("{why}");
+            tracing::warn!(error = %why, "cannot remove the directory of a tenant");
         }
     }
 
@@ -347,8 +390,8 @@ impl Tenants {
 }
 
 impl Tenant {
-    /// Returns whether it knows a secret as valid, and if so notes the use. Digests are compared, so that
-    /// the time tells nothing.
+    /// Returns whether `secret` is known to be valid, and if so updates the last-used time.
+    /// Compares digests to avoid leaking the secret through timing.
     fn accepts(&self, secret: &str) -> bool {
         let mut access = self.access.lock();
         let digest = Sha256::digest(secret);
@@ -366,19 +409,19 @@ impl Tenant {
             access.last_rejected = secret.into();
         }
         if let Err(why) = self.save().await {
-            tracing::warn!("{why}");
+            tracing::warn!(error = %why, "cannot persist the removal of a rejected secret");
         }
     }
 
     fn share_secrets(&self) {
         let secrets = Vec::from_iter(self.access.lock().secrets.iter().cloned().map(Token::Text));
         // A node has accepted each of them, so they are well formed.
-        drop(self.agent.0.client.set_secrets(&secrets));
+        drop(self.agent.client().set_secrets(&secrets));
     }
 
-    /// Passes a change of the secrets on to the client and to the data directory.
+    /// Updates the secrets that the tenant uses to authenticate with the nodes, and persists them.
     async fn save(&self) -> Result<(), AgentError> {
         self.share_secrets();
-        self.agent.0.store.save_secrets(|| self.access.lock().secrets.clone()).await
+        self.agent.store().save_secrets(|| self.access.lock().secrets.clone()).await
     }
 }

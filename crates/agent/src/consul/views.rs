@@ -1,6 +1,7 @@
-//! The reads of `/v1/agent/…`, which tell what this agent knows of its own services.
+//! The `/v1/agent/…` routes that report on this agent's own services and checks.
 
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+use std::sync::Arc;
 
 use axum::extract::{Path, State};
 use axum::response::{IntoResponse, Response};
@@ -14,11 +15,26 @@ use serde_json::{Map, Value, json};
 use tokio::time::{Instant, timeout_at};
 
 use super::reads::{datacenter, query};
-use super::{Rejection, bad_request, parameter, unknown};
-use crate::host::Entry;
-use crate::{Agent, Check, Service};
+use super::rejection::{Rejection, bad_request, unknown};
+use super::request::parameter;
+use crate::checks::Check;
+use crate::datacenters::Datacenters;
+use crate::host::{Entry, SharedHost};
+use crate::service::Service;
+use crate::settings::Settings;
 
-pub(super) fn router(agent: &Agent) -> Router {
+/// The state shared by the read-only `/v1/agent/…` handlers.
+struct Views {
+    settings: Arc<Settings>,
+    host: Arc<SharedHost>,
+    datacenters: Arc<Datacenters>,
+}
+
+pub(super) fn router(
+    settings: Arc<Settings>,
+    host: Arc<SharedHost>,
+    datacenters: Arc<Datacenters>,
+) -> Router {
     Router::new()
         .route("/v1/agent/self", get(describe))
         .route("/v1/agent/services", get(services))
@@ -26,47 +42,50 @@ pub(super) fn router(agent: &Agent) -> Router {
         .route("/v1/agent/checks", get(checks))
         .route("/v1/agent/health/service/id/{*id}", get(health_by_id))
         .route("/v1/agent/health/service/name/{*name}", get(health_by_name))
-        .with_state(agent.clone())
+        .with_state(Arc::new(Views { settings, host, datacenters }))
 }
 
-async fn describe(State(agent): State<Agent>) -> Result<Response, Rejection> {
-    let host = &agent.0.settings;
-    let datacenter = datacenter(&agent).await?;
+async fn describe(State(views): State<Arc<Views>>) -> Result<Response, Rejection> {
+    let host = &views.settings;
+    let datacenter = datacenter(views.datacenters.home_cache()).await?;
     Ok(Json(AgentSelf::new(&host.name, &host.ip, &datacenter)).into_response())
 }
 
-/// Ignoring a filter would list what the client wants left out, and perhaps then removes.
+/// Rejects requests with a `filter` parameter. If the filter were ignored, the response would
+/// contain entries that the client meant to exclude. The client might then deregister those
+/// entries.
 fn reject_filter(uri: &Uri) -> Result<(), Rejection> {
     let filter = parameter(uri, "filter").filter(|filter| !filter.is_empty());
     filter.map_or(Ok(()), |_| Err(bad_request("filter is not supported")))
 }
 
 async fn services(
-    State(agent): State<Agent>,
+    State(views): State<Arc<Views>>,
     uri: Uri,
 ) -> Result<Json<Map<String, Value>>, Rejection> {
     reject_filter(&uri)?;
-    // VictoriaMetrics skips a service without the datacentre that it has from `agent/self`.
-    let datacenter = agent.0.cache.datacenter_at_once();
+    // VictoriaMetrics skips services whose datacentre differs from the one in `agent/self`.
+    let datacenter = views.datacenters.home_cache().try_datacenter();
     let entry = |(id, entry): (&String, &Entry)| {
         let mut view = service_view(&entry.service);
         datacenter.iter().for_each(|name| view["Datacenter"] = name.as_str().into());
         (id.clone(), view)
     };
-    Ok(Json(agent.0.host.lock().services.iter().map(entry).collect()))
+    Ok(Json(views.host.lock().services.iter().map(entry).collect()))
 }
 
-/// With `?hash=`, it blocks while the service has that hash.
+/// Returns one local service. With `?hash=`, blocks until the service's content hash differs from
+/// the given one.
 async fn service(
-    State(agent): State<Agent>,
+    State(views): State<Arc<Views>>,
     Path(id): Path<String>,
     uri: Uri,
 ) -> Result<Response, Rejection> {
     let known = parameter(&uri, "hash");
-    let until = Instant::now() + query(&agent, &uri).await?.0.wait;
-    let mut changes = agent.0.wanted.subscribe();
+    let until = Instant::now() + query(&views.datacenters, &uri).await?.0.wait;
+    let mut changes = views.host.subscribe();
     loop {
-        let view = agent.0.host.lock().services.get(&id).map(|it| service_view(&it.service));
+        let view = views.host.lock().services.get(&id).map(|it| service_view(&it.service));
         let mut view = view.ok_or_else(|| unknown("service", &id))?;
         let hash = BuildHasherDefault::<DefaultHasher>::new().hash_one(view.to_string());
         let hash = format!("{hash:016x}");
@@ -78,15 +97,16 @@ async fn service(
 }
 
 async fn checks(
-    State(agent): State<Agent>,
+    State(views): State<Arc<Views>>,
     uri: Uri,
 ) -> Result<Json<Map<String, Value>>, Rejection> {
     reject_filter(&uri)?;
-    let host = agent.0.host.lock();
-    Ok(Json(host.services.values().flat_map(|it| check_views(it, &agent)).collect()))
+    let host = views.host.lock();
+    Ok(Json(host.services.values().flat_map(|it| check_views(it, &views.settings.name)).collect()))
 }
 
-/// The status of a service with all its checks. Of several services, the last of these counts.
+/// The aggregated status of a service's checks. Variants are ordered from best to worst, and a
+/// group of services reports the worst.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Status {
     Passing,
@@ -113,31 +133,32 @@ impl Status {
 }
 
 async fn health_by_id(
-    State(agent): State<Agent>,
+    State(views): State<Arc<Views>>,
     Path(id): Path<String>,
     uri: Uri,
     headers: HeaderMap,
 ) -> Response {
-    let host = agent.0.host.lock();
+    let host = views.host.lock();
     let entry = host.services.get(&id);
     let missing = || json!({"AggregatedStatus": "critical", "Service": null, "Checks": null});
-    let view = entry.map_or_else(missing, |it| health_view(it, &agent));
+    let view = entry.map_or_else(missing, |it| health_view(it, &views.settings.name));
     health(entry.map(Status::of), view, &uri, &headers)
 }
 
 async fn health_by_name(
-    State(agent): State<Agent>,
+    State(views): State<Arc<Views>>,
     Path(name): Path<String>,
     uri: Uri,
     headers: HeaderMap,
 ) -> Response {
-    let host = agent.0.host.lock();
+    let host = views.host.lock();
     let entries = host.services.values().filter(|it| it.service.name == name);
-    let views = entries.clone().map(|it| health_view(it, &agent)).collect();
-    health(entries.map(Status::of).max(), views, &uri, &headers)
+    let list = entries.clone().map(|it| health_view(it, &views.settings.name)).collect();
+    health(entries.map(Status::of).max(), list, &uri, &headers)
 }
 
-/// Load balancers read only the status of this answer. `worst` is `None` if there is no such service.
+/// Builds a health response whose HTTP status reflects `worst`, because load balancers read only
+/// the status code. `worst` is `None` if the service does not exist.
 fn health(worst: Option<Status>, view: Value, uri: &Uri, headers: &HeaderMap) -> Response {
     let code = match worst {
         Some(Status::Passing) => StatusCode::OK,
@@ -153,11 +174,11 @@ fn health(worst: Option<Status>, view: Value, uri: &Uri, headers: &HeaderMap) ->
     }
 }
 
-fn health_view(entry: &Entry, agent: &Agent) -> Value {
+fn health_view(entry: &Entry, node: &str) -> Value {
     json!({
         "AggregatedStatus": Status::of(entry).as_str(),
         "Service": service_view(&entry.service),
-        "Checks": Vec::from_iter(check_views(entry, agent).map(|(_, view)| view)),
+        "Checks": Vec::from_iter(check_views(entry, node).map(|(_, view)| view)),
     })
 }
 
@@ -179,11 +200,11 @@ fn service_view(service: &Service) -> Value {
 }
 
 /// Returns the checks of a service with their ids.
-fn check_views(entry: &Entry, agent: &Agent) -> impl Iterator<Item = (String, Value)> {
+fn check_views(entry: &Entry, node: &str) -> impl Iterator<Item = (String, Value)> {
     let Entry { service, monitors, forced, .. } = entry;
     let view = move |id: String, [name, kind, status, notes, output]: [&str; 5]| {
         let view = json!({
-            "Node": agent.0.settings.name,
+            "Node": node,
             "CheckID": id,
             "Name": name,
             "Status": status,

@@ -1,5 +1,6 @@
-//! The addresses that no watch follows: those of hosts, and of the host names that instances have. They are
-//! looked up when somebody asks, and kept for some seconds.
+//! A short-lived cache for addresses that are not updated by a watch. It holds two kinds of
+//! address: those of the hosts known to the cluster, and those of instances that registered with a
+//! host name. Addresses are looked up on demand and cached for a few seconds.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,148 +10,179 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use roster_client::{Call, Client, Error, path};
+use roster_util::single_flight::{Flight, SingleFlight};
 use roster_wire::consul::KNOWN_LEADER;
 use serde_json::Value;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
-use tokio_util::sync::CancellationToken;
 
-use super::Settings;
+use super::settings::Settings;
 use super::target::Host;
-use crate::Agent;
 use crate::cache::Unknown;
+use crate::tasks::Tasks;
 
-/// Time for which it is believed that a name has these addresses, and that it has none.
+/// How long the addresses of a name are cached.
 const FOUND_FOR: Duration = Duration::from_secs(5);
+/// How long a negative result is cached.
 const ABSENT_FOR: Duration = Duration::from_secs(1);
 
-/// Longest time of a look-up, and the longest wait for it if older addresses are known.
+/// Timeout for one lookup.
 const TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a query waits for a refresh before it uses the previously cached addresses.
 const REFRESH_WAIT: Duration = Duration::from_millis(500);
 
-/// Maximum number of look-ups that run, and of those that run or wait for their turn.
+/// Maximum number of concurrent lookups.
 const RUNNING_MAX: usize = 4;
+/// Maximum number of lookups that are running or queued.
 const PENDING_MAX: usize = 256;
 
-/// A look-up that has found nothing keeps its turn for this long, so random names cause ten per second.
+/// Delay after a lookup that found nothing. Only four lookups run at a time, so this delay limits
+/// lookups of nonexistent names to ten per second.
 const PAUSE_AFTER_MISS: Duration = Duration::from_millis(400);
 
-/// Maximum number of names that are kept. The oldest is dropped.
+/// Maximum number of cached names. The oldest entry is evicted first.
 const NAMES_MAX: usize = 10_000;
 
-/// Time for which the last addresses of a name outlast failures of the system's resolver. Its errors do not
-/// tell whether the name has gone.
+/// How long to keep serving the cached addresses of a host name while the system resolver returns
+/// errors. These errors do not show whether the name was deleted or DNS is unavailable.
 const OUTLAST_RESOLVER: Duration = Duration::from_secs(5 * 60);
 
-/// The addresses of a name; none if there is no such name.
+/// The addresses of a name. Empty if the name does not exist.
 pub(super) type Found = Arc<[Host]>;
+
+/// Why it is unknown whether a name has addresses.
+#[derive(Clone, Copy, Debug, thiserror::Error)]
+pub(super) enum LookupError {
+    #[error("too many address lookups are pending")]
+    TooMany,
+    #[error("the address lookup failed")]
+    Failed,
+}
 
 type LookUp = dyn Fn(String) -> BoxFuture<'static, Result<Found, Unknown>> + Send + Sync;
 
 pub(super) struct Addresses {
-    agent: Agent,
+    tasks: Tasks,
     look_up: Box<LookUp>,
-    /// Time of failures after which a name counts as absent; `None` for never.
+    /// How long lookups must keep failing before a name is treated as nonexistent. `None` means
+    /// never.
     absent_after: Option<Duration>,
-    turns: Semaphore,
-    state: Mutex<State>,
-}
-
-#[derive(Default)]
-struct State {
-    known: BTreeMap<String, Known>,
-    /// The beginning of each look-up, and what tells of its end.
-    pending: BTreeMap<String, (Instant, CancellationToken)>,
+    permits: Arc<Semaphore>,
+    known: Mutex<BTreeMap<String, Known>>,
+    /// The lookups that are running or waiting for a permit.
+    lookups: SingleFlight<String, ()>,
 }
 
 struct Known {
     found: Found,
-    believed_until: Instant,
+    expires_at: Instant,
     failing_since: Option<Instant>,
+    /// When the latest lookup of this name started. Queries wait for that lookup until
+    /// [`REFRESH_WAIT`] after this time, so they all share one deadline.
+    refresh_began: Instant,
 }
 
 impl Addresses {
-    /// Finds names with the resolver of the system.
-    pub fn of_names(agent: &Agent) -> Arc<Self> {
+    /// Creates a cache that resolves names with the system resolver.
+    pub fn of_names(tasks: &Tasks) -> Arc<Self> {
         let look_up = async |name| {
             let found = roster_world::look_up(format!("{name}:0")).await;
             let found = found.map_err(|why| Unknown::Unreachable(why.to_string()))?;
             Ok(found.iter().map(|address| Host::Ip(address.ip())).collect())
         };
-        Self::new(agent, Box::new(move |name| look_up(name).boxed()), Some(OUTLAST_RESOLVER))
+        Self::new(tasks, Box::new(move |name| look_up(name).boxed()), Some(OUTLAST_RESOLVER))
     }
 
-    /// Finds hosts at the nodes of a cluster.
-    pub fn of_hosts(agent: &Agent, client: &Client, settings: Settings) -> Arc<Self> {
+    /// Creates a cache that looks up hosts in a Roster cluster.
+    pub fn of_hosts(tasks: &Tasks, client: &Client, settings: Settings) -> Arc<Self> {
         let client = client.retrying_for(TIMEOUT);
         let settings = Arc::new(settings);
         Self::new(
-            agent,
+            tasks,
             Box::new(move |name| host(client.clone(), settings.clone(), name).boxed()),
             None,
         )
     }
 
-    fn new(agent: &Agent, look_up: Box<LookUp>, absent_after: Option<Duration>) -> Arc<Self> {
-        let turns = Semaphore::new(RUNNING_MAX);
+    fn new(tasks: &Tasks, look_up: Box<LookUp>, absent_after: Option<Duration>) -> Arc<Self> {
+        let permits = Arc::new(Semaphore::new(RUNNING_MAX));
         Arc::new(Self {
-            agent: agent.clone(),
+            tasks: tasks.clone(),
             look_up,
             absent_after,
-            turns,
-            state: Mutex::default(),
+            permits,
+            known: Mutex::default(),
+            lookups: SingleFlight::default(),
         })
     }
 
-    /// Returns the addresses of a name in lower case, if that takes no look-up.
-    pub fn at_once(&self, name: &str) -> Option<Found> {
-        let state = self.state.lock();
-        let known = state.known.get(name)?;
-        (Instant::now() < known.believed_until).then(|| known.found.clone())
+    /// Returns the cached addresses of a lower-case name, or `None` if they are missing or expired.
+    pub fn try_get(&self, name: &str) -> Option<Found> {
+        let all = self.known.lock();
+        let known = all.get(name)?;
+        (Instant::now() < known.expires_at).then(|| known.found.clone())
     }
 
-    /// Looks a name up. If that fails, returns its last addresses; `None` if there are none.
-    pub async fn get(self: &Arc<Self>, name: &str) -> Option<Found> {
+    /// Looks up a name. If that fails, returns its previous addresses, if there are any.
+    pub async fn get(self: &Arc<Self>, name: &str) -> Result<Found, LookupError> {
         let last = || {
-            let state = self.state.lock();
-            state.known.get(name).map(|it| it.found.clone()).filter(|it| !it.is_empty())
+            let known = self.known.lock();
+            let last = known.get(name).filter(|it| !it.found.is_empty());
+            last.map(|it| (it.found.clone(), it.refresh_began))
         };
-        if let Some((began, ended)) = self.begin(name) {
-            let wait = if last().is_some() { REFRESH_WAIT } else { TIMEOUT };
-            drop(timeout_at(began + wait, ended.cancelled()).await);
+        let lookup = self.join_or_start(name);
+        let error = if lookup.is_some() { LookupError::Failed } else { LookupError::TooMany };
+        if let Some(lookup) = lookup {
+            match last() {
+                Some((_, began)) => drop(timeout_at(began + REFRESH_WAIT, lookup).await),
+                None => lookup.await,
+            }
         }
-        self.at_once(name).or_else(last)
+        self.try_get(name).or_else(|| Some(last()?.0)).ok_or(error)
     }
 
-    /// Returns the pending look-up of a name; `None` if there are too many.
-    fn begin(self: &Arc<Self>, name: &str) -> Option<(Instant, CancellationToken)> {
-        let mut state = self.state.lock();
-        if !state.pending.contains_key(name) && state.pending.len() < PENDING_MAX {
-            state.pending.insert(name.into(), (Instant::now(), CancellationToken::new()));
-            self.agent.spawn(self.clone().run(name.into()));
+    /// Joins the pending lookup for `name`, or starts a new one. Returns `None` if a new lookup is
+    /// needed but too many are already pending. A lookup takes at most [`TIMEOUT`], and keeps
+    /// running even if no query is waiting for it.
+    fn join_or_start(self: &Arc<Self>, name: &str) -> Option<Flight<()>> {
+        if self.lookups.in_flight() >= PENDING_MAX {
+            return self.lookups.join(name);
         }
-        state.pending.get(name).cloned()
+        let start = || self.clone().run(name.into());
+        let (lookup, is_new) = self.lookups.join_or_start(name.into(), start);
+        if is_new {
+            if let Some(known) = self.known.lock().get_mut(name) {
+                known.refresh_began = Instant::now();
+            }
+            self.tasks.spawn(lookup.clone());
+        }
+        Some(lookup)
     }
 
     async fn run(self: Arc<Self>, name: String) {
-        let in_turn = async { (self.turns.acquire().await, (self.look_up)(name.clone()).await) };
-        let (turn, result) = timeout(TIMEOUT, in_turn).await.ok().unzip();
+        let with_permit = async {
+            let permit = self.permits.clone().acquire_owned().await;
+            (permit, (self.look_up)(name.clone()).await)
+        };
+        let (permit, result) = timeout(TIMEOUT, with_permit).await.ok().unzip();
         let late = || Err(Unknown::Unreachable(format!("no response within {TIMEOUT:?}")));
         let result = result.unwrap_or_else(late);
         let is_miss = !result.as_ref().is_ok_and(|found| !found.is_empty());
+        tracing::debug!(name, ?result, "address lookup finished");
         self.end(name, result);
         if is_miss {
-            sleep(PAUSE_AFTER_MISS).await;
+            self.tasks.spawn(async move {
+                sleep(PAUSE_AFTER_MISS).await;
+                drop(permit);
+            });
         }
-        drop(turn);
     }
 
     fn end(&self, name: String, result: Result<Found, Unknown>) {
-        let mut state = self.state.lock();
+        let mut known = self.known.lock();
         let now = Instant::now();
-        state.pending.remove(&name).into_iter().for_each(|(_, ended)| ended.cancel());
         let (last, failing_since) =
-            state.known.remove(&name).map(|it| (it.found, it.failing_since)).unzip();
+            known.remove(&name).map(|it| (it.found, it.failing_since)).unzip();
         let last = last.filter(|it| !it.is_empty());
         let failing_since = failing_since.flatten();
         let (found, failing_since) = match (result, self.absent_after) {
@@ -159,23 +191,24 @@ impl Addresses {
             (Err(Unknown::Unreachable(_)), None) => (last, None),
             (Err(Unknown::Unreachable(why)), Some(absent_after)) => {
                 let since = failing_since.unwrap_or_else(|| {
-                    tracing::warn!("cannot look up {name}, the target of a CNAME: {why}");
+                    tracing::warn!(name, error = %why, "cannot resolve the target of a CNAME");
                     now
                 });
                 (Some(last.filter(|_| now < since + absent_after).unwrap_or_default()), Some(since))
             }
         };
         let Some(found) = found else { return };
-        if state.known.len() >= NAMES_MAX {
-            let oldest = state.known.iter().min_by_key(|(_, it)| it.believed_until);
-            oldest.map(|(name, _)| name.clone()).and_then(|name| state.known.remove(&name));
+        if known.len() >= NAMES_MAX {
+            let oldest = known.iter().min_by_key(|(_, it)| it.expires_at);
+            oldest.map(|(name, _)| name.clone()).and_then(|name| known.remove(&name));
         }
-        let believed_until = now + if found.is_empty() { ABSENT_FOR } else { FOUND_FOR };
-        state.known.insert(name, Known { found, believed_until, failing_since });
+        let expires_at = now + if found.is_empty() { ABSENT_FOR } else { FOUND_FOR };
+        known.insert(name, Known { found, expires_at, failing_since, refresh_began: now });
     }
 }
 
-/// Returns the address of a host. Unless DNS shows all apps, it shows only the hosts of those that it does.
+/// Looks up the address of a host in the cluster. Unless DNS exposes all apps, the host is found
+/// only if it runs an exposed app.
 async fn host(client: Client, settings: Arc<Settings>, name: String) -> Result<Found, Unknown> {
     let read = async {
         let call = Call::get(path(&["v1", "catalog", "node", &name])?);
@@ -196,7 +229,7 @@ async fn host(client: Client, settings: Arc<Settings>, name: String) -> Result<F
     let is_shown = apps.any(|app| settings.shows(app, <str as PartialEq>::eq));
     let address = node["Node"]["Address"].as_str().filter(|_| is_shown).and_then(Host::of);
     if address.is_none() && !has_leader {
-        return Err(Unknown::Unreachable("the node that has answered has no leader".into()));
+        return Err(Unknown::Unreachable("the responding node has no leader".into()));
     }
     Ok(address.into_iter().collect())
 }

@@ -1,4 +1,5 @@
-//! What the names in the zone stand for. They are read from the right, so a tag or a host may have dots.
+//! Parses the domain names in DNS queries. The leftmost part of a name can be a tag or a host name
+//! that itself contains dots. To allow this, the parser reads the labels from right to left.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -7,19 +8,21 @@ use hickory_proto::rr::RecordType::{self, A, AAAA, SRV};
 use roster_wire::app::dns_label;
 use roster_wire::consul::datacenter_name;
 
-/// What a name stands for. Its texts are in lower case.
+/// The meaning of a queried DNS name. All strings are in lower case.
 pub(super) enum Node {
     Apex,
     /// A name that exists only because there are names below it.
     Empty,
     Address(IpAddr),
-    /// The instances of an app, or those with a tag, and the types that this form of its name has.
+    /// The instances of an app, optionally filtered by tag. `types` lists the record types that
+    /// this form of the name supports.
     App {
         label: String,
         tag: Option<String>,
         types: &'static [RecordType],
     },
-    /// The instances of an app in the first datacentre that has any, as by a prepared query of Consul.
+    /// A query for an app's instances with datacentre failover, like a Consul prepared query. The
+    /// answer comes from the first datacentre in which the app has instances.
     Query {
         label: String,
         types: &'static [RecordType],
@@ -30,8 +33,8 @@ pub(super) enum Node {
 }
 
 impl Node {
-    /// Returns `None` if the zone `origin` has no such name. Otherwise it also returns the datacentre, if
-    /// the name has one before the zone.
+    /// Parses a DNS name. Returns the object that the name refers to, and the name's optional
+    /// datacentre label. Returns `None` if the name is under `origin` but matches no known pattern.
     pub fn of(name: &Name, origin: &Name) -> Option<(Self, Option<String>)> {
         if !origin.zone_of(name) {
             let name = name.to_lowercase().to_ascii();

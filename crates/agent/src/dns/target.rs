@@ -1,4 +1,4 @@
-//! The addresses that DNS gives for an app.
+//! The instance addresses that DNS returns for an app.
 
 use std::net::IpAddr;
 
@@ -7,11 +7,11 @@ use roster_wire::consul::Extras;
 
 use crate::service::is_host_name;
 
-/// The address of an instance that may be called.
+/// The address, port and weight of an instance that can receive calls.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Target {
     pub host: Host,
-    /// 0 for none.
+    /// The port, or 0 if the instance has none.
     pub port: u16,
     pub weight: u16,
 }
@@ -34,7 +34,8 @@ impl Target {
 }
 
 impl Host {
-    /// Returns `None` for an address that nobody could call.
+    /// Parses an IP address or host name. Returns `None` if it is invalid or unspecified, such as
+    /// `0.0.0.0`.
     pub fn of(address: &str) -> Option<Self> {
         match address.parse::<IpAddr>() {
             Ok(ip) => (!ip.is_unspecified()).then(|| Self::Ip(ip.to_canonical())),

@@ -1,5 +1,6 @@
-//! A UDP socket that answers from the address at which it was asked. On `0.0.0.0`, the system would
-//! choose by the route, and a resolver drops a response from another address.
+//! A UDP socket that replies from the address on which each query arrived. When bound to `0.0.0.0`,
+//! the kernel would otherwise pick the source address by route, and resolvers drop responses from
+//! an unexpected address.
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::net::{Ipv6Addr, SocketAddr};
@@ -15,16 +16,17 @@ use tokio::net::UdpSocket;
 
 pub(super) struct Udp(UdpSocket);
 
-/// The two ends of a query.
+/// The client and local addresses of a query.
 #[derive(Clone, Copy)]
 pub(super) struct Route {
-    pub asker: SocketAddr,
-    /// `None` if the socket has only one address.
-    own: Option<Own>,
+    pub client: SocketAddr,
+    /// The local address on which the query arrived, or `None` if the socket is bound to a single
+    /// address.
+    local: Option<LocalAddress>,
 }
 
 #[derive(Clone, Copy)]
-enum Own {
+enum LocalAddress {
     V4(in_pktinfo),
     V6(in6_pktinfo),
 }
@@ -40,12 +42,12 @@ impl Udp {
         Ok(Self(socket))
     }
 
-    /// Returns a buffer for what the system says about a packet.
+    /// Returns a buffer for a packet's control messages (ancillary data).
     pub fn control_buffer() -> Vec<u8> {
         nix::cmsg_space!(in6_pktinfo)
     }
 
-    /// Waits for a packet, and returns its size.
+    /// Receives a packet, and returns its size and its source and destination addresses.
     pub async fn receive(
         &self,
         packet: &mut [u8],
@@ -59,18 +61,19 @@ impl Udp {
                 Some(control),
                 MsgFlags::empty(),
             )?;
-            let asker = got.address.and_then(|it| {
+            let client = got.address.and_then(|it| {
                 let v4 = it.as_sockaddr_in().map(|it| SocketAddr::from(*it));
                 v4.or_else(|| it.as_sockaddr_in6().map(|it| SocketAddr::from(*it)))
             });
-            // The way back is left to the routes, unless the own address belongs to one link.
-            let own = got.cmsgs()?.find_map(|message| match message {
+            // Let the routing table choose the outgoing interface, unless the local address is
+            // link-local.
+            let local = got.cmsgs()?.find_map(|message| match message {
                 ControlMessageOwned::Ipv4PacketInfo(it) => {
-                    Some(Own::V4(in_pktinfo { ipi_ifindex: 0, ..it }))
+                    Some(LocalAddress::V4(in_pktinfo { ipi_ifindex: 0, ..it }))
                 }
                 ControlMessageOwned::Ipv6PacketInfo(it) => {
                     let is_of_link = Ipv6Addr::from(it.ipi6_addr.s6_addr).is_unicast_link_local();
-                    Some(Own::V6(if is_of_link {
+                    Some(LocalAddress::V6(if is_of_link {
                         it
                     } else {
                         in6_pktinfo { ipi6_ifindex: 0, ..it }
@@ -78,20 +81,21 @@ impl Udp {
                 }
                 _ => None,
             });
-            Ok((got.bytes, Route { asker: asker.ok_or(io::ErrorKind::InvalidData)?, own }))
+            Ok((got.bytes, Route { client: client.ok_or(io::ErrorKind::InvalidData)?, local }))
         };
         self.0.async_io(Interest::READABLE, receive).await
     }
 
-    /// Sends a response if there is room for it. The asker repeats a query whose response is lost.
+    /// Sends a response, or drops it if the socket buffer is full. The client retries if the
+    /// response is lost.
     pub fn send(&self, packet: &[u8], route: Route) {
-        let own = route.own.as_ref().map(|own| match own {
-            Own::V4(it) => ControlMessage::Ipv4PacketInfo(it),
-            Own::V6(it) => ControlMessage::Ipv6PacketInfo(it),
+        let local = route.local.as_ref().map(|local| match local {
+            LocalAddress::V4(it) => ControlMessage::Ipv4PacketInfo(it),
+            LocalAddress::V6(it) => ControlMessage::Ipv6PacketInfo(it),
         });
         let parts = [IoSlice::new(packet)];
-        let asker = SockaddrStorage::from(route.asker);
+        let client = SockaddrStorage::from(route.client);
         let _ =
-            sendmsg(self.0.as_raw_fd(), &parts, own.as_slice(), MsgFlags::empty(), Some(&asker));
+            sendmsg(self.0.as_raw_fd(), &parts, local.as_slice(), MsgFlags::empty(), Some(&client));
     }
 }

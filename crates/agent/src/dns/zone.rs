@@ -1,4 +1,4 @@
-//! Turns queries into answers. It knows no sockets.
+//! Builds DNS responses from queries. This module does no socket I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash};
@@ -14,44 +14,54 @@ use roster_registry::names::AppName;
 use roster_wire::app::dns_label;
 use roster_wire::zones::stays_in;
 
-use super::Settings;
-use super::addresses::{Addresses, Found};
+use super::addresses::{Addresses, Found, LookupError};
 use super::names::Node;
+use super::query_log::{self, QueryLog, Reason, StateCounts};
+use super::settings::Settings;
 use super::target::{Host, Target};
+use crate::agent::Agent;
 use crate::cache::{Cache, Listed, Listing, Need, Unknown, View};
 use crate::datacenters::{Datacenters, HOME, Scope};
+use crate::error::AgentError;
 use crate::service::is_host_name;
-use crate::{Agent, AgentError};
 
-/// The largest answers: by UDP without EDNS, with it (what no network fragments), and by TCP.
+/// Maximum size of a UDP response without EDNS.
 const PLAIN_BYTES: u16 = 512;
+/// Maximum size of a UDP response with EDNS, chosen to avoid IP fragmentation.
 const EDNS_BYTES: u16 = 1232;
+/// Maximum size of a TCP response.
 const TCP_BYTES: u16 = u16::MAX - NAME_BYTES_MAX;
 
-/// The encoder writes a name in full before it compresses it, and needs room for that.
+/// Maximum size of an encoded name. The encoder needs this much spare space, because it writes each
+/// name in full before compressing it.
 const NAME_BYTES_MAX: u16 = 255;
 
-/// Sizes of a message's header, of a question without its name, and of an empty OPT record.
+/// Size of a DNS message header.
 const HEADER_BYTES: usize = 12;
+/// Size of a question, excluding its name.
 const QUESTION_BYTES: usize = 4;
+/// Size of an empty OPT record.
 const OPT_BYTES: usize = 11;
 
-/// Sizes of a record without its name and data, of a compressed name, and of an SRV record's data
-/// without its target.
+/// Size of a record, excluding its name and data.
 const RECORD_BYTES: usize = 10;
+/// Size of a compressed name.
 const POINTER_BYTES: usize = 2;
+/// Size of an SRV record's data, excluding the target name.
 const SRV_BYTES: usize = 6;
 
-/// The TTL of `HEX.addr.ZONE`, which never changes. With 0, nginx would ask every second.
+/// The TTL of `HEX.addr.ZONE` records, which never change. With a TTL of 0, nginx would query them
+/// every second.
 const ADDRESS_TTL: u32 = 24 * 60 * 60;
 
-/// Maximum length of a zone, so that every name in it fits.
+/// Maximum length of the zone name, so that all names under it stay within the DNS length limit.
 const ZONE_BYTES_MAX: usize = 128;
 
 /// Maximum number of CNAME records in a response.
 const ALIASES_MAX: usize = 3;
 
-/// The codes by which answers are counted. The last stands for all others.
+/// The response codes that are counted in metrics, with their labels. The last entry counts all
+/// other codes.
 const CODES: [(ResponseCode, &str); 4] = [
     (ResponseCode::NoError, "NOERROR"),
     (ResponseCode::NXDomain, "NXDOMAIN"),
@@ -65,47 +75,68 @@ pub enum Transport {
     Tcp,
 }
 
-/// The names that an agent answers for.
+/// The DNS zone that an agent serves.
 pub struct Zone {
     settings: Settings,
     origin: Name,
-    /// Tells the askers of this agent from those of others, which are all `127.0.0.1`.
+    /// A per-host salt for hashing the client's IP address. Local clients connect from `127.0.0.1`,
+    /// so without the salt they would get the same hash on every host.
     salt: u64,
-    agent: Agent,
+    datacenters: Arc<Datacenters>,
+    /// The availability zone of this host.
+    host_zone: String,
     /// The name of this host in lower case, and its address.
     own: (String, Found),
-    /// By the place of their datacentre.
+    /// The host address cache of each datacentre, in the same order as `datacenters`.
     hosts: Vec<Arc<Addresses>>,
     foreign: Arc<Addresses>,
     responses: [Counter; CODES.len()],
 }
 
-/// A response that is not sent yet.
+/// A response that has not been sent yet.
 pub(super) struct Reply {
     bytes: Vec<u8>,
     code: ResponseCode,
-    /// That for lack of which the response is SERVFAIL, or ends with a CNAME.
-    pub lacks: Option<Lack>,
+    /// The cache miss that left this response incomplete (SERVFAIL or an unresolved CNAME).
+    pub miss: Option<CacheMiss>,
+    /// The details to log about the query. Set only if debug logging is enabled.
+    log: Option<Box<QueryLog>>,
 }
 
-/// What a response may have to wait for: the name of the datacentre, an app by its place and label, or the
-/// addresses of a name.
-pub(super) enum Lack {
+impl Reply {
+    /// If the response is incomplete, records that a limit kept the query from waiting for data.
+    pub fn explain_unawaited_miss(&mut self) {
+        if let (Some(log), Some(_)) = (&mut self.log, &self.miss) {
+            log.reason = Some(Reason::TooManyWaiting);
+        }
+    }
+}
+
+/// Data that is needed for a response but is not in the cache. This can be the datacentre name, an
+/// app, or the addresses of a name. An app is identified by the index of its datacentre and by its
+/// DNS label.
+pub(super) enum CacheMiss {
     Datacenter,
     App(usize, String),
     Addresses(Arc<Addresses>, String),
 }
 
-/// What one query has waited for, also in vain, and what it lacks next.
+/// The state of a query that is being resolved. It holds the results of the lookups so far,
+/// including failed ones, and records which uncached data must be fetched next.
 #[derive(Default)]
 struct Search {
     has_awaited_datacenter: bool,
     apps: BTreeMap<(usize, String), Result<View, Unknown>>,
-    addresses: BTreeMap<String, Option<Found>>,
-    lacks: Option<Lack>,
+    addresses: BTreeMap<String, Result<Found, LookupError>>,
+    miss: Option<CacheMiss>,
+    /// Why the response is empty or negative. Set only if debug logging is enabled.
+    reason: Option<Reason>,
+    /// The instances of the queried app. Set only if debug logging is enabled.
+    instances: Option<StateCounts>,
 }
 
-/// The targets of an app by their tags in lower case. Their records are made at the first question.
+/// Maps each lower-case tag to the addresses of the app's instances that have the tag. The DNS
+/// records for a tag are built when the tag is first queried.
 type Tagged = BTreeMap<String, (Vec<Target>, OnceLock<Arc<Records>>)>;
 
 /// The records of a name, without duplicates.
@@ -114,9 +145,9 @@ struct Records {
     a: Vec<Data>,
     aaaa: Vec<Data>,
     srv: Vec<Data>,
-    /// Empty if there are addresses, since a name cannot have both.
+    /// The CNAME records. Empty if there are address records, because a name cannot have both.
     cname: Vec<Data>,
-    /// False if no instance may be called.
+    /// Whether at least one instance can receive calls.
     exists: bool,
 }
 
@@ -130,9 +161,17 @@ struct Data {
 }
 
 impl Search {
+    /// Records why the response is empty or negative. Does nothing unless queries are logged.
+    fn explain(&mut self, reason: impl FnOnce() -> Reason) {
+        if query_log::is_enabled() {
+            self.reason = Some(reason());
+        }
+    }
+
     fn datacenter(&mut self, cache: &Cache) -> Option<String> {
-        let known = cache.datacenter_at_once();
-        self.lacks = (known.is_none() && !self.has_awaited_datacenter).then_some(Lack::Datacenter);
+        let known = cache.try_datacenter();
+        self.miss =
+            (known.is_none() && !self.has_awaited_datacenter).then_some(CacheMiss::Datacenter);
         known
     }
 
@@ -142,27 +181,27 @@ impl Search {
         place: usize,
         label: &str,
     ) -> Option<Result<View, Unknown>> {
-        datacenters[place].at_once(label).or_else(|| {
+        datacenters[place].try_get(label).or_else(|| {
             let fetched = self.apps.get(&(place, label.into())).cloned();
-            self.lacks = fetched.is_none().then(|| Lack::App(place, label.into()));
+            self.miss = fetched.is_none().then(|| CacheMiss::App(place, label.into()));
             fetched
         })
     }
 
     fn addresses(&mut self, source: &Arc<Addresses>, name: String) -> Option<Found> {
-        source.at_once(&name).or_else(|| {
+        source.try_get(&name).or_else(|| {
             let fetched = self.addresses.get(&name).cloned();
-            self.lacks = fetched.is_none().then(|| Lack::Addresses(source.clone(), name));
-            fetched?
+            self.miss = fetched.is_none().then(|| CacheMiss::Addresses(source.clone(), name));
+            fetched?.map_err(|error| self.explain(|| Reason::AddressLookup(error))).ok()
         })
     }
 }
 
 impl Zone {
-    /// Creates the zone. The apps that it names without `*` are followed from now on.
+    /// Creates the zone, and starts watching every app that the settings list without a `*`.
     ///
     /// # Errors
-    /// The settings are not valid.
+    /// Fails if the settings are invalid.
     pub fn new(agent: &Agent, settings: Settings) -> Result<Arc<Self>, AgentError> {
         let zone = settings.zone.trim_matches('.');
         let origin = Name::from_ascii(format!("{zone}.")).ok();
@@ -171,76 +210,83 @@ impl Zone {
             AgentError::Invalid(format!("the DNS zone {zone:?} is not a domain name"))
         })?;
         if settings.apps.is_empty() {
-            return Err(AgentError::Invalid("name the apps that DNS shows, or * for all".into()));
+            return Err(AgentError::Invalid(
+                "specify the apps to expose over DNS, or * for all".into(),
+            ));
         }
         for app in settings.apps.iter().filter(|app| *app != "*") {
-            AppName::check(app)
-                .map_err(|why| AgentError::Invalid(format!("the app {app:?} for DNS {why}")))?;
+            AppName::check(app).map_err(|why| {
+                AgentError::Invalid(format!("cannot expose {app:?} over DNS: the app name {why}"))
+            })?;
         }
-        let salt = hash(&agent.0.settings.name);
-        let cache = &agent.0.cache;
+        let salt = hash(&agent.settings().name);
+        let cache = agent.datacenters().home_cache();
         settings.apps.iter().filter(|app| !app.ends_with('*')).for_each(|app| cache.pin(app));
         let counter =
-            |(_, code)| agent.0.counters.dns_responses.get_or_create(&[("code", code)]).clone();
-        let host = &agent.0.settings;
-        let datacenters = agent.0.datacenters.iter();
+            |(_, code)| agent.metrics().dns_responses.get_or_create(&[("code", code)]).clone();
+        let host = agent.settings();
+        let datacenters = agent.datacenters().iter();
         Ok(Arc::new(Self {
             own: (host.name.to_ascii_lowercase(), Host::of(&host.ip).into_iter().collect()),
             hosts: datacenters
-                .map(|it| Addresses::of_hosts(agent, &it.client, settings.clone()))
+                .map(|it| Addresses::of_hosts(agent.tasks(), &it.client, settings.clone()))
                 .collect(),
-            foreign: Addresses::of_names(agent),
+            foreign: Addresses::of_names(agent.tasks()),
             responses: CODES.map(counter),
             settings,
             origin,
             salt,
-            agent: agent.clone(),
+            datacenters: agent.datacenters().clone(),
+            host_zone: host.zone.clone(),
         }))
     }
 
-    /// Returns the response to a packet; `None` if it is no query. Waits for up to 3 s for each app and
-    /// address that is not known yet.
+    /// Returns the response to a packet, or `None` if the packet is not a query. Waits up to 3 s
+    /// for each app or address that is not cached yet.
     pub async fn respond(
         &self,
         packet: &[u8],
-        asker: IpAddr,
+        client: IpAddr,
         transport: Transport,
     ) -> Option<Vec<u8>> {
         let mut search = Search::default();
-        let datacenters = &self.agent.0.datacenters;
+        let datacenters = &self.datacenters;
         loop {
-            let mut reply = self.reply(packet, asker, transport, &mut search)?;
-            match reply.lacks.take().filter(|_| {
+            let mut reply = self.reply(packet, client, transport, &mut search)?;
+            match reply.miss.take().filter(|_| {
                 search.apps.len() + search.addresses.len() < ALIASES_MAX + datacenters.len()
             }) {
-                Some(Lack::Datacenter) => {
-                    drop(self.agent.0.cache.datacenter().await);
+                Some(CacheMiss::Datacenter) => {
+                    drop(self.datacenters.home_cache().datacenter().await);
                     search.has_awaited_datacenter = true;
                 }
-                Some(Lack::App(place, label)) => {
-                    let view = datacenters[place].cache.get(&label, Need::Followed).await;
+                Some(CacheMiss::App(place, label)) => {
+                    let view = datacenters[place].cache.get(&label, Need::Cached).await;
                     search.apps.insert((place, label), view);
                 }
-                Some(Lack::Addresses(source, name)) => {
+                Some(CacheMiss::Addresses(source, name)) => {
                     let found = source.get(&name).await;
                     search.addresses.insert(name, found);
                 }
-                None => return Some(self.counted(reply)),
+                None => return Some(self.finish(reply)),
             }
         }
     }
 
-    pub(super) fn respond_at_once(
+    pub(super) fn try_respond(
         &self,
         packet: &[u8],
-        asker: IpAddr,
+        client: IpAddr,
         transport: Transport,
     ) -> Option<Reply> {
-        self.reply(packet, asker, transport, &mut Search::default())
+        self.reply(packet, client, transport, &mut Search::default())
     }
 
-    /// Returns the bytes of a response that is sent now.
-    pub(super) fn counted(&self, reply: Reply) -> Vec<u8> {
+    /// Counts and logs a response that is about to be sent, and returns its bytes.
+    pub(super) fn finish(&self, reply: Reply) -> Vec<u8> {
+        if let Some(log) = &reply.log {
+            log.write(reply.code);
+        }
         let place = CODES.iter().position(|(code, _)| *code == reply.code);
         self.responses[place.unwrap_or(CODES.len() - 1)].inc();
         reply.bytes
@@ -249,7 +295,7 @@ impl Zone {
     fn reply(
         &self,
         packet: &[u8],
-        asker: IpAddr,
+        client: IpAddr,
         transport: Transport,
         search: &mut Search,
     ) -> Option<Reply> {
@@ -260,17 +306,31 @@ impl Zone {
         }
         let id = u16::from_be_bytes([header[0], header[1]]);
         let op_code = OpCode::from_u8(header[2] >> 3 & 0xf);
+        let is_tcp = transport == Transport::Tcp;
         let rejection = |code| {
+            let log = query_log::is_enabled().then(|| {
+                let reason = Some(Reason::UnsupportedQuery);
+                Box::new(QueryLog {
+                    client,
+                    is_tcp,
+                    query: None,
+                    answers: 0,
+                    instances: None,
+                    truncated: false,
+                    reason,
+                })
+            });
             Some(Reply {
                 bytes: Message::error_msg(id, op_code, code).to_vec().ok()?,
                 code,
-                lacks: None,
+                miss: None,
+                log,
             })
         };
         if op_code != OpCode::Query {
             return rejection(ResponseCode::NotImp);
         }
-        // The parser gets only what a query has: one question, and perhaps an OPT record.
+        // Parse only packets that look like a query: one question and at most one OPT record.
         let is_plain = matches!(header[4..], [0, 1, 0, 0, 0, 0, 0, 0 | 1]);
         let Some(mut request) = is_plain.then(|| Message::from_vec(packet).ok()).flatten() else {
             return rejection(ResponseCode::FormErr);
@@ -282,21 +342,23 @@ impl Zone {
             Transport::Udp => request.max_payload().clamp(PLAIN_BYTES, EDNS_BYTES),
             Transport::Tcp => TCP_BYTES,
         };
-        let mut room = usize::from(limit) - HEADER_BYTES - name_bytes(&query.name) - QUESTION_BYTES;
+        let mut space =
+            usize::from(limit) - HEADER_BYTES - name_bytes(&query.name) - QUESTION_BYTES;
         if request.edns.is_some() {
             response.edns.insert(Edns::new()).set_max_payload(EDNS_BYTES);
-            room -= OPT_BYTES;
+            space -= OPT_BYTES;
         }
         let is_ours = query.query_class == DNSClass::IN
             && !matches!(query.query_type, RecordType::AXFR | RecordType::IXFR)
             && self.origin.zone_of(&query.name);
         if request.version() > 0 {
             response.metadata.response_code = ResponseCode::BADVERS;
+            search.explain(|| Reason::UnsupportedQuery);
         } else if is_ours {
             let wanted =
                 if query.query_type == RecordType::ANY { RecordType::A } else { query.query_type };
-            let asker = hash(&(self.salt, asker));
-            let exists = self.fill(&mut response, (&query.name, wanted), room, asker, search);
+            let seed = hash(&(self.salt, client));
+            let exists = self.fill(&mut response, (&query.name, wanted), space, seed, search);
             response.metadata.authoritative = exists.is_some();
             response.metadata.response_code = match exists {
                 Some(true) => ResponseCode::NoError,
@@ -305,25 +367,53 @@ impl Zone {
             };
             if exists.is_some() && response.answers.is_empty() && !response.metadata.truncation {
                 response.authorities.push(self.soa());
+                if search.reason.is_none() {
+                    search.explain(|| Reason::NoRecordOfType(wanted));
+                }
             }
-            response.metadata.truncation &= self.settings.truncates && transport == Transport::Udp;
         } else {
             response.metadata.response_code = ResponseCode::Refused;
+            search.explain(|| {
+                if self.origin.zone_of(&query.name) {
+                    Reason::UnsupportedQuery
+                } else {
+                    Reason::WrongZone(self.settings.zone.clone())
+                }
+            });
         }
+        let log = query_log::is_enabled().then(|| {
+            let is_unknown = response.metadata.response_code == ResponseCode::ServFail;
+            Box::new(QueryLog {
+                client,
+                is_tcp,
+                query: Some(query.clone()),
+                answers: response.answers.len(),
+                instances: search.instances.take(),
+                truncated: response.metadata.truncation,
+                reason: search.reason.take().or(is_unknown.then_some(Reason::NoDataYet)),
+            })
+        });
+        response.metadata.truncation &= self.settings.truncates && transport == Transport::Udp;
         response.queries.push(query);
-        let lacks = search.lacks.take();
-        // The encoder gets no limit, with which it would drop a last record that fits.
-        Some(Reply { bytes: response.to_vec().ok()?, code: response.metadata.response_code, lacks })
+        let miss = search.miss.take();
+        // Do not give the encoder a size limit, because it would then drop a final record that
+        // fits.
+        Some(Reply {
+            bytes: response.to_vec().ok()?,
+            code: response.metadata.response_code,
+            miss,
+            log,
+        })
     }
 
-    /// Adds the records of a name, in at most `room` bytes. Returns whether the name exists; `None` if that
-    /// cannot be known.
+    /// Adds the records for a name to `response`, using at most `space` bytes. Returns whether the
+    /// name exists, or `None` if that cannot be determined.
     fn fill(
         &self,
         response: &mut Message,
         (name, wanted): (&Name, RecordType),
-        room: usize,
-        asker: u64,
+        space: usize,
+        seed: u64,
         search: &mut Search,
     ) -> Option<bool> {
         use RecordType::{A, AAAA};
@@ -336,13 +426,17 @@ impl Zone {
             let target = |host: &Host| Target { host: host.clone(), port: 0, weight: 1 };
             (Arc::new(self.records(&Vec::from_iter(found.iter().map(target)))), &[A, AAAA][..])
         };
-        let Some((node, datacenter)) = Node::of(name, &self.origin) else { return Some(false) };
-        let remote =
-            datacenter.as_ref().and_then(|it| self.agent.0.datacenters.place_of_remote(it));
-        if let Some(asked) = datacenter.as_ref().filter(|_| remote.is_none())
-            && *asked != search.datacenter(&self.agent.0.cache)?
-        {
+        let Some((node, datacenter)) = Node::of(name, &self.origin) else {
+            search.explain(|| Reason::UnknownName);
             return Some(false);
+        };
+        let remote = datacenter.as_ref().and_then(|it| self.datacenters.place_of_remote(it));
+        if let Some(requested) = datacenter.as_ref().filter(|_| remote.is_none()) {
+            let local = search.datacenter(self.datacenters.home_cache())?;
+            if *requested != local {
+                search.explain(|| Reason::WrongDatacenter(local));
+                return Some(false);
+            }
         }
         let place = remote.unwrap_or(HOME);
         let scope = if datacenter.is_some() { Scope::Only(place) } else { Scope::ByPolicy };
@@ -356,22 +450,29 @@ impl Zone {
                 (self.of_app(&label, None, Scope::Preferably(place), search)?, types)
             }
             Node::Host(host) if host == self.own.0 && place == HOME => at(self.own.1.clone()),
-            Node::Host(host) => at(search.addresses(&self.hosts[place], host)?),
+            Node::Host(host) => {
+                let found = search.addresses(&self.hosts[place], host)?;
+                if found.is_empty() {
+                    search.explain(|| Reason::UnknownHost);
+                }
+                at(found)
+            }
             Node::Foreign(name) => at(search.addresses(&self.foreign, name)?),
         };
         let ttl = self.settings.ttl.as_secs().min(ADDRESS_TTL.into()) as u32;
         let takes_alias = types.contains(&A) && [A, AAAA, RecordType::CNAME].contains(&wanted);
-        let alias = records.cname.iter().min_by_key(|it| mix(it.hash ^ asker));
+        let alias = records.cname.iter().min_by_key(|it| mix(it.hash ^ seed));
         if let Some(Data { data: RData::CNAME(target), bytes, .. }) = alias.filter(|_| takes_alias)
         {
-            let Some(room) = room.checked_sub(*bytes) else {
+            let Some(space) = space.checked_sub(*bytes) else {
                 response.metadata.truncation = true;
                 return Some(true);
             };
             response.answers.push(record(ttl, RData::CNAME(target.clone())));
-            // dnsmasq follows no CNAME. If the target has no address here, other resolvers may find one.
+            // Resolve the target here, because dnsmasq does not follow CNAMEs. If that finds no
+            // address, other resolvers may still find one.
             if wanted != RecordType::CNAME && response.answers.len() < ALIASES_MAX {
-                self.fill(response, (target, wanted), room, asker, search);
+                self.fill(response, (target, wanted), space, seed, search);
             }
             return Some(true);
         }
@@ -381,21 +482,22 @@ impl Zone {
             AAAA => &records.aaaa,
             _ => &records.srv,
         };
-        let (mut chosen, room) = choose(all, room, name, asker);
+        let (mut chosen, space) = choose(all, space, name, seed);
         fastrand::shuffle(&mut chosen);
         response.answers.extend(chosen.iter().map(|it| record(ttl, it.data.clone())));
         response.metadata.truncation = chosen.len() < all.len();
-        response.additionals = glue(&chosen, room);
+        response.additionals = glue(&chosen, space);
         Some(records.exists)
     }
 
-    /// Its TTL and minimum are 0, so that no resolver keeps the news that something is missing.
+    /// Returns the zone's SOA record. Its TTL and minimum are 0, which disables negative caching.
     fn soa(&self) -> Record {
         let soa = SOA::new(self.origin.clone(), self.origin.clone(), 1, 3_600, 600, 86_400, 0);
         Record::from_rdata(self.origin.clone(), 0, RData::SOA(soa))
     }
 
-    /// Returns the records of an app, or of its instances with a tag; `None` if they cannot be known.
+    /// Returns the records of an app, optionally filtered by tag, or `None` if they cannot be
+    /// determined.
     fn of_app(
         &self,
         label: &str,
@@ -403,14 +505,24 @@ impl Zone {
         scope: Scope,
         search: &mut Search,
     ) -> Option<Arc<Records>> {
-        if dns_label(label).is_none() || !self.settings.shows(label, str::eq_ignore_ascii_case) {
+        if dns_label(label).is_none() {
+            search.explain(|| Reason::InvalidLabel);
             return Some(Arc::default());
         }
-        let datacenters = &self.agent.0.datacenters;
+        if !self.settings.shows(label, str::eq_ignore_ascii_case) {
+            search.explain(|| Reason::NotAllowed);
+            return Some(Arc::default());
+        }
+        let datacenters = &self.datacenters;
         let look = |place| search.app(datacenters, place, label);
+        let chosen = datacenters.choose(scope, |listing| self.app_in(listing, label), look)?;
         let View { listing, stale_for, .. } =
-            datacenters.choose(scope, |listing| self.app_in(listing, label), look)?.ok()?;
+            chosen.map_err(|error| search.explain(|| Reason::LookupFailed(error))).ok()?;
         let app = self.app_in(&listing, label);
+        // If a CNAME leads to another app, keep the counts of the app that was queried.
+        if query_log::is_enabled() && search.instances.is_none() {
+            search.instances = app.map(|app| StateCounts::of(listing.apps[app].values()));
+        }
         let own_zone_first = app.and_then(|it| listing.policy(it).own_zone_first);
         let serving = || {
             let instances = app.into_iter().flat_map(|app| listing.apps[app].values());
@@ -418,31 +530,46 @@ impl Zone {
             serving.filter_map(|it| Some((Target::of(&it.instance.profile)?, it)))
         };
         let near = |candidates| self.near(own_zone_first, candidates);
-        let records = match tag {
+        let records = match &tag {
             None => listing.derived("dns", || self.records(&near(serving().collect()))),
-            // All tags are sorted out at once, so that random ones cost nothing.
-            Some(tag) => {
-                match listing.derived("dns by tag", || by_tag(serving(), near)).get(&tag) {
-                    Some((targets, records)) => {
-                        records.get_or_init(|| self.records(targets).into()).clone()
-                    }
-                    None => Arc::default(),
+            // Group by all tags in one pass, so that queries for random tags are cheap.
+            Some(tag) => match listing.derived("dns by tag", || by_tag(serving(), near)).get(tag) {
+                Some((targets, records)) => {
+                    records.get_or_init(|| self.records(targets).into()).clone()
                 }
-            }
+                None => Arc::default(),
+            },
         };
-        // The app may have got instances since.
+        if !records.exists {
+            search.explain(|| {
+                let reason = match app {
+                    Some(app) => Reason::no_records(listing.apps[app].values(), tag.as_deref()),
+                    None if listing.apps.is_empty() => Reason::UnknownApp,
+                    // The app differs in case from the name in --dns-app.
+                    None => Reason::NotAllowed,
+                };
+                if stale_for.is_some() { Reason::Stale(reason.into()) } else { reason }
+            });
+        }
+        // Do not trust an empty list that is stale: the app may have instances by now.
         Some(records).filter(|it| it.exists || stale_for.is_none())
     }
 
-    /// Apps are never merged: the one in lower case is taken, or else the first.
+    /// Returns the app that the DNS label refers to, ignoring apps that are not exposed through
+    /// DNS.
+    ///
+    /// DNS is case-insensitive, so several app names may match. In that case, returns the app with
+    /// the lower-case name, or the first app if there is no such name. Instances of different apps
+    /// are never combined.
     fn app_in<'a>(&self, listing: &'a Listing, label: &str) -> Option<&'a AppName> {
         let is_shown = |app: &&AppName| self.settings.shows(app.as_str(), <str as PartialEq>::eq);
         listing.apps.keys().filter(is_shown).min_by_key(|app| app.as_str() != label)
     }
 
-    /// Returns the targets in the zone of this host if enough are up there, and otherwise all.
+    /// Returns the targets in this host's availability zone if enough instances are up there.
+    /// Otherwise returns all targets.
     fn near(&self, own_zone_first: Option<u16>, all: Vec<(Target, &Listed)>) -> Vec<Target> {
-        let zone = self.agent.0.settings.zone.as_str();
+        let zone = self.host_zone.as_str();
         let up = all.iter().filter(|(_, it)| it.state == State::Up);
         let stays = stays_in(zone, own_zone_first, up.map(|(_, it)| it.instance.profile.zone()));
         let used = all.into_iter().filter(|(_, it)| !stays || it.instance.profile.zone() == zone);
@@ -480,8 +607,8 @@ impl Zone {
         records
     }
 
-    /// Returns the target of an SRV record. An address is part of its name, so that every agent can
-    /// resolve it. Ids of instances are never used, since few of them are labels.
+    /// Returns the target name for an SRV record. An IP address is encoded in the name, so that any
+    /// agent can resolve it. Instance ids are not used, because few of them are valid DNS labels.
     fn name_of(&self, host: &Host) -> Option<Name> {
         let name = match host {
             Host::Ip(IpAddr::V4(ip)) => format!("{:08x}.addr.{}", ip.to_bits(), self.origin),
@@ -507,18 +634,20 @@ fn by_tag<'a>(
     tagged.into_iter().map(|(tag, all)| (tag, (near(all), OnceLock::new()))).collect()
 }
 
-/// Returns as many records as fit, and the room that is left. If not all fit, an asker gets the same
-/// ones every time, and a change of the app exchanges few of them (rendezvous hashing).
+/// Returns as many records as fit into `space` bytes, and the space that remains. If not all fit,
+/// rendezvous hashing gives each client a stable subset that changes little when instances come and
+/// go.
 fn choose<'a>(
     all: &'a [Data],
-    mut room: usize,
+    mut space: usize,
     owner: &Name,
-    asker: u64,
+    seed: u64,
 ) -> (Vec<&'a Data>, usize) {
-    /// hickory-proto compresses this many names of a message, and writes later ones in full.
+    /// Maximum number of names that hickory-proto compresses in one DNS message. Any further names
+    /// are written uncompressed.
     const COMPRESSED_MAX: usize = 119;
-    let mut ranked: Vec<_> = all.iter().map(|data| (mix(data.hash ^ asker), data)).collect();
-    let most = all.iter().map(|data| data.bytes).min().map_or(0, |smallest| room / smallest);
+    let mut ranked: Vec<_> = all.iter().map(|data| (mix(data.hash ^ seed), data)).collect();
+    let most = all.iter().map(|data| data.bytes).min().map_or(0, |smallest| space / smallest);
     if most < ranked.len() {
         ranked.select_nth_unstable_by_key(most, |(rank, _)| *rank);
         ranked.truncate(most);
@@ -526,14 +655,15 @@ fn choose<'a>(
     ranked.sort_unstable_by_key(|(rank, _)| *rank);
     let fitting = ranked.into_iter().enumerate().map_while(|(index, (_, data))| {
         let more = if index < COMPRESSED_MAX { 0 } else { name_bytes(owner) - POINTER_BYTES };
-        room = room.checked_sub(data.bytes + more)?;
+        space = space.checked_sub(data.bytes + more)?;
         Some(data)
     });
-    (fitting.collect(), room)
+    (fitting.collect(), space)
 }
 
-/// Returns the addresses of the targets of SRV records if they all fit, and otherwise none.
-fn glue(chosen: &[&Data], room: usize) -> Vec<Record> {
+/// Returns the address records (glue) for the targets of the SRV records, or nothing if they do not
+/// all fit.
+fn glue(chosen: &[&Data], space: usize) -> Vec<Record> {
     let targets = chosen.iter().filter_map(|it| match &it.data {
         RData::SRV(srv) => Some((it.glue?, &srv.target)),
         _ => None,
@@ -541,7 +671,7 @@ fn glue(chosen: &[&Data], room: usize) -> Vec<Record> {
     let targets: BTreeMap<_, _> = targets.collect();
     let bytes =
         targets.iter().map(|(ip, name)| name_bytes(name) + RECORD_BYTES + address_bytes(*ip));
-    if bytes.sum::<usize>() > room {
+    if bytes.sum::<usize>() > space {
         return Vec::new();
     }
     targets
@@ -562,7 +692,7 @@ fn hash(value: &impl Hash) -> u64 {
     BuildHasherDefault::<DefaultHasher>::new().hash_one(value)
 }
 
-/// Spreads a difference in some bits over all of them, faster than hashing again.
+/// Mixes the bits of a hash value. This is faster than hashing it again.
 fn mix(bits: u64) -> u64 {
     let bits = bits.wrapping_mul(0x9e37_79b9_7f4a_7c15);
     (bits ^ bits >> 32).wrapping_mul(0x9e37_79b9_7f4a_7c15)

@@ -1,11 +1,11 @@
-//! Roster's own format, and what to write instead of the usual slips in it.
+//! Parses Roster's TOML service files, and suggests fixes for common mistakes.
 
 use serde::Deserialize;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
-use super::{At, Content};
-use crate::Service;
+use super::content::{At, Content};
+use crate::service::Service;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -20,15 +20,16 @@ enum Table {
     Top,
     Service,
     Check,
-    /// `metadata` or `headers`.
-    Texts,
+    /// A table of string values: a service's `metadata` or a check's `headers`.
+    Strings,
 }
 
 pub(super) fn parse(text: &str) -> Result<Content, At<String>> {
     let file: File = toml::from_str(text).map_err(|e| explain(text, &e))?;
-    // Only keys that the data directory has, too, can still be wrong.
+    // Deserialization also accepts keys that are meant only for the data directory. Reject them
+    // here.
     let top = DeTable::parse(text).ok();
-    top.and_then(|top| first_slip(Table::Top, top.get_ref())).map_or(Ok(()), Err)?;
+    top.and_then(|top| first_mistake(Table::Top, top.get_ref())).map_or(Ok(()), Err)?;
     let services = file.service.into_iter().map(|it| (it.span().start, it.into_inner()));
     Ok(Content { services: services.collect(), ..Content::default() })
 }
@@ -37,41 +38,41 @@ fn explain(text: &str, error: &toml::de::Error) -> At<String> {
     let at = error.span().unwrap_or_default().start;
     let line = text.split('\n').nth(text.bytes().take(at).filter(|it| *it == b'\n').count());
     let line = line.unwrap_or_default().trim();
-    let slip = match DeTable::parse(text) {
-        Ok(top) => first_slip(Table::Top, top.get_ref()),
+    let mistake = match DeTable::parse(text) {
+        Ok(top) => first_mistake(Table::Top, top.get_ref()),
         Err(_) if line == "[service]" || line == "[service.check]" => {
             Some((at, format!("write `[{line}]`, with two brackets")))
         }
         Err(_) if line.starts_with('{') || line.ends_with('{') && !line.contains('=') => {
-            Some((at, "this is not TOML; name a file of Consul *.json or *.hcl".into()))
+            Some((at, "this is not TOML; Consul files must be named *.json or *.hcl".into()))
         }
         Err(_) => None,
     };
-    slip.unwrap_or_else(|| (at, error.message().into()))
+    mistake.unwrap_or_else(|| (at, error.message().into()))
 }
 
-fn first_slip(table: Table, entries: &DeTable<'_>) -> Option<At<String>> {
-    let slips = entries.iter().filter_map(|(key, value)| {
+fn first_mistake(table: Table, entries: &DeTable<'_>) -> Option<At<String>> {
+    let mistakes = entries.iter().filter_map(|(key, value)| {
         let at = key.span().start;
         let key = &**key.get_ref();
         let value = value.get_ref();
         let inner = match (table, key) {
             (Table::Top, "service") => Some(Table::Service),
             (Table::Service, "check") => Some(Table::Check),
-            (Table::Service, "metadata") | (Table::Check, "headers") => Some(Table::Texts),
+            (Table::Service, "metadata") | (Table::Check, "headers") => Some(Table::Strings),
             _ => None,
         };
-        mend(table, key, value).map(|mend| (at, mend)).or_else(|| {
+        suggest_fix(table, key, value).map(|fix| (at, fix)).or_else(|| {
             let items = value.as_array().into_iter().flatten().map(Spanned::get_ref);
             let tables = items.chain([value]).filter_map(DeValue::as_table);
-            tables.filter_map(|entries| first_slip(inner?, entries)).min()
+            tables.filter_map(|entries| first_mistake(inner?, entries)).min()
         })
     });
-    slips.min()
+    mistakes.min()
 }
 
-/// Returns what to write instead of an entry, if it is a known slip.
-fn mend(table: Table, key: &str, value: &DeValue<'_>) -> Option<String> {
+/// Returns a suggested fix if the entry is a known mistake.
+fn suggest_fix(table: Table, key: &str, value: &DeValue<'_>) -> Option<String> {
     let instead = |right: &str| format!("write `{right}` instead of `{key}`");
     let list = |example: &str| format!("`{key}` is a list; write `{key} = {example}`");
     Some(match (table, key) {
@@ -81,8 +82,8 @@ fn mend(table: Table, key: &str, value: &DeValue<'_>) -> Option<String> {
         }
         (Table::Service, "check") if value.is_array() => return None,
         (Table::Top | Table::Service, "check" | "checks") => {
-            "begin each check with `[[service.check]]`, with two brackets and below its service, \
-             or write `check = [{ … }]` there"
+            "begin each check with `[[service.check]]` (double brackets) below its service; \
+             alternatively, write `check = [{ … }]` in the service"
                 .into()
         }
         (Table::Top, "name" | "id" | "ip" | "port") => {
@@ -106,10 +107,10 @@ fn mend(table: Table, key: &str, value: &DeValue<'_>) -> Option<String> {
         (Table::Check, "header") => instead("headers"),
         (Table::Check, "deregister_critical_service_after") => instead("deregister_after"),
         (Table::Service, "tags") if !value.is_array() => list(r#"["a", "b"]"#),
-        (Table::Check, "command") if !value.is_array() => list(r#"["program", "argument"]"#),
+        (Table::Check, "command") if !value.is_array() => list(r#"["command", "argument"]"#),
         (Table::Check, "status") if !value.is_array() => list("[200, 204]"),
         (Table::Service, "metadata") | (Table::Check, "headers") if !value.is_table() => {
-            format!("`{key}` is one table; write `{key} = {{ key = \"value\" }}`")
+            format!("`{key}` must be a single table; write `{key} = {{ key = \"value\" }}`")
         }
         (Table::Service, "port" | "weight") if value.is_str() => {
             format!("`{key}` is a number; write it without quotes")
@@ -119,13 +120,13 @@ fn mend(table: Table, key: &str, value: &DeValue<'_>) -> Option<String> {
         {
             format!("`{key}` needs a unit and quotes, as in `{key} = \"5s\"`")
         }
-        (Table::Texts, _) if value.is_table() => {
+        (Table::Strings, _) if value.is_table() => {
             format!("a key with dots needs quotes, as in `\"{}.x\" = …`", key.escape_debug())
         }
-        (Table::Service, "name" | "id" | "version" | "zone") | (Table::Texts, _)
+        (Table::Service, "name" | "id" | "version" | "zone") | (Table::Strings, _)
             if !value.is_str() =>
         {
-            format!("`{}` is one text; put its value in quotes", key.escape_debug())
+            format!("`{}` must be a string; put its value in quotes", key.escape_debug())
         }
         _ => return None,
     })

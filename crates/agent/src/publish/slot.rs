@@ -1,9 +1,16 @@
-//! One instance id: what this host wants it to be, what the cluster has, and the next write.
+//! Reconciles one instance id: tracks the desired record and the cluster's record, and decides on
+//! the next write.
 //!
-//! Each write has a precondition, so none replaces or removes the incarnation of another process by
-//! mistake (docs/concepts/heartbeats.md). Such a *duplicate* is replaced if it misses its heartbeats, and otherwise only
-//! by a healthy service: once by a newcomer, and afterwards only while the duplicate does not serve. So two
-//! of them never take turns.
+//! Another process may have registered the same instance id. Its registration is called a
+//! *duplicate*. Every write has a precondition, so the agent cannot replace or remove a duplicate
+//! by accident (see docs/concepts/heartbeats.md). The agent replaces a duplicate only in these
+//! cases:
+//!
+//! - The duplicate has missed its heartbeats.
+//! - The local service is healthy and is registering for the first time.
+//! - The local service is healthy and the duplicate is not serving.
+//!
+//! These rules prevent two processes from replacing each other's registration forever.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,16 +23,18 @@ use tokio::time::Instant;
 
 use crate::host::Key;
 
-/// Maximum number of requests for one instance in a round. More are needed only while others write.
+/// Maximum number of requests sent for one instance in one reconciliation round. This limit is
+/// sufficient unless another client is changing the instance at the same time.
 const STEPS_MAX: usize = 8;
 
-/// The pause before a rejected record is tried again, which doubles from the first to the second.
+/// The initial delay before a rejected registration is retried. It doubles after each rejection, up
+/// to [`REJECTED_PAUSE_MAX`].
 const REJECTED_PAUSE_MIN: Duration = Duration::from_secs(1);
 const REJECTED_PAUSE_MAX: Duration = Duration::from_secs(45);
 
 pub(super) struct Writer<'a> {
     pub client: &'a Client,
-    /// The whole id.
+    /// The session id, including its secret part.
     pub session: &'a str,
 }
 
@@ -33,24 +42,33 @@ pub(super) struct Writer<'a> {
 pub(super) struct Slot {
     wanted: Option<Arc<Registration>>,
     seen: Seen,
-    /// The last one of this agent. Without any, it is a newcomer.
+    /// The latest incarnation that this agent registered, or `None` if it has not registered the
+    /// instance yet.
     pub incarnation: Option<Incarnation>,
-    /// The time at which it has been healthy for long enough; `None` while it is not healthy.
+    /// The end of the probation period, which starts when the service becomes healthy. After this
+    /// time, the service may replace another process's registration at the same address. The value
+    /// is `None` while the service is not healthy.
     proven_at: Option<Instant>,
-    /// Whether a check calls its address, and whether this newcomer has seen a duplicate that answers there.
+    /// Whether the agent runs a check against this service.
     is_probed: bool,
+    /// Whether the health checks may have reached another process instead of this service. This can
+    /// happen if a process with the same instance id and address may still be responding. The flag
+    /// is set only before this service first registers.
     has_shared_address: bool,
-    /// A write without a response may still arrive, until another one has changed the revision.
-    is_in_doubt: bool,
+    /// Whether a write was sent but got no response. The cluster may still apply that write later,
+    /// unless another write changes the instance's revision first.
+    has_unconfirmed_write: bool,
     rejected: Option<Rejected>,
-    /// Keeps the log from repeating itself.
+    /// Whether the current duplicate has been logged, so that it is logged only once.
     has_reported_duplicate: bool,
 }
 
-/// What the cluster has under the id.
+/// The last known state of this instance id in the cluster.
 #[derive(Default)]
 enum Seen {
-    /// A write's precondition would not do instead of a read: to that, a restored instance is absent.
+    /// The state is unknown, so the agent must read the instance before writing it. A conditional
+    /// write cannot replace this read. If the instance was restored from a backup, the condition
+    /// would be evaluated as if the instance did not exist.
     #[default]
     Unknown,
     Absent,
@@ -76,14 +94,16 @@ impl Live {
 struct Rejected {
     record: Arc<Registration>,
     why: Error,
-    /// The time at which it is tried again, and the pause that ends then.
+    /// When to retry the registration.
     retry_at: Instant,
+    /// The current backoff delay, which ends at `retry_at`.
     pause: Duration,
 }
 
 enum Step {
     Read,
-    /// Writes a record if the instance was last changed at this revision, or else is absent.
+    /// Writes a record on the condition that the instance is still at the given revision, or does
+    /// not exist if the revision is `None`.
     Put(Box<Registration>, Option<Revision>),
     Delete(Incarnation),
 }
@@ -114,24 +134,28 @@ impl Slot {
         self.rejected.as_ref().map(|it| &it.why)
     }
 
-    /// Returns the time at which a rejected record is due again.
+    /// Returns the time at which a rejected registration should be retried.
     pub fn retry_at(&self) -> Option<Instant> {
         Some(self.rejected.as_ref()?.retry_at).filter(|at| Instant::now() < *at || self.is_due())
     }
 
-    /// Returns the revision at which a duplicate was seen to have the id.
+    /// Returns the revision at which the agent saw that another process had registered this
+    /// instance id. Returns `None` if the agent knows of no such registration.
     pub fn duplicate_read_at(&self) -> Option<Revision> {
         if let Seen::Duplicate(duplicate) = &self.seen { Some(duplicate.read_at) } else { None }
     }
 
-    /// Returns the time from which a newcomer may replace its duplicate.
+    /// Returns the time at which this service may take over its id from another process that has
+    /// registered the same id. The service must stay healthy until then.
     pub fn probation_ends(&self) -> Option<Instant> {
         self.duplicate_read_at()
             .and(self.proven_at)
             .filter(|at| Instant::now() < *at || self.is_due())
     }
 
-    /// Returns true, once, if the duplicate whose responses its checks may have got has stopped answering.
+    /// Returns true if the health checks must be rerun, because they may have reached the wrong
+    /// process. This happens when another process with the same instance id and address has just
+    /// stopped responding. Returns true only once for each such process.
     pub fn take_need_of_probe(&mut self) -> bool {
         let has_stopped = match &self.seen {
             Seen::Absent => true,
@@ -141,29 +165,35 @@ impl Slot {
         has_stopped && std::mem::take(&mut self.has_shared_address)
     }
 
-    fn doubt(&mut self) {
+    fn invalidate(&mut self) {
         self.seen = Seen::Unknown;
     }
 
-    pub fn doubt_duplicate(&mut self) {
+    pub fn invalidate_duplicate(&mut self) {
         if self.duplicate_read_at().is_some() {
-            self.doubt();
+            self.invalidate();
         }
     }
 
-    /// Takes the news that the session has ended with its instances.
+    /// Forgets what the cluster last reported about this instance. Called when the session has
+    /// ended, because the cluster then removes all of the session's instances.
     pub fn forget(&mut self) {
         (self.seen, self.rejected) = (Seen::Unknown, None);
     }
 
-    /// Takes the news that the session had the instance with this revision, or lacked it, `as_of` another.
+    /// Compares the locally known state of the instance with the cluster's state, and discards the
+    /// local state if the two differ.
+    ///
+    /// The arguments come from a list of the session's instances, which was read at revision
+    /// `as_of`. `listed` is the instance's revision in that list, or `None` if the instance was
+    /// missing.
     pub fn audit(&mut self, as_of: Revision, listed: Option<Revision>) {
         let differs = match &self.seen {
             Seen::Own(own) => own.revision <= as_of && listed != Some(own.revision),
             Seen::Absent | Seen::Unknown | Seen::Duplicate(_) => listed.is_some(),
         };
         if differs {
-            self.doubt();
+            self.invalidate();
         }
     }
 
@@ -177,9 +207,11 @@ impl Slot {
             (Seen::Own(own), Some(wanted)) if is_rejected => {
                 let record = with_health_of(wanted, &own.record);
                 put(&record, Some(own.revision))
-                    .filter(|_| self.is_in_doubt || record != own.record)
+                    .filter(|_| self.has_unconfirmed_write || record != own.record)
             }
-            (Seen::Own(own), Some(wanted)) if self.is_in_doubt || *wanted != own.record => {
+            (Seen::Own(own), Some(wanted))
+                if self.has_unconfirmed_write || *wanted != own.record =>
+            {
                 put(wanted, Some(own.revision))
             }
             (Seen::Absent, Some(wanted)) if !is_rejected && !self.has_shared_address => {
@@ -198,7 +230,8 @@ impl Slot {
         let Some(proven_at) = self.proven_at else { return duplicate.is_silent };
         let serves =
             duplicate.record.health.status == HealthStatus::Healthy && !duplicate.is_silent;
-        let is_proven = !have_one_address(&duplicate.record, wanted) || proven_at <= Instant::now();
+        let is_proven =
+            !have_same_address(&duplicate.record, wanted) || proven_at <= Instant::now();
         if serves {
             self.incarnation.is_none() && is_proven
         } else {
@@ -206,14 +239,15 @@ impl Slot {
         }
     }
 
-    /// Brings the cluster into line. Fails if that is worth another attempt soon. Cancel safe.
+    /// Reconciles the instance's registration in the cluster with the desired state. If this method
+    /// fails, the caller should retry soon. This method is cancel safe.
     pub async fn settle(&mut self, writer: &Writer<'_>, key: &Key) -> Result<(), Error> {
         for _ in 0..STEPS_MAX {
             let Some(step) = self.next_step() else {
                 self.report_duplicate(key);
                 return Ok(());
             };
-            // Whatever becomes of a call, the cluster may have changed.
+            // The request may change the cluster even if it fails or is cancelled.
             let before = std::mem::replace(&mut self.seen, Seen::Unknown);
             self.seen = match step {
                 Step::Read => self.read(writer, key).await?,
@@ -221,17 +255,20 @@ impl Slot {
                     self.put(writer, key, *record, revision, before).await?
                 }
                 Step::Delete(own) => {
-                    match writer.client.deregister(&key.0, &key.1, Some(own)).await {
-                        Err(why) if may_pass(&why) => return Err(why),
-                        // A rejection means that the instance is gone, or another process's by now.
-                        Ok(()) | Err(_) => Seen::Absent,
+                    let (app, id) = key;
+                    match writer.client.deregister(app, id, Some(own)).await {
+                        Err(why) if is_general_failure(&why) => return Err(why),
+                        Ok(()) => tracing::debug!(app, id, "instance deregistered"),
+                        // The instance is already gone, or belongs to another process by now.
+                        Err(error) => tracing::debug!(app, id, %error, "deregistration rejected"),
                     }
+                    Seen::Absent
                 }
             };
         }
         Err(Error::NoResponse {
             endpoint: format!("instance {}/{}", key.0, key.1),
-            detail: "somebody else keeps changing it".into(),
+            detail: "another client keeps changing this instance".into(),
             is_closed: false,
             outcome: roster_client::Outcome::Nothing,
         })
@@ -239,7 +276,7 @@ impl Slot {
 
     async fn read(&mut self, writer: &Writer<'_>, (app, id): &Key) -> Result<Seen, Error> {
         let response = match writer.client.send(get(app, id)?).await {
-            Err(why) if may_pass(&why) => return Err(why),
+            Err(why) if is_general_failure(&why) => return Err(why),
             // If the token may not read the app, a write will say so.
             Err(_) => return Ok(Seen::Absent),
             Ok(response) => response,
@@ -256,7 +293,8 @@ impl Slot {
         live.record.update(instance);
         self.has_shared_address &= !is_own;
         if !is_own {
-            let is_here = self.wanted.as_ref().is_some_and(|it| have_one_address(it, &live.record));
+            let is_here =
+                self.wanted.as_ref().is_some_and(|it| have_same_address(it, &live.record));
             self.has_shared_address |=
                 self.incarnation.is_none() && self.is_probed && is_here && live.may_respond();
             return Ok(Seen::Duplicate(live));
@@ -280,12 +318,24 @@ impl Slot {
             None => call.if_absent(),
         };
         let is_whole = self.wanted.as_deref() == Some(&record);
-        self.is_in_doubt = true;
-        // With its precondition, the request can be repeated. No health must wait while a quota is full.
+        self.has_unconfirmed_write = true;
+        // The precondition makes the request safe to retry. Do not retry when rate limited, because
+        // that would delay health updates while a quota is exhausted.
         match writer.client.send(call.idempotent().not_retried_after(Code::RateLimited)).await {
             Ok(response) => {
                 let Registered { incarnation, revision, .. } = response.json()?;
-                (self.incarnation, self.is_in_doubt) = (Some(incarnation), false);
+                tracing::debug!(
+                    app,
+                    id,
+                    status = record.health.status.as_str(),
+                    ip = record.ip,
+                    port = record.port,
+                    revision = revision.0,
+                    new = replaces.is_none(),
+                    "instance published"
+                );
+                self.incarnation = Some(incarnation);
+                self.has_unconfirmed_write = false;
                 self.has_shared_address = false;
                 self.rejected.take_if(|_| is_whole);
                 Ok(Seen::Own(Live {
@@ -297,15 +347,20 @@ impl Slot {
                 }))
             }
             Err(why) if why.is(Code::InstanceExists) || why.is(Code::PreconditionFailed) => {
-                self.is_in_doubt = false;
+                tracing::debug!(app, id, error = %why, "the instance changed concurrently; reading it again");
+                self.has_unconfirmed_write = false;
                 Ok(Seen::Unknown)
             }
-            Err(why) if may_pass(&why) || why.is(Code::UnknownSession) || !is_whole => Err(why),
+            Err(why) if is_general_failure(&why) || why.is(Code::UnknownSession) || !is_whole => {
+                Err(why)
+            }
             Err(why) => {
                 if self.rejected.is_none() {
-                    tracing::error!(app, id, "the cluster rejects the instance: {why}");
+                    tracing::error!(app, id, error = %why, "the cluster rejected the instance");
+                } else {
+                    tracing::debug!(app, id, error = %why, "the cluster rejected the instance again");
                 }
-                self.is_in_doubt = false;
+                self.has_unconfirmed_write = false;
                 let longer = self.rejected.as_ref().map(|it| REJECTED_PAUSE_MAX.min(it.pause * 2));
                 let pause = longer.unwrap_or(REJECTED_PAUSE_MIN);
                 let retry_at = Instant::now() + pause;
@@ -324,39 +379,52 @@ impl Slot {
         let was_reported = std::mem::replace(&mut self.has_reported_duplicate, duplicate.is_some());
         match duplicate.map(|it| format!("{}:{}", it.ip, it.port)) {
             _ if !self.is_wanted() => {}
-            None if was_reported => tracing::info!(app, id, "this agent has the id now"),
+            None if was_reported => tracing::info!(
+                app,
+                id,
+                "this agent has taken over the instance id from another process"
+            ),
             Some(at) if !was_reported && self.incarnation.is_none() => tracing::info!(
                 app,
                 id,
-                "another process at {at} has the id; this one replaces it once it is healthy"
+                address = %at,
+                "another process has registered this instance id; this agent will take over the \
+                 id once the local service is healthy"
             ),
             Some(at) if !was_reported => tracing::warn!(
                 app,
                 id,
-                "replaced by another process at {at}; this one returns if that stops serving. If \
-                 both are meant to run, give each an id or a --hostname of its own"
+                address = %at,
+                "another process has taken over this instance id; this agent will register the \
+                 instance again if that process stops serving. To run both processes, give them \
+                 different ids or different --hostname values"
             ),
             None | Some(_) => {}
         }
     }
 }
 
-/// Returns whether two records differ in nothing but their health.
+/// Returns whether two records are equal apart from their health.
 fn are_alike(one: &Registration, other: &Registration) -> bool {
     Registration { health: other.health.clone(), ..one.clone() } == *other
 }
 
-fn have_one_address(one: &Registration, other: &Registration) -> bool {
+fn have_same_address(one: &Registration, other: &Registration) -> bool {
     (&one.ip, one.port) == (&other.ip, other.port)
 }
 
-/// Returns the record that the cluster has `accepted`, with the health of the one that it rejects. No
-/// quota keeps a health out.
+/// Returns a copy of the `accepted` registration with the health of the `wanted` registration.
+///
+/// The agent sends this copy if the cluster has rejected `wanted`. Quotas never block an update
+/// that changes only the health, so the agent can keep reporting the service's health.
 fn with_health_of(wanted: &Registration, accepted: &Registration) -> Registration {
-    let health = if have_one_address(wanted, accepted) {
+    let health = if have_same_address(wanted, accepted) {
         wanted.health.clone()
     } else {
-        Health::new(HealthStatus::Unhealthy, "it has moved, and the cluster rejects its new record")
+        Health::new(
+            HealthStatus::Unhealthy,
+            "its address changed, but the cluster rejected the update",
+        )
     };
     Registration { health, ..accepted.clone() }
 }
@@ -369,8 +437,9 @@ pub(super) fn is_absent(error: &Error) -> bool {
     error.is(Code::UnknownInstance) || error.is(Code::UnknownApp)
 }
 
-/// Returns whether a failure is of the cluster or the token, and not of the one instance.
-fn may_pass(error: &Error) -> bool {
+/// Returns whether an error concerns the cluster or the token, as opposed to this particular
+/// instance.
+fn is_general_failure(error: &Error) -> bool {
     match error {
         Error::Rejected(problem) => problem.status == 401 || problem.status >= 500,
         Error::Invalid(_) => false,

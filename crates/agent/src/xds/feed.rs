@@ -1,6 +1,7 @@
-//! The lists of one name. Each is made and encoded once, for all streams.
+//! Builds the endpoint lists for one xDS name. Each list is built and encoded once, and shared by
+//! all streams.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -9,41 +10,103 @@ use std::time::Duration;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
+use prometheus_client::metrics::gauge::Gauge;
 use roster_registry::catalog::State;
 use roster_registry::names::AppName;
+use roster_util::weak_map::WeakMap;
 use roster_wire::zones::stays_in;
 use roster_world::wall_ms;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use super::Server;
 use super::messages::{ASSIGNMENT, ClusterLoadAssignment, LocalityLbEndpoints, Resources};
 use crate::cache::{Listed, Listing, Need, Unknown, View, key_of};
-use crate::callers::{Basis, Mark, Newest, Stamp};
 use crate::checks::short;
-use crate::datacenters::{HOME, Scope};
+use crate::datacenters::{Datacenters, HOME, Scope};
+use crate::downstreams::{Basis, Downstreams, Mark, Newest, Stamp};
+use crate::tasks::Tasks;
+use crate::yield_queue::YieldQueue;
 
-/// Interval at which a list is checked without any news: for warm-ups, and for new apps.
+/// Maximum number of distinct resource names that all streams together can subscribe to.
+pub(super) const FEEDS_MAX: usize = 2_000;
+/// Maximum length of a resource name.
+pub(super) const NAME_BYTES_MAX: usize = 255;
+
+/// Interval at which an endpoint list is rechecked even if no update has arrived. The recheck finds
+/// new apps, and gradually raises the weights of instances that have just started serving.
 const CHECKED_EVERY: Duration = Duration::from_secs(1);
 
-/// A weight rises in this many steps during the warm-up.
+/// The number of steps in which an instance's weight increases during its warm-up.
 const STEPS: u64 = 10;
 
-/// Maximum number of endpoints in a list, the weight of one, and the size of its zone. So a list stays below
-/// the 4 MiB that gRPC takes, and the sum of its weights within 32 bits.
+/// Maximum number of endpoints in a list. This limit and `ZONE_BYTES_MAX` keep a list below gRPC's
+/// 4 MiB message limit. `WEIGHT_MAX` ensures that the sum of the endpoints' weights fits in 32
+/// bits.
 const ENDPOINTS_MAX: usize = 10_000;
 const WEIGHT_MAX: u32 = u32::MAX / ENDPOINTS_MAX as u32;
 const ZONE_BYTES_MAX: usize = 128;
 
-/// Maximum number of instances that are named as left out.
+/// Maximum number of instance ids to list in the warning about instances that lack an IP address or
+/// a port.
 const NAMED_MAX: usize = 5;
 
-/// Stands in a list for which all calls are dropped. Nothing is expected to listen there.
+/// A placeholder address, used in xDS responses that tell the client to drop all calls. Nothing is
+/// expected to listen on this address.
 const NOWHERE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 1);
 
-/// Its task ends when it is dropped.
+/// The feeds of an xDS server. A feed is a task that builds the endpoint lists for one xDS
+/// resource. The task runs for as long as any stream subscribes to that resource.
+pub(super) struct Feeds {
+    /// The clusters given by `--xds-app`, which a wildcard subscription receives.
+    pub named: BTreeSet<String>,
+    /// The running feeds, keyed by resource name. The feed with the key `None` always provides an
+    /// empty list. It is used for names that are invalid or not exposed to the client.
+    running: WeakMap<Option<String>, Feed>,
+    tasks: Tasks,
+    context: Arc<FeedContext>,
+}
+
+/// State shared by the background tasks that build the xDS endpoint lists.
+pub(super) struct FeedContext {
+    pub host_name: String,
+    pub datacenters: Arc<Datacenters>,
+    pub downstreams: Arc<Downstreams>,
+    /// Number of instances that should receive traffic, but are omitted from the endpoint lists
+    /// because they have no IP address or port.
+    pub left_out: Gauge,
+    pub queue: YieldQueue,
+}
+
+impl Feeds {
+    pub fn new(named: BTreeSet<String>, tasks: Tasks, context: FeedContext) -> Self {
+        Self { named, running: WeakMap::default(), tasks, context: Arc::new(context) }
+    }
+
+    /// Returns the feed for `name`, starting the feed if necessary. Returns `None` if a new feed
+    /// would exceed [`FEEDS_MAX`].
+    pub fn get(&self, name: &str, shows_all: bool) -> Option<Arc<Feed>> {
+        let is_shown = is_valid(name) && (shows_all || self.named.contains(name));
+        let key = is_shown.then(|| name.to_owned());
+        if let Some(feed) = self.running.get(&key) {
+            return Some(feed);
+        }
+        if self.running.live_count() >= FEEDS_MAX {
+            return None;
+        }
+        let start = || Feed::start(&self.tasks, self.context.clone(), key.clone());
+        Some(self.running.get_or_insert_with(key.clone(), start))
+    }
+}
+
+/// Returns whether `name` is a valid xDS cluster name.
+pub(super) fn is_valid(name: &str) -> bool {
+    name.len() <= NAME_BYTES_MAX && AppName::check(name).is_ok()
+}
+
+/// A source of endpoint lists for one name. Its background task stops when the feed is dropped.
 pub(super) struct Feed {
-    /// `None` while nothing is known, since a client would take an empty list for the truth.
+    /// The latest list. It is `None` until data is available, because a client would treat an empty
+    /// list as authoritative.
     pub offers: watch::Receiver<Option<Offer>>,
     pub newest: Newest,
 }
@@ -58,25 +121,29 @@ pub(super) struct Offer {
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Standing {
     Confirmed,
-    /// It is from the data directory or a node without a leader, so a client may have a newer one from an earlier
-    /// agent.
+    /// The endpoint list may be outdated, because it was loaded from disk or came from a node
+    /// without a leader. An xDS client may have received a newer list before the agent restarted.
     Unconfirmed,
-    /// The same for the list of a remote datacentre, while it is confirmed that home has no instance.
+    /// The list comes from a remote datacentre, because the local datacentre is known to have no
+    /// available instances. The list may be stale, because the remote nodes have not yet confirmed
+    /// that it is current.
     LeavesHome,
-    /// It is empty because the app is not shown. A client that has a list keeps that.
+    /// The endpoint list is empty because the client is not allowed to see the app. A client that
+    /// already has an endpoint list keeps that list.
     Withheld,
 }
 
 pub(super) struct List {
     pub version: u64,
     content: Content,
-    /// The responses, by the zone that comes first.
+    /// A cache of encoded responses. The key is the availability zone whose endpoints the client
+    /// should prefer, or `None` if no zone is preferred.
     encoded: Mutex<BTreeMap<Option<String>, Resources>>,
 }
 
 #[derive(Default, PartialEq)]
 struct Content {
-    /// gRPC rejects a list that has an address twice.
+    /// The endpoints, keyed by address because gRPC rejects lists with duplicate addresses.
     endpoints: BTreeMap<SocketAddr, Endpoint>,
     own_zone_first: Option<u16>,
 }
@@ -85,24 +152,24 @@ struct Content {
 struct Endpoint {
     zone: String,
     weight: u32,
-    /// The number of its instances that are up.
+    /// The number of instances at this address that are up.
     up: usize,
 }
 
 impl Feed {
-    /// Starts the feed of a valid name. Without one, it has only an empty list.
-    pub fn start(server: &Server, name: Option<String>) -> Arc<Self> {
+    /// Starts a background task that produces endpoint lists for `name`. The name must be valid. If
+    /// `name` is `None`, the task produces only an empty endpoint list.
+    fn start(tasks: &Tasks, context: Arc<FeedContext>, name: Option<String>) -> Self {
         let (sender, offers) = watch::channel(None);
         let newest = Newest::default();
         let (made_of, left_out) = Default::default();
         let mut maker =
-            Maker { server: server.clone(), sender, newest: newest.clone(), made_of, left_out };
-        let own = server.clone();
+            Maker { context: context.clone(), sender, newest: newest.clone(), made_of, left_out };
         let closed = maker.sender.clone();
-        server.0.agent.spawn(async move {
+        tasks.spawn(async move {
             let made = async {
                 match name {
-                    Some(name) => own.0.turns_of_feeds.pace(maker.follow(&name)).await,
+                    Some(name) => context.queue.pace(maker.run(&name)).await,
                     None => maker.withhold(),
                 }
                 std::future::pending::<()>().await;
@@ -112,35 +179,38 @@ impl Feed {
                 () = made => {}
             }
         });
-        Arc::new(Self { offers, newest })
+        Self { offers, newest }
     }
 }
 
 struct Maker {
-    server: Server,
+    context: Arc<FeedContext>,
     sender: watch::Sender<Option<Offer>>,
     newest: Newest,
-    /// The listing of the last list, unless time alone changes that list.
+    /// The cache snapshot from which the last endpoint list was built. It is `None` while the
+    /// weights of new instances are still ramping up, because the list must then be rebuilt even if
+    /// the snapshot is unchanged.
     made_of: Option<Arc<Listing>>,
-    /// The number of instances that the last list leaves out.
+    /// The number of instances that were omitted from the latest endpoint list because they have no
+    /// IP address or no port.
     left_out: usize,
 }
 
 impl Maker {
-    async fn follow(&mut self, name: &str) {
-        let agent = self.server.0.agent.clone();
+    async fn run(&mut self, name: &str) {
+        let context = self.context.clone();
         let mut fetched = BTreeMap::new();
-        let datacenters = &agent.0.datacenters;
+        let datacenters = &context.datacenters;
         loop {
             let (app, scope) = self.parse(name);
             let mut seen = Vec::new();
-            let mut lacks = None;
+            let mut miss = None;
             let key = key_of(app);
             let mut first_was_confirmed = None;
             let look = |place: usize| {
                 let known =
-                    datacenters[place].at_once(&key).or_else(|| fetched.get(&place).cloned());
-                lacks = known.is_none().then_some(place);
+                    datacenters[place].try_get(&key).or_else(|| fetched.get(&place).cloned());
+                miss = known.is_none().then_some(place);
                 if let Some(Ok(View { stamp, was_confirmed: was, .. })) = &known {
                     seen.push((place, *stamp));
                     first_was_confirmed.get_or_insert(*was);
@@ -148,18 +218,20 @@ impl Maker {
                 known
             };
             let chosen = datacenters.choose(scope, |listing| app_in(listing, app), look);
-            let change =
-                |(place, stamp): &(usize, Stamp)| datacenters[*place].cache.news(&key, *stamp);
+            let change = |(place, stamp): &(usize, Stamp)| {
+                datacenters[*place].cache.wait_for_update(&key, *stamp)
+            };
             let mut changes = FuturesUnordered::from_iter(seen.iter().map(change));
-            if let Some(place) = lacks {
+            if let Some(place) = miss {
                 tokio::select! {
-                    view = datacenters[place].cache.get(app, Need::Followed) => drop(fetched.insert(place, view)),
+                    view = datacenters[place].cache.get(app, Need::Cached) => drop(fetched.insert(place, view)),
                     Some(()) = changes.next() => fetched.clear(),
                 }
                 continue;
             }
             fetched.clear();
-            // The first response of the nodes has brought the name of their datacentre.
+            // The first response from the nodes reveals the datacentre name, which can change how
+            // the name parses.
             if self.parse(name).0 != app {
                 continue;
             }
@@ -181,22 +253,23 @@ impl Maker {
                 Some(Err(Unknown::Rejected(_))) => self.withhold(),
                 Some(Err(Unknown::Unreachable(_))) | None => {}
             }
-            let news = async {
+            let update = async {
                 if changes.next().await.is_none() {
                     std::future::pending::<()>().await;
                 }
             };
-            drop(timeout(CHECKED_EVERY, news).await);
+            drop(timeout(CHECKED_EVERY, update).await);
         }
     }
 
-    /// Returns the app of a name, which ends with that of a datacentre if it is for this one alone.
+    /// Splits an xDS name into its app and scope. A `.DATACENTER` suffix restricts the scope to
+    /// that datacentre.
     fn parse<'a>(&self, name: &'a str) -> (&'a str, Scope) {
-        let agent = &self.server.0.agent.0;
+        let datacenters = &self.context.datacenters;
         let qualified = name.rsplit_once('.').filter(|(app, _)| AppName::check(app).is_ok());
         let in_place = qualified.and_then(|(app, last)| {
-            let at_home = || (agent.cache.datacenter_at_once()? == last).then_some(HOME);
-            Some((app, Scope::Only(agent.datacenters.place_of_remote(last).or_else(at_home)?)))
+            let at_home = || (datacenters.home_cache().try_datacenter()? == last).then_some(HOME);
+            Some((app, Scope::Only(datacenters.place_of_remote(last).or_else(at_home)?)))
         });
         in_place.unwrap_or((name, Scope::ByPolicy))
     }
@@ -227,17 +300,17 @@ impl Maker {
                 left_out.push(id.as_str());
             }
         }
-        content.shorten(&self.server.0.agent.0.settings.name);
+        content.shorten(&self.context.host_name);
         let detail = (!left_out.is_empty()).then(|| {
             let count = left_out.len();
             let first = &left_out[..left_out.len().min(NAMED_MAX)];
             short(&format!(
-                "leaves out {count} without an IP address and a port: {}",
+                "xDS omits {count} instance(s) that lack an IP address or a port: {}",
                 first.join(", ")
             ))
         });
         if let Some(detail) = detail.as_ref().filter(|_| left_out.len() > self.left_out) {
-            tracing::warn!(app, "xDS {detail}");
+            tracing::warn!(app, detail, "xDS cannot represent some instances");
         }
         self.leave_out(left_out.len());
         self.made_of = is_warm.then(|| listing.clone());
@@ -246,10 +319,11 @@ impl Maker {
 
     fn leave_out(&mut self, count: usize) {
         let more = count as i64 - std::mem::replace(&mut self.left_out, count) as i64;
-        self.server.0.agent.0.counters.xds_left_out.inc_by(more);
+        self.context.left_out.inc_by(more);
     }
 
-    /// Wakes the streams if the content or its standing is new. `None` is the same content as before.
+    /// Publishes an endpoint list. Notifies the subscribed xDS streams if the list's content or its
+    /// status (`standing`) has changed. If `content` is `None`, the previous content is kept.
     fn offer(&self, content: Option<Content>, standing: Standing, basis: Basis) {
         self.sender.send_if_modified(|offer| {
             let before = offer.take();
@@ -268,7 +342,7 @@ impl Maker {
             *offer = Some(Offer { list, standing, basis });
             before.is_none_or(|it| (it.list.version, it.standing) != (version, standing))
         });
-        self.server.0.agent.0.callers.progress.send_replace(());
+        self.context.downstreams.progress.send_replace(());
     }
 }
 
@@ -278,13 +352,15 @@ impl Drop for Maker {
     }
 }
 
-/// Names are exact here, unlike those of DNS.
+/// Finds `app` in a listing. Unlike in DNS, names are case-sensitive.
 fn app_in<'a>(listing: &'a Listing, app: &str) -> Option<&'a AppName> {
     listing.apps.get_key_value(app).map(|(name, _)| name)
 }
 
 impl Content {
-    /// Returns `None` for an instance that xDS cannot carry. One host name would make gRPC reject the list.
+    /// Adds an instance as an endpoint. Returns `None` if the instance has no IP address or no
+    /// port. Host names are not allowed, because gRPC rejects the whole list if any endpoint uses
+    /// one.
     fn add(&mut self, Listed { instance, state, .. }: &Listed, warmth: u32) -> Option<()> {
         let profile = &instance.profile;
         let ip = profile.ip().parse::<IpAddr>().ok()?.to_canonical();
@@ -298,7 +374,8 @@ impl Content {
         Some(())
     }
 
-    /// Keeps [`ENDPOINTS_MAX`] endpoints: others on each host, and mostly the same after a change.
+    /// Limits the list to [`ENDPOINTS_MAX`] endpoints. Each host keeps a different subset, which
+    /// stays mostly the same when the list changes.
     fn shorten(&mut self, host: &str) {
         if self.endpoints.len() > ENDPOINTS_MAX {
             let rank = |address: &SocketAddr| {
@@ -312,10 +389,11 @@ impl Content {
 }
 
 impl List {
-    /// Returns the response for a client in `zone` that has asked for `name`.
+    /// Returns the encoded xDS `ClusterLoadAssignment` for a client in `zone`. `name` is the name
+    /// of that resource.
     pub fn respond(&self, name: &str, zone: &str, is_java: bool) -> Resources {
         let Content { endpoints, own_zone_first } = &self.content;
-        // gRPC for Java acknowledges an empty list, and goes on calling the instances that it had.
+        // gRPC for Java acknowledges an empty list, but keeps calling its previous instances.
         let drops_all = is_java && endpoints.is_empty();
         let up = endpoints.values().flat_map(|it| std::iter::repeat_n(it.zone.as_str(), it.up));
         let near = stays_in(zone, *own_zone_first, up).then_some(zone);
@@ -333,7 +411,7 @@ impl List {
             Resources::new(ASSIGNMENT, [assignment])
         };
         if endpoints.is_empty() {
-            // Any number of names have the list that is withheld.
+            // Do not cache this response, because many names share the empty list.
             return encode();
         }
         self.encoded.lock().entry(near.map(Into::into)).or_insert_with(encode).clone()

@@ -1,6 +1,8 @@
-//! The parts of Envoy's API v3 that the agent reads and writes, with the names and numbers of
-//! <https://www.envoyproxy.io/docs/envoy/latest/api-v3/api>. `()` is a message without fields, and an
-//! `Option<u32>` of the kind `message` is a `UInt32Value`. A list that always has one item stands as that item.
+//! The parts of Envoy's v3 API that the agent reads and writes. Field names and numbers follow
+//! <https://www.envoyproxy.io/docs/envoy/latest/api-v3/api>.
+//!
+//! `()` represents an empty message, and an `Option<u32>` declared as `message` represents a
+//! `UInt32Value`. A repeated field that always has exactly one item is declared as a single field.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -8,7 +10,10 @@ use std::net::SocketAddr;
 use bytes::Bytes;
 use prost::Message;
 
-/// The path of the one method that is served.
+use crate::grpc::framed_before;
+pub use crate::grpc::{PREFIX_BYTES, framed};
+
+/// The path of `StreamAggregatedResources`, the only gRPC method that this server implements.
 pub const METHOD: &str =
     "/envoy.service.discovery.v3.AggregatedDiscoveryService/StreamAggregatedResources";
 
@@ -22,27 +27,14 @@ const CONNECTION_MANAGER: &str =
 const ROUTER: &str = "envoy.extensions.filters.http.router.v3.Router";
 const PROTOCOL_OPTIONS: &str = "envoy.extensions.upstreams.http.v3.HttpProtocolOptions";
 
-/// Size of what gRPC puts before each message: a byte for "compressed", and four for the length.
-pub const PREFIX_BYTES: usize = 5;
-
 /// `Cluster.DiscoveryType.EDS` and `ApiVersion.V3`.
 const EDS: i32 = 3;
 const V3: i32 = 2;
 
-/// Returns a message as gRPC sends it.
-pub fn framed(message: &impl Message) -> Bytes {
-    framed_before(message, 0)
-}
-
-/// Returns the beginning of a message, whose further fields have `more` bytes.
-fn framed_before(fields: &impl Message, more: usize) -> Bytes {
-    let fields = fields.encode_to_vec();
-    [&[0][..], &((fields.len() + more) as u32).to_be_bytes(), &fields].concat().into()
-}
-
 #[derive(Message)]
 pub struct DiscoveryRequest {
-    /// That of the last response of this type that the client has accepted, perhaps on an earlier stream.
+    /// The version of the last response of this type that the client accepted, possibly on an
+    /// earlier stream.
     #[prost(string, tag = "1")]
     pub version_info: String,
     #[prost(message, optional, tag = "2")]
@@ -53,7 +45,7 @@ pub struct DiscoveryRequest {
     pub type_url: String,
     #[prost(string, tag = "5")]
     pub response_nonce: String,
-    /// Set if the client rejects the response with that nonce.
+    /// Set if the client rejects (NACKs) the response identified by `response_nonce`.
     #[prost(message, optional, tag = "6")]
     pub error_detail: Option<Status>,
 }
@@ -96,7 +88,8 @@ pub struct DiscoveryResponse {
     pub nonce: String,
 }
 
-/// The fields of a [`DiscoveryResponse`] that are the same for all streams, encoded.
+/// The pre-encoded part of a [`DiscoveryResponse`]. It contains the fields that are the same for
+/// all streams.
 #[derive(Clone)]
 pub(super) struct Resources(Bytes);
 
@@ -108,7 +101,9 @@ impl Resources {
         Self(DiscoveryResponse { resources, type_url, ..Default::default() }.encode_to_vec().into())
     }
 
-    /// Returns the two parts of a response as gRPC sends it. Its version is also its nonce.
+    /// Encodes the response as a gRPC message in two buffers. The first buffer holds the frame
+    /// header and the fields that are specific to this stream. The second holds the resources,
+    /// which all streams share. `version` is also used as the nonce.
     pub fn framed(self, version: &str) -> [Bytes; 2] {
         let version_info = version.into();
         let nonce = version.into();
@@ -202,7 +197,7 @@ struct Route {
 
 #[derive(Message)]
 struct RouteMatch {
-    /// One of several choices, so it is written although it is empty.
+    /// The path prefix to match. It is part of a `oneof`, so it must be encoded even when empty.
     #[prost(string, required, tag = "1")]
     prefix: String,
 }
@@ -226,8 +221,8 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Returns a cluster whose assignment has the same name. Envoy calls its instances by the version of
-    /// HTTP in which a call has come.
+    /// Returns a cluster that gets its endpoints from the assignment with the same name. Envoy
+    /// forwards each request with the HTTP version that the downstream client used.
     pub(super) fn new(name: &str) -> Self {
         let options = Any::of(PROTOCOL_OPTIONS, &HttpProtocolOptions::default());
         let eds_config = ConfigSource { ads: (), resource_api_version: V3 };
@@ -283,7 +278,8 @@ impl ClusterLoadAssignment {
         Self { cluster_name: name.into(), endpoints, policy: None }
     }
 
-    /// Returns an assignment by which all calls fail at once. It needs an endpoint all the same.
+    /// Returns an assignment that tells the client to fail all calls immediately. Even such an
+    /// assignment must contain an endpoint, so `endpoint` is included as a placeholder.
     pub(super) fn dropping_all(name: &str, endpoint: SocketAddr) -> Self {
         let category = "the app has no instance in service".into();
         let drop_overloads =
@@ -326,8 +322,8 @@ pub struct LocalityLbEndpoints {
 }
 
 impl LocalityLbEndpoints {
-    /// Returns a locality for one endpoint alone. gRPC reads only the weight of a locality, and Envoy only
-    /// that of an endpoint.
+    /// Returns a locality that contains a single endpoint. The weight is set on both, because gRPC
+    /// reads only locality weights and Envoy reads only endpoint weights.
     pub(super) fn of(address: SocketAddr, zone: &str, weight: u32, priority: u32) -> Self {
         let socket_address =
             SocketAddress { address: address.ip().to_string(), port_value: address.port().into() };

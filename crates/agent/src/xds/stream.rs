@@ -1,9 +1,13 @@
-//! One call of `StreamAggregatedResources`. Listeners and clusters follow from their names alone, and are
-//! answered at once. Assignments are sent one at a time, each after the response to the one before: a rejection
-//! names no resource, and a client that is behind answers only the last that it got.
+//! Serves one `StreamAggregatedResources` call.
 //!
-//! Each version begins with the caller's id. A client names its last one when it connects again, and is
-//! recognized by that.
+//! Listener and cluster resources are generated from their names alone, so they are sent
+//! immediately. Endpoint lists (`ClusterLoadAssignment`) are sent one at a time: the agent waits
+//! for the client's response before sending the next list. Otherwise the agent could not match
+//! responses to lists, because a NACK does not name a resource, and a lagging client responds only
+//! to the last message that it received.
+//!
+//! Each version string starts with the client's id. A reconnecting client sends the last version
+//! string that it received, which lets the agent recognize the client.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -21,45 +25,70 @@ use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderValue, Request, Response};
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use prost::Message;
+use roster_util::log_limiter::{LogLimiter, LogLimits};
 use roster_wire::subscriber::STALLED_AFTER;
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::feed::{Feed, Offer, Standing};
+use super::feed::{FEEDS_MAX, Feed, Feeds, Offer, Standing};
 use super::messages::{
     ASSIGNMENT, CLUSTER, Cluster, DiscoveryRequest, LISTENER, Listener, METHOD, PREFIX_BYTES,
     Resources,
 };
-use super::{BEGINS_WITHIN, FEEDS_MAX, Server};
-use crate::callers::{LISTS_MAX, Presence, Who};
 use crate::checks::short;
-use crate::connections::Turns;
+use crate::downstreams::{Downstreams, LISTS_MAX, Presence, Who};
+use crate::metrics::{GaugeGuard, Metrics};
+use crate::yield_queue::YieldQueue;
 
-/// Maximum size of a request. Envoy lists all its extensions in each.
+/// Timeout for the HTTP/2 handshake of a connection, and for the first request of a stream.
+pub(super) const BEGINS_WITHIN: Duration = Duration::from_secs(10);
+
+/// Maximum size of a request. It is large because Envoy lists all of its extensions in every
+/// request.
 const REQUEST_BYTES_MAX: usize = 256 * 1024;
 
-/// A larger request waits for its turn.
+/// If a request is larger than this, the stream waits in a queue before decoding it, so that other
+/// tasks can run first.
 const SMALL_REQUEST_BYTES: usize = 1024;
 
-/// Maximum number of names in a request, and their size together with that of their type.
+/// Maximum number of resource names in a request.
 const NAMES_MAX: usize = 1_000;
+/// Maximum combined size of the resource names and the type URL in a request.
 const NAMES_BYTES_MAX: usize = 64 * 1024;
 
-/// Time after which a stream is ended that has not answered an assignment.
+/// How long a client has to ACK or NACK an assignment before its stream is closed.
 const RESPONSES_WITHIN: Duration = Duration::from_secs(60);
 
-/// The characters that gRPC wants escaped in the text of a status.
+/// Rate limit for log lines about NACKs, which a client may repeat indefinitely.
+pub(super) const NACK_LOG_LIMITS: LogLimits =
+    LogLimits { lines_max: 10, period: Duration::from_secs(60), keys_max: 1 };
+
+/// The characters that must be percent-encoded in a `grpc-message` trailer.
 const ESCAPED: &AsciiSet = &CONTROLS.add(b'%');
+
+/// State shared by all streams of an xDS server.
+pub(super) struct Streams {
+    pub feeds: Feeds,
+    pub downstreams: Arc<Downstreams>,
+    /// The availability zone of clients that do not name their own.
+    pub host_zone: String,
+    pub metrics: Metrics,
+    /// Limits the number of open streams to `streams_max`.
+    pub permits: Semaphore,
+    pub streams_max: usize,
+    pub nack_log: LogLimiter<()>,
+}
 
 /// The other end of a connection.
 pub(super) struct Peer {
     pub address: IpAddr,
     pub shows_all: bool,
-    /// Those of its streams.
-    pub turns: Turns,
+    /// A queue in which this connection's streams take turns, so that other tasks can run in
+    /// between.
+    pub queue: YieldQueue,
 }
 
-/// The codes of gRPC with which the server ends a stream.
+/// The gRPC status codes with which the server closes a stream.
 #[derive(Clone, Copy)]
 enum Code {
     InvalidArgument = 3,
@@ -69,11 +98,13 @@ enum Code {
 }
 
 enum End {
-    /// The client has closed the stream. It asks again before it makes another call.
+    /// The client closed the stream deliberately. It is assumed not to call any instances until it
+    /// has subscribed again.
     Left,
-    /// The connection has ended.
+    /// The connection was lost.
     Lost,
-    /// The client takes no more data, and so no status either.
+    /// The client has stopped reading from the stream, so the server cannot send it a final gRPC
+    /// status.
     Unread,
     Rejected(Code, String),
 }
@@ -85,7 +116,7 @@ impl From<h2::Error> for End {
 }
 
 pub(super) async fn serve(
-    server: &Server,
+    shared: &Streams,
     peer: &Peer,
     (request, mut respond): (Request<RecvStream>, SendResponse<Bytes>),
 ) {
@@ -94,14 +125,14 @@ pub(super) async fn serve(
     let Ok(output) = respond.send_response(head, false) else { return };
     let (request, input) = request.into_parts();
     let mut call = Call { input, unparsed: BytesMut::new(), output };
-    let counters = &server.0.agent.0.counters;
-    let end = match server.0.streams.try_acquire() {
+    let counters = &shared.metrics;
+    let end = match shared.permits.try_acquire() {
         _ if request.uri.path() != METHOD => {
             let why = format!("Roster's agent serves only {METHOD}; in Envoy, set api_type: GRPC");
             End::Rejected(Code::Unimplemented, why)
         }
-        Ok(_place) => converse(server, peer, &mut call).await,
-        Err(_) => too_many(server.0.streams_max, "streams"),
+        Ok(_permit) => converse(shared, peer, &mut call).await,
+        Err(_) => too_many(shared.streams_max, "streams"),
     };
     match end {
         End::Left => drop(call.output.send_trailers(status(0, ""))),
@@ -121,17 +152,17 @@ fn too_many(limit: usize, what: &str) -> End {
     End::Rejected(Code::ResourceExhausted, format!("Roster's agent serves at most {limit} {what}"))
 }
 
-fn status(code: u16, text: &str) -> HeaderMap {
+fn status(code: u16, message: &str) -> HeaderMap {
     let mut trailers = HeaderMap::new();
     trailers.insert("grpc-status", code.into());
-    if let Ok(text) = utf8_percent_encode(text, ESCAPED).to_string().try_into() {
-        trailers.insert("grpc-message", text);
+    if let Ok(message) = utf8_percent_encode(message, ESCAPED).to_string().try_into() {
+        trailers.insert("grpc-message", message);
     }
     trailers
 }
 
-async fn converse(server: &Server, peer: &Peer, call: &mut Call) -> End {
-    let mut first = match timeout(BEGINS_WITHIN, call.receive(&peer.turns)).await {
+async fn converse(shared: &Streams, peer: &Peer, call: &mut Call) -> End {
+    let mut first = match timeout(BEGINS_WITHIN, call.receive(&peer.queue)).await {
         Ok(Ok(request)) => request,
         Ok(Err(end)) => return end,
         Err(_) => {
@@ -141,7 +172,6 @@ async fn converse(server: &Server, peer: &Peer, call: &mut Call) -> End {
             );
         }
     };
-    let agent = &server.0.agent.0;
     let node = first.node.take().unwrap_or_default();
     let who = Who {
         app: Some(short(&node.cluster)).filter(|app| !app.is_empty()),
@@ -150,15 +180,15 @@ async fn converse(server: &Server, peer: &Peer, call: &mut Call) -> End {
     };
     let zone = node.locality.map(|it| it.zone).filter(|zone| !zone.is_empty());
     let mut stream = Stream {
-        server,
+        shared,
         peer,
-        presence: agent.callers.enter(&short(&node.id), who),
-        zone: zone.unwrap_or_else(|| agent.settings.zone.clone()),
+        presence: shared.downstreams.enter(&short(&node.id), who),
+        zone: zone.unwrap_or_else(|| shared.host_zone.clone()),
         is_java: node.user_agent_name.contains("Java"),
         listeners: None,
         clusters: None,
         assignments: None,
-        unanswered: None,
+        unacknowledged: None,
         responses: 0,
     };
     let Err(end) = stream.run(call, first).await;
@@ -168,7 +198,7 @@ async fn converse(server: &Server, peer: &Peer, call: &mut Call) -> End {
     end
 }
 
-/// The messages of a call of gRPC.
+/// The incoming and outgoing message streams of one gRPC call.
 struct Call {
     input: RecvStream,
     unparsed: BytesMut,
@@ -176,8 +206,8 @@ struct Call {
 }
 
 impl Call {
-    /// Cancel safe.
-    async fn receive(&mut self, turns: &Turns) -> Result<DiscoveryRequest, End> {
+    /// Receives and decodes the next request. Cancel safe.
+    async fn receive(&mut self, queue: &YieldQueue) -> Result<DiscoveryRequest, End> {
         loop {
             if let Some(&[is_compressed, a, b, c, d]) = self.unparsed.first_chunk::<PREFIX_BYTES>()
             {
@@ -193,13 +223,14 @@ impl Call {
                 }
                 if self.unparsed.len() >= PREFIX_BYTES + length {
                     if self.unparsed.len() > SMALL_REQUEST_BYTES {
-                        turns.take().await;
+                        queue.wait().await;
                     }
                     let request =
                         DiscoveryRequest::decode(&self.unparsed[PREFIX_BYTES..][..length]);
                     self.unparsed.advance(PREFIX_BYTES + length);
                     if self.unparsed.is_empty() {
-                        // Its memory would stay with the stream.
+                        // Release the buffer, which would otherwise stay allocated for the life of
+                        // the stream.
                         self.unparsed = BytesMut::new();
                     }
                     let invalid = |why| format!("not a DiscoveryRequest: {why}");
@@ -213,23 +244,24 @@ impl Call {
         }
     }
 
-    /// Returns when the client would take more, so that little lies in memory for it, and not for long.
+    /// Sends a message and waits until flow control allows more. This bounds how much data is
+    /// buffered for a slow client, and for how long.
     async fn send(&mut self, message: [Bytes; 2]) -> Result<(), End> {
         for part in message {
             self.output.send_data(part, false).map_err(|_| self.end())?;
         }
         self.output.reserve_capacity(1);
         while self.output.capacity() == 0 {
-            let room =
+            let capacity =
                 timeout(STALLED_AFTER, poll_fn(|context| self.output.poll_capacity(context)));
-            if room.await.map_err(|_| End::Unread)?.is_none() {
+            if capacity.await.map_err(|_| End::Unread)?.is_none() {
                 return Err(self.end());
             }
         }
         Ok(())
     }
 
-    /// Returns why nothing can be sent any more.
+    /// Determines why the stream can no longer send.
     fn end(&mut self) -> End {
         match poll_fn(|context| self.output.poll_reset(context)).now_or_never() {
             Some(Ok(_)) => End::Left,
@@ -239,28 +271,32 @@ impl Call {
 }
 
 struct Stream<'a> {
-    server: &'a Server,
+    shared: &'a Streams,
     peer: &'a Peer,
     presence: Presence,
     zone: String,
     is_java: bool,
-    /// What it wants of each type; `None` before its first request for that.
+    /// The listener names that the client subscribes to, or `None` before its first request for
+    /// that type. The next two fields do the same for clusters and assignments.
     listeners: Option<BTreeSet<String>>,
     clusters: Option<BTreeSet<String>>,
     assignments: Option<BTreeMap<String, Subscription>>,
-    unanswered: Option<Sent>,
-    /// The number of answers so far.
+    unacknowledged: Option<Sent>,
+    /// The number of responses sent so far.
     responses: u64,
 }
 
 struct Subscription {
     _feed: Arc<Feed>,
     offers: watch::Receiver<Option<Offer>>,
-    /// True if the client may have a list from an earlier stream.
+    /// True if the client may still have an endpoint list that it received on a previous xDS
+    /// stream.
     came_with_one: bool,
-    /// The version of the last list that it was sent; 0 if it is to get that again.
+    /// The version of the last endpoint list sent to the client. It is `None` if no list has been
+    /// sent yet, and `Some(0)` if the list must be sent again.
     sent: Option<u64>,
-    /// The number of that answer.
+    /// The sequence number of the last response that carried an endpoint list for this
+    /// subscription.
     sent_as: u64,
 }
 
@@ -271,7 +307,7 @@ struct Sent {
 }
 
 impl Subscription {
-    /// Returns the offer that the client should get now.
+    /// Returns the endpoint list that should be sent to the client now, if any.
     fn due(&mut self, is_at_home: impl FnOnce() -> bool) -> Option<Offer> {
         let offer = self.offers.borrow_and_update().clone()?;
         let has_no_newer = self.sent.is_some() || !self.came_with_one;
@@ -287,9 +323,9 @@ impl Subscription {
 
 impl Stream<'_> {
     async fn run(&mut self, call: &mut Call, first: DiscoveryRequest) -> Result<Infallible, End> {
-        let _counted = self.server.0.agent.0.counters.xds_streams.clone();
+        let _counted = GaugeGuard::new(&self.shared.metrics.xds_streams);
         let mut request = Some(first);
-        let turns = &self.peer.turns;
+        let queue = &self.peer.queue;
         loop {
             if let Some(response) = request.take().map(|it| self.take(it)).transpose()?.flatten() {
                 call.send(response.framed(&self.next_version())).await?;
@@ -299,8 +335,8 @@ impl Stream<'_> {
             }
             tokio::select! {
                 biased;
-                next = call.receive(turns) => request = Some(next?),
-                news = self.news() => news?,
+                next = call.receive(queue) => request = Some(next?),
+                result = self.wait_for_update() => result?,
             }
         }
     }
@@ -311,11 +347,11 @@ impl Stream<'_> {
     }
 
     /// Waits until there may be something to send.
-    async fn news(&mut self) -> Result<(), End> {
-        if let Some(Sent { name, at, .. }) = &self.unanswered {
+    async fn wait_for_update(&mut self) -> Result<(), End> {
+        if let Some(Sent { name, at, .. }) = &self.unacknowledged {
             sleep_until(*at + RESPONSES_WITHIN).await;
             let why =
-                format!("the assignment {name:?} was not answered within {RESPONSES_WITHIN:?}");
+                format!("the assignment {name:?} was not acknowledged within {RESPONSES_WITHIN:?}");
             return Err(End::Rejected(Code::DeadlineExceeded, why));
         }
         let Some(all) = self.assignments.as_mut().filter(|it| !it.is_empty()) else {
@@ -325,7 +361,7 @@ impl Stream<'_> {
         select_all(changes).await.0.map_err(|_| End::Lost)
     }
 
-    /// Takes a request, and returns the response that is due at once.
+    /// Handles a request, and returns the response to send immediately, if there is one.
     fn take(&mut self, mut request: DiscoveryRequest) -> Result<Option<Resources>, End> {
         if request.resource_names.len() > NAMES_MAX {
             return Err(too_many(NAMES_MAX, "names in a request"));
@@ -333,16 +369,20 @@ impl Stream<'_> {
         if request.resource_names.iter().chain([&request.type_url]).map(String::len).sum::<usize>()
             > NAMES_BYTES_MAX
         {
-            return Err(too_many(NAMES_BYTES_MAX, "bytes of names in a request"));
+            return Err(too_many(
+                NAMES_BYTES_MAX,
+                "bytes per request for all resource names combined",
+            ));
         }
         let mut names = BTreeSet::from_iter(std::mem::take(&mut request.resource_names));
-        let server = self.server;
+        let shared = self.shared;
         let kind = request.type_url.as_str();
         let rejection = request.error_detail.as_ref().map(|it| short(&it.message));
         Ok(match kind {
             LISTENER | CLUSTER => {
                 let known = if kind == LISTENER { &mut self.listeners } else { &mut self.clusters };
-                // No names mean all only until the client has given some.
+                // An empty list is a wildcard only until the client has subscribed to specific
+                // names.
                 if names.is_empty() && known.as_ref().is_none_or(|it| it.contains("*")) {
                     names.insert("*".into());
                 }
@@ -356,8 +396,9 @@ impl Stream<'_> {
                     return Ok(Some(Resources::new(kind, listeners)));
                 }
                 if wants_all {
-                    names.extend(server.0.named.iter().cloned());
-                    // Envoy uses a cluster that has changed only after another assignment.
+                    names.extend(shared.feeds.named.iter().cloned());
+                    // Resend the assignments, because Envoy activates an updated cluster only after
+                    // it receives one.
                     for (_, subscription) in self.assignments.iter_mut().flatten() {
                         subscription.sent = subscription.sent.and(Some(0));
                     }
@@ -370,9 +411,9 @@ impl Stream<'_> {
                     request.response_nonce == sent.version
                         && (rejection.is_some() || request.version_info == sent.version)
                 };
-                if let Some(Sent { name, .. }) = self.unanswered.take_if(is_response) {
+                if let Some(Sent { name, .. }) = self.unacknowledged.take_if(is_response) {
                     self.note(&name, rejection.as_deref());
-                    self.presence.responses(&name, rejection);
+                    self.presence.record_response(&name, rejection);
                 }
                 self.subscribe(names, &request.version_info)?;
                 None
@@ -384,14 +425,14 @@ impl Stream<'_> {
 
     fn note(&self, resource: &str, rejection: Option<&str>) {
         let Some(why) = rejection else { return };
-        let before = self.server.0.agent.0.counters.xds_rejections.inc();
-        // A client may repeat it without end.
-        if before < 100 || before.is_power_of_two() {
+        self.shared.metrics.xds_rejections.inc();
+        if let Some(suppressed) = self.shared.nack_log.admit(()) {
             tracing::warn!(
                 caller = self.presence.id,
                 resource,
-                why,
-                "a client of xDS rejects a response"
+                error = why,
+                suppressed_lines = (suppressed > 0).then_some(suppressed),
+                "an xDS client rejected a response (NACK)"
             );
         }
     }
@@ -402,19 +443,19 @@ impl Stream<'_> {
         let former = earlier.and_then(|it| Some(it.rsplit_once('/')?.0));
         let all = self.assignments.get_or_insert_default();
         for (name, _) in all.extract_if(.., |name, _| !names.contains(name)) {
-            self.presence.unfollow(&name);
-            // Clients do not answer what they no longer want.
-            if self.unanswered.take_if(|sent| sent.name == name).is_some() {
-                self.presence.responses(&name, None);
+            self.presence.unsubscribe(&name);
+            // Clients do not acknowledge resources from which they have unsubscribed.
+            if self.unacknowledged.take_if(|sent| sent.name == name).is_some() {
+                self.presence.record_response(&name, None);
             }
         }
         for name in names {
             if all.contains_key(&name) {
                 continue;
             }
-            let feed = self.server.feed(&name, self.peer.shows_all);
+            let feed = self.shared.feeds.get(&name, self.peer.shows_all);
             let feed = feed.ok_or_else(|| too_many(FEEDS_MAX, "different names"))?;
-            if !self.presence.follow(&name, feed.newest.clone(), former) {
+            if !self.presence.subscribe(&name, feed.newest.clone(), former) {
                 return Err(too_many(LISTS_MAX, "subscriptions"));
             }
             let offers = feed.offers.clone();
@@ -424,23 +465,24 @@ impl Stream<'_> {
             );
         }
         if came_with_one {
-            self.presence.is_back(former);
+            self.presence.finish_reconnect(former);
         }
         Ok(())
     }
 
-    /// Returns the due assignment whose last one is longest ago, unless one is unanswered.
+    /// Returns the next assignment to send, choosing the subscription that was updated least
+    /// recently. Returns `None` while an earlier assignment is unacknowledged.
     fn next_assignment(&mut self) -> Option<[Bytes; 2]> {
-        let all = self.assignments.as_mut().filter(|_| self.unanswered.is_none())?;
+        let all = self.assignments.as_mut().filter(|_| self.unacknowledged.is_none())?;
         let due = all
             .iter_mut()
             .filter_map(|(name, it)| Some((it.due(|| self.presence.is_at_home(name))?, name, it)));
         let (offer, name, subscription) = due.min_by_key(|(.., it)| it.sent_as)?;
         (subscription.sent, subscription.sent_as) = (Some(offer.list.version), self.responses + 1);
-        self.presence.gets(name, offer.basis);
+        self.presence.record_sent(name, offer.basis);
         let resources = offer.list.respond(name, &self.zone, self.is_java);
         let name = name.clone();
         let sent = Sent { name, version: self.next_version(), at: Instant::now() };
-        Some(resources.framed(&self.unanswered.insert(sent).version))
+        Some(resources.framed(&self.unacknowledged.insert(sent).version))
     }
 }

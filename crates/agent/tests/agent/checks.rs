@@ -1,4 +1,4 @@
-//! What each kind of check counts as healthy, and the thresholds.
+//! Tests of what each kind of health check counts as healthy, and of the thresholds.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -26,7 +26,8 @@ const OK: &str = "HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nUP";
 const FAILING: &str = "HTTP/1.1 503 Service Unavailable\r\ncontent-length: 6\r\n\r\nsecret";
 const LOOPING: &str = "HTTP/1.1 302 Found\r\nlocation: /\r\n\r\n";
 
-/// Starts a server that sends `response`, and then `again` without end. It closes no connection.
+/// Starts a server that sends `response`, followed by `again` in an endless loop. It never closes a
+/// connection first.
 fn server(
     response: impl Fn() -> &'static str + Send + 'static,
     again: &'static [u8],
@@ -49,10 +50,11 @@ fn server(
     address
 }
 
-/// The requests that a server got, with `|` for each end of a line.
+/// The requests that a server has received, with each line break replaced by `|`.
 type Requests = Arc<Mutex<Vec<String>>>;
 
-/// Starts a server that redirects `/STATUS?LOCATION`, and passes all else.
+/// Starts a server that records its requests. It redirects `/STATUS?LOCATION` and responds to
+/// everything else with 200.
 fn recording_server() -> (SocketAddr, Requests) {
     let listener = roster_world::listen(any_port()).expect("it listens");
     let address = listener.local_addr().expect("an address");
@@ -62,7 +64,7 @@ fn recording_server() -> (SocketAddr, Requests) {
         while let Ok((mut socket, _)) = listener.accept().await {
             let mut request = Vec::with_capacity(4096);
             socket.read_buf(&mut request).await.expect("a request");
-            let request = String::from_utf8(request).expect("a text").replace("\r\n", "|");
+            let request = String::from_utf8(request).expect("a string").replace("\r\n", "|");
             let target = request.split(' ').nth(1).expect("a target");
             let response = match target[1..].split_once('?') {
                 Some((status, to)) if status.starts_with('3') => {
@@ -92,7 +94,7 @@ fn start(checks: impl IntoIterator<Item = Value>) -> Local {
 }
 
 #[apply(simulated)]
-async fn an_http_check_judges_the_status_and_what_it_searches_and_delays_no_other() {
+async fn an_http_check_evaluates_status_and_body_and_delays_no_other_check() {
     let stalling = "HTTP/1.1 200 OK\r\ncontent-length: 9\r\n\r\nUP";
     let endless = "HTTP/1.1 200 OK\r\n\r\n";
     let in_parts = "HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n2\r\nis\r\n1\r\nU\r\n1\r\nP\r\n0\r\n\r\n";
@@ -123,7 +125,7 @@ async fn an_http_check_judges_the_status_and_what_it_searches_and_delays_no_othe
             endless,
             &[b'x'; 65_536],
             json!({"contains": "UP"}),
-            "critical 200 OK, but without \"UP\" in its first 4 MiB",
+            "critical 200 OK, but without \"UP\" in the first 4 MiB of the response body",
         ),
         ("HTTP/1.1 103 Early Hints\r\n\r\nHTTP/1.0 200\n\n", b"", json!({}), "passing 200 OK"),
         ("HTTP/1.1 200 OK\r\na : b\r\n c\r\nd e: f\r\n\r\n", b"", json!({}), "passing 200 OK"),
@@ -141,7 +143,7 @@ async fn an_http_check_judges_the_status_and_what_it_searches_and_delays_no_othe
         check["http"] = format!("http://me:secret@{address}/health?key=secret").into();
         check
     }));
-    // Each check begins within its jitter of 0.5 s, so one after another would take longer.
+    // Each check starts within its jitter of 0.5 s. Running them sequentially would take longer.
     sleep(Duration::from_millis(2_600)).await;
     for (((.., expected), address), number) in cases.iter().zip(addresses).zip(1..) {
         let check = local.check(&format!("service:pay:{number}")).await;
@@ -150,7 +152,7 @@ async fn an_http_check_judges_the_status_and_what_it_searches_and_delays_no_othe
 }
 
 #[tokio::test]
-async fn a_request_has_what_consul_sends() {
+async fn a_check_sends_the_same_request_as_consul() {
     let usual = "User-Agent: Roster health check|Accept: text/plain, text/*, */*|Connection: close";
     for (url, mut check, expected) in [
         ("HTTP://HOST#top", json!({}), "GET / HTTP/1.1|Host: HOST|USUAL||"),
@@ -183,7 +185,7 @@ async fn a_request_has_what_consul_sends() {
 }
 
 #[tokio::test]
-async fn a_redirect_takes_no_secret_to_another_server() {
+async fn a_redirect_does_not_leak_secrets_to_another_server() {
     let parts = ["POST", "Host: pay", "Authorization", "Cookie", "X-Key", "||body"];
     for (path, expected) in [
         ("307?/end", &parts[..]),
@@ -220,7 +222,7 @@ async fn a_check_from_consuls_port_follows_redirects_unless_it_disables_them() {
 }
 
 #[apply(simulated)]
-async fn a_wrong_check_says_what_is_wrong_and_never_its_password() {
+async fn an_invalid_check_reports_the_mistake_but_never_its_password() {
     for (check, expected) in [
         (json!({"http": "ftp://me:secret@db/"}), "\"…@db/\" is not a URL that begins with http://"),
         (json!({"http": "http://db:99999/a b"}), "is not a URL: invalid port number"),
@@ -228,26 +230,32 @@ async fn a_wrong_check_says_what_is_wrong_and_never_its_password() {
         (json!({"tcp": "postgres://me:secret@db:5432"}), "is not HOST:PORT"),
         (json!({"http": "https://db", "cert_file": "a"}), "needs both cert_file and key_file"),
         (json!({"http": "https://db", "ca_file": "a", "tls_skip_verify": true}), "remove one"),
-        (json!({"tcp": "db:1", "ca_file": "a"}), "need http, or tls = true"),
+        (json!({"tcp": "db:1", "ca_file": "a"}), "if `http` is set or `tls` is true"),
     ] {
         let service = serde_json::from_value::<Service>(json!({"name": "pay", "check": [check]}));
         let error = service.expect_err(expected).to_string();
         assert!(error.contains(expected) && !error.contains("secret"), "{error}");
     }
-    // This password reads as a port and a path.
+    // This password is parsed as a port and a path.
     let result = result_of(json!({"http": "http://me:1/secret@db/"})).await;
-    assert!(result.starts_with("critical GET a URL with @ after its host: "), "{result}");
+    assert!(
+        result.starts_with(
+            "critical GET <URL hidden: an @ after the host may indicate a password>: "
+        ),
+        "{result}"
+    );
     assert!(!result.contains("secret"), "{result}");
 }
 
 #[tokio::test]
-async fn a_server_may_answer_before_it_is_asked() {
+async fn a_server_may_respond_before_it_receives_the_request() {
     let listeners = [(); 16].map(|()| std::net::TcpListener::bind(any_port()).expect("it listens"));
     let local = start(listeners.iter().map(|it| {
         let url = format!("http://{}/", it.local_addr().expect("an address"));
         json!({"http": url, "timeout": "1h", "interval": "1h", "jitter": "0s"})
     }));
-    // On threads of their own, some answer before the agent has seen that it is connected.
+    // The servers run on their own threads, so some respond before the agent has noticed that it is
+    // connected.
     for listener in listeners {
         drop(roster_world::blocking(move || {
             let (mut socket, _) = listener.accept()?;
@@ -262,7 +270,7 @@ async fn a_server_may_answer_before_it_is_asked() {
 }
 
 #[apply(simulated)]
-async fn only_results_in_a_row_change_the_health() {
+async fn only_consecutive_results_change_the_health() {
     let response = Arc::new(Mutex::new(FAILING));
     let of_server = response.clone();
     let address = server(move || *of_server.lock(), b"");
@@ -287,14 +295,14 @@ async fn a_tcp_check_needs_an_open_port() {
         start([open, SocketAddr::new(open.ip(), 2)].map(|it| json!({"tcp": it.to_string()})));
     assert_eq!(local.first_result("service:pay:1").await, format!("passing TCP {open}: connected"));
     let closed = local.first_result("service:pay:2").await;
-    assert!(closed.starts_with("critical") && closed.contains("rejected"), "{closed}");
+    assert!(closed.starts_with("critical") && closed.contains("refused"), "{closed}");
 }
 
 #[tokio::test]
 async fn a_command_passes_by_its_exit_code_and_leaves_no_process_behind() {
     let shell = |line| json!({"command": ["sh", "-c", line], "timeout": "1h", "interval": "1h"});
     let local = start([
-        // The `sleep` has the pipes, so the check would not end while it runs.
+        // `sleep` inherits the pipes, so the check could not finish while it is running.
         shell("sleep 3600 & echo fine"),
         shell("head -c 1000000 /dev/zero | tr '\\0' x >&2; exit 3"),
         json!({"command": ["/nowhere"]}),
@@ -313,7 +321,7 @@ async fn a_command_passes_by_its_exit_code_and_leaves_no_process_behind() {
 }
 
 #[tokio::test]
-async fn https_needs_a_trusted_certificate_but_no_orderly_end() {
+async fn https_needs_a_trusted_certificate_but_no_clean_shutdown() {
     let own = rcgen::generate_simple_self_signed(["localhost".to_owned()]).expect("a certificate");
     let key = own.signing_key.serialize_der().try_into().expect("a key");
     let config = ServerConfig::builder_with_provider(Arc::new(default_provider()));
@@ -338,11 +346,12 @@ async fn https_needs_a_trusted_certificate_but_no_orderly_end() {
     assert!(untrusted.starts_with("critical") && untrusted.contains("certificate"), "{untrusted}");
 }
 
-/// A directory with `NAME.pem` and `NAME.key`, for servers of OpenSSL and their checks.
+/// A directory of `NAME.pem` and `NAME.key` files, for OpenSSL test servers and their checks.
 struct Certificates(TempDir);
 
 impl Certificates {
-    /// `ca` and `stranger` are CAs, and `ca` has issued `server` and `client`. All are for `localhost`.
+    /// Creates the CAs `ca` and `stranger`, and the certificates `server` and `client`, issued by
+    /// `ca`. All are for `localhost`.
     fn new() -> Self {
         let dir = Self(tempfile::tempdir().expect("a directory"));
         let new = |name: &str, is_ca| {
@@ -407,7 +416,7 @@ impl Certificates {
 const MUTUAL: &str = "-Verify 1 -verify_return_error -CAfile ca.pem";
 
 #[tokio::test]
-async fn a_failure_of_tls_names_the_way_out() {
+async fn a_tls_failure_suggests_a_fix() {
     let files = Certificates::new();
     let client = |cert, key| json!({"cert_file": files.path(cert, "pem"), "key_file": files.path(key, "key")});
     let mutual_in_tls_1_2 = format!("{MUTUAL} -tls1_2");
@@ -419,21 +428,26 @@ async fn a_failure_of_tls_names_the_way_out() {
             "server",
             "-tls1_2 -cipher ECDHE-ECDSA-AES128-SHA",
             json!({}),
-            "enable ECDHE with AES-GCM there, or check with a command",
+            "enable ECDHE with AES-GCM on the server, or use a command check",
         ),
-        ("ca", "", json!({}), "issue one with basicConstraints=CA:FALSE, or set tls_skip_verify"),
+        (
+            "ca",
+            "",
+            json!({}),
+            "issue a new certificate with basicConstraints=CA:FALSE, or set tls_skip_verify",
+        ),
         ("ca", "", json!({"ca_file": null, "tls_skip_verify": true}), "200 OK"),
         (
             "server",
             "",
             json!({"ca_file": files.path("stranger", "pem")}),
-            "name that in ca_file or trust it on this system, or set tls_skip_verify",
+            "add the CA to ca_file or to the system trust store, or set tls_skip_verify",
         ),
         (
             "server",
             "",
             json!({"tls_server_name": "pay"}),
-            "set tls_server_name to a name that is there, or set tls_skip_verify",
+            "set tls_server_name to one of the listed names, or set tls_skip_verify",
         ),
         (
             "server",
@@ -442,7 +456,12 @@ async fn a_failure_of_tls_names_the_way_out() {
             "set cert_file and key_file to one that it trusts",
         ),
         ("server", MUTUAL, json!({}), "set cert_file and key_file to one that it trusts"),
-        ("server", MUTUAL, client("client", "server"), "it is not the key of cert_file"),
+        (
+            "server",
+            MUTUAL,
+            client("client", "server"),
+            "the key does not match the certificate in cert_file",
+        ),
     ] {
         let (_server, address) = files.serve(name, options).await;
         let result = result_of(files.check("http", &format!("https://{address}"), &fields)).await;
@@ -451,7 +470,7 @@ async fn a_failure_of_tls_names_the_way_out() {
 }
 
 #[tokio::test]
-async fn renewed_files_count_from_the_next_run() {
+async fn renewed_certificate_files_take_effect_on_the_next_run() {
     let files = Certificates::new();
     let renew = |[ca, cert]: [&str; 2]| {
         for (from, to, extension) in
@@ -460,7 +479,7 @@ async fn renewed_files_count_from_the_next_run() {
             fs::copy(files.path(from, extension), files.path(to, extension)).expect("copied");
         }
     };
-    // With TLS 1.3, a server judges the client only after the handshake.
+    // With TLS 1.3, the server rejects the client's certificate only after the handshake.
     let (_server, address) = files.serve("server", &format!("{MUTUAL} -tls1_2")).await;
     let fields = json!({
         "ca_file": files.path("trusted", "pem"), "interval": "50ms",
@@ -477,4 +496,24 @@ async fn renewed_files_count_from_the_next_run() {
             sleep(Duration::from_millis(10)).await;
         }
     }
+}
+
+#[apply(simulated)]
+async fn a_grpc_check_ignores_bytes_after_the_first_message() {
+    const SERVING_THEN_NOT_SERVING: &[u8] = &[0, 0, 0, 0, 2, 8, 1, 0, 0, 0, 0, 2, 8, 2];
+    let listener = roster_world::listen(any_port()).expect("it listens");
+    let address = listener.local_addr().expect("an address");
+    tokio::spawn(async move {
+        let (socket, _) = listener.accept().await.expect("a connection");
+        let mut connection = h2::server::handshake(socket).await.expect("HTTP/2");
+        let (_request, mut respond) = connection.accept().await.expect("a call").expect("valid");
+        let mut stream = respond.send_response(http::Response::new(()), false).expect("sent");
+        stream.send_data(SERVING_THEN_NOT_SERVING.into(), false).expect("sent");
+        let mut trailers = http::HeaderMap::new();
+        trailers.insert("grpc-status", http::HeaderValue::from_static("0"));
+        stream.send_trailers(trailers).expect("sent");
+        while let Some(Ok(_)) = connection.accept().await {}
+    });
+    let result = result_of(json!({"grpc": address.to_string()})).await;
+    assert!(result.starts_with("passing"), "{result}");
 }

@@ -1,4 +1,4 @@
-//! Consul's agent API, with the bodies that its clients send.
+//! Tests of the Consul agent API, using the request bodies that Consul clients send.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use tokio::time::sleep;
 use crate::{Local, service, settings};
 
 #[apply(simulated)]
-async fn a_ttl_check_is_critical_until_its_report_and_after_its_ttl_which_removes_nothing() {
+async fn a_ttl_check_is_critical_before_its_first_report_and_after_expiry_but_stays() {
     let local = Local::start();
     let body = r#"{"name":"pay","ID":"pay:80","port":80,"Checks":null,"check":{"ttl":"15.0s","Notes":null}}"#;
     local.put("service/register", body).await;
@@ -32,7 +32,7 @@ async fn a_ttl_check_is_critical_until_its_report_and_after_its_ttl_which_remove
 }
 
 #[apply(simulated)]
-async fn a_critical_service_is_removed_if_it_has_asked_for_that_but_not_within_a_minute() {
+async fn a_critical_service_is_removed_if_so_configured_but_not_within_a_minute() {
     let local = Local::start();
     let check = json!({"TTL": "10s", "Status": "passing", "DeregisterCriticalServiceAfter": "5s"});
     local.put("service/register", &json!({"Name": "pay", "Check": check}).to_string()).await;
@@ -67,11 +67,11 @@ async fn checks_stay_until_they_are_removed_and_an_id_may_have_a_slash() {
 }
 
 #[apply(simulated)]
-async fn wrong_requests_are_rejected_with_their_reason_and_change_nothing() {
+async fn invalid_requests_are_rejected_with_a_reason_and_change_nothing() {
     let local = Local::start();
     local.agent.set_services(vec![service(json!({"name": "filed"}))]);
     let register = "PUT /v1/agent/service/register";
-    for (line, body, status, text) in [
+    for (line, body, status, message) in [
         (register, "[", 400, "not a JSON object"),
         (register, "{}", 400, "Name is missing"),
         (register, r#"{"Name":"a","Prot":1}"#, 400, "unknown field \"Prot\""),
@@ -83,7 +83,7 @@ async fn wrong_requests_are_rejected_with_their_reason_and_change_nothing() {
             register,
             r#"{"Name":"a","Check":{"Args":["true"],"Interval":"1s"}}"#,
             400,
-            "only be in the agent's file",
+            "must be defined in a service file",
         ),
         (
             register,
@@ -100,16 +100,19 @@ async fn wrong_requests_are_rejected_with_their_reason_and_change_nothing() {
         (register, r#"{"Name":"a","Kind":"connect-proxy"}"#, 400, "no service mesh"),
         (register, r#"{"Name":"a","Connect":{"Native":true}}"#, 400, "no service mesh"),
         (register, r#"{"Name":"a","Weights":{"Passing":65536}}"#, 400, "Passing"),
-        (register, r#"{"Name":"filed"}"#, 403, "in the agent's file"),
-        ("PUT /v1/agent/service/deregister/filed", "", 403, "in the agent's file"),
+        (register, r#"{"Name":"filed"}"#, 403, "the agent's service files"),
+        ("PUT /v1/agent/service/deregister/filed", "", 403, "the agent's service files"),
         ("PUT /v1/agent/service/maintenance/a?enable=true", "", 404, "Unknown service"),
         ("GET /v1/kv/config?recurse", "", 500, "no key-value store"),
-        ("PUT /v1/session/create", "", 500, "no sessions"),
+        ("PUT /v1/session/create", "", 500, "no Consul sessions"),
         ("GET /v1/tokens", "", 500, "does not serve this"),
-        ("GET /v1/health/service/pay", "", 500, "no node of Roster answers"),
+        ("GET /v1/health/service/pay", "", 500, "no Roster node is responding"),
     ] {
         let response = local.call(line, body).await;
-        assert!(response.0 == status && response.1.contains(text), "{line} {body}: {response:?}");
+        assert!(
+            response.0 == status && response.1.contains(message),
+            "{line} {body}: {response:?}"
+        );
     }
     assert_eq!(local.get("services").await.as_object().map(|all| all.len()), Some(1));
 }
@@ -119,7 +122,7 @@ async fn a_read_with_the_hash_of_a_service_waits_for_its_change() {
     let local = Local::start();
     local.put("service/register", r#"{"Name":"pay"}"#).await;
     let hash = local.get("service/pay").await["ContentHash"].clone();
-    let path = format!("service/pay?hash={}", hash.as_str().expect("a text"));
+    let path = format!("service/pay?hash={}", hash.as_str().expect("a string"));
     assert_eq!(local.get(&format!("{path}&wait=1s")).await["ContentHash"], hash);
     let changes = async {
         sleep(Duration::from_secs(1)).await;
@@ -130,7 +133,7 @@ async fn a_read_with_the_hash_of_a_service_waits_for_its_change() {
 }
 
 #[apply(simulated)]
-async fn the_port_is_for_programs_on_this_host() {
+async fn the_port_serves_only_processes_on_this_host() {
     let local = Local::start();
     for (headers, status) in [
         ("host: 127.0.0.1:8500", 200),
@@ -164,7 +167,7 @@ fn with_data_dir() -> Settings {
 }
 
 #[apply(simulated)]
-async fn ttl_checks_keep_their_results_over_a_restart_but_a_pass_not_for_long() {
+async fn ttl_check_results_survive_a_restart_but_a_pass_only_briefly() {
     let filed = || vec![service(json!({"name": "filed", "check": [{"ttl": "10s"}]}))];
     let local = Local::with(with_data_dir(), filed());
     local
@@ -187,7 +190,7 @@ async fn ttl_checks_keep_their_results_over_a_restart_but_a_pass_not_for_long() 
 }
 
 #[apply(simulated)]
-async fn a_service_that_registers_again_gets_the_whole_time_before_its_removal() {
+async fn registering_again_restarts_the_removal_timeout() {
     let local = Local::start();
     let check = json!({"TTL": "10s", "DeregisterCriticalServiceAfter": "1m"});
     let body = json!({"Name": "pay", "Check": check}).to_string();
@@ -199,7 +202,7 @@ async fn a_service_that_registers_again_gets_the_whole_time_before_its_removal()
 }
 
 #[apply(simulated)]
-async fn the_data_directory_serves_one_agent_and_gives_it_no_commands_or_files() {
+async fn the_data_directory_is_exclusive_and_cannot_supply_commands_or_files() {
     let dir = with_data_dir().data_dir.expect("a directory");
     std::fs::create_dir_all(&dir).expect("created");
     let stored = json!([
@@ -228,8 +231,8 @@ async fn an_agent_without_nodes_is_not_ready_and_says_why() {
     for line in ["roster_agent_ready 0", r#"roster_agent_services{health="healthy"} 1"#] {
         assert!(metrics.lines().any(|it| it == line), "{metrics}");
     }
-    let manual = include_str!("../../../../docs/guides/agent.md");
+    let docs = include_str!("../../../../docs/guides/agent.md");
     for name in metrics.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next()) {
-        assert!(manual.contains(&format!("`{name}")), "docs/guides/agent.md lacks {name}");
+        assert!(docs.contains(&format!("`{name}")), "docs/guides/agent.md does not mention {name}");
     }
 }

@@ -1,5 +1,5 @@
-//! The files with the services of a host. `cluster-tests/consul/files.py` compares what is read
-//! from Consul's files with what Consul reads.
+//! Tests of the files that define a host's services. `cluster-tests/consul/files.py` also checks
+//! that the agent reads Consul's files the same way as Consul does.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{PermissionsExt, symlink};
@@ -19,7 +19,7 @@ fn dir(files: &[(&str, &str)]) -> TempDir {
     dir
 }
 
-/// Reads a directory, and leaves its path out of all texts.
+/// Reads the definitions in a directory, and strips the directory's path from all messages.
 fn read_dir(dir: &TempDir) -> Result<Definitions, String> {
     let short = |text: &str| text.replace(&format!("{}/", dir.path().display()), "");
     let mut read = read(&[dir.path()]).map_err(|e| short(&e.to_string()))?;
@@ -31,7 +31,8 @@ fn error_of(name: &str, text: &str) -> String {
     read_dir(&dir(&[(name, text)])).expect_err(text)
 }
 
-/// Each text, as the file `name`, must fail with an error that begins with `name:EXPECTED`.
+/// Checks that each `(content, expected)` case, saved as the file `name`, fails with an error that
+/// starts with `name:expected`.
 fn assert_errors(name: &str, cases: &[(&str, &str)]) {
     let errors = cases.iter().map(|(text, expected)| (text, expected, error_of(name, text)));
     let wrong: Vec<_> =
@@ -40,7 +41,7 @@ fn assert_errors(name: &str, cases: &[(&str, &str)]) {
 }
 
 #[test]
-fn a_wrong_file_names_the_line() {
+fn an_error_in_a_file_names_the_line() {
     let dir = tempfile::tempdir().expect("a directory");
     let path = dir.path().join("agent.toml");
     let good = "[[service]]\nname = 'pay'\n[[service.check]]\nttl = '5s'\n";
@@ -64,7 +65,7 @@ fn a_wrong_file_names_the_line() {
 }
 
 #[test]
-fn several_paths_add_up_and_consuls_own_settings_may_have_any_form() {
+fn several_paths_are_merged_and_consuls_own_settings_may_have_any_form() {
     let settings =
         "dns_config {\n service_ttl { \"*\" = \"5s\" }\n}\nenable_script_checks = true\n";
     let service =
@@ -87,7 +88,7 @@ fn several_paths_add_up_and_consuls_own_settings_may_have_any_form() {
 }
 
 #[test]
-fn a_slip_in_toml_is_answered_with_what_to_write() {
+fn a_toml_mistake_gets_an_error_that_suggests_the_fix() {
     let check = "begin each check with `[[service.check]]`";
     assert_errors(
         "a.toml",
@@ -105,17 +106,17 @@ fn a_slip_in_toml_is_answered_with_what_to_write() {
             ("[[service]]\nname = 'a'\naddress = 'db'", "3: write `ip` instead of `address`"),
             ("[[service]]\nname = 'a'\nport = '80'", "3: `port` is a number; write it without"),
             ("[[service]]\nname = 'a'\ntags = 'a'", "3: `tags` is a list"),
-            ("[[service]]\nname = 'a'\nversion = 1.8", "3: `version` is one text"),
+            ("[[service]]\nname = 'a'\nversion = 1.8", "3: `version` must be a string"),
             ("[[service]]\nname = 'a'\nmetadata = { a.b = 'c' }", "3: a key with dots needs"),
-            ("[[service]]\nname = 'a'\nmetadata = { a = true }", "3: `a` is one text"),
+            ("[[service]]\nname = 'a'\nmetadata = { a = true }", "3: `a` must be a string"),
             ("[[service]]\nname = 'a'\ncheck = [{ command = 'a b' }]", "3: `command` is a list"),
-            ("service {\n  name = \"a\"\n}", "1: this is not TOML; name a file of Consul"),
+            ("service {\n  name = \"a\"\n}", "1: this is not TOML; Consul files must be named"),
         ],
     );
 }
 
 #[tokio::test]
-async fn the_files_of_a_directory_add_up() {
+async fn the_files_of_a_directory_are_merged() {
     let dir = dir(&[
         ("10-web.hcl", "service {\n name = \"web\"\n port = 1\n check { ttl = \"1h\" }\n}"),
         ("9-web.json", r#"{"service": {"name": "web", "port": 2, "check": {"ttl": "2h"}}}"#),
@@ -127,8 +128,8 @@ async fn the_files_of_a_directory_add_up() {
     ]);
     fs::create_dir(dir.path().join("directory.json")).expect("a directory");
     let Definitions { services, without_effect } = read_dir(&dir).expect("it is valid");
-    let replaced =
-        "10-web.hcl:1: the service \"web\" has no effect: the one at 9-web.json:1 has the same id";
+    let replaced = "10-web.hcl:1: this definition of the service \"web\" is ignored, because the \
+                    definition at 9-web.json:1 has the same id";
     assert_eq!(without_effect, [replaced]);
 
     let local = Local::with(settings(), services);
@@ -145,7 +146,7 @@ async fn the_files_of_a_directory_add_up() {
 }
 
 #[test]
-fn what_has_no_effect_is_listed_without_its_value() {
+fn ignored_settings_are_listed_without_their_values() {
     let agent = "datacenter = \"east\"\nretry_join = [\"a\"]\nacl {\n tokens { agent = \"secret\" }\n}\n\
                  check {\n name = \"disk\"\n args = [\"df\"]\n}";
     let web = r#"{"services": [
@@ -160,13 +161,13 @@ fn what_has_no_effect_is_listed_without_its_value() {
     assert_eq!(
         read.without_effect,
         [
-            "agent.hcl:1: `datacenter` has no effect: give the nodes --datacenter instead",
-            "agent.hcl:2: `retry_join` has no effect: give --endpoint instead",
+            "agent.hcl:1: `datacenter` has no effect: use --datacenter on the nodes instead",
+            "agent.hcl:2: `retry_join` has no effect: use --endpoint instead",
             "agent.hcl:3: `acl` has no effect: only services and checks are read",
-            "agent.hcl:6: a check without `service_id` has no effect: Roster has no checks of a \
-             whole node; give each service one of its own",
-            "web.json:2: `port` has no effect: a later one replaces it",
-            "web.json:4: `token` has no effect: Roster has nothing like it",
+            "agent.hcl:6: a check without `service_id` has no effect: Roster has no \
+             node-level checks; give each service its own check",
+            "web.json:2: `port` has no effect: the key appears again later, and the last value wins",
+            "web.json:4: `token` has no effect: Roster has no equivalent",
             "web.json:5: `connect` has no effect: Roster has no service mesh",
             "web.json:6: a proxy or gateway has no effect: Roster has no service mesh",
         ]
@@ -174,33 +175,33 @@ fn what_has_no_effect_is_listed_without_its_value() {
 }
 
 #[test]
-fn a_form_that_only_hcl_1_has_is_answered_with_what_to_write() {
+fn hcl_1_only_syntax_gets_an_error_that_suggests_the_fix() {
     let cases = [
         ("port = 80,", "3: remove the comma"),
-        ("port = 80 id = \"a\"", "3: give each attribute"),
-        ("check { ttl = \"1h\" id = \"a\" }", "3: give each attribute"),
+        ("port = 80 id = \"a\"", "3: put each attribute"),
+        ("check { ttl = \"1h\" id = \"a\" }", "3: put each attribute"),
         ("check { ttl = \"1h\", id = \"a\" }", "3: remove the comma"),
-        ("check { ttl = \"1h\"\n}", "3: give each attribute"),
-        ("check {\nttl = \"1h\" }", "4: give each attribute"),
-        ("\"port\" = 80", "3: a key in a block can have no quotes"),
-        ("meta { \"a\" = \"b\" }", "3: a key in a block can have no quotes"),
+        ("check { ttl = \"1h\"\n}", "3: put each attribute"),
+        ("check {\nttl = \"1h\" }", "4: put each attribute"),
+        ("\"port\" = 80", "3: a key in a block must not contain quotes"),
+        ("meta { \"a\" = \"b\" }", "3: a key in a block must not contain quotes"),
         ("checks = [{\nheader { a = [\"b\"] }\n}]", "4: write `=` after the key"),
-        ("checks = [{ ttl = \"1h\" id = \"a\" }]", "3: give each attribute"),
+        ("checks = [{ ttl = \"1h\" id = \"a\" }]", "3: put each attribute"),
         ("check\n{\nttl = \"1h\"\n}", "3: move the `{`"),
         ("port = 0x50", "3: write this number in decimal"),
-        ("tags = [\"a\"]\ntags = [\"b\"]", "4: this key is given twice; join them"),
-        ("meta = {\na = \"1\"\n\"a\" = \"2\"\n}", "5: `a` is given twice; join them"),
+        ("tags = [\"a\"]\ntags = [\"b\"]", "4: this key is defined twice; merge the"),
+        ("meta = {\na = \"1\"\n\"a\" = \"2\"\n}", "5: `a` is defined twice; merge the"),
         (r#"tags = ["\x41"]"#, "3: write this escape with `u`"),
-        ("port =\n80", "3: write the value on the line of its key"),
-        (r#"tags = ["${f("a")}"]"#, "3: `${…}` has a backslash or a quote"),
-        // HCL 2 would read a tab, and two tags.
-        (r#"tags = ["${a\tb}"]"#, "3: `${…}` has a backslash or a quote"),
-        (r#"tags = ["${a", "b}"]"#, "3: `${…}` has a backslash or a quote"),
+        ("port =\n80", "3: write the value on the same line as its key"),
+        (r#"tags = ["${f("a")}"]"#, "3: `${…}` contains a backslash or a quote"),
+        // HCL 2 would parse the first of these as containing a tab, and the second as two tags.
+        (r#"tags = ["${a\tb}"]"#, "3: `${…}` contains a backslash or a quote"),
+        (r#"tags = ["${a", "b}"]"#, "3: `${…}` contains a backslash or a quote"),
         ("tags = [<<E\na\nE]", "3: the end of this heredoc needs a line of its own"),
-        ("connect { sidecar_service {} }", "3: give each attribute, each block and the `}`"),
+        ("connect { sidecar_service {} }", "3: put each attribute, block and closing `}`"),
         ("check {", "4: the file ends before the `}`"),
         ("port = 089", "3: a number that begins with 0 is octal"),
-        ("port = 40 + 40", "3: write a text in quotes, a number"),
+        ("port = 40 + 40", "3: write a quoted string, a number"),
     ];
     let texts = cases.map(|(text, _)| format!("service {{\nname = \"web\"\n{text}\n}}\n"));
     let cases = texts.iter().zip(cases).map(|(text, (_, expected))| (text.as_str(), expected));
@@ -219,14 +220,17 @@ fn a_mistake_in_a_file_of_consul_names_its_line() {
             (&web(r#""port": "80""#), "3: Port: invalid type"),
             (&web(r#""prot": 80"#), "3: unknown field \"prot\""),
             (&web("\"check\": {\n\"ttl\": \"soon\"}"), "4: TTL: \"soon\" is not a duration"),
-            (&web("\"check\": {\n\"alias_service\": \"db\"}"), "4: AliasService: Roster has"),
-            (&web(r#""checks": ["a"]"#), "3: `checks` takes objects"),
-            // Its command must not run on the host instead.
+            (
+                &web("\"check\": {\n\"alias_service\": \"db\"}"),
+                "4: AliasService: Roster supports only",
+            ),
+            (&web(r#""checks": ["a"]"#), "3: `checks` must be an object"),
+            // A Docker check's command must not run on the host instead of in the container.
             (
                 &web("\"check\": {\"args\": [\"true\"],\n\"docker_container_id\": \"f9\"}"),
-                "4: Roster has no checks with `docker_container_id`",
+                "4: checks that use `docker_container_id` are not supported",
             ),
-            (twice, "2: another check has the id \"up\""),
+            (twice, "2: the check id \"up\" is already in use"),
             (
                 r#"{"check": {"id": "up", "ttl": "1h", "service_id": "db"}}"#,
                 "1: no file has a service with the id \"db\"",
@@ -237,7 +241,7 @@ fn a_mistake_in_a_file_of_consul_names_its_line() {
 }
 
 #[test]
-fn no_file_is_too_deep_or_too_long_for_an_error() {
+fn deeply_nested_or_very_long_files_give_an_error() {
     let many = |text: &str| text.repeat(100_000);
     for (name, text) in [
         ("a.json", many("[")),

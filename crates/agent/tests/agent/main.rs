@@ -1,5 +1,5 @@
-//! An agent whose cluster never answers, which changes nothing about its checks and its port.
-//! `cluster-tests/tests/scenarios/agents.rs` has the agent with a cluster.
+//! Tests of an agent whose cluster never responds, which does not affect its health checks or its
+//! local API. `cluster-tests/tests/scenarios/agents.rs` tests the agent with a cluster.
 
 mod checks;
 mod consul;
@@ -15,7 +15,8 @@ use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::sleep;
 
-/// An address of this process with a free port, in the simulation or for real.
+/// Returns a local address on which to listen on any free port, both in the simulation and on a
+/// real network.
 fn any_port() -> SocketAddr {
     let real = || SocketAddr::from(([127, 0, 0, 1], 0));
     if simulator::is_running() {
@@ -91,7 +92,7 @@ impl Local {
         [&check["Status"], &check["Output"]].map(|text| text.as_str().unwrap_or("none")).join(" ")
     }
 
-    /// Waits until a check has a text, and returns it like [`Self::check`].
+    /// Waits until a check has output, and returns the check like [`Self::check`].
     async fn first_result(&self, id: &str) -> String {
         loop {
             match self.check(id).await {

@@ -1,7 +1,7 @@
-//! `roster agent`: checks and registers the services of a host, serves Consul's agent API, and
-//! answers DNS and xDS.
+//! `roster agent`: checks and registers the services of a host, and serves Consul's agent API, DNS
+//! and xDS.
 
-use std::io::{self, IsTerminal};
+use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -10,6 +10,7 @@ use std::time::Duration;
 use futures::future::try_join_all;
 use roster_agent::{Agent, AgentError, Remote, Service, Settings, consul, dns, file, status, xds};
 use roster_client::Token;
+use roster_logging::LogFormat;
 use roster_registry::duration::Span;
 use roster_wire::consul::datacenter_name;
 use rustix::process::Signal;
@@ -20,67 +21,70 @@ use crate::show::output::{CommandError, print};
 use crate::supervise::family::reaping;
 use crate::supervise::shutdown::Signals;
 
-/// An address that only the default route has (RFC 5737).
+/// An address used to find the local IP address on the default route. It is reserved for
+/// documentation (RFC 5737), so no other route should match it.
 const FAR_AWAY: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), 9);
 
-/// Interval at which --wait-for-ports tries a port.
+/// Interval at which `--wait-for-ports` retries binding a port.
 const PORTS_TRIED_EVERY: Duration = Duration::from_millis(100);
 
 #[derive(Debug, clap::Args)]
 pub struct AgentCommand {
-    /// File with services and their checks, or a directory of them: *.toml, and Consul's *.json and *.hcl;
-    /// read again on SIGHUP; can be repeated
+    /// File or directory that defines services and their checks (*.toml, or Consul's *.json and
+    /// *.hcl). Reloaded on SIGHUP; can be repeated
     #[arg(long, value_name = "PATH")]
     file: Vec<PathBuf>,
-    /// Only check the files, list what in them has no effect, and exit
+    /// Validate the service files, list any settings that are ignored, and exit
     #[arg(long, requires = "file")]
     validate: bool,
     #[command(flatten)]
     host: HostOptions,
-    /// Directory in which registrations, the results of checks and the cache outlast a restart. With it,
-    /// SIGTERM leaves the services registered for the next agent, and SIGINT deregisters them [default:
-    /// none]
+    /// Directory for persisting registrations, check results and the cache across restarts. When
+    /// set, SIGTERM leaves the services registered for the next agent, and SIGINT deregisters them
+    /// [default: none]
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
-    /// Address for Consul's agent API; can be repeated. At any other than a loopback address, each caller
-    /// must send a token of Roster, and acts with its grants
+    /// Address for Consul's agent API; can be repeated. On a non-loopback address, each client must
+    /// send a Roster token and gets that token's grants
     #[arg(long, default_value = "127.0.0.1:8500", value_name = "ADDRESS")]
     listen: Vec<SocketAddr>,
     /// Do not serve Consul's agent API
     #[arg(long, conflicts_with = "listen")]
     no_listen: bool,
-    /// Do not exit if a port is in use or its address does not exist yet, but take it as soon as possible
+    /// If a port is in use or its address does not exist yet, keep retrying instead of exiting
     #[arg(long)]
     wait_for_ports: bool,
-    /// Also serve /metrics and /readyz at this address, which may be one that other hosts reach
+    /// Also serve /metrics and /readyz on this address, which is safe to expose to other hosts
     #[arg(long, value_name = "ADDRESS")]
     metrics_listen: Option<SocketAddr>,
-    /// Answer DNS at this address, by UDP and TCP, such as 127.0.0.1:8600; can be repeated [default: off]
+    /// Serve DNS over UDP and TCP on this address, such as 127.0.0.1:8600; can be repeated
+    /// [default: off]
     #[arg(long, value_name = "ADDRESS", requires = "dns_app")]
     dns: Vec<SocketAddr>,
-    /// App that DNS shows to everybody who asks: a name, a beginning such as 'pay-*', or '*'; can be
-    /// repeated
+    /// App to expose over DNS, without authentication: a name, a prefix such as 'pay-*', or '*' for
+    /// all; can be repeated
     #[arg(long, value_name = "APP", requires = "dns")]
     dns_app: Vec<String>,
-    /// Domain of the names APP.service.ZONE; use consul to replace Consul
+    /// DNS domain to serve, as in APP.service.ZONE. Set it to "consul" to replace Consul
     #[arg(long, default_value = "roster", value_name = "ZONE", requires = "dns")]
     dns_zone: String,
-    /// Time for which resolvers may keep a response
+    /// How long resolvers may cache a response
     #[arg(long, default_value = "0s", value_name = "DURATION", requires = "dns")]
     dns_ttl: Span,
-    /// Do not mark a response that is too long for UDP as truncated, for resolvers without TCP such
-    /// as HAProxy's. Each then gets a part of the instances, always the same
+    /// Do not mark oversized UDP responses as truncated. Use this for resolvers that cannot retry
+    /// over TCP, such as HAProxy's. Each resolver then gets a stable subset of the instances
     #[arg(long, requires = "dns")]
     dns_no_truncate: bool,
-    /// Serve xDS, for gRPC and Envoy, at this address, such as 127.0.0.1:8502; can be repeated [default: off]
+    /// Serve xDS for gRPC and Envoy on this address, such as 127.0.0.1:8502; can be repeated
+    /// [default: off]
     #[arg(long, value_name = "ADDRESS")]
     xds: Vec<SocketAddr>,
-    /// App that Envoy gets as a cluster, also as APP.DATACENTER; can be repeated. At any other than a
-    /// loopback address, xDS shows only these
+    /// App to send to Envoy as a cluster, given as APP or APP.DATACENTER; can be repeated. On a
+    /// non-loopback address, xDS exposes only these apps
     #[arg(long, value_name = "APP", requires = "xds")]
     xds_app: Vec<String>,
-    /// Print the GRPC_XDS_BOOTSTRAP_CONFIG for a caller of the agent at --xds, and exit. APP is the app that
-    /// the caller belongs to
+    /// Print the GRPC_XDS_BOOTSTRAP_CONFIG value that points a gRPC client to the --xds address,
+    /// and exit. APP is the app that the client belongs to
     #[arg(long, value_name = "APP", num_args = 0..=1, default_missing_value = "")]
     print_xds_bootstrap: Option<String>,
     #[command(flatten)]
@@ -89,22 +93,25 @@ pub struct AgentCommand {
 
 #[derive(Debug, clap::Args)]
 struct RemoteOptions {
-    /// Name and nodes of the cluster in another datacentre, such as dc2=10.2.0.1:7400,10.2.0.2:7400; can be
-    /// repeated, in the order of failover
+    /// Name and node addresses of a cluster in another datacentre, such as
+    /// dc2=10.2.0.1:7400,10.2.0.2:7400; can be repeated, in failover order
     #[arg(long, value_name = "NAME=ADDRESSES", value_parser = named)]
     remote: Vec<(String, String)>,
-    /// PEM file with the CA of such a cluster [default: the system's CAs]
+    /// PEM file with the CA certificate of a --remote cluster [default: the system's CAs]
     #[arg(long, value_name = "NAME=FILE", value_parser = named)]
     remote_ca_file: Vec<(String, String)>,
-    /// File with the token for such a cluster, which never gets that of another [default: none]
+    /// File with the token for the --remote cluster NAME. The token is sent only to that cluster
+    /// [default: none]
     #[arg(long, value_name = "NAME=FILE", value_parser = named)]
     remote_token_file: Vec<(String, String)>,
 }
 
 fn named(text: &str) -> Result<(String, String), String> {
-    let (name, value) =
-        text.split_once('=').ok_or("begin with the name of the datacentre and =")?;
-    Ok((datacenter_name(name)?, value.into()))
+    let (name, value) = text
+        .split_once('=')
+        .ok_or("the value must start with the datacentre name, followed by =")?;
+    let name = datacenter_name(name).map_err(|e| e.to_string())?;
+    Ok((name, value.into()))
 }
 
 impl RemoteOptions {
@@ -119,10 +126,14 @@ impl RemoteOptions {
         ] {
             for (name, _) in all {
                 if count(all, name) > 1 {
-                    return Err(format!("{flag} names {name} twice; give only one"));
+                    return Err(format!(
+                        "{flag} is given more than once for the datacentre {name}"
+                    ));
                 }
                 if count(remote, name) == 0 {
-                    return Err(format!("{flag} names {name}, but no --remote does"));
+                    return Err(format!(
+                        "{flag} refers to the datacentre {name}, which is not defined with --remote"
+                    ));
                 }
             }
         }
@@ -150,16 +161,25 @@ pub(crate) struct HostOptions {
     /// ID@NAME [default: the system's host name]
     #[arg(long, value_name = "NAME")]
     hostname: Option<String>,
-    /// Address at which others reach this host [default: the one with which it reaches the nodes]
+    /// Address at which other hosts can reach this host [default: the local address used to connect
+    /// to the nodes]
     #[arg(long, value_name = "ADDRESS")]
     ip: Option<String>,
-    /// Zone of this host, its services and its callers
+    /// Availability zone of this host. It is also the default zone for the host's services and for
+    /// the agent's DNS and xDS clients
     #[arg(long, default_value = "", value_name = "NAME", hide_default_value = true)]
     zone: String,
-    /// Time after which the services of this host are evicted if it dies. Three heartbeats are sent
-    /// in it [default: 15s]
+    /// Time without a heartbeat after which the cluster evicts this host's services. The agent
+    /// sends three heartbeats per TTL [default: 15s]
     #[arg(long, value_name = "DURATION")]
     ttl: Option<Span>,
+    /// Log level or filter, such as info or roster=debug. Debug logs show check results,
+    /// registrations, cache activity and DNS queries
+    #[arg(long, env = "ROSTER_LOG", default_value = "info", value_name = "FILTER")]
+    log: String,
+    /// Log format
+    #[arg(long, env = "ROSTER_LOG_FORMAT", value_enum, default_value_t = LogFormat::Text, value_name = "FORMAT")]
+    log_format: LogFormat,
     #[command(flatten)]
     connection: ConnectionOptions,
 }
@@ -173,6 +193,8 @@ impl HostOptions {
         remotes: Vec<Remote>,
         services: Vec<Service>,
     ) -> Result<Agent, CommandError> {
+        roster_logging::start(&self.log, self.log_format, io::sink)
+            .map_err(|error| CommandError::Usage(format!("--log: {error}")))?;
         let connection = self.connection.connection()?;
         let name = match &self.hostname {
             Some(name) => name.clone(),
@@ -183,13 +205,10 @@ impl HostOptions {
         let ip = self.ip.clone().or_else(|| Some(own_address(&connection)?.to_string()));
         let ip = ip.ok_or_else(|| {
             format!(
-                "found no route to {}, which would tell this host's address; give --ip",
+                "cannot determine this host's address: no route to {}; give --ip",
                 connection.endpoints
             )
         })?;
-        let log =
-            tracing_subscriber::fmt().with_writer(io::stderr).with_ansi(io::stderr().is_terminal());
-        drop(log.with_target(false).log_internal_errors(false).try_init());
         let zone = self.zone.clone();
         let ttl = self.ttl.map(|Span(ttl)| ttl);
         let settings =
@@ -199,20 +218,25 @@ impl HostOptions {
                 AgentError::InUse { .. } => CommandError::failed(why),
                 why => CommandError::usage(why),
             })?;
-        tracing::info!("this host is {name} at {ip}; the nodes are {}", connection.endpoints);
+        tracing::info!(host = name, ip, endpoints = connection.endpoints, "agent started");
         if self.ip.is_none() && ip.parse().is_ok_and(|ip: IpAddr| ip.is_loopback()) {
             tracing::warn!(
-                "the services are announced at {ip}, which no other host can call; give --ip, or an \
-                 --endpoint that is not a loopback address"
+                ip,
+                "services are registered with a loopback address, which other hosts cannot reach; \
+                 set --ip, or use an --endpoint that is not a loopback address"
             );
         }
         Ok(agent)
     }
 }
 
-/// Returns the address from which this host reaches the nodes. One that other hosts can reach is
-/// preferred, since a node may run here, too. Without a route to any, as while their name has no address, it
-/// is that of the default route.
+/// Returns the local address that this host uses to reach the nodes.
+///
+/// A node on this host may be reached through a loopback address, which other hosts cannot use.
+/// Non-loopback addresses are therefore preferred.
+///
+/// If there is no route to any node, for example because their names do not resolve yet, returns
+/// the address of the default route.
 fn own_address(connection: &Connection) -> Option<IpAddr> {
     let towards = |node: SocketAddr| {
         let any: IpAddr = if node.is_ipv4() {
@@ -232,7 +256,7 @@ fn own_address(connection: &Connection) -> Option<IpAddr> {
     own.or_else(|| towards(FAR_AWAY))
 }
 
-/// What is served at an address.
+/// The protocol to serve on an address.
 enum Port {
     Consul,
     Dns(Arc<dns::Zone>),
@@ -251,9 +275,8 @@ impl AgentCommand {
         if let Some(open) =
             self.xds.iter().find(|it| !it.ip().is_loopback() && self.xds_app.is_empty())
         {
-            let why = format!(
-                "xDS has no tokens, so at {open} it shows only the apps that --xds-app names"
-            );
+            let why =
+                format!("xDS has no authentication, so serving it on {open} requires --xds-app");
             return Err(CommandError::Usage(why));
         }
         let remotes = self.remotes.remotes().map_err(CommandError::Usage)?;
@@ -265,7 +288,7 @@ impl AgentCommand {
         }
         let mut signals = Signals::to_stop_or_reload()?;
         let agent = self.host.start("agent".into(), self.data_dir.clone(), remotes, services)?;
-        without_effect.iter().for_each(|line| tracing::warn!("{line}"));
+        warn_about_ignored(&without_effect);
         let stopped = async {
             loop {
                 match reaping(signals.next()).await {
@@ -288,7 +311,7 @@ impl AgentCommand {
         ended.map(drop).map_err(CommandError::failed)
     }
 
-    /// Returns the address at which callers find the first port of xDS.
+    /// Returns the address that clients should use to connect to the first xDS port.
     fn xds_for_callers(&self) -> SocketAddr {
         let local = IpAddr::from(Ipv4Addr::LOCALHOST);
         match self.xds.first() {
@@ -305,7 +328,8 @@ impl AgentCommand {
         if self.no_listen { &[] } else { &self.listen }
     }
 
-    /// With --wait-for-ports, the agent would wait for itself.
+    /// Fails if two listen addresses conflict. With `--wait-for-ports`, the agent would otherwise
+    /// wait forever for a port that it holds itself.
     fn reject_same_ports(&self) -> Result<(), CommandError> {
         let all =
             [self.for_consul(), &self.dns, &self.xds, self.metrics_listen.as_slice()].concat();
@@ -340,7 +364,7 @@ impl AgentCommand {
         Ok(ports)
     }
 
-    /// Returns once all ports are open.
+    /// Starts the agent's servers. Returns once all of them are listening on their ports.
     async fn listen(&self, agent: &Agent) -> Result<(), AgentError> {
         let consul = &consul::Server::new(agent);
         let open = |(address, port): (SocketAddr, Port)| async move {
@@ -349,7 +373,7 @@ impl AgentCommand {
                 let (what, opened) = match &port {
                     Port::Consul => ("serving Consul's agent API", consul.listen(address)),
                     Port::Dns(zone) => {
-                        ("answering DNS", dns::serve(agent, address, zone.clone()).await)
+                        ("serving DNS", dns::serve(agent, address, zone.clone()).await)
                     }
                     Port::Xds(server) => ("serving xDS", server.listen(address)),
                     Port::Metrics => ("serving metrics", status::serve(agent, address)),
@@ -357,11 +381,11 @@ impl AgentCommand {
                 match opened {
                     Err(why) if self.wait_for_ports && why.is_port_unavailable() => {
                         if std::mem::take(&mut is_first) {
-                            tracing::warn!("{why}; waiting for it");
+                            tracing::warn!(error = %why, "waiting for a port to become available");
                         }
                         sleep(PORTS_TRIED_EVERY).await;
                     }
-                    opened => return opened.map(|address| tracing::info!("{what} on {address}")),
+                    opened => return opened.map(|address| tracing::info!(%address, "{what}")),
                 }
             }
         };
@@ -369,13 +393,22 @@ impl AgentCommand {
     }
 }
 
+/// Logs the parts of the service files that have no effect.
+fn warn_about_ignored(details: &[String]) {
+    for detail in details {
+        tracing::warn!(%detail, "ignoring part of a service file");
+    }
+}
+
 fn reload(agent: &Agent, paths: &[PathBuf]) {
     match file::read(paths) {
         Ok(file::Definitions { services, without_effect }) => {
-            without_effect.iter().for_each(|line| tracing::warn!("{line}"));
-            tracing::info!("read the files again; services: {}", services.len());
+            warn_about_ignored(&without_effect);
+            tracing::info!(services = services.len(), "reloaded the service files");
             agent.set_services(services);
         }
-        Err(why) => tracing::error!("{why}; the services stay as they were"),
+        Err(why) => {
+            tracing::error!(error = %why, "cannot reload the service files; keeping the current services");
+        }
     }
 }

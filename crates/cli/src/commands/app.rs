@@ -12,7 +12,7 @@ use roster_wire::query::{AuthorParams, DeleteAppParams, ListAppsParams};
 use roster_wire::scalar::Integer;
 use serde_json::value::RawValue;
 
-use crate::commands::lists::{Follow, Paging, Source, changes_of};
+use crate::commands::lists::{Paging, Source, WatchOption, changes_of};
 use crate::commands::subscribers::Subscribers;
 use crate::commands::target::Target;
 use crate::show::escape::{escaped, escaped_json};
@@ -27,10 +27,10 @@ pub struct App {
 
 #[derive(Debug, clap::Subcommand)]
 enum AppCommand {
-    /// Show all apps and their number of instances by state
+    /// List all apps, and how many instances each app has in each state
     #[command(after_help = "Example: roster app list --state suspect --watch")]
     List(List),
-    /// Show an app, its policy (settings such as TTLs) and its number of instances by state
+    /// Show an app's policy (settings such as TTLs) and how many of its instances are in each state
     #[command(visible_alias = "get", after_help = "Example: roster app show pay -o wide")]
     Show(Show),
     /// Create an app or replace its policy (its settings); omitted options are reset to their
@@ -40,13 +40,16 @@ enum AppCommand {
         after_help = "Example: roster app put pay --ttl 30s --remove-when-empty-after 1h"
     )]
     Put(Put),
-    /// Delete an app and its ring; fails if it has instances or documents, unless you give
-    /// --cascade
+    /// Delete an app and its hash ring. Without --cascade, this fails if the app has instances or
+    /// documents
     ///
     /// An app whose instances are the workers of a shard set cannot be deleted.
     #[command(after_help = "Example: roster app delete pay --cascade --yes")]
     Delete(Delete),
-    /// Show the clients that follow the instances of an app, and that a drain waits for
+    /// List an app's subscribers (the clients that watch its instances)
+    ///
+    /// When you drain an instance (take it out of service), you can wait until these clients have
+    /// seen the change.
     #[command(after_help = "Example: roster app subscribers pay --graph")]
     Subscribers(Subscribers),
     /// List the documents (named JSON values) of an app
@@ -59,11 +62,11 @@ enum AppCommand {
 
 #[derive(Debug, clap::Args)]
 struct List {
-    /// Only apps whose names contain this text
+    /// Show only apps whose names contain this string
     #[arg(short, long = "search", value_name = "TEXT")]
     q: Option<String>,
-    /// Only apps with an instance in this state: up, draining, maintenance or suspect (its
-    /// heartbeats have stopped, but its removal is delayed)
+    /// Show only apps that have an instance in this state: up, draining, maintenance or suspect
+    /// (heartbeats have stopped, but removal is delayed)
     #[arg(long, value_name = "STATE")]
     state: Option<String>,
     #[command(flatten)]
@@ -77,7 +80,7 @@ struct Show {
     /// Name of the app
     app: String,
     #[command(flatten)]
-    follow: Follow,
+    follow: WatchOption,
     #[command(flatten)]
     target: Target,
 }
@@ -86,11 +89,12 @@ struct Show {
 struct Put {
     /// Name of the app
     app: String,
-    /// Only for Alibaba Sentinel: the app type that its agents report, such as 1 for a gateway
+    /// App type number that Alibaba Sentinel clients report, such as 1 for a gateway. Used only
+    /// with Sentinel
     #[arg(long, default_value_t = 0, value_name = "NUMBER", allow_negative_numbers = true)]
     kind: i32,
-    /// Default TTL of instances: the time without heartbeats after which they are removed [default:
-    /// 15s]
+    /// Default TTL (time to live) for the app's instances. An instance is removed if it sends no
+    /// heartbeat for this long [default: 15s]
     #[arg(long, value_name = "DURATION")]
     ttl: Option<Span>,
     /// Reject registrations with a shorter TTL than this [default: 1s]
@@ -99,33 +103,35 @@ struct Put {
     /// Reject registrations with a longer TTL than this [default: 24h]
     #[arg(long, value_name = "DURATION")]
     ttl_max: Option<Span>,
-    /// Delete the app after it has had no instances for this long, unless it has documents or a
-    /// ring, or provides the workers of a shard set [default: never]
+    /// Delete the app once it has had no instances for this long. The app is not deleted if it has
+    /// documents or a hash ring, or if a shard set uses it for its workers [default: never]
     #[arg(long, value_name = "DURATION")]
     remove_when_empty_after: Option<Span>,
     /// Export the app's instance count in /metrics on every node, for use in alerts
     #[arg(long)]
     metrics: bool,
-    /// Whether to remove instances slowly when many expire at once [default: true, except for
-    /// workers of shard sets, and for holders of locks and those who wait for one]
+    /// Whether to slow down the removal of instances when many expire at the same time [default:
+    /// true, but false for shard set workers, lock holders and instances waiting for a lock]
     #[arg(long, value_name = "BOOL")]
     self_preservation: Option<bool>,
-    /// Time in which clients raise the weight of an instance that has come into service, from a tenth
-    /// to the whole [default: none]
+    /// Warm-up period for instances that enter service. During this period, clients gradually raise
+    /// the instance's weight from 10 % to 100 % [default: none]
     #[arg(long, value_name = "DURATION")]
     warm_up: Option<Span>,
-    /// Time that a drain gives subscribers which cannot acknowledge to act on it [default: 4s for
-    /// clients of Consul, 1s for long polls, 250ms for xDS]
+    /// How long to wait for clients to stop using an instance that is being drained (taken out of
+    /// service). Applies only to clients whose protocol has no acknowledgements [default: 4s for
+    /// Consul clients, 1s for long polls, 250ms for xDS]
     #[arg(long, value_name = "DURATION")]
     settle: Option<Span>,
-    /// Callers use only their own zone while at least this many instances are up there [default: zones
-    /// do not count]
+    /// Send callers only to instances in the caller's own zone, as long as at least this many
+    /// instances are up in that zone [default: zones are ignored]
     #[arg(long, value_name = "COUNT")]
     own_zone_first: Option<u16>,
-    /// While no instance is up, let DNS and xDS turn to the other datacentres that an agent has
+    /// When no instance of this app is up, let agents direct DNS and xDS clients to the other
+    /// datacentres that the agent is configured with
     #[arg(long)]
     failover: bool,
-    /// Fail if the app exists already
+    /// Fail if the app already exists
     #[arg(long, conflicts_with = "if_revision")]
     create_only: bool,
     /// Fail unless the policy was last changed at this revision, as shown by
@@ -193,9 +199,9 @@ struct DocumentName {
 struct DocumentPut {
     #[command(flatten)]
     of: DocumentName,
-    /// JSON file, at most 128 KiB; - for standard input
+    /// JSON file of at most 128 KiB, or - for standard input
     file: PathBuf,
-    /// Fail if the document exists already
+    /// Fail if the document already exists
     #[arg(long, conflicts_with = "if_revision")]
     create_only: bool,
     /// Fail unless the document was last changed at this revision, as shown by
@@ -259,9 +265,9 @@ const COLUMNS: [&str; 21] = [
     "+>REVISION",
 ];
 
-/// Columns of `app list`. Policy settings such as the TTL are omitted, because the API's list of
-/// apps does not include them.
-const LISTED: [&str; 11] = [
+/// Columns of `roster app list`. There are no columns for policy settings such as the TTL, because
+/// the API does not return the policy when it lists apps.
+const LIST_COLUMNS: [&str; 11] = [
     "APP",
     ">INSTANCES",
     ">UP",
@@ -275,7 +281,7 @@ const LISTED: [&str; 11] = [
     "+>REVISION",
 ];
 
-/// Stands for the label of an app whose name cannot be one.
+/// Placeholder shown in the DNS LABEL column if an app's name is not a valid DNS label.
 const NO_LABEL: &str = "(not-a-label)";
 
 fn listed_row(table: &mut Table, line: &AppLine) {
@@ -325,9 +331,9 @@ fn row(table: &mut Table, app: &AppView) {
     ]);
 }
 
-/// Returns a watch request for the apps and their instances. Changes of instances matter because an
-/// app's row shows instance counts.
-fn of_apps(apps: Vec<String>) -> WatchRequest {
+/// Returns a watch request for the given apps and their instances. Instance changes are included
+/// because an app's row shows instance counts.
+fn watch_apps(apps: Vec<String>) -> WatchRequest {
     WatchRequest { apps, ..changes_of(&["app", "instance"]) }
 }
 
@@ -336,8 +342,9 @@ impl List {
         let params = ListAppsParams { q: self.q, state: self.state, after: None };
         let call = Call::get("/v1/apps".into()).params(&params)?;
         let name = |app: &AppLine| app.app.clone();
-        let source = Source { target: &self.target, call, columns: &LISTED, row: listed_row, name };
-        source.show_list::<AppList>(self.paging, of_apps(Vec::new())).await
+        let source =
+            Source { target: &self.target, call, columns: &LIST_COLUMNS, row: listed_row, name };
+        source.show_list::<AppList>(self.paging, watch_apps(Vec::new())).await
     }
 }
 
@@ -350,12 +357,12 @@ impl Show {
         let call = Call::get(app_path(&self.app, &[])?);
         let name = |app: &AppView| app.app.clone();
         let source = Source { target: &self.target, call, columns: &COLUMNS, row, name };
-        source.show_object(self.follow, of_apps(vec![self.app])).await
+        source.show_object(self.follow, watch_apps(vec![self.app])).await
     }
 }
 
-/// Makes a write conditional: with `create_only` the object must not exist yet, and with
-/// `if_revision` it must not have changed since that revision.
+/// Adds a precondition to a write request. With `create_only`, the object must not exist yet. With
+/// `if_revision`, the object must not have changed since that revision.
 fn conditional(call: Call, create_only: bool, if_revision: Option<Revision>) -> Call {
     match (create_only, if_revision) {
         (true, _) => call.if_absent(),
@@ -397,12 +404,13 @@ impl Delete {
         let params = DeleteAppParams { cascade: self.cascade };
         let call = Call::delete(app_path(&self.app, &[])?).params(&params)?;
         if self.cascade && !self.yes {
-            let there: AppView = client.send(Call::get(app_path(&self.app, &[])?)).await?.json()?;
-            let instances = there.counts.unwrap_or_default().total();
+            let app_view: AppView =
+                client.send(Call::get(app_path(&self.app, &[])?)).await?.json()?;
+            let instances = app_view.counts.unwrap_or_default().total();
             let app = escaped(&self.app);
             confirm(self.yes, &format!("delete app {app} and its {instances} instances"))?;
         }
-        let response = client.send(call).await.map_err(by_flag)?;
+        let response = client.send(call).await.map_err(with_cli_flag)?;
         print_response(self.target.output, &response, &self.app, || {
             let AppDeleted { instances, revision, .. } = response.json()?;
             let app = escaped(&self.app);
@@ -413,7 +421,7 @@ impl Delete {
 
 /// Rewrites `?cascade=true` in the API's error message to `--cascade`, which is what the user has
 /// to type.
-fn by_flag(mut error: Error) -> Error {
+fn with_cli_flag(mut error: Error) -> Error {
     if let Error::Rejected(problem) = &mut error {
         problem.detail = problem.detail.replace("?cascade=true", "--cascade");
     }
@@ -468,17 +476,18 @@ fn read_document(file: &Path) -> Result<Box<RawValue>, Error> {
         Error::Invalid(format!("cannot read the document from {}: {why}", file.display()))
     };
     let mut text = String::new();
-    let most = DOCUMENT_BYTES_MAX + 1;
+    let read_limit = DOCUMENT_BYTES_MAX + 1;
     let read = if file.as_os_str() == "-" {
-        io::stdin().lock().take(most).read_to_string(&mut text)
+        io::stdin().lock().take(read_limit).read_to_string(&mut text)
     } else {
-        std::fs::File::open(file).and_then(|opened| opened.take(most).read_to_string(&mut text))
+        std::fs::File::open(file)
+            .and_then(|opened| opened.take(read_limit).read_to_string(&mut text))
     };
     read.map_err(|e| problem(&e))?;
     if text.len() as u64 > DOCUMENT_BYTES_MAX {
-        return Err(problem(&format!("it is over the limit of {DOCUMENT_BYTES_MAX} bytes")));
+        return Err(problem(&format!("it exceeds the limit of {DOCUMENT_BYTES_MAX} bytes")));
     }
-    serde_json::from_str(&text).map_err(|e| problem(&format!("it is not JSON: {e}")))
+    serde_json::from_str(&text).map_err(|e| problem(&format!("it is not valid JSON: {e}")))
 }
 
 impl DocumentPut {

@@ -1,4 +1,4 @@
-//! `roster cert`: certificates for clusters without a PKI of their own.
+//! `roster cert`: creates and shows TLS certificates, for clusters without an existing PKI.
 
 mod show;
 
@@ -25,11 +25,11 @@ use x509_parser::prelude::FromDer;
 use crate::files::{PRIVATE, create_dir, write};
 use crate::show::output::{CommandError, print};
 
-/// The name that nodes expect in each other's certificates, whatever their addresses are.
+/// The DNS name that nodes expect in each other's certificates, regardless of their addresses.
 pub const NODE_NAME: &str = "node.roster";
 
-/// Host names and addresses that every node's certificate includes, so that programs on the node's
-/// own machine can connect over the loopback interface.
+/// Host names and addresses included in every node certificate, so that clients on the node's
+/// machine can connect over the loopback interface.
 const LOCAL_NAMES: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 
 /// Unix permissions of files that contain no secrets.
@@ -37,8 +37,9 @@ const PUBLIC: u32 = 0o644;
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// Lifetimes of new certificates: 10 and 5 years.
+/// Lifetime of a new CA certificate: 10 years.
 const CA_LIFETIME: Duration = DAY.saturating_mul(3_652);
+/// Lifetime of a new node certificate: 5 years.
 const NODE_LIFETIME: Duration = DAY.saturating_mul(1_826);
 
 /// Time by which new certificates are backdated, so that a machine whose clock is behind accepts
@@ -55,16 +56,17 @@ pub struct Cert {
 enum CertCommand {
     /// Create a TLS certificate for each node, and a certificate authority (CA) if there is none
     ///
-    /// Writes ca.crt, ca.key and one directory per node, such as DIR/1, into DIR. Pass a node's directory
-    /// to `roster serve --certs`. The CA is valid for 10 years, a node's certificate for 5 years.
+    /// Writes the CA's files (ca.crt and ca.key) into DIR, and creates one subdirectory per node,
+    /// such as DIR/1. Pass a node's subdirectory to `roster serve --certs`. The CA is valid for 10
+    /// years, and node certificates for 5 years.
     ///
-    /// Keep ca.key where no node can read it. To create more certificates with the same CA later,
-    /// ca.crt and ca.key must both be in DIR.
+    /// Store ca.key where no node can read it. To issue more certificates from the same CA later,
+    /// both ca.crt and ca.key must be in DIR.
     #[command(
         after_help = "Example: roster cert create certs 1=a.example 2=b.example 3=c.example,10.0.0.3"
     )]
     Create(Create),
-    /// Show names, expiry and issuer of certificates
+    /// Show the names, expiry date and issuer of certificates
     #[command(after_help = "Example: roster cert show certs/1\n\
                             roster cert show a.example:7400")]
     Show(show::Show),
@@ -75,11 +77,11 @@ struct Create {
     /// Directory for the CA and the nodes' certificates; created if missing
     #[arg(value_name = "DIR")]
     dir: PathBuf,
-    /// Id of a node, and the host names or IP addresses at which clients reach it; one argument per
-    /// node. The addresses that only other nodes use are not needed
+    /// A node's id and the host names or IP addresses that clients use to reach that node. Pass one
+    /// argument per node. You can omit addresses that are used only between nodes
     #[arg(required = true, value_name = "ID=HOST,…")]
     nodes: Vec<NodeHosts>,
-    /// Overwrite the existing certificates and keys of these nodes; the CA is kept
+    /// Overwrite the existing certificates and keys of these nodes; the CA is not changed
     #[arg(long)]
     replace: bool,
 }
@@ -88,15 +90,15 @@ impl Cert {
     pub fn run(self) -> Result<(), CommandError> {
         match self.what {
             CertCommand::Create(Create { dir, nodes, replace }) => {
-                create(&dir, &nodes, replace)?.iter().try_for_each(|made| print(made))
+                create(&dir, &nodes, replace)?.iter().try_for_each(|message| print(message))
             }
             CertCommand::Show(show) => show.run(),
         }
     }
 }
 
-/// A node's id and the hosts to put in its certificate, parsed from `ID=HOST,…`. A host is a name,
-/// a name with a leading `*.` or an IP address.
+/// A node's id and the hosts to put in its certificate, parsed from `ID=HOST,…`. Each host is a DNS
+/// name, a wildcard name such as `*.example.com`, or an IP address.
 #[derive(Clone, Debug)]
 pub struct NodeHosts {
     id: NodeId,
@@ -107,8 +109,8 @@ impl FromStr for NodeHosts {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let (id, hosts) = text.split_once('=').ok_or("is not ID=HOST, such as 1=a.example")?;
-        let id = id.parse().map_err(|_| format!("{id:?} is not a node id, a number"))?;
+        let (id, hosts) = text.split_once('=').ok_or("expected ID=HOST, such as 1=a.example")?;
+        let id = id.parse().map_err(|_| format!("{id:?} is not a node id; expected a number"))?;
         let hosts = hosts.split(',').map(host).collect::<Result<_, _>>()?;
         Ok(Self { id, hosts })
     }
@@ -127,9 +129,9 @@ fn host(text: &str) -> Result<SanType, String> {
     }
 }
 
-/// Creates a subdirectory of `dir` for each node, with ca.crt, tls.crt and tls.key. Signs with
-/// the CA in `dir`, and creates that CA first if there is none. Returns one message for the user
-/// per new certificate.
+/// Issues a certificate for each node, and writes ca.crt, tls.crt and tls.key to the node's
+/// subdirectory of `dir`. The certificates are signed by the CA in `dir`. If there is no CA yet,
+/// one is created first. Returns one message for the user per new certificate.
 ///
 /// # Errors
 /// Fails without writing anything if a node already has a certificate and `replace` is false. Also
@@ -137,10 +139,14 @@ fn host(text: &str) -> Result<SanType, String> {
 pub fn create(dir: &Path, nodes: &[NodeHosts], replace: bool) -> Result<Vec<String>, CommandError> {
     for (index, node) in nodes.iter().enumerate() {
         if nodes[..index].iter().any(|earlier| earlier.id == node.id) {
-            return Err(format!("node {} is given twice; join its hosts by commas", node.id).into());
+            return Err(format!(
+                "node {} is listed twice; list it once, with its hosts separated by commas",
+                node.id
+            )
+            .into());
         }
-        let own = dir.join(node.id.to_string());
-        let existing = ["ca.crt", "tls.crt", "tls.key"].map(|name| own.join(name));
+        let node_dir = dir.join(node.id.to_string());
+        let existing = ["ca.crt", "tls.crt", "tls.key"].map(|name| node_dir.join(name));
         if let Some(file) = existing.iter().find(|file| !replace && file.exists()) {
             let file = file.display();
             return Err(
@@ -149,32 +155,32 @@ pub fn create(dir: &Path, nodes: &[NodeHosts], replace: bool) -> Result<Vec<Stri
         }
     }
     create_dir(dir)?;
-    let mut made = Vec::new();
+    let mut messages = Vec::new();
     let ca = match Ca::read(dir)? {
         Some(ca) => ca,
         None => {
             let ca = Ca::create(dir)?;
             let file = dir.join("ca.crt");
-            made.push(format!("{}: new CA, valid until {}", file.display(), ca.end.date()));
+            messages.push(format!("{}: new CA, valid until {}", file.display(), ca.end.date()));
             ca
         }
     };
     for node in nodes {
-        made.push(ca.issue(dir, node)?);
+        messages.push(ca.issue(dir, node)?);
     }
-    Ok(made)
+    Ok(messages)
 }
 
 /// A certificate authority: the certificate and key in `ca.crt` and `ca.key`.
 struct Ca {
     issuer: Issuer<'static, KeyPair>,
-    /// The contents of `ca.crt`, which may also have certificates of other CAs.
+    /// The contents of `ca.crt`, which may also contain certificates of other CAs.
     pem: String,
     end: OffsetDateTime,
 }
 
 impl Ca {
-    /// Reads the CA in this directory; `None` if there is none.
+    /// Reads the CA from `dir`. Returns `None` if the directory contains no CA.
     fn read(dir: &Path) -> Result<Option<Self>, String> {
         let [crt, key] = ["ca.crt", "ca.key"].map(|name| dir.join(name));
         if !crt.exists() && !key.exists() {
@@ -195,25 +201,31 @@ impl Ca {
             let end = certificate.validity().not_after.to_datetime();
             if end < OffsetDateTime::now_utc() {
                 let date = end.date();
-                return Err(format!("the CA in {crt} expired on {date}; create one elsewhere"));
+                return Err(format!(
+                    "the CA in {crt} expired on {date}; create a new CA in another directory"
+                ));
             }
             let issuer = Issuer::from_ca_cert_der(&der, key).map_err(|e| format!("{crt}: {e}"))?;
             return Ok(Some(Self { issuer, pem, end }));
         }
-        Err(format!("{key_file} fits no certificate in {crt}"))
+        Err(format!("{key_file} does not match any certificate in {crt}"))
     }
 
     fn create(dir: &Path) -> Result<Self, CommandError> {
         // Each CA has a unique name. If names were equal, a client with the CA of another cluster
         // would report a bad signature instead of an unknown issuer.
         let name = format!("Roster CA {:08x}", fastrand::u32(..));
-        let mut params = named(&name);
+        let mut params = certificate_params(&name);
         let key = new_key()?;
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         params.not_after = OffsetDateTime::now_utc() + CA_LIFETIME;
-        let pem = params.self_signed(&key).map_err(|e| format!("cannot sign: {e}"))?.pem();
-        // Write the key first. If the second write fails, no certificate without a key is left.
+        let pem = params
+            .self_signed(&key)
+            .map_err(|e| format!("cannot sign the CA certificate: {e}"))?
+            .pem();
+        // Write the key first, so that a failed second write cannot leave a certificate without its
+        // key.
         write(&dir.join("ca.key"), PRIVATE, &key.serialize_pem(), false)?;
         write(&dir.join("ca.crt"), PUBLIC, &pem, false)?;
         let end = params.not_after;
@@ -223,7 +235,7 @@ impl Ca {
     /// Issues a certificate for a node and writes it to the node's directory. Returns a message for
     /// the user.
     fn issue(&self, dir: &Path, node: &NodeHosts) -> Result<String, CommandError> {
-        let mut params = named(&format!("Roster node {}", node.id));
+        let mut params = certificate_params(&format!("Roster node {}", node.id));
         params.not_after = self.end.min(OffsetDateTime::now_utc() + NODE_LIFETIME);
         let fixed = [NODE_NAME].into_iter().chain(LOCAL_NAMES).map(host);
         params.subject_alt_names = fixed.collect::<Result<_, _>>()?;
@@ -237,27 +249,28 @@ impl Ca {
             vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         params.use_authority_key_identifier_extension = true;
         let key = new_key()?;
-        let signed =
-            params.signed_by(&key, &self.issuer).map_err(|e| format!("cannot sign: {e}"))?;
+        let signed = params
+            .signed_by(&key, &self.issuer)
+            .map_err(|e| format!("cannot sign the node certificate: {e}"))?;
 
-        let own = dir.join(node.id.to_string());
-        create_dir(&own)?;
-        let what = if own.join("tls.crt").exists() { "replaced" } else { "new" };
-        write(&own.join("ca.crt"), PUBLIC, &self.pem, true)?;
-        write(&own.join("tls.key"), PRIVATE, &key.serialize_pem(), true)?;
-        write(&own.join("tls.crt"), PUBLIC, &signed.pem(), true)?;
+        let node_dir = dir.join(node.id.to_string());
+        create_dir(&node_dir)?;
+        let what = if node_dir.join("tls.crt").exists() { "replaced" } else { "new" };
+        write(&node_dir.join("ca.crt"), PUBLIC, &self.pem, true)?;
+        write(&node_dir.join("tls.key"), PRIVATE, &key.serialize_pem(), true)?;
+        write(&node_dir.join("tls.crt"), PUBLIC, &signed.pem(), true)?;
         let end = params.not_after.date();
-        Ok(format!("{}: {what} certificate, valid until {end}", own.display()))
+        Ok(format!("{}: {what} certificate, valid until {end}", node_dir.display()))
     }
 }
 
-/// Reads a file of the CA in `dir`. Rejects a file that belongs to neither this user nor root,
-/// since its owner may have planted it to get a CA that the nodes trust.
+/// Reads the CA's certificate or key file. The file must be owned by the current user or by root.
+/// Otherwise, an attacker could plant a file and make the nodes trust the attacker's CA.
 fn read_ca_file(dir: &Path, path: &Path) -> Result<String, String> {
     let name = path.display();
     let dir = dir.display();
     let unreadable =
-        |e: io::Error| format!("cannot read {name}, which {dir} needs to add nodes: {e}");
+        |e: io::Error| format!("cannot read {name}, which is needed to add nodes to {dir}: {e}");
     let file = File::open(path).map_err(unreadable)?;
     let owner = file.metadata().map_err(unreadable)?.uid();
     if owner != 0 && owner != geteuid().as_raw() {
@@ -274,7 +287,7 @@ fn new_key() -> Result<KeyPair, String> {
 }
 
 /// Returns the parameters for a certificate with the common name `name`, valid from an hour ago.
-fn named(name: &str) -> CertificateParams {
+fn certificate_params(name: &str) -> CertificateParams {
     let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, name);

@@ -24,14 +24,15 @@ enum ClusterCommand {
     ///
     /// Problems include full disks, unreachable nodes, and nodes that disagree about the leader or
     /// the data. The exit code is 0 if the cluster accepts writes, and 5 if it does not. It is 1 if
-    /// so many voters are missing that writes fail as soon as one more stops.
+    /// the cluster accepts writes but would lose its quorum if one more voter stopped.
     #[command(visible_alias = "status", after_help = "Example: roster cluster show -o wide")]
     Show(Target),
     /// Finish an upgrade: enable the features of the Roster version that all nodes now run
     ///
-    /// This command installs nothing. It switches the cluster to the newest data format (its
-    /// "level"), and fails unless every node supports that format. The switch cannot be undone:
-    /// older versions can no longer join the cluster. Needs the grant `admin *`.
+    /// This command installs nothing. It raises the cluster version, which switches the cluster to
+    /// the newest data format, and fails unless every node supports that format. This cannot be
+    /// undone: nodes that run an older Roster version can no longer join. Requires the grant
+    /// `admin *`.
     Upgrade(Target),
     /// Show and control evictions, the removal of instances whose heartbeats have stopped
     ///
@@ -77,7 +78,7 @@ async fn upgrade(target: &Target) -> Result<(), CommandError> {
     // Retrying is safe: upgrading a cluster that is already upgraded changes nothing.
     let call = Call::post("/v1/cluster/upgrade".into()).idempotent();
     let text = |UpgradedView { cluster_version, revision }| {
-        format!("the cluster is at level {cluster_version} since revision {revision} at the latest")
+        format!("the cluster version is {cluster_version} as of revision {revision}")
     };
     target.send(call, "", text).await
 }
@@ -129,25 +130,31 @@ fn voters_text(status: &ClusterView) -> String {
     format!("voters: {voting}, wanted: {wanted}{advice}")
 }
 
-/// Describes the last backup. Only the node that sent it knows of it.
+/// Describes the most recent backup for the status output. Only the node that served a backup knows
+/// about it, so an unreachable node may have served a newer one. The message therefore names any
+/// unreachable nodes.
 fn backup_text(status: &ClusterView) -> String {
     let backups =
         status.nodes.iter().filter_map(|node| Some((node.last_backup.as_ref()?, &node.id)));
     let last = backups.max().map(|(time, id)| format!("last backup at {time}, by node {id}"));
-    let silent = status.nodes.iter().filter(|node| node.role.is_none());
-    let silent: Vec<_> = silent.map(|node| node.id.as_str()).collect();
-    let text = match (last, silent.as_slice()) {
+    let unreachable = status.nodes.iter().filter(|node| node.role.is_none());
+    let unreachable: Vec<_> = unreachable.map(|node| node.id.as_str()).collect();
+    let text = match (last, unreachable.as_slice()) {
         (Some(last), []) => last,
-        (Some(last), ids) => format!("{last}, unless {} sent a later one", nodes(ids)),
+        (Some(last), ids) => {
+            format!("{last}; unreachable {} may have made a newer backup", nodes(ids))
+        }
         (None, []) => "no backup since the nodes started".to_owned(),
-        (None, ids) => format!("last backup unknown: {} may have sent one", nodes(ids)),
+        (None, ids) => {
+            format!("last backup unknown: unreachable {} may have made a backup", nodes(ids))
+        }
     };
     escaped(&text)
 }
 
 fn headline(status: &ClusterView) -> String {
     let Some(id) = status.cluster_id.as_deref().map(escaped) else {
-        return "no node that answers belongs to a cluster yet; `roster health` shows why".into();
+        return "no reachable node belongs to a cluster yet; run `roster health` to see why".into();
     };
     let leader = match &status.leader {
         Some(leader) => format!("node {} is the leader in term {}", escaped(leader), status.term),
@@ -158,7 +165,10 @@ fn headline(status: &ClusterView) -> String {
         .map(|heartbeats| format!("; {heartbeats} heartbeats per second"))
         .unwrap_or_default();
     let upgrade = if status.can_upgrade {
-        format!("\nlevel {}; `roster cluster upgrade` raises it", status.cluster_version)
+        format!(
+            "\ncluster version {}; run `roster cluster upgrade` to raise it",
+            status.cluster_version
+        )
     } else {
         String::new()
     };
@@ -179,16 +189,22 @@ mod tests {
         let alarms = vec![alarm("disk-full")];
         let status = ClusterView { leader: None, can_upgrade: true, alarms, ..cluster(nodes) };
         let text = status_text(&status, &Ok(()), TableStyle::default());
-        let parts =
-            ["no leader known in term 7", "follower", "unreachable", "disk-full", "level 1; "];
+        let parts = [
+            "no leader known in term 7",
+            "follower",
+            "unreachable",
+            "disk-full",
+            "cluster version 1; ",
+        ];
         for part in parts {
             assert!(text.contains(part), "{part:?} is missing in\n{text}");
         }
         assert!(!text.contains("7500"), "peer addresses are for wide tables only:\n{text}");
     }
 
-    /// Returns the text for a cluster of two voters that wants `voters`. `second` is the role of
-    /// node 2, and `last_backup` the time of the last backup of node 1.
+    /// Returns the status output for a test cluster with two nodes. `voters` is the configured
+    /// number of voters, `second` is the role of node 2, and `last_backup` is the time of node 1's
+    /// last backup.
     fn shown(voters: usize, second: Option<Role>, last_backup: Option<Moment>) -> String {
         let first = MemberView { last_backup, ..member(1, Some(Role::Leader)) };
         let status = ClusterView { voters, ..cluster(vec![first, member(2, second)]) };
@@ -196,13 +212,17 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_is_down_may_have_sent_the_last_backup() {
+    fn a_node_that_is_down_may_have_served_the_last_backup() {
         let noon = Moment(12 * 60 * 60 * 1000);
         for (second, backup, line) in [
             (Some(Role::Follower), None, "no backup since the nodes started"),
             (Some(Role::Follower), Some(noon), "last backup at noon, by node 1"),
-            (None, None, "last backup unknown: node 2 may have sent one"),
-            (None, Some(noon), "last backup at noon, by node 1, unless node 2 sent a later one"),
+            (None, None, "last backup unknown: unreachable node 2 may have made a backup"),
+            (
+                None,
+                Some(noon),
+                "last backup at noon, by node 1; unreachable node 2 may have made a newer backup",
+            ),
         ] {
             let text = shown(2, second, backup).replace("1970-01-01T12:00:00.000Z", "noon");
             assert!(text.lines().any(|shown| shown == line), "{line:?} is missing in\n{text}");

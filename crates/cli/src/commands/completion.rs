@@ -1,4 +1,4 @@
-//! Completion scripts and manual pages, generated from the command line definition.
+//! Shell completion scripts and man pages, generated from the command-line definition.
 
 use std::io::{self, Write};
 
@@ -18,9 +18,9 @@ pub struct Completion {
 #[command(after_help = "Example: roster man | man --local-file -\n\
                         roster man --all | man --local-file -\n\
                         roster man lock run > /usr/local/share/man/man1/roster-lock-run.1")]
-pub struct Manual {
-    /// Command to describe, such as `lock run`; if omitted, prints the main page, which lists exit
-    /// codes and environment variables
+pub struct ManPages {
+    /// Command whose man page to print, such as `lock run`. If omitted, the main page is printed,
+    /// which lists exit codes and environment variables
     #[arg(value_name = "COMMAND")]
     command: Vec<String>,
     /// Include the pages of all subcommands
@@ -28,14 +28,14 @@ pub struct Manual {
     all: bool,
 }
 
-/// Manual sections that apply to all commands.
+/// Man page sections that apply to all commands.
 const COMMON_SECTIONS: &str = r#".SH "EXIT STATUS"
 .TP
 0
 Success.
 .TP
 1
-Failure without an exit code of its own.
+General failure.
 .TP
 2
 Invalid argument or setting.
@@ -44,11 +44,11 @@ Invalid argument or setting.
 An object does not exist.
 .TP
 4
-Conflict: another state of the cluster prevents the change, or a lock may be lost.
+Conflict: the cluster's current state prevents the change, or a lock may have been lost.
 .TP
 5
-No leader, no response in time, or overload; retrying later may help.
-Commands that only read then show what a running node has in its memory, which may be outdated.
+No leader, a timeout, or overload; retrying later may help.
+Read-only commands fall back to the local state of a running node, which may be stale.
 .TP
 126, 127
 The command to run cannot be executed (126) or does not exist (127).
@@ -62,19 +62,24 @@ return that command's exit code.
 .SH ENVIRONMENT
 .TP
 ROSTER_ENDPOINT
-API addresses of the nodes, HOST:PORT,\[u2026], for all client commands; same as \-\-endpoint, but
-ignored if commands use the admin socket in ROSTER_DATA_DIR.
+Comma-separated API addresses (HOST:PORT) of the nodes, used by all client commands; same as
+\-\-endpoint. Ignored when a command uses the admin socket (see ROSTER_DATA_DIR).
 .TP
 ROSTER_CA_FILE
-CA of the nodes' certificates; same as \-\-ca\-file.
+File with the CA that issued the nodes' certificates; same as \-\-ca\-file.
 .TP
 ROSTER_TOKEN_FILE, ROSTER_TOKEN
-File with the token, or the token itself; by default that of
+File that contains the token, or the token itself. Defaults to the token stored by
 .BR "roster login" .
 .TP
 ROSTER_DATA_DIR
-Data directory of a node on this machine. Without \-\-endpoint, ROSTER_TOKEN_FILE and ROSTER_TOKEN,
-commands use the admin socket in it, which needs no token, even if ROSTER_ENDPOINT is set.
+Data directory of a node on this machine. Commands connect to the admin socket in this directory,
+which needs no token. The socket takes precedence over ROSTER_ENDPOINT. It is not used if
+\-\-endpoint, ROSTER_TOKEN_FILE or ROSTER_TOKEN is set.
+.TP
+ROSTER_LOG, ROSTER_LOG_FORMAT
+Log filter and log format of \fBroster serve\fR, \fBroster agent\fR and \fBroster run\fR; same as
+\-\-log and \-\-log\-format.
 .TP
 ROSTER_CONFIG
 Settings file of a node; same as \-\-config.
@@ -100,9 +105,8 @@ impl Completion {
     }
 }
 
-impl Manual {
-    /// Prints the requested manual pages. `cli` is the definition of the top-level `roster`
-    /// command.
+impl ManPages {
+    /// Prints the requested man pages. `cli` is the definition of the top-level `roster` command.
     pub fn run(self, mut cli: clap::Command) -> Result<(), CommandError> {
         cli.build();
         let mut command = &cli;
@@ -132,18 +136,19 @@ fn page(command: &clap::Command) -> io::Result<String> {
     String::from_utf8(text).map_err(io::Error::other)
 }
 
-/// Returns the pages of all subcommands, each followed by those of its own subcommands.
+/// Returns the man pages of all subcommands of `command`, recursively and in depth-first order.
 fn pages_below(command: &clap::Command) -> io::Result<String> {
     let mut text = String::new();
-    let is_listed = |one: &&clap::Command| !one.is_hide_set() && one.get_name() != "help";
-    for one in command.get_subcommands().filter(is_listed) {
-        text += &page(one)?;
-        text += &pages_below(one)?;
+    let is_listed =
+        |subcommand: &&clap::Command| !subcommand.is_hide_set() && subcommand.get_name() != "help";
+    for subcommand in command.get_subcommands().filter(is_listed) {
+        text += &page(subcommand)?;
+        text += &pages_below(subcommand)?;
     }
     Ok(text)
 }
 
-/// Writes non-ASCII characters as roff escapes, since roff reads input byte by byte.
+/// Replaces non-ASCII characters with roff escapes, because roff reads its input byte by byte.
 fn in_ascii(text: &str) -> String {
     let mut escaped = String::with_capacity(text.len());
     for character in text.chars() {

@@ -1,5 +1,5 @@
-//! `roster diagnose`: the likely causes of a problem, and a file with all information for a
-//! maintainer.
+//! `roster diagnose`: prints the likely causes of a problem, and writes the collected data to a
+//! file for a bug report.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -18,7 +18,7 @@ use crate::files::{self, PRIVATE};
 use crate::show::escape::escaped;
 use crate::show::output::{CommandError, print};
 
-/// The paths whose responses are collected from each node.
+/// The API paths that are requested from each node.
 const PATHS: [&str; 6] = [
     "/v1/node",
     "/v1/cluster",
@@ -30,17 +30,17 @@ const PATHS: [&str; 6] = [
 
 const DIAGNOSTICS: &str = "/v1/node/diagnostics";
 
-/// Number of recent changes that are collected.
+/// Number of recent events to collect.
 const EVENTS: usize = 1_000;
 
-/// Number of likely causes that are printed. The diagnosis file lists all of them.
+/// Maximum number of likely causes to print. The diagnosis file lists all of them.
 const CAUSES_SHOWN: usize = 3;
 
-/// An instance is reported as unstable if the recent events show at least this many evictions of
-/// it.
+/// Number of times that an instance must have been evicted recently for `roster diagnose` to report
+/// it as unstable.
 const EVICTIONS_MIN: usize = 3;
 
-/// Largest difference between the clocks of two nodes that is not reported as a problem.
+/// Maximum tolerated clock skew between two nodes. A larger skew is reported as a problem.
 const CLOCK_DIFFERENCE_MAX: Duration = Duration::from_secs(1);
 
 #[derive(Debug, clap::Args)]
@@ -60,7 +60,7 @@ impl Diagnose {
         if let Err(e @ Error::Invalid(_)) = survey.cluster() {
             return Err(e.into());
         }
-        let nodes = join_all(survey.0.iter().map(Collected::of)).await;
+        let nodes = join_all(survey.0.iter().map(NodeResponses::of)).await;
         let events = recent_events(&survey).await;
         let writable = survey.writable();
         let causes = causes(&survey, &nodes, events.as_deref().unwrap_or_default());
@@ -74,24 +74,25 @@ impl Diagnose {
             "version": env!("CARGO_PKG_VERSION"),
             "writes": writable.as_ref().map_or_else(ToString::to_string, |()| "succeed".into()),
             "causes": causes,
-            "nodes": nodes.iter().map(Collected::json).collect::<Vec<_>>(),
+            "nodes": nodes.iter().map(NodeResponses::json).collect::<Vec<_>>(),
             "events": match &events {
                 Ok(events) => events.iter().map(without_value).collect(),
                 Err(e) => json!(e.to_string()),
             },
         });
         let outage = survey.cluster().ok().and_then(|(cluster, _)| outage(cluster));
-        print(&text(&writable, outage, &causes))?;
+        print(&summary(&writable, outage, &causes))?;
         files::write(&path, PRIVATE, &format!("{file:#}\n"), false)?;
         let path = escaped(&path.display().to_string());
-        print(&format!("\nAll answers, for a maintainer: {path}"))?;
-        // Fail if no node has answered, since the diagnosis file is then useless.
+        print(&format!("\nFull diagnostics for a bug report: {path}"))?;
+        // Fail if no node responded, because the diagnosis file is then useless.
         survey.cluster().map(drop).map_err(CommandError::AlreadyPrinted)
     }
 }
 
-/// Returns the summary that is printed. `outage` is the alarm that explains why writes fail.
-fn text(writable: &Result<(), Error>, outage: Option<&AlarmView>, causes: &[String]) -> String {
+/// Formats the summary that `roster diagnose` prints. If writes are failing, `outage` is the alarm
+/// that explains why.
+fn summary(writable: &Result<(), Error>, outage: Option<&AlarmView>, causes: &[String]) -> String {
     let is_cause = |alarm: &AlarmView| causes.iter().any(|cause| cause.starts_with(&alarm.detail));
     let mut text = match (writable, outage) {
         (Ok(()), _) => "Writes succeed.".to_owned(),
@@ -100,28 +101,29 @@ fn text(writable: &Result<(), Error>, outage: Option<&AlarmView>, causes: &[Stri
         (Err(e), None) => format!("Writes fail: {}", escaped(&reason(e))),
     };
     text += match causes {
-        [] => "\n\nNo cause of a problem was found.",
+        [] => "\n\nNo problems were found.",
         _ => "\n\nMost likely causes:",
     };
     for (number, cause) in causes.iter().take(CAUSES_SHOWN).enumerate() {
         text += &format!("\n\n{}. {}", number + 1, escaped(cause));
     }
     if let more @ 1.. = causes.len().saturating_sub(CAUSES_SHOWN) {
-        text += &format!("\n\nThe file has {more} more.");
+        text += &format!("\n\nThe file lists {more} more.");
     }
     text
 }
 
-/// The responses of one node by their paths. Answers that are not JSON are kept as text.
-struct Collected {
+/// The responses of one node, keyed by request path. Responses that are not JSON are stored as
+/// strings.
+struct NodeResponses {
     endpoint: String,
     responses: BTreeMap<&'static str, Result<Value, Error>>,
-    /// Seconds by which the node's clock is ahead of this machine's, and the maximum error of this
-    /// number.
+    /// The estimated offset of the node's clock from this machine's clock (positive if the node is
+    /// ahead), and the maximum error of that estimate. Both are in seconds.
     clock: Option<(f64, f64)>,
 }
 
-impl Collected {
+impl NodeResponses {
     async fn of(report: &Report) -> Self {
         let endpoint = report.at.endpoints.clone();
         let Ok(client) = client(&report.at) else {
@@ -153,7 +155,7 @@ impl Collected {
         json!({
             "endpoint": self.endpoint,
             "clock_ahead_seconds": self.clock.map(|(ahead, _)| ahead),
-            "answers": Value::Object(responses.collect()),
+            "responses": Value::Object(responses.collect()),
         })
     }
 }
@@ -168,7 +170,7 @@ fn seconds(time: SystemTime) -> f64 {
     time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs_f64()
 }
 
-/// Reads the newest events, trying one node after another until one succeeds.
+/// Reads the most recent events. Tries each node in order until a request succeeds.
 async fn recent_events(survey: &Survey) -> Result<Vec<Event>, Error> {
     let mut result = Ok(Vec::new());
     for report in &survey.0 {
@@ -197,17 +199,18 @@ fn without_value(event: &Event) -> Value {
 
 /// Returns the possible causes of a problem, the most likely one first, each with advice on what to
 /// do.
-fn causes(survey: &Survey, nodes: &[Collected], events: &[Event]) -> Vec<String> {
+fn causes(survey: &Survey, nodes: &[NodeResponses], events: &[Event]) -> Vec<String> {
     let (cluster, _) = match survey.cluster() {
         Ok(cluster) => cluster,
         Err(e) => {
             return vec![format!(
-                "No node answers: {e}. Check the addresses (--endpoint), whether the nodes run, and the \
-                 end of their logs"
+                "No node responds: {e}. Check the addresses (--endpoint), whether the nodes are \
+                 running, and the end of their logs"
             )];
         }
     };
-    // The alarm `no-quorum` comes before the failed nodes, since it says whether they can return.
+    // List the `no-quorum` alarm before the failed nodes, because the alarm's message says whether
+    // those nodes can rejoin.
     let first = ["read-only", "no-quorum"];
     let mut causes = alarms(cluster, |code| first.contains(&code));
     causes.extend(survey.failures());
@@ -225,7 +228,8 @@ fn causes(survey: &Survey, nodes: &[Collected], events: &[Event]) -> Vec<String>
     causes.extend(survey.differences());
     if cluster.can_upgrade {
         causes.push(format!(
-            "The cluster is at level {}, and all nodes can use a higher one: `roster cluster upgrade`",
+            "The cluster version is {}, but all nodes support a higher one. Run \
+             `roster cluster upgrade`",
             cluster.cluster_version
         ));
     }
@@ -237,8 +241,8 @@ fn alarms(cluster: &ClusterView, wanted: impl Fn(&str) -> bool) -> Vec<String> {
     wanted.map(|alarm| format!("{} (since {})", alarm.detail, alarm.since)).collect()
 }
 
-/// Describes the instance with the most evictions in `events`, if it has at least
-/// [`EVICTIONS_MIN`].
+/// Returns a warning about the instance that was evicted most often in `events`. Returns `None` if
+/// no instance was evicted at least [`EVICTIONS_MIN`] times.
 fn unstable(events: &[Event]) -> Option<String> {
     let mut evictions = BTreeMap::<(&str, &str), usize>::new();
     let evicted = |event: &&Event| {
@@ -251,25 +255,27 @@ fn unstable(events: &[Event]) -> Option<String> {
     let ((app, id), times) = evictions.into_iter().max_by_key(|(_, times)| *times)?;
     (times >= EVICTIONS_MIN).then(|| {
         format!(
-            "Instance {id} of app {app} was evicted {times} times lately, and came back. Its process \
-             stalls or its network breaks for longer than its TTL: look there, or give it a longer \
-             TTL. `roster events --reason expired` shows when"
+            "Instance {id} of app {app} was recently evicted {times} times and registered again. \
+             Its heartbeats stop for longer than the TTL. Check for process stalls and network \
+             failures, or increase the TTL. `roster events --reason expired` shows when the \
+             evictions happened"
         )
     })
 }
 
 /// Describes the two nodes whose clocks differ most, if the difference exceeds
 /// [`CLOCK_DIFFERENCE_MAX`] plus the measurement error.
-fn clocks(nodes: &[Collected]) -> Option<String> {
-    let known = || nodes.iter().filter_map(|node| Some((node.clock?, node.endpoint.as_str())));
-    let ((first, first_error), behind) = known().min_by(|a, b| a.0.0.total_cmp(&b.0.0))?;
-    let ((last, last_error), ahead) = known().max_by(|a, b| a.0.0.total_cmp(&b.0.0))?;
-    let differ = last - first;
-    let is_normal = differ < CLOCK_DIFFERENCE_MAX.as_secs_f64() + first_error + last_error;
+fn clocks(nodes: &[NodeResponses]) -> Option<String> {
+    let offsets = || nodes.iter().filter_map(|node| Some((node.clock?, node.endpoint.as_str())));
+    let ((first, first_error), behind) = offsets().min_by(|a, b| a.0.0.total_cmp(&b.0.0))?;
+    let ((last, last_error), ahead) = offsets().max_by(|a, b| a.0.0.total_cmp(&b.0.0))?;
+    let skew = last - first;
+    let is_normal = skew < CLOCK_DIFFERENCE_MAX.as_secs_f64() + first_error + last_error;
     (!is_normal).then(|| {
         format!(
-            "The clock of {ahead} is {differ:.1} s ahead of that of {behind}. Let NTP set both: times in \
-             logs and events mislead otherwise, and certificates may end too early"
+            "The clock of {ahead} is {skew:.1} s ahead of the clock of {behind}. Synchronize both \
+             with NTP; otherwise times in logs and events are misleading, and certificates may \
+             expire early"
         )
     })
 }

@@ -1,4 +1,4 @@
-//! `roster election`: shows elections, campaigns in them, and removes leaders.
+//! `roster election`: shows elections, joins them as a candidate, and forces leaders to step down.
 
 use std::ffi::OsString;
 
@@ -9,7 +9,7 @@ use roster_wire::lock::{ElectionView, ResignBody};
 use roster_wire::scalar::Integer;
 use serde_json::json;
 
-use crate::commands::lists::{Follow, List, Source, changes_of, show_and_watch};
+use crate::commands::lists::{List, Source, WatchOption, changes_of, show_and_watch};
 use crate::commands::lock::{force_release, release, session_settings};
 use crate::commands::target::Target;
 use crate::show::escape::escaped;
@@ -17,7 +17,7 @@ use crate::show::output::{
     CONFLICT, CommandError, Output, note, print, print_json, print_name, print_response,
 };
 use crate::show::table::{Table, or_dash};
-use crate::supervise::program::check_command;
+use crate::supervise::executable::check_command;
 use crate::supervise::run_locked::LockedCommand;
 use crate::supervise::shutdown::Signals;
 
@@ -41,27 +41,29 @@ enum ElectionCommand {
     Get(Get),
     /// Become a candidate and wait to be elected; then run a command, or stay leader until Ctrl-C
     ///
-    /// The command gets the environment variables ROSTER_ELECTION_NAME and ROSTER_FENCING_TOKEN (a
-    /// number that is higher for each new leader). Signals are passed on to the command. When the
-    /// command exits, roster resigns and exits with the same code.
+    /// The command receives the environment variables ROSTER_ELECTION_NAME and ROSTER_FENCING_TOKEN
+    /// (a number that increases with each new leader). Signals are forwarded to the command. When
+    /// the command exits, roster resigns and exits with the same code.
     ///
-    /// The leadership is lost if no node can be reached for 80 % of --ttl, or if an operator
-    /// removes the leader. The command and its child processes then get SIGTERM, and SIGKILL after
-    /// another 10 % of --ttl. Roster exits with code 4 and does not campaign again.
+    /// This process loses leadership if it cannot reach any node for 80 % of --ttl, or if an
+    /// operator forces it to step down. The command and its child processes then receive SIGTERM,
+    /// followed by SIGKILL after another 10 % of --ttl. Roster exits with code 4 and does not
+    /// campaign again.
     #[command(
         after_help = "Example: roster election campaign scheduler --value 10.0.0.1:8719 -- ./scheduler"
     )]
     Campaign(Campaign),
-    /// Give up your leadership, or withdraw your candidate
+    /// Give up leadership, or withdraw from an election
     ///
-    /// Requires --fencing-token or --session. To remove somebody else, use
+    /// Requires --fencing-token or --session. To force another process to give up leadership, use
     /// `roster election step-down`.
     #[command(after_help = "Example: roster election resign scheduler --fencing-token 813")]
     Resign(Resign),
-    /// Force the current leader out, even if it is still working; the next candidate takes over
+    /// Force an election's leader to step down, even if it is still working; the next candidate
+    /// takes over
     ///
-    /// This is for the elections of your own processes. For the leader of the Roster cluster, see
-    /// `roster node lead`.
+    /// This command applies to elections among your own processes. To change the leader of the
+    /// Roster cluster itself, use `roster node lead`.
     #[command(after_help = "Example: roster election step-down scheduler --fencing-token 813")]
     StepDown(StepDown),
 }
@@ -73,18 +75,18 @@ struct Get {
     #[command(flatten)]
     target: Target,
     #[command(flatten)]
-    follow: Follow,
+    follow: WatchOption,
 }
 
 #[derive(Debug, clap::Args)]
 struct Campaign {
     /// Name of the election
     name: String,
-    /// Text that others can read while this process leads, such as its address;
-    /// `roster election show` prints it
+    /// Value to publish while this process is the leader, such as its address; shown by
+    /// `roster election show`
     #[arg(long, value_name = "TEXT")]
     value: String,
-    /// Time after which leadership ends if this process or its connection dies
+    /// Time after which leadership expires if this process dies or loses its connection
     #[arg(long, default_value = "15s", value_name = "DURATION")]
     ttl: Span,
     #[command(flatten)]
@@ -98,10 +100,11 @@ struct Campaign {
 struct Resign {
     /// Name of the election
     name: String,
-    /// Number that identifies this leadership, as shown by `roster election show`
+    /// The leader's fencing token: the number that identifies its term, as shown by
+    /// `roster election show`
     #[arg(long, value_name = "NUMBER", required_unless_present = "session")]
     fencing_token: Option<Revision>,
-    /// Id of the session under which the leader or candidate campaigned
+    /// Id of the session that the leader or candidate used to join the election
     #[arg(long, value_name = "ID", conflicts_with = "fencing_token")]
     session: Option<String>,
     #[command(flatten)]
@@ -199,8 +202,8 @@ impl Campaign {
         command.run(held, &mut signals).await
     }
 
-    /// Holds leadership until a signal arrives, which counts as success, or until leadership is
-    /// lost.
+    /// Stays leader until a signal arrives or leadership is lost. Stopping because of a signal
+    /// counts as success.
     async fn lead(&self, mut held: HeldLock, signals: &mut Signals) -> Result<(), CommandError> {
         let fencing_token = held.fencing_token();
         let session = held.session();
@@ -216,7 +219,7 @@ impl Campaign {
                 escaped(&self.name)
             )),
         };
-        let led = match printed {
+        let result = match printed {
             Ok(()) => tokio::select! {
                 _ = signals.ended() => Ok(()),
                 loss = held.lost() => {
@@ -224,11 +227,11 @@ impl Campaign {
                     Err(CommandError::Code(CONFLICT))
                 }
             },
-            Err(end) => Err(end),
+            Err(error) => Err(error),
         };
-        // If the release fails, leadership ends with the session's TTL.
+        // If the release fails, leadership expires with the session's TTL.
         drop(held.release().await);
-        led
+        result
     }
 }
 

@@ -12,45 +12,53 @@ use crate::show::output::{CommandError, Output, note, print, print_json, print_n
     after_help = "Example: roster events --app pay --reason expired --since 2026-11-21T20:00:00Z"
 )]
 pub struct Events {
-    /// Only changes of this app
+    /// Show only changes to this app
     #[arg(long, value_name = "APP")]
     app: Option<String>,
-    /// Only changes of instances with this id
+    /// Show only changes to instances with this id
     #[arg(long, value_name = "ID")]
     instance: Option<String>,
-    /// Only changes made with the access token of this name
+    /// Show only changes made with the access token that has this name
     #[arg(long, value_name = "NAME")]
     by: Option<String>,
-    /// Only changes of this lock; can be repeated
+    /// Show only changes to this lock; can be repeated
     #[arg(long, value_name = "NAME")]
     lock: Vec<String>,
-    /// Only changes of this election; can be repeated
+    /// Show only changes to this election; can be repeated
     #[arg(long, value_name = "NAME")]
     election: Vec<String>,
-    /// Only changes of this kind: app, instance, document, ring, lock, election, shard (created or
-    /// deleted), worker (a shard was assigned or taken away), alarm (a slowdown of mass removals
-    /// began or ended), token, or audit (other actions of operators); can be repeated, except
-    /// for the last two, which have histories of their own [default: all except token and audit]
+    /// Show only changes of this kind; can be repeated [default: all except token and audit]
+    ///
+    /// The kinds are app, instance, document, ring, lock, election, shard, worker, alarm, token and
+    /// audit.
+    ///
+    /// Use shard to see when shards were created or deleted. Use worker to see when shards were
+    /// assigned or revoked. Use alarm to see when the cluster started or stopped slowing down
+    /// evictions. Use audit to see operator actions that no other kind covers.
+    ///
+    /// The kinds token and audit are each stored in a separate history, so they cannot be combined
+    /// with any other kind.
     #[arg(long, value_name = "KIND")]
     kind: Vec<String>,
-    /// Only changes with this reason; can be repeated
+    /// Show only changes with this reason; can be repeated
     ///
-    /// expired: the heartbeats stopped. deregistered: the instance removed itself. operator: an
-    /// operator made the change. replaced: another process took over the id. released: a lock or
-    /// shard was given up. worker-left: a shard's worker is gone.
+    /// Reasons include expired (the heartbeats stopped), deregistered (the instance removed
+    /// itself), operator (an operator made the change), replaced (another process took over the
+    /// id), released (a lock or shard was given up) and worker-left (a shard's worker is gone).
     ///
-    /// Alarms end with recovered (the heartbeats came back) or evicted (the silent instances were
-    /// removed).
+    /// When an alarm ends, the reason is either recovered (heartbeats resumed) or evicted (the
+    /// expired instances were removed).
     #[arg(long, value_name = "REASON")]
     reason: Vec<String>,
-    /// Only changes after this time (2026-11-21T20:36:17Z) or revision (the number in the REVISION
-    /// column)
+    /// Show only changes after this time (2026-11-21T20:36:17Z) or revision (the number in the
+    /// REVISION column)
     #[arg(long, value_name = "WHEN")]
     since: Option<String>,
-    /// Only changes up to this revision or time
+    /// Show only changes up to this time or revision
     #[arg(long, value_name = "WHEN")]
     until: Option<String>,
-    /// Maximum number of changes: the newest ones, or with --order asc the oldest
+    /// Maximum number of changes to show. The newest changes are shown, or the oldest if --order is
+    /// asc
     #[arg(long, default_value_t = 500, value_name = "COUNT")]
     limit: usize,
     /// Sort by revision: oldest first (asc) or newest first (desc)
@@ -85,7 +93,9 @@ impl Events {
             show(&page, output, style.colours)?;
         }
         if self.by.is_some() && self.kind.is_empty() && output.is_table() {
-            note("administrative changes are not shown; see --kind token and --kind audit");
+            note(
+                "administrative changes are not shown; to list them, use --kind token or --kind audit",
+            );
         }
         Ok(())
     }
@@ -121,9 +131,11 @@ fn show(page: &Page, output: Output, coloured: bool) -> Result<(), CommandError>
     Ok(())
 }
 
-/// Reports ranges of revisions that are missing in the node's history. Otherwise it would seem that
-/// nothing changed in them. Pages may come from different nodes, so the ranges are reported again
-/// if they differ from `reported`.
+/// Warns about revision ranges that are missing from the node's event history, so that the user
+/// does not mistake a gap for a period without changes.
+///
+/// `reported` holds the ranges from the previous warning. Each page of events may come from a
+/// different node, so a new warning is printed whenever the ranges change.
 fn report_missing(missing: &[(Revision, Revision)], reported: &mut Vec<(Revision, Revision)>) {
     if missing == reported {
         return;
@@ -133,14 +145,15 @@ fn report_missing(missing: &[(Revision, Revision)], reported: &mut Vec<(Revision
         return;
     }
     note(&format!(
-        "the history of this node lacks some revisions, so their changes are not shown: {}; \
+        "this node's history is missing some revisions, so their changes are not shown: {}; \
          another node may have them",
         ranges(missing)
     ));
 }
 
-/// Maximum number of gaps in a node's event history (ranges of missing revisions) to print; the
-/// newest ones are shown. A node has many gaps only if its disk is failing.
+/// Maximum number of gaps (ranges of missing revisions) to list when warning that a node's event
+/// history is incomplete. The newest gaps are listed. A node should have this many gaps only if its
+/// disk is failing.
 const RANGES_SHOWN_MAX: usize = 20;
 
 fn ranges(ranges: &[(Revision, Revision)]) -> String {

@@ -1,4 +1,5 @@
-//! `roster health`: readiness of nodes, for container health checks and people.
+//! `roster health`: checks whether nodes are ready. Intended for operators and container health
+//! checks.
 
 use futures::future::join_all;
 use roster_client::{Call, Error};
@@ -7,7 +8,7 @@ use serde_json::json;
 
 use crate::commands::lists::print_next;
 use crate::commands::target::Target;
-use crate::connect::probe::ask;
+use crate::connect::probe::send_probe;
 use crate::show::output::{CommandError, Output, print, print_json};
 
 #[derive(Debug, clap::Args)]
@@ -16,7 +17,8 @@ pub struct Health {
     /// Check only whether each node's process is alive, even if it cannot serve requests
     #[arg(long)]
     live: bool,
-    /// Check only whether each node has data for readers and is not drained, even without a leader
+    /// Check only that each node can serve reads from its local, possibly stale data and is not
+    /// drained. This check passes even if the cluster has no leader
     #[arg(long, conflicts_with = "live")]
     stale: bool,
     #[command(flatten)]
@@ -31,8 +33,9 @@ impl Health {
         let check = Call::get(if self.live { "/livez" } else { "/readyz" }.into());
         let stale = self.stale.then(|| "true".into());
         let check = check.params(&ReadinessParams { stale, verbose: None })?;
-        let asked = endpoints.iter().map(|node| ask(connection.at(node.clone()), check.clone()));
-        let responses = join_all(asked).await;
+        let probes =
+            endpoints.iter().map(|node| send_probe(connection.at(node.clone()), check.clone()));
+        let responses = join_all(probes).await;
         let mut table = self.target.table(&["NODE", "HEALTH"]);
         for (endpoint, response) in endpoints.iter().zip(&responses) {
             let health = response.as_ref().map_or_else(ToString::to_string, |()| "ok".into());

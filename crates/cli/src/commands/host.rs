@@ -6,7 +6,7 @@ use roster_wire::app::CountsView;
 use roster_wire::host::{HostChanged, HostDrainBody, HostLine, HostView};
 use roster_wire::list::HostList;
 
-use crate::commands::instance::{require_complete, who_knows};
+use crate::commands::instance::{drain_summary, require_complete};
 use crate::commands::lists::{List, Source, changes_of};
 use crate::commands::target::Target;
 use crate::show::escape::escaped;
@@ -23,24 +23,24 @@ pub struct Host {
 
 #[derive(Debug, clap::Subcommand)]
 enum HostCommand {
-    /// List the hosts that have an agent, or are drained
+    /// List the hosts that run an agent or are drained
     #[command(after_help = "Example: roster host list")]
     List(List),
     /// Show a host with its agents and instances
     #[command(visible_alias = "get", after_help = "Example: roster host show web-1")]
-    Show(Which),
+    Show(HostRef),
     /// Take all instances on a host out of service, until the host is resumed
     ///
-    /// The drain also covers instances that register later, and outlasts a reboot.
+    /// The drain also applies to instances that register later, and persists across reboots.
     #[command(after_help = "Example: roster host drain web-1 --reason 'new kernel' --wait")]
     Drain(Drain),
-    /// End the drain of a host
+    /// Return a drained host to service
     #[command(after_help = "Example: roster host resume web-1")]
-    Resume(Which),
+    Resume(HostRef),
 }
 
 #[derive(Debug, clap::Args)]
-struct Which {
+struct HostRef {
     /// Name of the host
     host: String,
     #[command(flatten)]
@@ -50,11 +50,12 @@ struct Which {
 #[derive(Debug, clap::Args)]
 struct Drain {
     #[command(flatten)]
-    which: Which,
+    which: HostRef,
     /// Reason, shown to other operators
     #[arg(long, default_value = "", value_name = "TEXT", hide_default_value = true)]
     reason: String,
-    /// Wait until all subscribers of the host's apps know, at most this long [without a value: 1m]
+    /// Wait up to this long until all clients that watch the apps on this host have seen the drain
+    /// [without a value: 1m]
     #[arg(long, value_name = "DURATION", num_args = 0..=1, default_missing_value = "1m")]
     wait: Option<Span>,
 }
@@ -83,7 +84,7 @@ impl Host {
     }
 }
 
-impl Which {
+impl HostRef {
     fn path(&self, more: &[&str]) -> Result<String, Error> {
         path(&[&["v1", "hosts", &self.host], more].concat())
     }
@@ -100,8 +101,11 @@ impl Drain {
         };
         let HostChanged { host, revision, drain } = response.json()?;
         print_response(self.which.target.output, &response, &host, || {
-            let known = who_knows(drain.as_ref());
-            Ok(format!("host {} is draining as of revision {revision}{known}", escaped(&host)))
+            let subscribers = drain_summary(drain.as_ref());
+            Ok(format!(
+                "host {} is draining as of revision {revision}{subscribers}",
+                escaped(&host)
+            ))
         })?;
         require_complete(drain, "the host")
     }
@@ -110,44 +114,55 @@ impl Drain {
 fn row(table: &mut Table, line: &HostLine) {
     let HostLine { host, state, address, zone, version, agent_count, counts, .. } = line;
     if line.is_ambiguous {
-        note(&format!("machines at several addresses have the name {}", escaped(host)));
+        note(&format!(
+            "several machines with different addresses use the host name {}",
+            escaped(host)
+        ));
     }
     let [address, zone, version] = [address, zone, version].map(|text| dash_if_empty(text));
-    table.row(&[host, state, &address, &zone, &version, agent_count, &counted(*counts)]);
+    table.row(&[host, state, &address, &zone, &version, agent_count, &format_counts(*counts)]);
 }
 
-/// Returns the numbers of instances, as in `3 up, 1 unhealthy`.
-fn counted(counts: CountsView) -> String {
+/// Formats instance counts by state, such as `3 up, 1 unhealthy`.
+fn format_counts(counts: CountsView) -> String {
     let parts = counts.by_state().into_iter().filter(|(_, count)| *count > 0);
     let parts = Vec::from_iter(parts.map(|(state, count)| format!("{count} {}", state.as_str())));
     if parts.is_empty() { "-".into() } else { parts.join(", ") }
 }
 
 fn describe(target: &Target, HostView { line, agents, instances }: HostView) -> String {
-    let mut of_host = target.table(COLUMNS);
-    row(&mut of_host, &line);
+    let mut host_table = target.table(COLUMNS);
+    row(&mut host_table, &line);
     let drained = line.drained.map(|it| {
         let reason = if it.reason.is_empty() { String::new() } else { format!(": {}", it.reason) };
         escaped(&format!("drained since {}{reason}", it.since))
     });
-    let mut of_agents =
+    let mut agent_table =
         target.table(&["AGENT", "SESSION", "TOKEN", "ADDRESS", "VERSION", "TTL", "STATE"]);
     for it in &agents {
         let state = if it.suspect { "suspect" } else { "up" };
         let token = dash_if_empty(it.token.as_deref().unwrap_or_default());
-        of_agents.row(&[&it.name, &it.session, &token, &it.address, &it.version, &it.ttl, &state]);
+        agent_table.row(&[
+            &it.name,
+            &it.session,
+            &token,
+            &it.address,
+            &it.version,
+            &it.ttl,
+            &state,
+        ]);
     }
-    let mut of_instances = target.table(&["APP", "ID", ">PORT", "STATE", "HEALTH"]);
+    let mut instance_table = target.table(&["APP", "ID", ">PORT", "STATE", "HEALTH"]);
     for it in &instances {
         let detail = it.health.as_ref().and_then(|health| health.detail.as_deref());
         let detail = dash_if_empty(detail.unwrap_or_default());
-        of_instances.row(&[&it.app, &it.id, &it.port, &it.state, &detail]);
+        instance_table.row(&[&it.app, &it.id, &it.port, &it.state, &detail]);
     }
     let parts = [
-        Some(of_host.text()),
+        Some(host_table.text()),
         drained,
-        (!agents.is_empty()).then(|| of_agents.text()),
-        (!instances.is_empty()).then(|| of_instances.text()),
+        (!agents.is_empty()).then(|| agent_table.text()),
+        (!instances.is_empty()).then(|| instance_table.text()),
     ];
     Vec::from_iter(parts.into_iter().flatten()).join("\n\n")
 }

@@ -1,5 +1,5 @@
-//! `roster instance`: shows, registers and changes instances, and takes them out of service (drain,
-//! maintenance) and back.
+//! `roster instance`: shows, registers and updates instances, takes them out of service (drain,
+//! maintenance), and returns them to service.
 
 mod register;
 
@@ -24,7 +24,7 @@ use roster_wire::scalar::Integer;
 use roster_wire::subscriber::DrainView;
 use serde_json::{Value, json};
 
-use crate::commands::lists::{Follow, Paging, Source, print_next};
+use crate::commands::lists::{Paging, Source, WatchOption, print_next};
 use crate::commands::target::Target;
 use crate::show::escape::escaped;
 use crate::show::event_lines::cause;
@@ -46,7 +46,7 @@ enum InstanceCommand {
     /// Show the instances of one app or of all apps
     #[command(after_help = "Example: roster instance list pay --filter zone=a --watch")]
     List(List),
-    /// Show an instance's state and metadata; for a removed instance, when and why it was removed
+    /// Show an instance's state and metadata. If the instance has been removed, show when and why
     #[command(
         visible_alias = "get",
         after_help = "Example: roster instance show pay 10.0.0.1:8719"
@@ -54,15 +54,15 @@ enum InstanceCommand {
     Show(Show),
     /// Register or update an instance, or many from a file
     ///
-    /// The app is created if it does not exist. If the id is registered already, its address,
-    /// metadata and other fields are replaced. An instance that sends no heartbeat for its TTL
+    /// The app is created if it does not exist. If the id is already registered, its address,
+    /// metadata and other fields are replaced. An instance that sends no heartbeat within its TTL
     /// (time to live) is removed; --keep-alive sends the heartbeats for you.
     ///
-    /// The file for --file has one JSON object per line, such as
+    /// The --file input has one JSON object per line, such as
     /// {"app":"pay","id":"a","ip":"10.0.0.1","port":8080,"ttl":"30s"}. Only app and id are
-    /// required. Further fields are hostname, version, zone, weight, metadata, tags and session. If lines
-    /// are rejected, their line numbers are reported and the exit code is 4; the other lines are
-    /// still registered.
+    /// required. The other fields are hostname, version, zone, weight, metadata, tags and session.
+    /// If some lines are rejected, their line numbers are reported and the exit code is 4; the
+    /// remaining lines are still registered.
     #[command(
         after_help = "Example: roster instance register pay a --ip 10.0.0.1 --port 8080 --keep-alive\n\
                       roster instance register --file instances.ndjson"
@@ -83,10 +83,11 @@ enum InstanceCommand {
     /// Change the weight, metadata or tags of an instance
     #[command(after_help = "Example: roster instance update pay a --weight 2 --metadata build=48")]
     Update(Update),
-    /// Report whether an instance can serve, as its health check would
+    /// Set an instance's health status, as a health check would
     ///
-    /// Only a healthy instance gets calls, hash ring keys and shards. The health ends with the
-    /// instance, and needs only the grant `join`. `roster run` and `roster agent` report it for you.
+    /// Only healthy instances receive requests and are assigned hash ring keys and shards. The
+    /// status is discarded when the instance is removed. The grant `join` is enough to set the
+    /// status. `roster run` and `roster agent` report health automatically.
     #[command(
         after_help = "Example: roster instance health pay/a --status unhealthy --detail 'disk full'"
     )]
@@ -94,9 +95,10 @@ enum InstanceCommand {
     /// Take an instance out of service, for example before you stop it
     ///
     /// The instance stays registered with the state `draining`, and must keep sending heartbeats.
-    /// Clients that list only available instances leave it out, and its hash ring keys and shards
-    /// move to other instances. The drain ends with this registration, so the next process under
-    /// this id is in service. It replaces maintenance. Undo with `roster instance resume`.
+    /// Clients that ask for available instances no longer see it, and its hash ring keys and shards
+    /// move to other instances. The drain applies only to the current registration, so the next
+    /// process that registers this id starts in service. If the instance is in maintenance, the
+    /// drain replaces that state. Undo with `roster instance resume`.
     #[command(
         after_help = "Example: roster instance drain pay 10.0.0.1:8719 --wait 30s --expires 2h"
     )]
@@ -104,12 +106,13 @@ enum InstanceCommand {
     /// Take an instance out of service for maintenance
     ///
     /// The instance stays registered with the state `maintenance`, and must keep sending
-    /// heartbeats. Clients that list only available instances leave it out, and its hash ring keys
-    /// and shards move to other instances. Unlike a drain, maintenance outlasts restarts of the
-    /// instance. Undo with `roster instance resume`.
+    /// heartbeats. Clients that ask for available instances no longer see it, and its hash ring
+    /// keys and shards move to other instances. Unlike a drain, maintenance continues if the
+    /// instance restarts. Undo with `roster instance resume`.
     #[command(after_help = "Example: roster instance maintenance pay a --reason 'new disk'")]
     Maintenance(Override),
-    /// Show what operators have drained or put into maintenance, also ids that are not registered
+    /// List the instances that operators have drained or put into maintenance, including ids that
+    /// are not currently registered
     #[command(after_help = "Example: roster instance overrides")]
     Overrides(Overrides),
     /// Return an instance to service after `drain` or `maintenance`
@@ -120,13 +123,14 @@ enum InstanceCommand {
     Resume(Resume),
 }
 
-/// An instance, named by one argument or two.
+/// An instance reference on the command line, written as `APP ID` or `APP/ID`.
 #[derive(Clone, Debug, clap::Args)]
 struct InstanceRef {
-    /// App of the instance; or app and id as APP/ID, as printed by `-o name`
+    /// Name of the instance's app. You can also pass APP/ID, as printed by `-o name`, and omit the
+    /// separate id
     #[arg(value_name = "APP")]
     app: String,
-    /// Id of the instance; required unless it is given as APP/ID
+    /// Instance id; required unless the first argument has the form APP/ID
     #[arg(value_name = "ID")]
     id: Option<String>,
 }
@@ -137,7 +141,10 @@ impl InstanceRef {
             return Ok((self.app.clone(), id.clone()));
         }
         let (app, id) = self.app.split_once('/').ok_or_else(|| {
-            Error::Invalid(format!("the id is missing: {:?} alone is an app", self.app))
+            Error::Invalid(format!(
+                "the id is missing: {:?} names only an app; use APP ID or APP/ID",
+                self.app
+            ))
         })?;
         Ok((app.replace("%2F", "/").replace("%25", "%"), id.to_owned()))
     }
@@ -155,17 +162,18 @@ impl InstanceRef {
 
 #[derive(Debug, clap::Args)]
 struct List {
-    /// App whose instances are shown [default: all apps]
+    /// App whose instances to list [default: all apps]
     app: Option<String>,
-    /// Only instances that match this label selector, such as 'zone=a,version in (1,2),!canary'. Keys:
-    /// app, id, ip, port, hostname, version, zone, weight, state, tag, and those of the metadata
+    /// Show only instances that match this label selector, such as 'zone=a,version in
+    /// (1,2),!canary'. Keys: app, id, ip, port, hostname, version, zone, weight, state, tag, and
+    /// any metadata key
     #[arg(long, value_name = "SELECTOR")]
     filter: Option<String>,
-    /// Only instances with this text in their id, address, metadata or tags
+    /// Show only instances whose id, address, metadata or tags contain this string
     #[arg(short, long = "search", value_name = "TEXT")]
     q: Option<String>,
-    /// Only instances in these states, separated by commas: up, starting, unhealthy, draining,
-    /// maintenance or suspect (its heartbeats have stopped, but its removal is delayed)
+    /// Show only instances in these states, separated by commas: up, starting, unhealthy, draining,
+    /// maintenance or suspect (heartbeats have stopped, but removal is delayed)
     #[arg(long, value_name = "STATES")]
     state: Option<String>,
     #[command(flatten)]
@@ -179,7 +187,7 @@ struct Show {
     #[command(flatten)]
     which: InstanceRef,
     #[command(flatten)]
-    follow: Follow,
+    follow: WatchOption,
     #[command(flatten)]
     target: Target,
 }
@@ -188,8 +196,8 @@ struct Show {
 struct Heartbeat {
     #[command(flatten)]
     which: InstanceRef,
-    /// Fail unless the instance has this incarnation: the number that identifies one registration
-    /// of its id, as shown by `roster instance show -o wide`
+    /// Fail unless the instance has this incarnation number. The number distinguishes successive
+    /// registrations of the same id, and is shown by `roster instance show -o wide`
     #[arg(long, value_name = "NUMBER")]
     incarnation: Option<Incarnation>,
     #[command(flatten)]
@@ -201,7 +209,8 @@ struct Heartbeat {
 struct Update {
     #[command(flatten)]
     which: InstanceRef,
-    /// Relative share of hash ring keys and shards that the instance gets, 1 to 1,024
+    /// Weight from 1 to 1,024. Instances get hash ring keys and shards in proportion to their
+    /// weights
     #[arg(long, value_name = "NUMBER")]
     weight: Option<u16>,
     /// Add or replace a metadata entry; can be repeated
@@ -210,7 +219,7 @@ struct Update {
     /// Remove a metadata entry; can be repeated
     #[arg(long, value_name = "KEY")]
     remove_metadata: Vec<String>,
-    /// Replace all tags by this one; can be repeated
+    /// Replace all existing tags with this tag; repeat the option to set several tags
     #[arg(long = "tag", value_name = "TAG")]
     tags: Vec<String>,
     /// Remove all tags
@@ -224,10 +233,10 @@ struct Update {
 struct Report {
     #[command(flatten)]
     which: InstanceRef,
-    /// One of healthy, starting, unhealthy, draining and maintenance
+    /// Health status: healthy, starting, unhealthy, draining or maintenance
     #[arg(long, value_name = "STATUS", value_parser = health_status)]
     status: HealthStatus,
-    /// Result of the check, at most 256 bytes
+    /// Output of the health check, at most 256 bytes
     #[arg(long, default_value = "", value_name = "TEXT", hide_default_value = true)]
     detail: String,
     #[command(flatten)]
@@ -235,8 +244,8 @@ struct Report {
 }
 
 fn health_status(word: &str) -> Result<HealthStatus, String> {
-    let known = HealthStatus::ALL.into_iter().find(|status| status.as_str() == word);
-    known.ok_or_else(|| {
+    let parsed = HealthStatus::ALL.into_iter().find(|status| status.as_str() == word);
+    parsed.ok_or_else(|| {
         format!("must be one of {}", HealthStatus::ALL.map(HealthStatus::as_str).join(", "))
     })
 }
@@ -252,8 +261,8 @@ struct Override {
     /// (2026-11-21T20:00:00Z) [default: never]
     #[arg(long, value_name = "DURATION|TIME")]
     expires: Option<String>,
-    /// Return only when every subscriber of the app has the change, but after at most this time; then
-    /// name those who lack it, and end with exit code 5
+    /// Wait up to this long until all clients that watch the app have seen the change. On timeout,
+    /// list the clients that have not seen it, and exit with code 5
     #[arg(long, value_name = "DURATION")]
     wait: Option<Span>,
     #[command(flatten)]
@@ -379,15 +388,19 @@ impl List {
         // filter a watch by `-q` or `--state`, so with these, read the whole list again after each
         // change.
         if self.paging.follow.watch && self.q.is_none() && self.state.is_none() {
-            self.target.read(async |client| self.follow(client, request.clone()).await).await
+            self.target.read(async |client| self.print_watch(client, request.clone()).await).await
         } else {
             source(&self.target, call).show_list::<InstanceList>(self.paging, request).await
         }
     }
 
-    /// Shows the initial state and all changes from a watch. This needs little memory, however many
-    /// instances there are.
-    async fn follow(&self, client: &Client, request: WatchRequest) -> Result<(), CommandError> {
+    /// Prints the initial state and all later changes directly from a watch. Memory use stays low
+    /// regardless of the number of instances.
+    async fn print_watch(
+        &self,
+        client: &Client,
+        request: WatchRequest,
+    ) -> Result<(), CommandError> {
         let mut watch = client.watch(request);
         let mut table = self.target.table(&COLUMNS);
         shutdown::until_signal(Box::pin(async {
@@ -412,7 +425,8 @@ impl List {
                     }
                     Item::Compacted { detail, .. } => {
                         note(&format!(
-                            "{detail}; all current instances follow, others were deleted"
+                            "{detail}; listing all instances again. Instances that are missing from the \
+                             new list have been deleted"
                         ));
                     }
                     _ => {}
@@ -436,15 +450,16 @@ impl List {
                 print_name(&qualified(event.app.as_deref().unwrap_or_default(), &event.id))
             }
             Output::Table | Output::Wide => {
-                let unreadable = || format!("the event at {} has no instance", event.revision);
+                let unreadable =
+                    || format!("the event at revision {} contains no instance", event.revision);
                 row(table, &event.value_as().ok_or_else(unreadable)?);
                 Ok(())
             }
         }
     }
 
-    /// Shows a placeholder for an instance that was deleted or no longer matches the filter. Its
-    /// state says why the instance is gone.
+    /// Prints a placeholder entry for an instance that was deleted or no longer matches the filter.
+    /// The entry's state includes the reason from the event.
     fn show_gone(&self, table: &mut Table, event: &Event) -> Result<(), CommandError> {
         let app = event.app.as_deref().unwrap_or_default();
         let id = &event.id;
@@ -490,8 +505,8 @@ impl Show {
         }
     }
 
-    /// Prints when and why a missing instance left, if it was ever registered. Returns the error
-    /// with which the command ends.
+    /// Handles an instance that was not found: if it was registered earlier, prints when and why it
+    /// was removed. Returns the error that the command should exit with.
     async fn explain(&self, error: Error) -> Result<CommandError, Error> {
         let (app, id) = self.which.key()?;
         let request = EventsRequest {
@@ -508,7 +523,7 @@ impl Show {
             if event.action == Action::Delete {
                 let name = self.which.name()?;
                 let time = event.time.map_or_else(|| "an unknown time".into(), |at| at.to_string());
-                note(&format!("instance {name} left at {time}, {}", cause(event)));
+                note(&format!("instance {name} was removed at {time} ({})", cause(event)));
                 return Ok(CommandError::AlreadyPrinted(error));
             }
             break;
@@ -530,7 +545,8 @@ impl Show {
         source(&self.target, call).show_object(self.follow, request).await
     }
 
-    /// Shows the instance's row, its metadata, tags and health, and any drain or maintenance that an operator set.
+    /// Prints the instance's row, metadata, tags and health, and any operator override (drain or
+    /// maintenance).
     async fn describe(&self, client: &Client, call: Call) -> Result<(), CommandError> {
         let instance: InstanceView = client.send(call).await?.json()?;
         let mut table = self.target.table(&COLUMNS);
@@ -615,8 +631,8 @@ impl Override {
         let reason = Some(self.reason.into());
         let expires = self.expires.map(Into::into);
         let body = OverrideBody { state, reason, expires };
-        // Check first that the instance exists. The API would take any id into maintenance, but
-        // on the command line an unknown name is most likely a typo.
+        // Check first that the instance exists. The API accepts maintenance for any id, but on the
+        // command line an unknown id is most likely a typo.
         self.target.client()?.send(Call::get(self.which.path(&[])?)).await?;
         let call = Call::put(self.which.path(&["override"])?).json(&body)?;
         let name = self.which.name()?;
@@ -631,23 +647,30 @@ impl Override {
         };
         let OverrideChanged { revision, drain, .. } = response.json()?;
         print_response(self.target.output, &response, &name, || {
-            let known = who_knows(drain.as_ref());
-            Ok(format!("instance {} is {state} as of revision {revision}{known}", escaped(&name)))
+            let subscribers = drain_summary(drain.as_ref());
+            Ok(format!(
+                "instance {} is {state} as of revision {revision}{subscribers}",
+                escaped(&name)
+            ))
         })?;
         require_complete(drain, "the instance")
     }
 }
 
-/// Returns the end of a sentence about a drain that is complete; nothing for another.
-pub(super) fn who_knows(drain: Option<&DrainView>) -> String {
+/// Returns the text to append to the success message of a drain. It either says that all
+/// subscribers have seen the drain, or names the subscribers that were not waited for. Returns an
+/// empty string if the command did not wait or the wait timed out.
+pub(super) fn drain_summary(drain: Option<&DrainView>) -> String {
     match drain.filter(|it| it.complete).map(DrainView::describe) {
         None => String::new(),
-        Some(others) if others.is_empty() => ", and all subscribers know".into(),
-        Some(others) => format!("; not waited for: {}", escaped(&others)),
+        Some(others) if others.is_empty() => ", and all subscribers have seen the change".into(),
+        Some(others) => format!("; did not wait for these subscribers: {}", escaped(&others)),
     }
 }
 
-/// Fails if the wait for the subscribers of what is `drained` was over first.
+/// Returns a timeout error if some subscribers (clients that watch the app) have not yet learned
+/// that the instance or host is out of service. The `drained` argument names that instance or
+/// host in the error message, for example "the host".
 pub(super) fn require_complete(
     drain: Option<DrainView>,
     drained: &str,
@@ -655,7 +678,8 @@ pub(super) fn require_complete(
     match drain.filter(|drain| !drain.complete) {
         None => Ok(()),
         Some(drain) => Err(CommandError::TimedOut(format!(
-            "the wait is over, and these may still call {drained}: {}. Wait again, or see \
+            "timed out waiting for subscribers to see the change. These subscribers may still send \
+             requests to {drained}: {}. Run the command again to keep waiting, or check them with \
              `roster app subscribers`",
             drain.describe()
         ))),
@@ -676,7 +700,8 @@ impl Overrides {
             },
             name: |it| qualified(&it.app, &it.id),
         };
-        // No event tells of an id that is not registered, so this list cannot be watched.
+        // This list cannot be watched, because setting an override for an id that is not registered
+        // produces no event.
         source.show_list::<OverrideList>(Paging::default(), WatchRequest::default()).await
     }
 }

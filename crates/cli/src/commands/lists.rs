@@ -1,5 +1,5 @@
-//! Prints lists and single objects, page by page, as a table, names or JSON. With `--watch`, also
-//! prints their changes.
+//! Fetches lists (page by page) and single objects from the API, and prints them as a table, as
+//! names or as JSON. With `--watch`, also prints later changes.
 
 use std::collections::{BTreeMap, HashSet};
 use std::time::Duration;
@@ -14,44 +14,46 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::commands::target::Target;
 use crate::show::output::{
-    CommandError, Output, Running, json_line, note, output_closed, print, print_json, print_name,
+    CommandError, CommandFuture, Output, json_line, note, output_closed, print, print_json,
+    print_name,
 };
 use crate::show::table::Table;
 use crate::supervise::shutdown;
 
-/// Number of objects requested per page of a list. At most one page and the names of all objects
-/// are held in memory, unless the list is watched.
+/// Number of objects to request per page. Without `--watch`, a command holds only the current page
+/// in memory, plus the names of the objects on earlier pages.
 const PAGE: usize = 10_000;
 
-/// Maximum number of times that a list restarts from its first page because a node rejected the
-/// cursor. See [`Position`].
+/// Maximum number of times that a paginated read starts over from the first page after a node
+/// rejects its cursor. See [`Position`].
 const RESTARTS_MAX: usize = 3;
 
-/// Time to wait after a change before reading again, so that a burst of changes causes only one
-/// read.
+/// Debounce interval for `--watch`. After a change, the command waits this long before it fetches
+/// the objects again, so that a burst of changes causes only one request.
 const CHANGES_DELAY: Duration = Duration::from_millis(200);
 
-/// The delay before a failed read is retried while watching.
+/// Delay before a command with `--watch` retries a failed read.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// The request for a list or object, and how to show objects of the type `T`.
+/// Describes how to fetch and print objects of type `T`: the API request that returns them, and the
+/// functions that format them.
 pub(super) struct Source<'a, T> {
     pub target: &'a Target,
-    /// The request without limit and cursor.
+    /// The request, without the `limit` and `cursor` parameters.
     pub call: Call,
     pub columns: &'a [&'static str],
     pub row: fn(&mut Table, &T),
     pub name: fn(&T) -> String,
 }
 
-/// Options of all list commands.
+/// Options shared by all list commands.
 #[derive(Clone, Copy, Debug, Default, clap::Args)]
 pub(super) struct Paging {
     /// Show at most this many entries [default: all]; cannot be combined with --watch
     #[arg(long, value_name = "COUNT", conflicts_with = "watch", value_parser = clap::value_parser!(u64).range(1..))]
     limit: Option<u64>,
     #[command(flatten)]
-    pub follow: Follow,
+    pub follow: WatchOption,
 }
 
 impl Paging {
@@ -69,17 +71,20 @@ pub(super) struct List {
     pub target: Target,
 }
 
-/// Option of all commands that can watch for changes.
+/// The `--watch` option, shared by all commands that can watch for changes.
 #[derive(Clone, Copy, Debug, Default, clap::Args)]
-pub(super) struct Follow {
+pub(super) struct WatchOption {
     /// Keep running and show changes until Ctrl-C
     #[arg(short, long)]
     pub watch: bool,
 }
 
 impl<T: Serialize + DeserializeOwned> Source<'_, T> {
-    /// Prints a list that has pages of the type `P`. With `--watch`, then prints the objects that
-    /// change; `request` selects the events that trigger a new read.
+    /// Prints a paginated list whose pages have type `P`.
+    ///
+    /// With `--watch`, the command keeps running and subscribes to the events that `request`
+    /// selects. Whenever events arrive, it fetches the list again and prints the objects that have
+    /// changed.
     pub async fn show_list<P: Page<Item = T>>(
         self,
         paging: Paging,
@@ -94,10 +99,10 @@ impl<T: Serialize + DeserializeOwned> Source<'_, T> {
             .await
     }
 
-    /// Like [`Self::show_list`], for a response that is the object itself.
+    /// Like [`Self::show_list`], but for a response that contains a single object.
     pub async fn show_object(
         self,
-        follow: Follow,
+        follow: WatchOption,
         request: WatchRequest,
     ) -> Result<(), CommandError> {
         let decode = |response: &mut ApiResponse, _: &mut Position| {
@@ -110,7 +115,11 @@ impl<T: Serialize + DeserializeOwned> Source<'_, T> {
             .await
     }
 
-    fn entries(&self, items: &[T], Follow { watch }: Follow) -> Result<Vec<Entry>, Error> {
+    fn entries(
+        &self,
+        items: &[T],
+        WatchOption { watch }: WatchOption,
+    ) -> Result<Vec<Entry>, Error> {
         let output = self.target.output;
         let mut table = Table::new(self.columns);
         let entry = |item: &T| {
@@ -125,14 +134,15 @@ impl<T: Serialize + DeserializeOwned> Source<'_, T> {
     }
 }
 
-/// An object of any type, in the forms that the output needs. The others are empty.
+/// An object formatted for output: its name, its table rows and its JSON. Fields that the selected
+/// output format does not use are left empty.
 struct Entry {
     name: String,
     rows: Rows,
     json: String,
 }
 
-/// A [`Source`] without its type, so that all commands share one copy of the code that shows it.
+/// A type-erased [`Source`], so that the printing code is compiled once for all commands.
 struct Listing<'a> {
     target: &'a Target,
     call: &'a Call,
@@ -144,7 +154,7 @@ struct Listing<'a> {
 type Decode<'a> = dyn Fn(&mut ApiResponse, &mut Position) -> Result<Vec<Entry>, Error> + 'a;
 
 impl Listing<'_> {
-    fn show(&self, paging: Paging, request: WatchRequest) -> Running<'_> {
+    fn show(&self, paging: Paging, request: WatchRequest) -> CommandFuture<'_> {
         Box::pin(self.target.read(async move |client: &Client| {
             if paging.follow.watch {
                 self.follow(client, request.clone()).await
@@ -154,7 +164,7 @@ impl Listing<'_> {
         }))
     }
 
-    /// Prints the objects, and after each later read those that have changed.
+    /// Prints all objects, then keeps watching and prints the objects that change.
     async fn follow(&self, client: &Client, request: WatchRequest) -> Result<(), CommandError> {
         let read = async || {
             let mut all = Vec::new();
@@ -165,11 +175,11 @@ impl Listing<'_> {
             Ok((all, position.revision))
         };
         let mut table = self.target.table(self.columns);
-        let mut known = BTreeMap::new();
+        let mut shown = BTreeMap::new();
         // Reading a single object fails once it is deleted. Treat that error as an empty list, so
         // that the object's row is shown as deleted.
         let show =
-            |now: Result<_, _>| self.show_changes(&mut table, &mut known, now.unwrap_or_default());
+            |now: Result<_, _>| self.show_changes(&mut table, &mut shown, now.unwrap_or_default());
         show_each(client, request, read, show).await
     }
 
@@ -206,12 +216,12 @@ impl Listing<'_> {
     fn show_changes(
         &self,
         table: &mut Table,
-        known: &mut BTreeMap<String, Rows>,
+        shown: &mut BTreeMap<String, Rows>,
         now: Vec<Entry>,
     ) -> Result<(), CommandError> {
         let mut seen = BTreeMap::new();
         for Entry { name, rows, json } in now {
-            if known.remove(&name).is_none_or(|before| before != rows) {
+            if shown.remove(&name).is_none_or(|before| before != rows) {
                 match self.target.output {
                     Output::Json => print_json(&json)?,
                     Output::Name => print_name(&name)?,
@@ -220,7 +230,7 @@ impl Listing<'_> {
             }
             seen.insert(name, rows);
         }
-        for (name, rows) in std::mem::replace(known, seen) {
+        for (name, rows) in std::mem::replace(shown, seen) {
             self.show_gone(table, &name, rows)?;
         }
         // Print the header even if the list is empty.
@@ -232,15 +242,16 @@ impl Listing<'_> {
             Output::Json => print_json(&json!({"name": name, "deleted": true}).to_string()),
             Output::Name => Ok(()),
             Output::Table | Output::Wide => {
-                table.add(rows.into_iter().map(|row| gone(self.columns, row)).collect());
+                table.add(rows.into_iter().map(|row| mark_deleted(self.columns, row)).collect());
                 Ok(())
             }
         }
     }
 }
 
-/// Fetches a list page by page, up to `limit` objects in total, and calls `each` for every page.
-/// `name` identifies an object, see [`Position`]. Returns the revision of the first page.
+/// Fetches a list page by page, up to `limit` objects in total, and calls the callback `each` for
+/// every page. The function `name` returns an object's unique name, which is used to skip
+/// duplicates (see [`Position`]). Returns the revision of the first page.
 pub(super) async fn each_page<P: Page>(
     client: &Client,
     call: &Call,
@@ -256,7 +267,7 @@ pub(super) async fn each_page<P: Page>(
     Ok(position.revision)
 }
 
-/// How far a list has been read.
+/// Pagination state of a list that is being read.
 ///
 /// A cursor is valid only on the node that issued it. If the client fails over to another node, the
 /// list restarts from the first page at a newer revision. Objects that were already seen are then
@@ -265,9 +276,9 @@ pub(super) async fn each_page<P: Page>(
 struct Position {
     has_more: bool,
     cursor: Option<String>,
-    /// The number of objects that are still wanted; `None` for all.
+    /// The number of objects still to fetch, or `None` if there is no limit.
     left: Option<usize>,
-    /// The names of all objects so far.
+    /// The names of all objects fetched so far.
     seen: HashSet<String>,
     restarts: usize,
     /// The revision of the first page.
@@ -279,7 +290,8 @@ impl Position {
         Self { has_more: true, left: limit, ..Self::default() }
     }
 
-    /// Returns the next page. It is the last one unless [`Self::advance`] finds a cursor in it.
+    /// Fetches the next page, or returns `None` if there are no more pages. Call [`Self::advance`]
+    /// on each page to record its cursor; otherwise that page is treated as the last one.
     async fn fetch(
         &mut self,
         client: &Client,
@@ -310,7 +322,11 @@ impl Position {
         }
     }
 
-    /// Returns the new objects of a page, and leaves only those in `response`.
+    /// Advances the position past the page in `response`, and returns the objects that did not
+    /// appear on an earlier page.
+    ///
+    /// Pages can contain duplicates after pagination has restarted from the first page. In that
+    /// case, `response` is rewritten to contain only the returned objects.
     fn advance<P: Page>(
         &mut self,
         response: &mut ApiResponse,
@@ -330,11 +346,13 @@ impl Position {
     }
 }
 
-/// Shows a response that is not a list. With `--watch`, shows it again whenever it changes.
-/// `request` selects the events that trigger a new read.
+/// Sends the read request `call` and prints the response, which is not paginated.
+///
+/// With `--watch`, also opens the watch described by `request`. Events on that watch cause `call`
+/// to be sent again, and the response is printed whenever it changes.
 pub(super) async fn show_and_watch(
     target: &Target,
-    follow: Follow,
+    follow: WatchOption,
     request: WatchRequest,
     call: Call,
     show: &dyn Fn(&ApiResponse) -> Result<(), CommandError>,
@@ -349,7 +367,7 @@ pub(super) async fn show_and_watch(
     target.read(run).await
 }
 
-/// Shows the response to `call`, and again whenever it changes.
+/// Prints the response to `call`, and prints it again whenever it changes.
 async fn show_each_response(
     target: &Target,
     client: &Client,
@@ -382,9 +400,9 @@ async fn show_each_response(
     .await
 }
 
-/// Calls `read` and passes the result to `show`. Repeats this every few seconds and after each
-/// change that matches the watch `request`, until Ctrl-C. `show` gets an error if the object was
-/// deleted.
+/// Implements the `--watch` loop: calls `read` and passes the result to `show`, until Ctrl-C. The
+/// loop repeats every few seconds, and after each change that matches the watch request. If the
+/// object was deleted, `show` receives an error.
 async fn show_each<T>(
     client: &Client,
     request: WatchRequest,
@@ -396,7 +414,7 @@ async fn show_each<T>(
         show(Ok(now))?;
         let mut watch = client.watch(WatchRequest { from, restart: true, ..request });
         loop {
-            change(&mut watch).await?;
+            wait_for_change(&mut watch).await?;
             skip_changes(&mut watch).await?;
             let now = loop {
                 match read().await {
@@ -415,7 +433,7 @@ async fn show_each<T>(
     .await
 }
 
-/// Returns a request for the changes of these kinds of objects.
+/// Returns a watch request for changes to the given kinds of objects.
 pub(super) fn changes_of(kinds: &[&str]) -> WatchRequest {
     let kinds = kinds.iter().map(ToString::to_string).collect();
     WatchRequest { kinds, ..WatchRequest::default() }
@@ -429,9 +447,9 @@ fn is_gone(error: &Error) -> bool {
 /// lock with several holders.
 type Rows = Vec<Vec<String>>;
 
-/// Marks a table row as that of a deleted object by writing "deleted" in its STATE column. If the
-/// table has no such column, writes "deleted" in the second column and dashes in all later ones.
-fn gone(columns: &[&str], mut row: Vec<String>) -> Vec<String> {
+/// Marks a table row as deleted by writing "deleted" in its STATE column. If the table has no STATE
+/// column, writes "deleted" in the second column and dashes in all later columns.
+fn mark_deleted(columns: &[&str], mut row: Vec<String>) -> Vec<String> {
     let state = columns.iter().position(|name| name.trim_start_matches(['+', '>']) == "STATE");
     if state.is_none() {
         row.iter_mut().skip(1).for_each(|cell| *cell = "-".into());
@@ -447,10 +465,10 @@ pub(super) fn print_next(table: &mut Table) -> Result<(), CommandError> {
     table.next_text().map_or(Ok(()), |text| print(&text))
 }
 
-/// Waits for the watch's next change or bookmark (a progress message, sent at least every 10 s).
-/// Bookmarks count too, so that the caller reads again regularly and notices changes that have no
-/// event, such as a new session.
-async fn change(watch: &mut Watch) -> Result<(), CommandError> {
+/// Waits until the watch delivers a change or a bookmark. A bookmark is a progress message that the
+/// server sends at least every 10 s. Returning on bookmarks makes the caller poll regularly, so
+/// that it also notices changes that produce no event, such as a new session.
+async fn wait_for_change(watch: &mut Watch) -> Result<(), CommandError> {
     loop {
         match watch.next().await? {
             Item::Bookmark { .. } if output_closed() => return Err(CommandError::OutputClosed),
@@ -487,7 +505,7 @@ mod tests {
 
     use super::*;
 
-    /// Creates a client of a node that gives these answers, one to each request.
+    /// Creates a client for a fake node that sends the given responses in order, one per request.
     async fn client(responses: Vec<(u16, Value)>) -> Client {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("its address");
@@ -506,7 +524,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_list_that_starts_again_has_each_object_once() {
+    async fn a_restarted_list_has_each_object_once() {
         let page = |names: &[&str], next_cursor: Option<&str>| {
             let holding = 0;
             let waiting = 0;

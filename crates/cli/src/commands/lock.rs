@@ -14,12 +14,12 @@ use roster_wire::scalar::Integer;
 use serde::Serialize;
 use serde_json::json;
 
-use crate::commands::lists::{Follow, List, Source, changes_of};
+use crate::commands::lists::{List, Source, WatchOption, changes_of};
 use crate::commands::target::Target;
 use crate::show::escape::escaped;
 use crate::show::output::{CommandError, Output, print, print_json, print_name};
 use crate::show::table::{Table, or_dash};
-use crate::supervise::program::check_command;
+use crate::supervise::executable::check_command;
 use crate::supervise::run_locked::LockedCommand;
 use crate::supervise::shutdown::Signals;
 
@@ -40,13 +40,13 @@ enum LockCommand {
         visible_alias = "get",
         after_help = "Example: roster lock show backup/db1"
     )]
-    Get(Named),
+    Get(LockRef),
     /// Acquire a lock and print its fencing token
     ///
     /// The lock stays held after this command exits. Without --session, it is held until you
-    /// release it or until --ttl has passed. With --session, it is held until you release it or the
-    /// session ends. The fencing token is a number that is higher for each new holder;
-    /// `roster lock release` takes it.
+    /// release it or --ttl expires. With --session, it is held until you release it or the session
+    /// ends. The fencing token is a number that increases with each new holder; pass it to
+    /// `roster lock release`.
     #[command(after_help = "Example: roster lock acquire backup/db1 --ttl 10m --wait 30s")]
     Acquire(Acquire),
     /// Release a lock that you hold
@@ -55,7 +55,7 @@ enum LockCommand {
     /// `roster lock break`.
     #[command(after_help = "Example: roster lock release backup/db1 --fencing-token 813")]
     Release(Release),
-    /// Take a lock away from its holder, who may still be working; the next waiter gets the lock
+    /// Forcibly release a lock, even if its holder is still working; the next waiter gets the lock
     ///
     /// Without --fencing-token, all holders of a shared lock lose it.
     #[command(
@@ -65,24 +65,26 @@ enum LockCommand {
     Break(Break),
     /// Run a command while holding a lock
     ///
-    /// The command gets the environment variables ROSTER_LOCK_NAME and ROSTER_FENCING_TOKEN (a
-    /// number that is higher for each new holder). Signals are passed on to the command and to
-    /// what its shells run. After a stop signal, the lock is held until all processes of the
-    /// command have ended. Those that outlive it by 30 s are killed.
+    /// The command receives the environment variables ROSTER_LOCK_NAME and ROSTER_FENCING_TOKEN (a
+    /// number that increases with each new holder). Signals are forwarded to the command. If the
+    /// command runs a shell, they are also forwarded to the processes that the shell has started.
+    /// After a stop signal, roster holds the lock until all of the command's processes have exited.
+    /// It kills any that are still running 30 s after the command itself has exited.
     ///
     /// The lock is lost if no node can be reached for 80 % of --ttl, or if an operator breaks it.
-    /// The command and its children then get SIGTERM. SIGKILL follows after another 10 % of --ttl,
-    /// unless all have exited.
+    /// The command and its children then receive SIGTERM. Any that are still running after another
+    /// 10 % of --ttl receive SIGKILL.
     ///
-    /// If roster itself is killed, the command and its children are killed too, except daemons and
-    /// programs that change their user (sudo). If roster is only suspended (SIGSTOP), the command
-    /// keeps running.
+    /// If roster itself is killed, the command and its children are killed too. Daemons and
+    /// processes that switch to another user (sudo) are not killed. The command's children also
+    /// keep running if standard input is a terminal.
     ///
-    /// If standard input is a terminal, the children are not killed with roster.
+    /// If roster is only suspended (SIGSTOP), the command keeps running.
     ///
-    /// The exit code is that of the command, or: 3 if the session (the lease under which roster
-    /// waits) was closed, 4 if the lock was lost or did not become free within --wait, 5 if the
-    /// cluster became unavailable during the wait.
+    /// Roster normally exits with the command's exit code. It exits with 3 if its session (its
+    /// lease in the cluster) is closed while it waits for the lock. It exits with 4 if the lock is
+    /// lost or does not become free within --wait, and with 5 if the cluster becomes unavailable
+    /// during the wait.
     #[command(
         after_help = "Example: roster lock run backup/db1 --wait 30s -- pg_dump -f db1.sql db1"
     )]
@@ -90,11 +92,11 @@ enum LockCommand {
 }
 
 #[derive(Debug, clap::Args)]
-struct Named {
+struct LockRef {
     /// Name of the lock
     name: String,
     #[command(flatten)]
-    follow: Follow,
+    follow: WatchOption,
     #[command(flatten)]
     target: Target,
 }
@@ -107,13 +109,14 @@ struct Acquire {
     /// `roster session keep-alive`
     #[arg(long, value_name = "ID")]
     session: Option<String>,
-    /// Name of the holder, needed only if several holders share one session
+    /// Name that identifies the lock holder; needed only if several holders share one session
     #[arg(long, default_value = "", value_name = "TEXT", hide_default_value = true)]
     owner: String,
     /// Time after which the lock is released automatically; not allowed with --session
     #[arg(long, default_value = "15s", value_name = "DURATION", conflicts_with = "session")]
     ttl: Span,
-    /// Maximum time to wait for the lock, at most 10m. If it is still held then, the exit code is 4
+    /// Maximum time to wait for the lock, at most 10m. If the lock is not acquired in time, the
+    /// command exits with code 4
     #[arg(long, default_value = "0s", value_name = "DURATION")]
     wait: Span,
     /// Acquire the lock in shared mode, together with other shared holders
@@ -127,14 +130,14 @@ struct Acquire {
 struct Release {
     /// Name of the lock
     name: String,
-    /// Number that `roster lock acquire` printed
+    /// Fencing token printed by `roster lock acquire`
     #[arg(long, value_name = "NUMBER", required_unless_present = "session")]
     fencing_token: Option<Revision>,
-    /// Session of the holder. Without --fencing-token, this also cancels the session's request if
-    /// it is still waiting for the lock
+    /// Session that holds the lock or is waiting for it. To remove a waiting session from the
+    /// lock's queue, use this option without --fencing-token
     #[arg(long, value_name = "ID")]
     session: Option<String>,
-    /// Owner that was given to `acquire`
+    /// Owner name that was passed to `roster lock acquire`
     #[arg(long, value_name = "TEXT", requires = "session")]
     owner: Option<String>,
     #[command(flatten)]
@@ -163,7 +166,7 @@ struct Run {
     /// Maximum time to wait for the lock, at most 10m
     #[arg(long, default_value = "10m", value_name = "DURATION")]
     wait: Span,
-    /// Time after which the lock is released if this process or its connection dies
+    /// Time after which the lock is released if this process dies or loses its connection
     #[arg(long, default_value = "15s", value_name = "DURATION")]
     ttl: Span,
     /// Acquire the lock in shared mode, together with other shared holders
@@ -212,7 +215,7 @@ fn mode(shared: bool) -> LockMode {
     if shared { LockMode::Shared } else { LockMode::Exclusive }
 }
 
-impl Named {
+impl LockRef {
     async fn get(self) -> Result<(), CommandError> {
         let call = Call::get(path(&["v1", "locks", &self.name])?);
         let request = WatchRequest { locks: vec![self.name], ..WatchRequest::default() };
@@ -229,7 +232,7 @@ impl Acquire {
         let client = self.target.client()?;
         let (session, acquired) = match &self.session {
             Some(session) => (session.clone(), self.acquire(&client, session).await?),
-            None => self.acquire_with_own(&client).await?,
+            None => self.acquire_in_new_session(&client).await?,
         };
         let AcquiredLock { fencing_token, revision, mode, .. } = acquired;
         match self.target.output {
@@ -258,9 +261,9 @@ impl Acquire {
         client.acquire_lock(&self.name, session, &self.owner, mode, wait).await
     }
 
-    /// Acquires the lock in a new session. Heartbeats renew the session only while waiting, so the
-    /// lock expires about one TTL after this function returns.
-    async fn acquire_with_own(
+    /// Opens a new session and acquires the lock in it. The session is renewed only while this
+    /// function waits for the lock, so the lock expires about one TTL after the function returns.
+    async fn acquire_in_new_session(
         &self,
         client: &Client,
     ) -> Result<(String, AcquiredLock), CommandError> {
@@ -273,7 +276,8 @@ impl Acquire {
     }
 }
 
-/// Settings of a session that this process opens for a command.
+/// Returns the settings for a session that a CLI command opens for its own use. `name` is the name
+/// of that command.
 pub(super) fn session_settings(name: &str, Span(ttl): Span) -> SessionSettings {
     SessionSettings {
         name: format!("{name}, pid {}", std::process::id()),
@@ -282,8 +286,8 @@ pub(super) fn session_settings(name: &str, Span(ttl): Span) -> SessionSettings {
     }
 }
 
-/// Releases a lock or ends a candidacy by posting `body` to the API path `path`. On success, prints
-/// the message `done` with the revision.
+/// Releases a lock or withdraws from an election by sending `body` in a POST request to `path`. On
+/// success, prints the message in `done`, followed by the revision.
 pub(super) async fn release(
     target: &Target,
     path: String,
@@ -296,8 +300,8 @@ pub(super) async fn release(
     target.send(call, name, text).await
 }
 
-/// Takes a lock or leadership away from its holders. Without a fencing token, the call is not
-/// retried, since a second attempt could take the lock from the next holder.
+/// Forcibly releases a lock, or forces an election's leader to step down. Without a fencing token,
+/// the request is not retried, because a second attempt could remove the next holder as well.
 ///
 /// `what` is the first part of the success message: "lock" or "leadership of".
 pub(super) async fn force_release(

@@ -1,4 +1,4 @@
-//! `roster login` and `roster logout`: the cluster and the token that commands use by default.
+//! `roster login` and `roster logout`: store and delete the default cluster addresses and token.
 
 use std::fs;
 use std::io::{self, IsTerminal};
@@ -13,7 +13,7 @@ use crate::show::output::{CommandError, note, print};
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example: roster login https://a.example:7400 --ca-file ca.crt")]
 pub struct LoginCommand {
-    /// API addresses of the nodes, https://HOST:PORT,…
+    /// Comma-separated API addresses of the nodes, each as https://HOST:PORT
     #[arg(value_name = "ADDRESSES")]
     endpoint: String,
     #[command(flatten)]
@@ -40,7 +40,7 @@ impl LoginCommand {
     }
 }
 
-/// Reads the token from the terminal without showing it, or from standard input.
+/// Reads the token from the terminal without echoing it, or from standard input.
 fn read_token() -> Result<String, CommandError> {
     let token = if io::stdin().is_terminal() {
         rpassword::prompt_password("Token: ")?
@@ -54,7 +54,7 @@ fn read_token() -> Result<String, CommandError> {
 pub(crate) fn log_out() -> Result<(), CommandError> {
     let path = path().ok_or_else(|| "HOME is not set".to_owned())?;
     match fs::remove_file(&path) {
-        Ok(()) => print(&format!("{} is deleted; the token is still valid", path.display())),
+        Ok(()) => print(&format!("{} was deleted; the token is still valid", path.display())),
         Err(e) if e.kind() == io::ErrorKind::NotFound => print("no login is stored"),
         Err(e) => Err(format!("cannot delete {}: {e}", path.display()).into()),
     }

@@ -1,4 +1,4 @@
-//! The client commands, one module for each, and `target` and `lists`, which they share.
+//! The client commands, one per module. The `target` and `lists` modules contain shared code.
 
 pub(crate) mod agent;
 pub(crate) mod app;

@@ -22,33 +22,35 @@ enum NodeCommand {
     List(Target),
     /// Set how many nodes vote; the others are standbys (non-voting members)
     ///
-    /// A majority of the voters elects the leader and stores each write. Standbys also have all
-    /// data and serve requests. The leader promotes standbys or demotes voters to reach COUNT. It
-    /// also replaces a voter that has been unreachable for 10 minutes
+    /// Electing a leader and committing a write both require a majority of the voters. Standbys
+    /// also replicate all data and serve requests. The leader promotes standbys or demotes voters
+    /// to reach COUNT. It also replaces a voter that has been unreachable for 10 minutes
     /// (`roster serve --replace-voter-after`).
     #[command(after_help = "Example: roster node voters 5")]
     Voters(Voters),
     /// Remove a running or dead node from the cluster permanently
     ///
-    /// If the node is a voter, a standby (a non-voting node) takes its place, if there is one. The
-    /// removed node shuts down. To add it again, start it with an empty data directory and
-    /// `roster serve --join`, or with `--replace-disk` if it is on its `--cluster` list.
+    /// If the node is a voter, an available standby (a non-voting node) takes its place. The
+    /// removed node shuts down. To add it again, run `roster serve` with an empty data directory
+    /// and `--join`. If the node is listed in its own `--cluster` option, use `--replace-disk`
+    /// instead of `--join`.
     #[command(after_help = "Example: roster node remove 3 --yes")]
     Remove(Remove),
-    /// Transfer the leadership of the cluster to a node
-    Lead(One),
-    /// Prepare a node for maintenance: it gives up the leadership, and load balancers avoid it
+    /// Make a node the leader of the cluster
+    Lead(NodeRef),
+    /// Prepare a node for maintenance: it gives up leadership, and load balancers stop sending it
+    /// traffic
     ///
-    /// The node's readiness check (/readyz, `roster health`) fails. The node still votes, stores
-    /// all data and answers requests. It stays drained until it restarts or you run
-    /// `roster node resume`.
+    /// While the node is drained, its readiness check (/readyz, `roster health`) fails. The node
+    /// still votes, stores all data and serves requests. It stays drained until it restarts or you
+    /// run `roster node resume`.
     Drain(Drain),
     /// Return a node to service after `drain`
-    Resume(One),
+    Resume(NodeRef),
 }
 
 #[derive(Debug, clap::Args)]
-struct One {
+struct NodeRef {
     /// Id of the node
     node: u64,
     #[command(flatten)]
@@ -59,7 +61,8 @@ struct One {
 struct Voters {
     /// Number of voting nodes: 1, 3, 5 or 7
     count: u32,
-    /// Allow fewer than three voters, although the loss of one node can then stop the cluster
+    /// Allow fewer than three voters, even though losing a single node can then make the cluster
+    /// unavailable
     #[arg(long)]
     shrink: bool,
     #[command(flatten)]
@@ -70,8 +73,8 @@ struct Voters {
 struct Remove {
     /// Id of the node
     node: u64,
-    /// Allow fewer than three voters to remain, although the loss of one more node can then stop
-    /// the cluster
+    /// Remove the node even if fewer than three voters remain. Losing one more node can then make
+    /// the cluster unavailable
     #[arg(long)]
     shrink: bool,
     /// Do not ask for confirmation
@@ -98,7 +101,7 @@ impl Node {
             NodeCommand::List(target) => list(&target).await,
             NodeCommand::Voters(voters) => voters.run().await,
             NodeCommand::Remove(remove) => remove.run().await,
-            NodeCommand::Lead(One { node, target }) => {
+            NodeCommand::Lead(NodeRef { node, target }) => {
                 let call = Call::post(format!("/v1/cluster/nodes/{node}/lead"));
                 change(&target, call, node, "is the leader").await
             }
@@ -106,7 +109,7 @@ impl Node {
                 let call = Call::post(format!("/v1/cluster/nodes/{node}/drain"));
                 change(&target, call.params(&DrainParams { force })?, node, "is drained").await
             }
-            NodeCommand::Resume(One { node, target }) => {
+            NodeCommand::Resume(NodeRef { node, target }) => {
                 let call = Call::post(format!("/v1/cluster/nodes/{node}/resume"));
                 change(&target, call, node, "is no longer drained").await
             }
@@ -114,9 +117,15 @@ impl Node {
     }
 }
 
-/// Sends an idempotent request that changes a node. `now` describes the result for the user.
-async fn change(target: &Target, call: Call, node: u64, now: &str) -> Result<(), CommandError> {
-    let text = |_: NodeChanged| format!("node {node} {now}");
+/// Sends an idempotent request that changes a node. `new_state` describes the result in the success
+/// message.
+async fn change(
+    target: &Target,
+    call: Call,
+    node: u64,
+    new_state: &str,
+) -> Result<(), CommandError> {
+    let text = |_: NodeChanged| format!("node {node} {new_state}");
     target.send(call.idempotent(), &node.to_string(), text).await
 }
 
@@ -135,7 +144,7 @@ impl Voters {
 impl Remove {
     async fn run(self) -> Result<(), CommandError> {
         let Self { node, shrink, yes, target } = self;
-        confirm(yes, &format!("remove node {node} from the cluster for good"))?;
+        confirm(yes, &format!("remove node {node} from the cluster permanently"))?;
         let call = Call::delete(format!("/v1/cluster/nodes/{node}"));
         change(&target, call.params(&ShrinkParams { shrink })?, node, "is removed").await
     }
@@ -162,7 +171,7 @@ fn table(cluster: &ClusterView, style: TableStyle) -> String {
     table.text()
 }
 
-/// Returns the text for a node's role in the cluster.
+/// Formats a node's role in the cluster, including whether it is drained.
 pub(crate) fn role(node: &MemberView) -> String {
     let role = node.role.map_or("unreachable", Role::as_str);
     if node.drained { format!("{role}, drained") } else { role.to_owned() }

@@ -1,4 +1,4 @@
-//! `roster nova`: the OpenStack services that are registered.
+//! `roster nova`: lists the registered OpenStack Nova services.
 
 use std::collections::BTreeMap;
 
@@ -28,23 +28,24 @@ pub struct Nova {
 enum NovaCommand {
     /// Show Nova services in the format of `nova-manage service list`, one row per binary and host
     ///
-    /// Only services with running processes are registered, so the State column always shows ":-)"
-    /// (up), even for a service that is draining or in maintenance. The Status column always shows
-    /// "-", because only Nova's database knows which services are disabled.
+    /// A service is registered only while it has a running process. The State column therefore
+    /// always shows ":-)" (up), even for a service that is draining or in maintenance. The Status
+    /// column always shows "-", because only Nova's database knows which services are disabled.
     #[command(after_help = "Example: roster nova list --prefix nova.comp")]
     List(List),
 }
 
 #[derive(Debug, clap::Args)]
 struct List {
-    /// Only services whose app name, such as nova.compute, begins with this text
+    /// Show only services whose app name, such as nova.compute, starts with this prefix
     #[arg(long, default_value = "", value_name = "TEXT", hide_default_value = true)]
     prefix: String,
     #[command(flatten)]
     target: Target,
 }
 
-/// A service on a host, which is up while any of its processes is registered, in whatever state.
+/// A table row for one Nova service on one host. The service counts as up as long as at least one
+/// of its processes is registered, whatever the state of that process.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Row {
     zone: String,
@@ -91,16 +92,16 @@ impl List {
     }
 }
 
-/// Rows by binary and host.
+/// Table rows, keyed by binary and host.
 type Rows = BTreeMap<(String, String), Row>;
 
 fn fold<'a>(rows: &mut Rows, instances: impl Iterator<Item = &'a InstanceView>) {
     for instance in instances {
-        let text = |name: &str| or_dash(instance.metadata.get(name));
-        let row = rows.entry((text("binary"), text("host"))).or_default();
+        let metadata_value = |name: &str| or_dash(instance.metadata.get(name));
+        let row = rows.entry((metadata_value("binary"), metadata_value("host"))).or_default();
         let last_heartbeat = instance.last_heartbeat.flatten();
-        // If a service's processes report different zones, the one with the latest heartbeat
-        // counts.
+        // If a service's processes report different zones, use the zone of the process with the
+        // latest heartbeat.
         if row.processes == 0 || last_heartbeat > row.updated_at {
             row.zone = instance.zone.to_string();
             row.updated_at = last_heartbeat;

@@ -1,4 +1,4 @@
-//! The quotas of a token, as `roster token` takes and shows them.
+//! Parses and formats token quotas for `roster token`.
 
 use std::str::FromStr;
 
@@ -11,7 +11,7 @@ use crate::show::table::or_dash;
 /// Units for limits and sizes, largest first.
 const UNITS: [(&str, u64); 3] = [("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)];
 
-/// The value of `--quota`. A limit of `None` stands for the default.
+/// A parsed `--quota` argument. A limit of `None` selects the default.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct QuotaSetting(Quota, Option<u64>);
 
@@ -19,11 +19,12 @@ impl FromStr for QuotaSetting {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let (name, limit) = text.split_once('=').ok_or("write NAME=LIMIT, such as bytes=1GiB")?;
+        let (name, limit) =
+            text.split_once('=').ok_or("expected NAME=LIMIT, such as bytes=1GiB")?;
         let quota =
             Quota::ALL.into_iter().find(|quota| quota.as_str() == name).ok_or_else(|| {
                 format!(
-                    "{name:?} is not a quota; there are {}",
+                    "{name:?} is not a quota; the quotas are {}",
                     Quota::ALL.map(Quota::as_str).join(", ")
                 )
             })?;
@@ -34,8 +35,8 @@ impl FromStr for QuotaSetting {
             UNITS.iter().find_map(|(unit, size)| Some((limit.strip_suffix(unit)?, *size)));
         let (number, size) = in_units.filter(|_| is_size(name)).unwrap_or((limit, 1));
         let number = number.parse::<u64>().ok().and_then(|number| number.checked_mul(size));
-        let wrong = || format!("{limit:?} is not a number, `default`, or a size such as 64MiB");
-        Ok(Self(quota, Some(number.ok_or_else(wrong)?)))
+        let invalid = || format!("{limit:?} is not a number, `default`, or a size such as 64MiB");
+        Ok(Self(quota, Some(number.ok_or_else(invalid)?)))
     }
 }
 
@@ -53,7 +54,7 @@ pub(crate) fn changed(mut quotas: Quotas, settings: &[QuotaSetting]) -> Quotas {
     quotas
 }
 
-/// Formats an amount of a quota, with a unit if it is a size.
+/// Formats a quota's limit or usage, with a unit if the quota is measured in bytes.
 fn amount_text(quota: &str, amount: u64) -> String {
     let unit = UNITS.iter().find(|(_, size)| is_size(quota) && amount >= *size);
     match unit {
@@ -63,13 +64,13 @@ fn amount_text(quota: &str, amount: u64) -> String {
     }
 }
 
-/// Returns the use of one quota, for a table.
+/// Formats the current usage of one quota for a table cell.
 pub(crate) fn used(usage: &[UsageView], quota: Quota) -> String {
     let found = usage.iter().find(|usage| usage.quota == quota.as_str());
     or_dash(found.map(|usage| amount_text(&usage.quota, usage.used)))
 }
 
-/// Returns a table of quotas.
+/// Formats a table with the usage and limit of each quota.
 pub(crate) fn rows(target: &Target, usage: &[UsageView]) -> String {
     let mut table = target.table(&["QUOTA", ">USED", ">LIMIT"]);
     for UsageView { quota, used, limit } in usage {

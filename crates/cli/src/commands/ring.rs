@@ -1,4 +1,4 @@
-//! `roster ring`: owners of keys on an app's hash ring.
+//! `roster ring`: manages an app's consistent-hash ring and looks up the owners of keys.
 
 use roster_client::{
     ApiResponse, Call, Client, Code, Error, Revision, RingDescription, WatchRequest, path,
@@ -11,7 +11,7 @@ use roster_wire::ring::{
 };
 use roster_wire::scalar::Integer;
 
-use crate::commands::lists::{Follow, show_and_watch};
+use crate::commands::lists::{WatchOption, show_and_watch};
 use crate::commands::target::Target;
 use crate::show::escape::escaped;
 use crate::show::output::{
@@ -43,22 +43,23 @@ enum RingCommand {
     /// Create a ring for an app, or change its number of replicas (owners per key)
     #[command(after_help = "Example: roster ring create fetchers --replicas 2")]
     Create(Create),
-    /// Delete a ring; the app and its instances stay
+    /// Delete a ring; the app and its instances are not affected
     #[command(after_help = "Example: roster ring delete fetchers")]
     Delete(App),
-    /// Rebuild a ring that has lost many workers, to speed up lookups; many keys change their owner
+    /// Rebuild a hash ring to speed up lookups after many workers have left; this moves many keys
+    /// to other workers
     ///
     /// Workers that leave a consistent-hash ring leave vacant slots behind, which
-    /// `roster ring show` counts. This command removes them. If a tenth of the slots is vacant,
-    /// about a fifth of the keys moves. Use it only after a ring has shrunk for good.
+    /// `roster ring show` counts. This command removes them. If 10 % of the slots are vacant, about
+    /// 20 % of the keys move. Use it only after a ring has shrunk permanently.
     #[command(after_help = "Example: roster ring compact fetchers")]
     Compact(App),
 }
 
 #[derive(Debug, clap::Args)]
 struct App {
-    /// App that has the consistent-hash ring; its instances are the workers, except those that are
-    /// drained or in maintenance
+    /// App that owns the hash ring. The ring's workers are the app's instances, except those that
+    /// are drained or in maintenance
     app: String,
     #[command(flatten)]
     target: Target,
@@ -69,21 +70,21 @@ struct Get {
     #[command(flatten)]
     of: App,
     #[command(flatten)]
-    follow: Follow,
+    follow: WatchOption,
 }
 
 #[derive(Debug, clap::Args)]
 struct Lookup {
-    /// App that has the consistent-hash ring; its instances are the workers, except those that are
-    /// drained or in maintenance
+    /// App that owns the hash ring. The ring's workers are the app's instances, except those that
+    /// are drained or in maintenance
     app: String,
     /// Keys to look up
     #[arg(required = true, value_name = "KEY")]
     keys: Vec<String>,
-    /// Number of owners to show for each key [default: the ring's number of replicas]
+    /// Number of workers to show for each key [default: the ring's number of replicas]
     #[arg(long, value_name = "COUNT")]
     replicas: Option<u64>,
-    /// Fetch the ring and compute the owners locally, as client libraries do
+    /// Download the ring and compute locally which workers own the keys, as client libraries do
     #[arg(long)]
     local: bool,
     #[command(flatten)]
@@ -92,13 +93,14 @@ struct Lookup {
 
 #[derive(Debug, clap::Args)]
 struct Simulate {
-    /// App that has the consistent-hash ring; its instances are the workers, except those that are
-    /// drained or in maintenance
+    /// App that owns the hash ring. The ring's workers are the app's instances, except those that
+    /// are drained or in maintenance
     app: String,
-    /// Id of a worker that would leave; can be repeated
+    /// Simulate removing the worker with this id; can be repeated
     #[arg(long, value_name = "ID")]
     leave: Vec<InstanceId>,
-    /// Id of a worker that would join, or change its weight (default 1); can be repeated
+    /// Simulate adding a worker with this id, or changing the worker's weight. The weight defaults
+    /// to 1. Can be repeated
     #[arg(long, value_name = "ID[=WEIGHT]", value_parser = joiner)]
     join: Vec<Joiner>,
     /// Key to check; can be repeated [default: a sample of 10,000 generated keys]
@@ -110,8 +112,8 @@ struct Simulate {
 
 #[derive(Debug, clap::Args)]
 struct Create {
-    /// App that has the consistent-hash ring; its instances are the workers, except those that are
-    /// drained or in maintenance
+    /// App that owns the hash ring. The ring's workers are the app's instances, except those that
+    /// are drained or in maintenance
     app: String,
     /// Seed of the hash function; cannot be changed later [default: 0]
     #[arg(long, value_name = "NUMBER")]
@@ -123,7 +125,8 @@ struct Create {
     target: Target,
 }
 
-/// Parses a joining worker, `ID` or `ID=WEIGHT`; the last `=` separates them.
+/// Parses an argument of the form `ID` or `ID=WEIGHT`, which describes a joining worker. The id may
+/// itself contain `=`, so the argument is split at the last `=`.
 pub(super) fn joiner(text: &str) -> Result<Joiner, String> {
     let (id, weight) = match text.rsplit_once('=') {
         None => (text, None),
@@ -208,7 +211,7 @@ fn ring_text(target: &Target, RingView { description, left_out }: &RingView) -> 
     let mut text = format!("{summary}\n{}", table.text());
     if !left_out.is_empty() {
         let ids = left_out.iter().map(|id| escaped(id)).collect::<Vec<_>>().join(", ");
-        text += &format!("\nnot on the ring, which is full: {ids}");
+        text += &format!("\nthe ring is full, so these instances are not on it: {ids}");
     }
     text
 }
@@ -231,9 +234,9 @@ impl Lookup {
 
     /// Fetches the ring and computes the keys' owners in this process, for `--local`.
     async fn compute(&self, client: &Client) -> Result<(), CommandError> {
-        let named = self.replicas.map(replicas_within_limits).transpose()?;
+        let requested = self.replicas.map(replicas_within_limits).transpose()?;
         let view = client.ring(&self.app).await?;
-        let replicas = named.map_or(view.replicas(), usize::from);
+        let replicas = requested.map_or(view.replicas(), usize::from);
         let results = self.keys.iter().map(|key| {
             // A worker whose id is not valid cannot be on a ring.
             let owners = view.owners(key.as_bytes(), replicas).into_iter();
@@ -282,7 +285,7 @@ fn simulated_text(target: &Target, simulated: &SimulatedView) -> String {
     let part = percent(*moved as f64 / (*keys).max(1) as f64);
     let mut text = format!("epoch {epoch}: {moved} of {keys} keys would move ({part})\n\n");
     if *moved > 0 && workers.iter().all(|worker| worker.weight_after == 0) {
-        text += "nobody would own the keys, because no other worker is in service\n\n";
+        text += "the keys would have no owner, because no other worker is in service\n\n";
     }
     let mut table = target.table(&["WORKER", ">WEIGHT", ">NEW WEIGHT", ">SHARE", ">NEW SHARE"]);
     for worker in workers {
@@ -328,15 +331,15 @@ impl Create {
         }
     }
 
-    /// Changes an existing ring. Fails if the ring has changed since it was read. The request has
-    /// all settings, since the API resets those that are left out.
+    /// Updates an existing ring. Fails if the ring has changed since it was read. The request
+    /// includes all settings, because the API resets omitted ones.
     async fn change(&self, client: &Client) -> Result<(), CommandError> {
-        let there = client.send(Call::get(ring_path(&self.app, &[])?)).await?;
-        let ring: RingDescription = there.json()?;
+        let current = client.send(Call::get(ring_path(&self.app, &[])?)).await?;
+        let ring: RingDescription = current.json()?;
         let seed = self.seed.unwrap_or(ring.seed);
         let replicas = self.replicas.unwrap_or(ring.replicas);
         if (seed, replicas) == (ring.seed, ring.replicas) {
-            return self.print_unchanged(&there, &ring);
+            return self.print_unchanged(&current, &ring);
         }
         let call = self.put(Some(seed), Some(replicas))?.if_unchanged_since(ring.epoch);
         let response = client.send(call).await?;
@@ -360,13 +363,13 @@ impl Create {
     /// change, so that scripts can treat both cases alike.
     fn print_unchanged(
         &self,
-        there: &ApiResponse,
+        current: &ApiResponse,
         ring: &RingDescription,
     ) -> Result<(), CommandError> {
         let epoch = ring.epoch;
         match self.target.output {
             Output::Json => {
-                let revision = there.revision.unwrap_or(ring.epoch);
+                let revision = current.revision.unwrap_or(ring.epoch);
                 let response = RingChanged { app: self.app.clone(), epoch: Some(epoch), revision };
                 print_json(&json_line(&response)?)
             }

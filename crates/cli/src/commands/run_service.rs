@@ -1,4 +1,4 @@
-//! `roster run`: an agent for one service, which it can also start.
+//! `roster run`: runs an agent for a single service, and optionally starts the service's process.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -14,14 +14,14 @@ use tokio::time::{Instant, sleep};
 use crate::commands::agent::HostOptions;
 use crate::commands::instance::key_and_value;
 use crate::show::output::CommandError;
+use crate::supervise::executable::check_command;
 use crate::supervise::family::reaping;
 use crate::supervise::process::{Process, Reach, exit_with};
-use crate::supervise::program::check_command;
 use crate::supervise::shutdown::{Caught, DEBOUNCE, STOPS, Signals};
 
 #[derive(Debug, clap::Args)]
 pub struct RunService {
-    /// App of the service
+    /// App that the service belongs to
     #[arg(value_name = "APP")]
     app: String,
     /// Port that the service listens on
@@ -33,33 +33,36 @@ pub struct RunService {
     /// Version of the service's software
     #[arg(long, default_value = "", value_name = "TEXT", hide_default_value = true)]
     version: String,
-    /// Relative share of calls, hash ring keys and shards, 1 to 1,024 [default: 1]
+    /// Load-balancing weight, from 1 to 1,024. A service with a higher weight gets more requests,
+    /// hash ring keys and shards [default: 1]
     #[arg(long, value_name = "NUMBER")]
     weight: Option<u16>,
     /// Metadata entry; can be repeated
     #[arg(long, value_name = "KEY=VALUE", value_parser = key_and_value)]
     metadata: Vec<(String, String)>,
-    /// Tag, by which DNS and Consul's clients select; can be repeated
+    /// Tag that DNS and Consul clients can filter by; can be repeated
     #[arg(long = "tag", value_name = "TAG")]
     tags: Vec<String>,
-    /// Before SIGTERM is passed on, wait at most this long until all subscribers of the app know that
-    /// the service is draining; 0s for no wait. The default leaves the program 3 of the 10 s after which
-    /// Docker kills it
+    /// On shutdown, wait up to this long for all clients that watch the app to see that the service
+    /// is draining (being taken out of service). SIGTERM is sent to the command only after this
+    /// wait. Use 0s to disable the wait. Docker allows a container 10 s to stop, so the default of
+    /// 7s leaves the command 3 s to exit
     #[arg(long, default_value = "7s", value_name = "DURATION")]
     drain_wait: Span,
-    /// Further time after that wait, for callers that are no subscribers, such as caches of DNS
+    /// Additional delay after --drain-wait, for callers that do not subscribe to updates, such as
+    /// DNS caches
     #[arg(long, default_value = "0s", value_name = "DURATION")]
     drain_for: Span,
-    /// Time that processes get to end when the program has left them behind, such as the server of a
-    /// start script. Then they are killed
+    /// How long to wait for leftover child processes, such as a server launched by a start script,
+    /// to stop after the command exits. After that they are killed
     #[arg(long, default_value = "30s", value_name = "DURATION")]
     stop_timeout: Span,
-    /// Pass signals on to every process that the program has started, too
+    /// Also forward signals to all processes that the command has started
     #[arg(long)]
     signal_all: bool,
     #[command(flatten)]
     host: HostOptions,
-    /// Program to run, with its arguments [default: none, the service runs already]
+    /// Command to run, with its arguments. Omit it if the service is already running
     #[arg(last = true, value_name = "COMMAND")]
     command: Vec<OsString>,
     #[command(flatten)]
@@ -69,47 +72,48 @@ pub struct RunService {
 #[derive(Debug, clap::Args)]
 #[command(next_help_heading = "Health checks")]
 struct CheckOptions {
-    /// What must answer: http://…, https://…, tcp://HOST:PORT, grpc://HOST:PORT[/SERVICE] or with TLS
-    /// grpcs://…; can be repeated. Without any check, the service is healthy as long as this command runs
+    /// URL to check: http://…, https://…, tcp://HOST:PORT, grpc://HOST:PORT[/SERVICE], or grpcs://…
+    /// for gRPC with TLS; can be repeated. Without any checks, the service is healthy as long as
+    /// this command runs
     #[arg(long, value_name = "URL")]
     check: Vec<String>,
-    /// Shell command that must exit with 0; can be repeated
+    /// Shell command to run as a check, which passes if it exits with status 0; can be repeated
     #[arg(long, value_name = "COMMAND")]
     check_command: Vec<String>,
-    /// Statuses that an HTTP check expects, separated by commas [default: 200 to 299]
+    /// Comma-separated status codes that an HTTP check accepts [default: 200 to 299]
     #[arg(long, value_name = "STATUSES", value_delimiter = ',', requires = "check")]
     check_status: Vec<u16>,
-    /// Text that the response to an HTTP check must have
+    /// String that the response body of an HTTP check must contain
     #[arg(long, value_name = "TEXT", requires = "check")]
     check_contains: Option<String>,
-    /// Accept any certificate in a check
+    /// Do not verify the server's TLS certificate in checks
     #[arg(long, requires = "check")]
     check_skip_verify: bool,
-    /// CAs that a check trusts instead of the system's
+    /// PEM file with the CA certificates to trust in health checks, instead of the system's CAs
     #[arg(long, value_name = "FILE", requires = "check", conflicts_with = "check_skip_verify")]
     check_ca_file: Option<PathBuf>,
-    /// Client certificate of a check
+    /// PEM file with the TLS client certificate to use for health checks
     #[arg(long, value_name = "FILE", requires_all = ["check", "check_key_file"])]
     check_cert_file: Option<PathBuf>,
-    /// Key of that certificate
+    /// PEM file with the private key for --check-cert-file
     #[arg(long, value_name = "FILE", requires = "check_cert_file")]
     check_key_file: Option<PathBuf>,
     /// Follow redirects in an HTTP check
     #[arg(long, requires = "check")]
     check_follow_redirects: bool,
-    /// Time from one run of a check to the next [default: 5s]
+    /// Interval between runs of each check [default: 5s]
     #[arg(long, value_name = "DURATION")]
     check_interval: Option<Span>,
-    /// Time limit of one run [default: 2s]
+    /// Timeout for each run of a check [default: 2s]
     #[arg(long, value_name = "DURATION")]
     check_timeout: Option<Span>,
-    /// Longest random time that is added to an interval [default: a tenth of it]
+    /// Maximum random delay added to each check interval [default: a tenth of the interval]
     #[arg(long, value_name = "DURATION")]
     check_jitter: Option<Span>,
-    /// Passes in a row that make the service healthy [default: 1]
+    /// Number of consecutive passes that make the service healthy [default: 1]
     #[arg(long, value_name = "COUNT")]
     healthy_after: Option<u32>,
-    /// Failures in a row that make it unhealthy [default: 2]
+    /// Number of consecutive failures that make the service unhealthy [default: 2]
     #[arg(long, value_name = "COUNT")]
     unhealthy_after: Option<u32>,
 }
@@ -155,9 +159,9 @@ impl CheckOptions {
 
 impl RunService {
     pub async fn run(self) -> Result<(), CommandError> {
-        let given = &self.checks;
+        let options = &self.checks;
         let checks = self.checks.checks();
-        let names_files = given.check_ca_file.is_some() || given.check_cert_file.is_some();
+        let names_files = options.check_ca_file.is_some() || options.check_cert_file.is_some();
         if names_files && checks.iter().all(|it| it.http.is_none() && !it.tls) {
             return Err(CommandError::usage(
                 "--check-ca-file and --check-cert-file need a --check with https:// or grpcs://",
@@ -175,7 +179,7 @@ impl RunService {
             checks,
             ..Service::default()
         };
-        service.validate().map_err(CommandError::Usage)?;
+        service.validate().map_err(CommandError::usage)?;
         check_command(&self.command)?;
         let mut signals =
             if self.command.is_empty() { Signals::to_pass_on() } else { Signals::all() }?;
@@ -199,7 +203,7 @@ impl RunService {
         };
         agent.set_services(vec![service]);
         let Some(mut process) = process else {
-            // Nothing else depends on this command, so a rejection may end it.
+            // There is no child process to keep running, so it is safe to exit on a rejection.
             if let Some(rejection) = agent.flush(id).await {
                 return Err(rejection.into());
             }
@@ -213,12 +217,13 @@ impl RunService {
             return Ok(());
         };
         let status = self.until_end(agent, id, &mut process, signals).await;
-        // Workers that have outlived their master would keep the port from the next start.
+        // Workers that outlive their parent process would hold the port and block the next start.
         process.stop_rest(signals, self.stop_timeout.0).await;
         exit_with(status)
     }
 
-    /// Passes signals on until the program has ended. The first stop signal waits for the drain.
+    /// Forwards signals until the process exits. The first stop signal is held back until the drain
+    /// has finished.
     async fn until_end(
         &self,
         agent: &Agent,
@@ -237,10 +242,10 @@ impl RunService {
                 }
                 status = process.wait() => {
                     warn_if_stopped_early(process).await;
-                    // So the history says why the instance has left.
+                    // Record in the event history why the instance is going away.
                     agent.force_health(
                         id,
-                        Health::new(HealthStatus::Unhealthy, format!("the program has ended, {status}")),
+                        Health::new(HealthStatus::Unhealthy, format!("the process exited, {status}")),
                     );
                     agent.flush(id).await;
                     return status;
@@ -248,7 +253,7 @@ impl RunService {
             }
         };
         let began = Instant::now();
-        let is_repeat =
+        let is_duplicate =
             |caught: &Caught| caught.signal == first.signal && began.elapsed() < DEBOUNCE;
         let mut drained = pin!(self.drain(agent, id));
         let stop = loop {
@@ -257,7 +262,7 @@ impl RunService {
                 () = &mut drained => break first,
                 _ = process.wait() => break first,
                 caught = signals.caught() => match caught {
-                    _ if is_repeat(&caught) => {}
+                    _ if is_duplicate(&caught) => {}
                     _ if STOPS.contains(&caught.signal) => break caught,
                     _ => process.pass_on(caught),
                 },
@@ -268,14 +273,14 @@ impl RunService {
         loop {
             tokio::select! {
                 status = process.wait() => return status,
-                caught = signals.caught() => if !is_repeat(&caught) {
+                caught = signals.caught() => if !is_duplicate(&caught) {
                     process.pass_on(caught);
                 },
             }
         }
     }
 
-    /// Takes the service out of the lists for callers, and waits until they know.
+    /// Marks the service as draining, and waits until its subscribers have seen the change.
     async fn drain(&self, agent: &Agent, id: &str) {
         if self.drain_wait.0.is_zero() {
             agent.force_health(id, Health::new(HealthStatus::Draining, "asked to stop"));
@@ -283,8 +288,14 @@ impl RunService {
         } else {
             match agent.drain(&self.app, id, self.drain_wait.0).await {
                 Ok(drain) if drain.complete => {}
-                Ok(drain) => tracing::warn!("stopping, but not known to {}", drain.describe()),
-                Err(why) => tracing::warn!("stopping without a wait for the subscribers: {why}"),
+                Ok(drain) => tracing::warn!(
+                    lagging = drain.describe(),
+                    "stopping the command, although some clients that watch the app have not yet \
+                     seen that the instance is out of service"
+                ),
+                Err(why) => {
+                    tracing::warn!(error = %why, "stopping without waiting for the subscribers");
+                }
             }
         }
         sleep(self.drain_for.0).await;
@@ -294,8 +305,9 @@ impl RunService {
 async fn warn_if_stopped_early(process: &mut Process) {
     if process.was_stopped_by_others().await {
         tracing::warn!(
-            "the stop signal was sent to all processes, so the program got it before the drain and \
-            calls may have failed; in a systemd unit, set KillMode=mixed"
+            "the stop signal was sent to all processes, including the command. Calls may have \
+             failed, because the instance had not been taken out of service yet. In a systemd \
+             unit, set KillMode=mixed"
         );
     }
 }

@@ -1,5 +1,5 @@
-//! `roster session`: sessions, which keep instances, locks and candidacies alive with one
-//! heartbeat.
+//! `roster session`: manages sessions. A session is a lease that keeps several instances, locks and
+//! election candidates alive with a single heartbeat.
 
 use roster_client::{
     Call, Error, HeartbeatStatus, Revision, SessionSettings, path, session_number,
@@ -11,7 +11,7 @@ use roster_wire::session::{SessionClosed, SessionView};
 use serde_json::json;
 use tokio::time::{Duration, Instant, sleep_until};
 
-use crate::commands::lists::{Follow, List, Source, changes_of};
+use crate::commands::lists::{List, Source, WatchOption, changes_of};
 use crate::commands::target::Target;
 use crate::show::escape::escaped;
 use crate::show::output::{
@@ -39,11 +39,11 @@ enum SessionCommand {
     /// Show a session and the instances, locks and elections that depend on it
     #[command(visible_alias = "get", after_help = "Example: roster session show 17")]
     Show(Show),
-    /// Renew a session with heartbeats until Ctrl-C; without an id, open a new session and close it
-    /// on exit
+    /// Renew a session with heartbeats until Ctrl-C. If no session id is given, open a new session
+    /// and close it on exit
     #[command(after_help = "Example: roster session keep-alive --ttl 10s --name worker-1")]
     KeepAlive(KeepAlive),
-    /// Close a session: deregister its instances, release its locks and end its leaderships
+    /// Close a session: deregister its instances, release its locks and withdraw it from elections
     #[command(visible_alias = "revoke", after_help = "Example: roster session destroy 17")]
     Destroy(Destroy),
 }
@@ -58,7 +58,7 @@ struct Create {
 
 #[derive(Debug, clap::Args)]
 struct SessionOptions {
-    /// Time without heartbeats after which the new session expires, 1s to 24h
+    /// Time to live, from 1s to 24h. The new session expires if it gets no heartbeat for this long
     #[arg(long, default_value = "15s", value_name = "DURATION")]
     ttl: Span,
     /// Name of the new session, shown to operators
@@ -78,14 +78,14 @@ struct Show {
     /// Id of the session
     session: String,
     #[command(flatten)]
-    follow: Follow,
+    follow: WatchOption,
     #[command(flatten)]
     target: Target,
 }
 
 #[derive(Debug, clap::Args)]
 struct KeepAlive {
-    /// Id of an existing session, which stays open when this command ends
+    /// Id of an existing session to renew. The session stays open when this command exits
     #[arg(conflicts_with_all = ["ttl", "name"])]
     session: Option<String>,
     /// Send a single heartbeat and exit; requires SESSION
@@ -130,7 +130,7 @@ async fn list_sessions(List { paging, target }: List) -> Result<(), CommandError
     source.show_list::<SessionList>(paging, changes_of(&["instance", "lock", "election"])).await
 }
 
-/// Lists the instances, locks and elections that end with a session, in one line.
+/// Formats the instances, locks and elections that belong to a session as a single line.
 fn owned_text(session: &SessionView) -> String {
     let instances = session.instances.iter().map(|held| qualified(&held.app, &held.id));
     let locks = session.locks.iter().map(|lock| format!("lock {}", lock.name));
@@ -179,7 +179,8 @@ impl Show {
     }
 }
 
-/// Adds a row for each object that depends on the session, or one row if there are none.
+/// Adds a table row for each instance, lock and election that depends on the session. If there are
+/// none, adds a single row for the session itself.
 fn rows(table: &mut Table, session: &SessionView) {
     let SessionView { session: id, name, ttl, instances, locks, elections, .. } = session;
     let mut row = |kind: &str, what: &str, fencing_token: Option<Revision>| {
@@ -205,7 +206,7 @@ fn rows(table: &mut Table, session: &SessionView) {
 impl KeepAlive {
     async fn run(self) -> Result<(), CommandError> {
         match self.session.clone() {
-            Some(session) => self.keep_known(&session).await,
+            Some(session) => self.keep_existing(&session).await,
             None => self.keep_new().await,
         }
     }
@@ -216,7 +217,7 @@ impl KeepAlive {
         let ttl = settings.ttl.unwrap_or_default();
         let session = self.target.client()?.keep_session(&settings).await?;
         let printed = print_opened(self.target.output, session.id(), ttl, "; Ctrl-C closes it");
-        let kept = match printed {
+        let result = match printed {
             Ok(()) => tokio::select! {
                 () = stop.cancelled() => Ok(()),
                 error = session.wait_until_ended(|status| report_heartbeats(session.id(), status)) => Err(error.into()),
@@ -224,20 +225,20 @@ impl KeepAlive {
             Err(end) => Err(end),
         };
         session.try_close().await;
-        kept
+        result
     }
 
-    async fn keep_known(&self, session: &str) -> Result<(), CommandError> {
+    async fn keep_existing(&self, session: &str) -> Result<(), CommandError> {
         let stop = shutdown::on_signal().map_err(CommandError::Signals)?;
         let client = self.target.client()?;
         let mut is_first = true;
-        let mut is_unheard = false;
+        let mut is_failing = false;
         loop {
             let begun = Instant::now();
             let call = Call::put(session_path(session, &["heartbeat"])?);
             let next = match client.send(call).await {
                 Ok(response) => {
-                    if std::mem::take(&mut is_unheard) {
+                    if std::mem::take(&mut is_failing) {
                         report_heartbeats(session, HeartbeatStatus::Acknowledged);
                     }
                     if std::mem::take(&mut is_first) {
@@ -249,7 +250,7 @@ impl KeepAlive {
                 }
                 Err(error) if error.is_retryable() && !is_first && !self.once => {
                     note(&format!("heartbeat failed, retrying: {error}"));
-                    is_unheard = true;
+                    is_failing = true;
                     RETRY_DELAY
                 }
                 Err(error) => return Err(error.into()),
@@ -265,15 +266,15 @@ impl KeepAlive {
     }
 }
 
-/// Tells the user that heartbeats have started to fail, or that they succeed again.
-pub(super) fn report_heartbeats(session: &str, hearing: HeartbeatStatus) {
+/// Tells the user that heartbeats have started to fail or have recovered.
+pub(super) fn report_heartbeats(session: &str, status: HeartbeatStatus) {
     let session = session_number(session);
-    note(&match hearing {
+    note(&match status {
         HeartbeatStatus::Unacknowledged => {
-            format!("heartbeats of session {session} are not answered; retrying")
+            format!("heartbeats of session {session} are not being acknowledged; retrying")
         }
         HeartbeatStatus::Acknowledged => {
-            format!("heartbeats of session {session} are answered again")
+            format!("heartbeats of session {session} are acknowledged again")
         }
     });
 }

@@ -18,7 +18,7 @@ use serde::de::DeserializeOwned;
 use serde_json::json;
 
 use crate::commands::lists::{
-    Follow, List as AllSets, Paging, Source, changes_of, each_page, show_and_watch,
+    List as AllSets, Paging, Source, WatchOption, changes_of, each_page, show_and_watch,
 };
 use crate::commands::ring::joiner;
 use crate::commands::target::Target;
@@ -34,10 +34,10 @@ pub struct Shards {
 
 #[derive(Debug, clap::Subcommand)]
 enum ShardsCommand {
-    /// Show the shards of a set, and the worker to which each one is assigned
+    /// List the shards in a shard set, and the worker to which each shard is assigned
     #[command(after_help = "Example: roster shards list polling --worker f1")]
     List(List),
-    /// Show the workers of a set and how many shards each one holds
+    /// List a shard set's workers, and how many shards each worker holds
     #[command(after_help = "Example: roster shards workers polling")]
     Workers(Workers),
     /// Show all shard sets and how many of their shards are assigned
@@ -46,7 +46,7 @@ enum ShardsCommand {
     /// Show which shards would move if workers joined or left, without changing anything
     #[command(after_help = "Example: roster shards plan polling --leave f1")]
     Plan(Plan),
-    /// Force shards to be reassigned, although their worker may still be processing them
+    /// Force shards to be reassigned, even if their worker is still processing them
     ///
     /// Use this for a worker that hangs. First run `roster instance drain` on the worker; otherwise
     /// it may get the same shards back.
@@ -61,22 +61,24 @@ enum ShardsCommand {
     Get(WatchableSet),
     /// Create a shard set, or replace all its settings
     ///
-    /// A shard set divides the instances of --apps among the instances of --workers, for example to
-    /// poll them. Each instance of --apps is a shard. Each shard is assigned to one worker, and is
-    /// reassigned when that worker leaves. Workers get their shards through a client library or the
-    /// HTTP API. For an existing set, omitted options are reset to their defaults.
+    /// A shard set divides work among workers. The workers are the instances of the app named by
+    /// --workers. Each instance of the apps named by --apps is one unit of work (a shard), for
+    /// example a target to poll. Each shard is assigned to one worker, and is reassigned when that
+    /// worker leaves. Workers get their shards through a client library or the HTTP API. If the set
+    /// already exists, omitted options are reset to their defaults.
     ///
-    /// With --shards, the shards stand for no instances, but for partitions, tenants or jobs. To add or
-    /// remove some, run this command again with the new number or list; the others stay where they are.
+    /// With --shards, the shards are static names instead of instances, for example partitions,
+    /// tenants or jobs. To add or remove shards, run this command again with the new count or list;
+    /// the remaining shards keep their workers.
     #[command(
         after_help = "Example: roster shards create polling --workers fetchers --apps pay,cart\n\
                       roster shards create orders --workers consumers --shards 64"
     )]
     Create(Create),
-    /// Delete a shard set; the instances and workers that it covered stay registered
+    /// Delete a shard set without deregistering its workers or any other instances
     #[command(after_help = "Example: roster shards delete polling")]
     Delete(Set),
-    /// Show the recommended number of workers for a set, and the reason
+    /// Show how many workers are recommended for a shard set, and why
     ///
     /// This is only advice, for example for an autoscaler. The set must have been created with
     /// --shards-per-worker and --max.
@@ -86,7 +88,7 @@ enum ShardsCommand {
 
 #[derive(Debug, clap::Args)]
 struct Set {
-    /// Name of the shard set, which divides instances (its shards) among workers
+    /// Name of the shard set (a group of work items, called shards, that are divided among workers)
     set: String,
     #[command(flatten)]
     target: Target,
@@ -97,12 +99,12 @@ struct WatchableSet {
     #[command(flatten)]
     of: Set,
     #[command(flatten)]
-    follow: Follow,
+    follow: WatchOption,
 }
 
 #[derive(Debug, clap::Args)]
 struct Workers {
-    /// Name of the shard set, which divides instances (its shards) among workers
+    /// Name of the shard set (a group of work items, called shards, that are divided among workers)
     set: String,
     #[command(flatten)]
     paging: Paging,
@@ -112,15 +114,16 @@ struct Workers {
 
 #[derive(Debug, clap::Args)]
 struct List {
-    /// Name of the shard set, which divides instances (its shards) among workers
+    /// Name of the shard set (a group of work items, called shards, that are divided among workers)
     set: String,
-    /// Only shards held by this worker
+    /// Show only shards held by this worker
     #[arg(long, value_name = "ID")]
     worker: Option<InstanceId>,
-    /// Only shards of this app
+    /// Show only shards that were created for this app's instances (one shard per instance)
     #[arg(long, value_name = "APP")]
     app: Option<AppName>,
-    /// Include shards whose instance is gone, but which their worker has not released yet
+    /// Also show deleted shards that a worker still holds. A shard that was created for an instance
+    /// is deleted when that instance is removed
     #[arg(long)]
     include_deleted: bool,
     #[command(flatten)]
@@ -131,12 +134,13 @@ struct List {
 
 #[derive(Debug, clap::Args)]
 struct Plan {
-    /// Name of the shard set, which divides instances (its shards) among workers
+    /// Name of the shard set (a group of work items, called shards, that are divided among workers)
     set: String,
-    /// Id of a worker that would join, or change its weight (default 1); can be repeated
+    /// Simulate adding the worker with this id, or changing its weight. The weight defaults to 1.
+    /// Can be repeated
     #[arg(long, value_name = "ID[=WEIGHT]", value_parser = joiner)]
     join: Vec<Joiner>,
-    /// Id of a worker that would leave; can be repeated
+    /// Simulate removing the worker with this id; can be repeated
     #[arg(long, value_name = "ID")]
     leave: Vec<InstanceId>,
     #[command(flatten)]
@@ -145,13 +149,13 @@ struct Plan {
 
 #[derive(Debug, clap::Args)]
 struct Release {
-    /// Name of the shard set, which divides instances (its shards) among workers
+    /// Name of the shard set (a group of work items, called shards, that are divided among workers)
     set: String,
     /// Names of the shards, as printed by `roster shards list`
     #[arg(required = true, value_name = "SHARD")]
     shards: Vec<ShardId>,
-    /// Fail unless the shards are held with this fencing token: the number in the column TOKEN of
-    /// `roster shards list`, which changes whenever a shard is reassigned
+    /// Fail unless the shards are held with this fencing token. The token changes whenever a shard
+    /// is reassigned, and is shown in the TOKEN column of `roster shards list`
     #[arg(long, value_name = "NUMBER")]
     fencing_token: Option<Revision>,
     #[command(flatten)]
@@ -160,27 +164,30 @@ struct Release {
 
 #[derive(Debug, clap::Args)]
 struct Create {
-    /// Name of the shard set, which divides instances (its shards) among workers
+    /// Name of the shard set (a group of work items, called shards, that are divided among workers)
     set: String,
     /// App whose instances are the workers
     #[arg(long, value_name = "APP")]
     workers: AppName,
-    /// Apps whose instances are the shards; '*' for all except the workers' app
+    /// Create one shard (a unit of work) for each instance of these apps. Use '*' for all apps
+    /// except the one named by --workers
     #[arg(long, required_unless_present = "shards", value_delimiter = ',', value_name = "APP,…")]
     apps: Vec<String>,
-    /// Static shards instead: their number, for the shards 0, 1 and so on, or their names
+    /// Create a fixed set of shards instead of one shard per instance. Specify either a list of
+    /// shard names or a count (the shards are then named 0, 1 and so on)
     #[arg(long, conflicts_with_all = ["apps", "metadata"], value_delimiter = ',', value_name = "COUNT|NAME,…")]
     shards: Vec<String>,
-    /// Make shards only of instances with this metadata key and, if given, this value; can be
-    /// repeated
-    #[arg(long, value_name = "KEY[=VALUE]", value_parser = wanted_metadata)]
+    /// Create shards only for instances that have this metadata key. With KEY=VALUE, the value must
+    /// match too. Can be repeated
+    #[arg(long, value_name = "KEY[=VALUE]", value_parser = parse_metadata_filter)]
     metadata: Vec<(String, Option<String>)>,
-    /// Number of workers per shard: one holds the shard, the others are next in line to take it
-    /// over [default: 1]
+    /// Number of workers per shard. One worker holds the shard, and the others are next in line to
+    /// take it over [default: 1]
     #[arg(long, value_name = "COUNT")]
     copies: Option<u16>,
-    /// Number of shards that one worker should hold. Not a limit: `roster shards scaling` only uses
-    /// it to recommend a number of workers. Requires --max
+    /// Target number of shards per worker, from which `roster shards scaling` computes the
+    /// recommended number of workers. It does not limit how many shards a worker gets. Requires
+    /// --max
     #[arg(long, value_name = "COUNT", requires = "max")]
     shards_per_worker: Option<u32>,
     /// Minimum number of workers to recommend. Requires --shards-per-worker [default: 1]
@@ -189,15 +196,15 @@ struct Create {
     /// Maximum number of workers to recommend. Requires --shards-per-worker
     #[arg(long, value_name = "COUNT", requires = "shards_per_worker")]
     max: Option<u32>,
-    /// Recommend fewer workers only after the smaller number has been enough for this long.
-    /// Requires --shards-per-worker [default: 5m]
+    /// How long the load must stay low before fewer workers are recommended. Requires
+    /// --shards-per-worker [default: 5m]
     #[arg(long, value_name = "DURATION", requires = "shards_per_worker")]
     cooldown: Option<Span>,
     #[command(flatten)]
     target: Target,
 }
 
-fn wanted_metadata(text: &str) -> Result<(String, Option<String>), String> {
+fn parse_metadata_filter(text: &str) -> Result<(String, Option<String>), String> {
     let (key, value) = match text.split_once('=') {
         Some((key, value)) => (key, Some(value.to_owned())),
         None => (text, None),
@@ -363,8 +370,8 @@ impl WatchableSet {
         self.show(&["scaling"], scaling_text).await
     }
 
-    /// Prints the response to `GET /v1/shard-sets/{set}/{what}`. With `--watch`, prints it again
-    /// when workers, instances or the holders of shards change.
+    /// Prints the response to `GET /v1/shard-sets/{set}/{what}`. With `--watch`, prints the
+    /// response again when an instance, a worker or a shard assignment changes.
     async fn show<T: DeserializeOwned>(
         &self,
         what: &[&str],
@@ -380,7 +387,8 @@ impl WatchableSet {
     }
 }
 
-/// Describes which instances a shard set covers: their apps, and the set's metadata filter, if any.
+/// Formats a shard set's apps and its metadata filter, if any. The set has one shard for each
+/// instance that matches them.
 fn covered_text(set: &ShardSetView) -> String {
     if set.shards.is_some() {
         return "(static)".into();
@@ -449,12 +457,12 @@ impl Plan {
 fn plan_text(target: &Target, plan: &PlanView) -> String {
     let PlanView { epoch, moves, moves_omitted, voluntary, fewest, loads } = plan;
     let mut text = format!(
-        "epoch {epoch}: {} of the shards would move, {voluntary} of them from workers that stay \
-         (the minimum is {fewest})\n\n",
+        "epoch {epoch}: {} of the shards would move, {voluntary} of them only to balance the load \
+         (any equally balanced plan needs at least {fewest} such moves)\n\n",
         moves.len().saturating_add(*moves_omitted),
     );
     if moves.iter().any(|one| one.to.is_none()) {
-        text += "nobody would work on these shards, because no other worker is in service\n\n";
+        text += "these shards would be unassigned, because no other worker is in service\n\n";
     }
     let mut table = target.table(&["WORKER", ">SHARDS", ">NEW SHARDS"]);
     for load in loads {
@@ -497,8 +505,9 @@ impl Release {
         }
     }
 
-    /// Prints an empty result list for `-o json` when none of the shards has a holder. Other
-    /// formats print nothing, since `read_shard_tokens` has already reported each shard.
+    /// Prints the output of `roster shards release` when none of the requested shards is held by a
+    /// worker. With `-o json`, this is an empty result list. Other formats print nothing, because
+    /// `read_shard_tokens` has already reported each shard.
     fn print_no_results(&self) -> Result<(), CommandError> {
         match self.target.output {
             Output::Json => print_json(&json!({"results": []}).to_string()),
@@ -506,20 +515,21 @@ impl Release {
         }
     }
 
-    /// Reads the current fencing tokens, and reports shards that have no holder.
+    /// Reads the current fencing token of each shard to release. Tells the user about shards that
+    /// no worker holds.
     async fn read_shard_tokens(&self, client: &Client) -> Result<Vec<Releasing>, CommandError> {
         let params = ListAssignmentsParams { deleted: true, ..ListAssignmentsParams::default() };
         let call = Call::get(set_path(&self.set, &["shards"])?).params(&params)?;
-        let mut known = BTreeMap::new();
+        let mut current_tokens = BTreeMap::new();
         each_page::<SetShardList>(client, &call, shard_name, None, |_, shards| {
             for SetShardView { shard, holder, fencing_token, .. } in shards {
-                known.insert(shard, holder.map(|_| fencing_token));
+                current_tokens.insert(shard, holder.map(|_| fencing_token));
             }
         })
         .await?;
         let mut shard_tokens = Vec::new();
         for shard in &self.shards {
-            match known.get(shard.as_str()) {
+            match current_tokens.get(shard.as_str()) {
                 Some(Some(fencing_token)) => shard_tokens.push(releasing(shard, *fencing_token)),
                 Some(None) => note(&format!("{shard} has no holder; nothing to release")),
                 None => {
@@ -536,9 +546,9 @@ fn releasing(shard: &ShardId, Revision(fencing_token): Revision) -> Releasing {
     Releasing { shard: shard.clone(), fencing_token: Integer(fencing_token) }
 }
 
-fn released_text(target: &Target, released: &ReleaseView, asked: &[Releasing]) -> String {
+fn released_text(target: &Target, released: &ReleaseView, requested: &[Releasing]) -> String {
     let mut table = target.table(&["SHARD", ">TOKEN", "RESULT"]);
-    for (result, Releasing { fencing_token, .. }) in released.results.iter().zip(asked) {
+    for (result, Releasing { fencing_token, .. }) in released.results.iter().zip(requested) {
         let result_text = match &result.code {
             None => "released".to_owned(),
             Some(code) => format!("{code}: {}", or_dash(result.detail.as_ref())),

@@ -1,4 +1,4 @@
-//! `roster app subscribers`: who follows an app, as a list or as a tree.
+//! `roster app subscribers`: shows the subscribers of an app as a list or a dependency tree.
 
 use std::collections::BTreeSet;
 
@@ -10,14 +10,14 @@ use crate::show::escape::escaped;
 use crate::show::output::{CommandError, note};
 use crate::show::table::{Table, or_dash};
 
-/// Maximum number of levels of the tree.
+/// Maximum depth of the dependency tree.
 const DEPTH_MAX: usize = 32;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Subscribers {
     /// Name of the app
     app: String,
-    /// Show the apps that depend on this one, and those that depend on them, as a tree
+    /// Show a tree of the apps that depend on this app, directly or indirectly
     #[arg(long)]
     graph: bool,
     #[command(flatten)]
@@ -31,10 +31,10 @@ impl Subscribers {
             return self.target.send(call, &self.app, table).await;
         }
         let text = |list: DependencyList| {
-            warn_of(&list.unresponsive_nodes);
+            warn_about_unresponsive(&list.unresponsive_nodes);
             let mut lines = vec![escaped(&self.app)];
             let mut shown = BTreeSet::from([self.app.as_str()]);
-            branches(&list.dependencies, &self.app, &[], &mut shown, &mut lines);
+            append_branches(&list.dependencies, &self.app, &[], &mut shown, &mut lines);
             lines.join("\n")
         };
         self.target.send(Call::get("/v1/dependencies".into()), &self.app, text).await
@@ -42,7 +42,7 @@ impl Subscribers {
 }
 
 fn table(list: SubscriberList) -> String {
-    warn_of(&list.unresponsive_nodes);
+    warn_about_unresponsive(&list.unresponsive_nodes);
     if list.omitted > 0 {
         note(&format!("{} more subscribers are not shown", list.omitted));
     }
@@ -73,25 +73,27 @@ fn table(list: SubscriberList) -> String {
     table.text()
 }
 
-fn warn_of(unresponsive_nodes: &[String]) {
+fn warn_about_unresponsive(unresponsive_nodes: &[String]) {
     for node in unresponsive_nodes {
         note(&format!(
-            "node {node} did not answer or has just started: subscribers may be missing"
+            "node {node} did not respond or has just started, so subscribers may be missing"
         ));
     }
 }
 
-/// Adds a line for each app that follows `app`, and below it those that follow that one, unless they
-/// are `shown` already. `margins` has the beginning of the lines, a part for each level.
-fn branches<'a>(
+/// Appends one level of the dependency tree: a line for each app that subscribes to `app`. Then
+/// recurses into each of these apps, unless it is already in the `shown` set. `margins` holds the
+/// line prefix, with one segment per tree level.
+fn append_branches<'a>(
     all: &'a [Dependency],
     app: &str,
     margins: &[&str],
     shown: &mut BTreeSet<&'a str>,
     lines: &mut Vec<String>,
 ) {
-    let follows = |edge: &&Dependency| edge.to.as_ref().map_or(margins.is_empty(), |to| to == app);
-    let mut edges = all.iter().filter(follows).peekable();
+    let subscribes =
+        |edge: &&Dependency| edge.to.as_ref().map_or(margins.is_empty(), |to| to == app);
+    let mut edges = all.iter().filter(subscribes).peekable();
     while let Some(Dependency { from, to, subscribers }) = edges.next() {
         let (fork, margin) =
             if edges.peek().is_some() { ("├─ ", "│  ") } else { ("└─ ", "   ") };
@@ -101,7 +103,7 @@ fn branches<'a>(
         if let Some(from) =
             from.as_deref().filter(|it| margins.len() < DEPTH_MAX && shown.insert(it))
         {
-            branches(all, from, &[margins, &[margin]].concat(), shown, lines);
+            append_branches(all, from, &[margins, &[margin]].concat(), shown, lines);
         }
     }
 }

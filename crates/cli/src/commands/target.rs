@@ -1,4 +1,4 @@
-//! The options of all client commands: the cluster that they call, and the form of their output.
+//! Options shared by all client commands: the cluster to connect to and the output format.
 
 use std::io::{self, IsTerminal};
 
@@ -8,7 +8,9 @@ use serde::de::DeserializeOwned;
 
 use crate::connect::connection::{Connection, ConnectionOptions};
 use crate::connect::probe::is_any_alive;
-use crate::show::output::{CommandError, Output, Running, is_unavailable, note, print_response};
+use crate::show::output::{
+    CommandError, CommandFuture, Output, is_unavailable, note, print_response,
+};
 use crate::show::table::{Table, TableStyle};
 
 #[derive(Debug, clap::Args)]
@@ -21,7 +23,7 @@ pub(crate) struct Target {
     /// Omit the header line of tables
     #[arg(long)]
     no_headers: bool,
-    /// When to colour states; `auto` colours on a terminal unless NO_COLOR is set
+    /// When to use colours; `auto` uses them on a terminal unless NO_COLOR is set
     #[arg(long, value_enum, default_value_t = Colours::Auto, value_name = "WHEN")]
     color: Colours,
 }
@@ -40,16 +42,16 @@ impl Colours {
             Self::Always => true,
             Self::Never => false,
             Self::Auto => {
-                let rejected = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
+                let no_color = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
                 let dumb = std::env::var_os("TERM").is_some_and(|term| term == "dumb");
-                io::stdout().is_terminal() && !rejected && !dumb
+                io::stdout().is_terminal() && !no_color && !dumb
             }
         }
     }
 }
 
-/// A response as it is shown to people, unless it cannot be read.
-type Text = Result<String, Error>;
+/// A response formatted for humans, or the error from decoding it.
+type Formatted = Result<String, Error>;
 
 impl Target {
     /// Creates an empty table in the requested style.
@@ -70,14 +72,15 @@ impl Target {
         self.connection()?.client()
     }
 
-    /// Sends a call and prints the response: unchanged for `-o json`, only `name` for `-o name`, and
-    /// formatted by `text` otherwise.
+    /// Sends a request and prints the response in the selected output format. `-o json` prints the
+    /// response unchanged, and `-o name` prints the `name` argument. The table formats print the
+    /// result of the `text` closure.
     pub fn send<'a, T: DeserializeOwned>(
         &'a self,
         call: Call,
         name: &'a str,
         text: impl FnOnce(T) -> String + 'a,
-    ) -> Running<'a> {
+    ) -> CommandFuture<'a> {
         Box::pin(self.send_boxed(call, name, Box::new(|response| Ok(text(response.json()?)))))
     }
 
@@ -85,19 +88,20 @@ impl Target {
         &self,
         call: Call,
         name: &str,
-        text: Box<dyn FnOnce(&ApiResponse) -> Text + '_>,
+        text: Box<dyn FnOnce(&ApiResponse) -> Formatted + '_>,
     ) -> Result<(), CommandError> {
         let response = self.client()?.send(call).await?;
         print_response(self.output, &response, name, || text(&response))
     }
 
-    /// Like [`Self::send`], for a call that only reads. See [`Self::read`].
+    /// Like [`Self::send`], but for read-only requests, which can fall back to stale data. See
+    /// [`Self::read`].
     pub fn show<'a, T: DeserializeOwned>(
         &'a self,
         call: Call,
         name: &'a str,
         text: impl Fn(T) -> String + 'a,
-    ) -> Running<'a> {
+    ) -> CommandFuture<'a> {
         Box::pin(self.show_boxed(call, name, Box::new(move |response| Ok(text(response.json()?)))))
     }
 
@@ -105,7 +109,7 @@ impl Target {
         &self,
         call: Call,
         name: &str,
-        text: Box<dyn Fn(&ApiResponse) -> Text + '_>,
+        text: Box<dyn Fn(&ApiResponse) -> Formatted + '_>,
     ) -> Result<(), CommandError> {
         self.read(async |client| {
             let response = client.send(call.clone()).await?;
@@ -114,9 +118,13 @@ impl Target {
         .await
     }
 
-    /// Runs `show`, which only reads and prints. If that fails although a node is running, as it
-    /// does without a leader, says so and runs it again with stale reads. The exit code remains
-    /// that of the failure, so that no script takes old data for current (invariant S3).
+    /// Runs the `show` closure, falling back to stale reads if the cluster is unavailable. The
+    /// closure must not change anything, because it may run twice.
+    ///
+    /// The fallback helps when the cluster has no leader, for example. It requires at least one
+    /// running node. A warning is printed before the stale data. The command still exits with the
+    /// original error code, so that scripts cannot mistake stale data for current data (invariant
+    /// S3).
     pub async fn read(
         &self,
         show: impl AsyncFn(&Client) -> Result<(), CommandError>,
@@ -127,7 +135,7 @@ impl Target {
 
     async fn read_boxed<'a>(
         &self,
-        show: &dyn Fn(Client) -> Running<'a>,
+        show: &dyn Fn(Client) -> CommandFuture<'a>,
     ) -> Result<(), CommandError> {
         let client = self.client()?;
         let error = match show(client.clone()).await {
@@ -138,7 +146,7 @@ impl Target {
             return Err(error.into());
         }
         note(&error.to_string());
-        note("reading the memory of a node instead; what follows may be outdated");
+        note("falling back to a node's local state; the output may be stale");
         match show(client.stale()).await {
             Ok(()) | Err(CommandError::OutputClosed | CommandError::AlreadyPrinted(_)) => {}
             Err(CommandError::Client(second)) => note(&second.to_string()),

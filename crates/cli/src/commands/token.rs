@@ -1,5 +1,5 @@
-//! `roster token` and `roster whoami`. This program generates the secret of a token, and the
-//! cluster only gets the token's hash.
+//! `roster token` and `roster whoami`. Token secrets are generated locally, and only the token's
+//! hash is sent to the cluster.
 
 use std::path::{Path, PathBuf};
 
@@ -38,27 +38,31 @@ enum TokenCommand {
     /// data directory.
     ///
     /// A grant is a permission, written as 'LEVEL PATTERN'. The pattern is a name, a prefix
-    /// (`pay-*`) or `*`; it matches apps, shard sets, locks and elections alike. Each level
-    /// includes those before it: `read` (list and watch), `join` (register instances, take locks),
-    /// `operate` (configure, and change what others registered), `admin` (manage tokens and nodes;
-    /// only with `*`).
+    /// (`pay-*`) or `*`, and is matched against the names of apps, shard sets, locks and elections.
+    /// Each access level includes the previous ones: `read` (list and watch), `join` (register
+    /// instances and acquire locks), `operate` (change settings, and modify what other clients have
+    /// registered), `admin` (manage tokens and nodes; the pattern must be `*`).
     ///
-    /// Quotas keep a token from using up what others need. It may store 25,000 `objects` of 64MiB
-    /// (`bytes`), and 16 `shard_sets`. On each node, it may use a quarter of the `connections`,
-    /// `watches`, `bytes_in_flight` and costly work (`work_percent`). A token with
-    /// `admin *` has only the quotas that you set.
+    /// Quotas stop one token from exhausting shared resources. By default, a token can store up to
+    /// 25,000 objects (quota `objects`) with a total size of 64MiB (`bytes`), and can create 16
+    /// shard sets (`shard_sets`). It can also use up to a quarter of each node's capacity for
+    /// connections (`connections`), watches (`watches`), data in transit (`bytes_in_flight`) and
+    /// expensive requests (`work_percent`). A token with `admin *` has no quotas unless you set
+    /// them.
     ///
-    /// To allow requests without a token, create a token named `anonymous`: they get its grants.
+    /// To allow requests without a token, create a token named `anonymous`; its grants apply to
+    /// those requests.
     #[command(
         after_help = "Example: roster token create ci --grant 'join pay-*' --grant 'read *' --expires 90d"
     )]
     Create(Create),
-    /// Show all tokens, their grants, and what they store
+    /// Show all tokens with their grants and storage usage
     List(Target),
-    /// Show a token, its grants, and its quotas with their use
+    /// Show a token's grants, quotas and current usage
     ///
-    /// `objects` and `bytes` count for the whole cluster, the other quotas for the node that answers.
-    Show(Named),
+    /// For the quotas `objects` and `bytes`, the usage shown is for the whole cluster. For the
+    /// other quotas, it is only for the node that handled this request.
+    Show(TokenRef),
     /// Replace the grants (permissions) of a token, or change its quotas; `roster token create
     /// --help` explains both
     #[command(
@@ -67,22 +71,22 @@ enum TokenCommand {
     Update(Update),
     /// Give a token a new secret and print the new token
     ///
-    /// The old secret stops working at once, unless you give --overlap.
+    /// The old secret stops working immediately, unless you pass --overlap.
     #[command(after_help = "Example: roster token rotate ci --overlap 1h --out /etc/roster/token")]
     Rotate(Rotate),
     /// Revoke a token; its sessions and open watches end, and further requests are rejected
-    Revoke(Named),
+    Revoke(TokenRef),
 }
 
 #[derive(Debug, clap::Args)]
 struct Create {
     /// Name of the token: lower-case letters, digits and `-`
     name: TokenName,
-    /// Permission, such as 'join pay-*'; can be repeated. A token without grants may read only
-    /// /metrics and the state of the nodes, which is enough for Prometheus
+    /// Permission to grant, such as 'join pay-*'; can be repeated. A token without grants can only
+    /// read /metrics and the status of the nodes, which is enough for Prometheus
     #[arg(long = "grant", value_name = "GRANT")]
     grants: Vec<Grant>,
-    /// Quota that differs from its default, such as objects=100000 or bytes=1GiB; can be repeated
+    /// Override a default quota, such as objects=100000 or bytes=1GiB; can be repeated
     #[arg(long = "quota", value_name = "NAME=LIMIT")]
     quotas: Vec<QuotaSetting>,
     /// Duration (90d) or time (2026-11-21T20:00:00Z) after which the token expires [default: never]
@@ -99,7 +103,7 @@ struct Create {
 }
 
 #[derive(Debug, clap::Args)]
-struct Named {
+struct TokenRef {
     /// Name of the token
     name: TokenName,
     #[command(flatten)]
@@ -110,11 +114,11 @@ struct Named {
 struct Update {
     /// Name of the token
     name: TokenName,
-    /// New grant, such as 'join pay-*'; can be repeated. All existing grants are removed
+    /// Grant to set, such as 'join pay-*'; can be repeated. Replaces all existing grants
     #[arg(long = "grant", required_unless_present = "quotas", value_name = "GRANT")]
     grants: Vec<Grant>,
-    /// New quota, such as objects=100000, bytes=1GiB or watches=default; can be repeated. The other
-    /// quotas stay
+    /// Quota to set, such as objects=100000, bytes=1GiB or watches=default; can be repeated. Other
+    /// quotas are unchanged
     #[arg(long = "quota", value_name = "NAME=LIMIT")]
     quotas: Vec<QuotaSetting>,
     #[command(flatten)]
@@ -125,12 +129,12 @@ struct Update {
 struct Rotate {
     /// Name of the token
     name: TokenName,
-    /// Keep the old secret valid for this long, so that clients can switch over; never beyond its
-    /// own expiry
+    /// Keep the old secret valid for this long, so that clients can switch over. This never extends
+    /// the old secret's expiry time
     #[arg(long, default_value = "0s", value_name = "DURATION")]
     overlap: Span,
     /// Duration (90d) or time (2026-11-21T20:00:00Z) after which the new secret expires. Required
-    /// if the old one has expired [default: the old secret's full lifetime, counted from now]
+    /// if the old secret has expired [default: the same lifetime as the old secret, starting now]
     #[arg(long, value_name = "DURATION|TIME")]
     expires: Option<String>,
     /// Write the token to this file instead of printing it. A new file is readable only by its
@@ -146,7 +150,8 @@ fn lifetime(secret: &SecretView) -> Option<Millis> {
     secret.expires_at?.0.checked_sub(secret.created_at.0).map(Millis)
 }
 
-/// Returns a request for a token with these settings. It leaves the token's secrets as they are.
+/// Returns a request body that sets a token's grants, quotas and note, and leaves its secrets
+/// unchanged.
 pub(crate) fn token_body(grants: &[String], quotas: Quotas, note: Option<&str>) -> TokenBody {
     let quotas = quotas.into_iter().map(|(quota, limit)| (quota, Some(Integer(limit))));
     TokenBody {
@@ -166,7 +171,7 @@ impl TokenCommands {
             TokenCommand::List(target) => {
                 target.read(async |client| list(client, &target).await).await
             }
-            TokenCommand::Show(Named { name, target }) => {
+            TokenCommand::Show(TokenRef { name, target }) => {
                 let rows = |token: TokenView| {
                     let usage = quotas::rows(&target, &token.usage);
                     format!("{}\n\n{usage}", rows(&target, &[token]).trim_end())
@@ -175,7 +180,7 @@ impl TokenCommands {
             }
             TokenCommand::Update(update) => update.run().await,
             TokenCommand::Rotate(rotate) => rotate.run().await,
-            TokenCommand::Revoke(Named { name, target }) => {
+            TokenCommand::Revoke(TokenRef { name, target }) => {
                 let text = |_: TokenChanged| format!("token {name} is revoked");
                 target.send(Call::delete(token_path(&name)?), name.as_str(), text).await
             }
@@ -222,13 +227,13 @@ impl Create {
         let Self { name, expires, note: description, out, connection, .. } = &self;
         let client = connection.connection()?.client()?;
         let quotas = quotas::changed(Quotas::new(), &self.quotas);
-        let mut body = token_body(&texts(&self.grants), quotas, description.as_deref());
+        let mut body = token_body(&grant_strings(&self.grants), quotas, description.as_deref());
         body.expires = expires.as_ref().map(Into::into);
         let call = Call::put(token_path(name)?).if_absent();
         if name.is_anonymous() {
             client.send(call.json(&body)?).await?;
-            let grants = texts(&self.grants).join(", ");
-            return print(&format!("requests without a token may now: {grants}"));
+            let grants = grant_strings(&self.grants).join(", ");
+            return print(&format!("requests without a token now have these grants: {grants}"));
         }
         let token = NewToken::new(name, out.as_deref(), false)?;
         body.sha256 = Some(token.sha256().into());
@@ -240,16 +245,16 @@ impl Update {
     async fn run(self) -> Result<(), CommandError> {
         let Self { name, grants, quotas: settings, target } = &self;
         let client = target.client()?;
-        let known = read(&client, name).await?;
+        let current = read(&client, name).await?;
         let text = if grants.is_empty() {
-            format!("token {name} has its new quotas")
+            format!("the quotas of token {name} were updated")
         } else {
-            format!("token {name} may now: {}", texts(grants).join(", "))
+            format!("token {name} now has these grants: {}", grant_strings(grants).join(", "))
         };
-        let grants = if grants.is_empty() { known.grants } else { texts(grants) };
-        let quotas = quotas::changed(known.quotas, settings);
-        let body = token_body(&grants, quotas, Some(&known.note));
-        let call = Call::put(token_path(name)?).if_unchanged_since(known.revision).json(&body)?;
+        let grants = if grants.is_empty() { current.grants } else { grant_strings(grants) };
+        let quotas = quotas::changed(current.quotas, settings);
+        let body = token_body(&grants, quotas, Some(&current.note));
+        let call = Call::put(token_path(name)?).if_unchanged_since(current.revision).json(&body)?;
         target.send(call, name.as_str(), |_: TokenChanged| text.clone()).await
     }
 }
@@ -258,15 +263,15 @@ impl Rotate {
     async fn run(self) -> Result<(), CommandError> {
         let Self { name, overlap, expires, out, connection } = &self;
         let client = connection.connection()?.client()?;
-        let known = read(&client, name).await?;
-        let expires = match known.secrets.last() {
+        let current = read(&client, name).await?;
+        let expires = match current.secrets.last() {
             _ if expires.is_some() => expires.clone(),
             // A token without secrets has expired. The exception is `anonymous`, which never has
             // one: send its request anyway, so that the cluster explains the rejection.
             None if !name.is_anonymous() => {
                 let why = format!(
-                    "the last secret of token {name} has expired; say with --expires how long the \
-                     new one is valid"
+                    "the last secret of token {name} has expired; use --expires to set the lifetime \
+                     of the new secret"
                 );
                 return Err(Error::Invalid(why).into());
             }
@@ -277,9 +282,9 @@ impl Rotate {
             sha256: Some(token.sha256().into()),
             expires: expires.map(Into::into),
             overlap: Some(overlap.0.into()),
-            ..token_body(&known.grants, known.quotas, Some(&known.note))
+            ..token_body(&current.grants, current.quotas, Some(&current.note))
         };
-        let call = Call::put(token_path(name)?).if_unchanged_since(known.revision);
+        let call = Call::put(token_path(name)?).if_unchanged_since(current.revision);
         token.register(&client, call.json(&body)?).await
     }
 }
@@ -288,16 +293,17 @@ async fn read(client: &Client, name: &TokenName) -> Result<TokenView, Error> {
     client.send(Call::get(token_path(name)?)).await?.json()
 }
 
-fn texts(grants: &[Grant]) -> Vec<String> {
+fn grant_strings(grants: &[Grant]) -> Vec<String> {
     grants.iter().map(ToString::to_string).collect()
 }
 
-/// A new token that was not printed or written to its file yet.
+/// A newly generated token that has not been printed or saved yet.
 struct NewToken<'a> {
     name: &'a TokenName,
     text: String,
-    /// The token's destination, and a temporary file with the token. That file is written before
-    /// the cluster gets the token's hash, so a full disk cannot lose a valid token.
+    /// The destination path, and a temporary file that already contains the token. The file is
+    /// written before the token's hash is sent to the cluster, so that a full disk cannot cause a
+    /// valid token to be lost.
     out: Option<(&'a Path, StagedFile<'a>)>,
 }
 
@@ -320,8 +326,9 @@ impl<'a> NewToken<'a> {
         sha256(&self.text)
     }
 
-    /// Sends the call that stores the token's hash. Prints or saves the token unless the call has
-    /// certainly failed.
+    /// Sends the request that stores the token's hash in the cluster, then prints or saves the
+    /// token. The token is also printed or saved if the outcome of the request is unknown. If the
+    /// request definitely failed, the token is discarded.
     async fn register(self, client: &Client, call: Call) -> Result<(), CommandError> {
         match client.send(call).await {
             Ok(_) => self.deliver(),
@@ -338,49 +345,50 @@ impl<'a> NewToken<'a> {
         match self.out {
             Some((path, file)) => {
                 file.persist()?;
-                note(&format!("token {} is in {}", self.name, path.display()));
+                note(&format!("token {} was saved to {}", self.name, path.display()));
                 Ok(())
             }
             None => {
-                note(&format!("this is token {}, which is shown only now:", self.name));
+                note(&format!("copy token {} now; it will not be shown again:", self.name));
                 print(&self.text)
             }
         }
     }
 
-    /// Prints or saves the new token when it is unknown whether the cluster stored it. Keeps an
-    /// existing token file under another name, since its token may still be the valid one.
+    /// Prints or saves a new token that the cluster has not confirmed. The cluster may not have
+    /// stored the new token, so the old token may still be valid. An existing token file is
+    /// therefore renamed instead of overwritten.
     fn deliver_unconfirmed(self) -> Result<(), CommandError> {
         let name = self.name;
         let old = self.out.as_ref().and_then(|(path, _)| rename_to_old(path));
         self.deliver()?;
-        let old = old.map(|old| format!("; the replaced file is now {}", old.display()));
+        let old = old.map(|old| format!("; the old token file was renamed to {}", old.display()));
         note(&format!(
-            "it is unknown whether the cluster has taken this token. Run `roster whoami` with it: \
-             if it is rejected, the command has not changed token {name}{}",
+            "it is unknown whether the cluster stored this token. Run `roster whoami` with it: \
+             if it is rejected, token {name} was not changed{}",
             old.unwrap_or_default()
         ));
         Ok(())
     }
 }
 
-/// Returns the text of a token with a new secret.
+/// Generates a token string with a new random secret.
 pub(crate) fn new_token(name: &TokenName) -> Result<String, CommandError> {
     let mut secret = [0; 32];
     let filled = default_provider().secure_random.fill(&mut secret);
-    filled.map_err(|_| CommandError::failed("the system has no random numbers for a secret"))?;
+    filled.map_err(|_| CommandError::failed("cannot get random bytes for the secret"))?;
     Ok(format!("rst_{name}_{}", URL_SAFE_NO_PAD.encode(secret)))
 }
 
-/// Returns the SHA-256 of a token, which is all that the cluster gets.
+/// Returns the SHA-256 hash of a token. The cluster stores only this hash.
 pub(crate) fn sha256(token: &str) -> String {
     format!("{:x}", Sha256::digest(token))
 }
 
-/// Says who the caller is and what it may do.
+/// Formats the caller's token name and grants.
 pub(crate) fn caller_text(WhoamiView { name, grants, .. }: &WhoamiView) -> String {
     escaped(&match name {
-        None => "the cluster is open: everybody may do everything, without a token".into(),
+        None => "the cluster is open: all operations are allowed without a token".into(),
         Some(name) if grants.is_empty() => format!("{name} has no grants"),
         Some(name) => format!("{name} may: {}", grants.join(", ")),
     })

@@ -1,4 +1,4 @@
-//! `roster watch`: the current state, then every change.
+//! `roster watch`: prints the current state, then every change.
 
 use roster_client::{Item, Revision, WatchRequest};
 
@@ -12,23 +12,25 @@ use crate::supervise::shutdown;
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example: roster watch --app pay --kind instance -o json")]
 pub struct Watch {
-    /// Only changes of this app; can be repeated
+    /// Show only changes to this app; can be repeated
     #[arg(long, value_name = "APP")]
     app: Vec<String>,
-    /// Only changes of this lock; can be repeated
+    /// Show only changes to this lock; can be repeated
     #[arg(long, value_name = "NAME")]
     lock: Vec<String>,
-    /// Only changes of this election; can be repeated
+    /// Show only changes to this election; can be repeated
     #[arg(long, value_name = "NAME")]
     election: Vec<String>,
-    /// Only changes of this kind: app, instance, document, ring, lock, election, shard (created or
-    /// deleted), worker (a shard was assigned or taken away) or alarm (a slowdown of mass removals
-    /// began or ended); can be repeated
+    /// Show only changes of this kind: app, instance, document, ring, lock, election, shard, worker
+    /// or alarm; can be repeated. Use 'shard' to see shards being created or deleted, and 'worker'
+    /// to see them being assigned or revoked. Use 'alarm' to see when the cluster's protection
+    /// against mass evictions starts or stops
     #[arg(long, value_name = "KIND")]
     kind: Vec<String>,
-    /// Only instances that match this label selector, such as 'zone=a,version in (1,2),!canary'. Keys:
-    /// app, id, ip, port, hostname, version, zone, weight, state, tag, and those of the metadata. An
-    /// instance that stops matching is shown as deleted. Implies --kind instance
+    /// Show only instances that match this label selector, such as 'zone=a,version in
+    /// (1,2),!canary'. Keys: app, id, ip, port, hostname, version, zone, weight, state, tag, and
+    /// any metadata key. An instance that stops matching is shown as deleted. Implies --kind
+    /// instance
     #[arg(long, value_name = "SELECTOR")]
     filter: Option<String>,
     /// Skip the current state and show every change after this revision (the number in the REVISION
@@ -57,8 +59,9 @@ impl Watch {
         .await
     }
 
-    /// Builds the request. If some changes are no longer stored, a watch without --from starts
-    /// again from the current state. With --from it fails, since the user wants every change.
+    /// Builds the watch request. By default, the watch restarts from the current state if changes
+    /// that it needs are no longer stored. With `--from`, the watch fails instead, because the user
+    /// has asked for every change.
     fn request(&self) -> WatchRequest {
         WatchRequest {
             apps: self.app.clone(),
@@ -73,8 +76,8 @@ impl Watch {
     }
 }
 
-/// Prints a change, or a marker such as the end of the initial state, to standard output.
-/// [`report`] prints the messages about the connection.
+/// Prints a watch item to standard output if it is a change or a marker, such as the end of the
+/// initial state. Items about the connection status are printed by [`report`] instead.
 fn show(item: &Item, output: Output, coloured: bool) -> Result<(), CommandError> {
     match (output, item) {
         (
@@ -105,7 +108,7 @@ fn report(item: &Item) {
     match item {
         Item::Compacted { detail, .. } => {
             note(&format!(
-                "some changes are skipped ({detail}); restarting from the current state"
+                "some changes were skipped ({detail}); restarting from the current state"
             ));
         }
         Item::Interrupted { endpoint, why } => {

@@ -1,5 +1,4 @@
-//! The settings with which a command connects to its cluster: the addresses of the nodes, their CA
-//! and the token.
+//! Connection settings of the client commands: node addresses, CA file and token.
 
 use std::env;
 use std::path::PathBuf;
@@ -18,9 +17,10 @@ const TOKEN: &str = "ROSTER_TOKEN";
 
 #[derive(Clone, Debug, clap::Args)]
 pub struct ConnectionOptions {
-    /// Addresses of the nodes: HOST:PORT,… or https://HOST:PORT,…. The usual port is 7400
+    /// Comma-separated addresses of the nodes, each as HOST:PORT or https://HOST:PORT. The usual
+    /// port is 7400
     ///
-    /// Without this option, the first of these applies:
+    /// Without this option, the first available source is used:
     ///
     /// (1) The admin socket of a node on this machine, if ROSTER_ADMIN_SOCKET or ROSTER_DATA_DIR
     /// points to one and no token is set in the environment. The socket gives full access without a
@@ -32,8 +32,8 @@ pub struct ConnectionOptions {
     ///
     /// (4) The addresses of `roster dev`: ports 7401 to 7403 on 127.0.0.1.
     ///
-    /// A secured cluster needs an access token. The token comes from ROSTER_TOKEN_FILE, else
-    /// ROSTER_TOKEN, else `roster login`.
+    /// A secured cluster requires an access token. It is taken from ROSTER_TOKEN_FILE, ROSTER_TOKEN
+    /// or `roster login`, in that order.
     #[arg(long, alias = "endpoints", value_name = "ADDRESSES")]
     endpoint: Option<String>,
     #[command(flatten)]
@@ -43,7 +43,7 @@ pub struct ConnectionOptions {
 #[derive(Clone, Debug, clap::Args)]
 pub struct CaOptions {
     /// PEM file with the certificate authority (CA) that issued the nodes' certificates [env:
-    /// ROSTER_CA_FILE] [default: the file of the last login, else the system's CAs]
+    /// ROSTER_CA_FILE] [default: the file stored by `roster login`, otherwise the system's CAs]
     #[arg(long, value_name = "FILE")]
     ca_file: Option<PathBuf>,
 }
@@ -60,11 +60,11 @@ fn variable(name: &str) -> Option<String> {
 }
 
 impl ConnectionOptions {
-    /// Returns the connection that flags, environment variables and `roster login` describe. The
-    /// help of `--endpoint` gives their order of precedence.
+    /// Resolves the connection settings from flags, environment variables and `roster login`. See
+    /// the help of `--endpoint` for the order of precedence.
     ///
     /// # Errors
-    /// The file of `roster login` cannot be read.
+    /// Fails if the file written by `roster login` cannot be read.
     pub fn connection(&self) -> Result<Connection, Error> {
         let token = match (variable(TOKEN_FILE), variable(TOKEN)) {
             (Some(file), _) => Some(Token::File(file.into())),
@@ -77,20 +77,20 @@ impl ConnectionOptions {
         {
             return Ok(Connection::open(format!("unix://{}", socket.display())));
         }
-        let given = self.endpoint.clone().or_else(|| variable("ROSTER_ENDPOINT"));
-        // Ignore the login stored by `roster login` if the user gave addresses that are not in it,
-        // so that the stored token is never sent to another cluster.
-        // Nor is it read if it would add nothing: a service may not be allowed to.
-        let is_complete = given.is_some() && token.is_some() && self.ca.file().is_some();
+        let explicit = self.endpoint.clone().or_else(|| variable("ROSTER_ENDPOINT"));
+        // Ignore the login stored by `roster login` if the user specified other addresses, so that
+        // the stored token is never sent to another cluster. Skip reading the file if all settings
+        // are already known, because a service may not have permission to read it.
+        let is_complete = explicit.is_some() && token.is_some() && self.ca.file().is_some();
         let login = if is_complete { None } else { Login::read()? };
-        let login = login.filter(|login| given.as_ref().is_none_or(|at| login.is_for(at)));
-        let (known, login_ca, login_token) = match login {
+        let login = login.filter(|login| explicit.as_ref().is_none_or(|at| login.is_for(at)));
+        let (login_endpoints, login_ca, login_token) = match login {
             Some(Login { endpoint, ca_file, token }) => {
                 (Some(endpoint), ca_file, Some(Token::Text(token)))
             }
             None => (None, None, None),
         };
-        let endpoints = given.or(known);
+        let endpoints = explicit.or(login_endpoints);
         let token = token.or(login_token);
         let is_default = endpoints.is_none();
         let endpoints = endpoints.unwrap_or_else(|| DEV_ENDPOINTS.into());
@@ -100,8 +100,9 @@ impl ConnectionOptions {
     }
 }
 
-/// Returns the path of a local node's admin socket, if the environment names one that exists. A
-/// path that this user may not inspect counts as existing, so that connecting reports the error.
+/// Returns the path of a local node's admin socket, if the environment variables point to an
+/// existing socket. If the user lacks permission to check the path, it is returned anyway, so that
+/// the connection attempt reports the permission error.
 fn admin_socket() -> Option<PathBuf> {
     let in_data = || variable("ROSTER_DATA_DIR").map(|data| PathBuf::from(data).join("admin.sock"));
     let socket = variable("ROSTER_ADMIN_SOCKET").map(PathBuf::from).or_else(in_data);
@@ -113,15 +114,15 @@ fn admin_socket() -> Option<PathBuf> {
 pub struct Connection {
     /// The addresses of the nodes, separated by commas.
     pub endpoints: String,
-    /// True if no flag, variable or stored login names a cluster, so that `endpoints` holds the
-    /// default addresses of `roster dev`.
+    /// True if the user has not selected a cluster with a flag, an environment variable or
+    /// `roster login`. In that case, `endpoints` holds the default addresses of `roster dev`.
     pub is_default: bool,
     pub ca_file: Option<PathBuf>,
     pub token: Option<Token>,
 }
 
 impl Connection {
-    /// Creates a connection to nodes that need no token.
+    /// Creates a connection without a token, for a cluster that does not require authentication.
     pub fn open(endpoints: String) -> Self {
         Self { endpoints, is_default: false, ca_file: None, token: None }
     }
@@ -145,7 +146,7 @@ impl Connection {
     /// Creates a client.
     ///
     /// # Errors
-    /// An address, the CA file or the token is not valid.
+    /// Fails if an address, the CA file or the token is invalid.
     pub fn client(&self) -> Result<Client, Error> {
         self.client_with(Options::default())
     }

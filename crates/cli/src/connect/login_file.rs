@@ -1,4 +1,4 @@
-//! The file in which `roster login` stores a cluster and a token.
+//! The file in which `roster login` stores a cluster's addresses and a token.
 
 use std::path::{Path, PathBuf};
 use std::{env, fs, io};
@@ -23,7 +23,7 @@ impl Login {
         let Some(path) = path() else { return Ok(None) };
         let problem = |why: &dyn std::fmt::Display| {
             let path = path.display();
-            Error::Invalid(format!("cannot read {path}: {why}; `roster login` writes it anew"))
+            Error::Invalid(format!("cannot read {path}: {why}; run `roster login` to rewrite it"))
         };
         match fs::read_to_string(&path) {
             Ok(text) => toml::from_str(&text).map(Some).map_err(|e| problem(&e.message())),
@@ -35,8 +35,8 @@ impl Login {
     /// Returns true if every address in `endpoints` is one of the stored addresses. Addresses
     /// without a scheme count as `https://`, as they do for `roster login`.
     pub fn is_for(&self, endpoints: &str) -> bool {
-        let given = with_tls(endpoints);
-        addresses(&given).all(|node| addresses(&self.endpoint).any(|known| known == node))
+        let requested = with_tls(endpoints);
+        addresses(&requested).all(|node| addresses(&self.endpoint).any(|stored| stored == node))
     }
 
     pub fn write(&self, path: &Path) -> Result<(), FileError> {
@@ -66,7 +66,7 @@ pub(crate) fn path() -> Option<PathBuf> {
     Some(dir.map(PathBuf::from).or_else(home)?.join("roster/login.toml"))
 }
 
-/// Splits a list of addresses at its commas.
+/// Splits a comma-separated list of addresses.
 pub(super) fn addresses(list: &str) -> impl Iterator<Item = &str> {
     list.split(',').map(str::trim).filter(|one| !one.is_empty())
 }

@@ -1,4 +1,4 @@
-//! The way to a cluster: its addresses and credentials, and its single nodes.
+//! Connecting to a cluster: addresses, credentials, and requests to individual nodes.
 
 pub mod connection;
 pub(crate) mod login_file;

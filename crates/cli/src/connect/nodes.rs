@@ -1,4 +1,4 @@
-//! Discovers all nodes of a cluster by asking one of them.
+//! Discovers all nodes of a cluster by querying one of them.
 
 use std::time::Duration;
 
@@ -10,8 +10,9 @@ use crate::show::output::note;
 
 /// Returns a connection to all nodes, at the addresses that the cluster reports.
 ///
-/// Returns `connection` unchanged if it uses an admin socket, or already has as many addresses as
-/// there are nodes: nodes in containers may report addresses that are unreachable from here.
+/// Returns `connection` unchanged if it uses an admin socket, or if it already has as many
+/// addresses as the cluster has nodes. The user's addresses are preferred because nodes in
+/// containers may report addresses that this machine cannot reach.
 pub async fn find_nodes(connection: &Connection) -> Result<Connection, Error> {
     let cluster: ClusterView = read_cluster(connection).await?.json()?;
     if connection.nodes().len() == cluster.nodes.len() {
@@ -21,9 +22,9 @@ pub async fn find_nodes(connection: &Connection) -> Result<Connection, Error> {
     }
 }
 
-/// Returns a connection to all nodes at the addresses that the cluster reports, with followers and
-/// standbys (non-voting nodes) first and the leader last. A connection through an admin socket is
-/// returned unchanged.
+/// Asks the cluster for the addresses of its nodes, and returns a connection that uses all of them.
+/// Followers and standbys (non-voting nodes) are listed first, and the leader last. If `connection`
+/// uses an admin socket, it is returned unchanged.
 pub async fn find_followers(connection: &Connection) -> Result<Connection, Error> {
     let mut cluster: ClusterView = read_cluster(connection).await?.json()?;
     cluster.nodes.sort_by_key(expensive_work_order);
@@ -40,14 +41,14 @@ fn expensive_work_order(node: &MemberView) -> u8 {
     }
 }
 
-/// Returns a connection to the addresses that `cluster` reports for its members. If
-/// [`member_endpoints`] accepts none of them, returns `connection` unchanged.
+/// Returns a connection to the member addresses listed in `cluster`. If none of these addresses is
+/// usable (see [`member_endpoints`]), returns `connection` unchanged.
 fn to_members(connection: &Connection, cluster: ClusterView) -> Result<Connection, Error> {
     if cluster.nodes.is_empty() && !connection.is_admin_socket() {
         return Err(Error::NoResponse {
             is_closed: false,
             endpoint: connection.endpoints.clone(),
-            detail: "it belongs to no cluster yet".into(),
+            detail: "the node does not belong to a cluster yet".into(),
             outcome: Outcome::Nothing,
         });
     }
@@ -55,9 +56,9 @@ fn to_members(connection: &Connection, cluster: ClusterView) -> Result<Connectio
     Ok(if all.is_empty() { connection.clone() } else { connection.at(all.join(",")) })
 }
 
-/// Converts the API addresses that the cluster reports to endpoints. Skips, with a note to the
-/// user, those that are malformed or would get the token unencrypted. Returns an empty list for an
-/// admin socket, which reaches only its own node.
+/// Converts the API addresses that the cluster reports to endpoints. Skips, with a warning, any
+/// address that is malformed or would cause the token to be sent unencrypted. Returns an empty list
+/// for an admin socket, which reaches only its own node.
 pub(crate) fn member_endpoints<'a>(
     connection: &Connection,
     addresses: impl IntoIterator<Item = &'a String>,
@@ -76,9 +77,9 @@ pub(crate) fn member_endpoints<'a>(
     Ok(endpoints)
 }
 
-/// Reads `/v1/cluster`. A node that is starting or has a new disk answers with an empty list of
-/// nodes. In that case, asks each given node, and returns the empty response only if none of them
-/// knows the members.
+/// Fetches the member list from `/v1/cluster`. A node that is starting or has a new disk returns an
+/// empty list. If that happens, this function asks each node in `connection`, and returns the empty
+/// response only if no node knows the members.
 async fn read_cluster(connection: &Connection) -> Result<ApiResponse, Error> {
     let call = || Call::get("/v1/cluster".into());
     let has_members =

@@ -1,10 +1,10 @@
-//! Answers of a cluster, for tests to start from.
+//! Sample cluster responses, used as test fixtures.
 
 use roster_wire::app::CountsView;
 use roster_wire::cluster::{AlarmView, ClusterView, MemberView, Role};
 use roster_wire::scalar::Moment;
 
-/// A cluster of these nodes whose leader is node 1.
+/// Returns a cluster with the given nodes and node 1 as the leader.
 pub(crate) fn cluster(nodes: Vec<MemberView>) -> ClusterView {
     ClusterView {
         cluster_id: Some("01J".into()),
@@ -21,7 +21,8 @@ pub(crate) fn cluster(nodes: Vec<MemberView>) -> ClusterView {
     }
 }
 
-/// A voter; without a role, it is unreachable.
+/// Creates a sample voting member for tests. Pass `None` as the `role` to make the member
+/// unreachable.
 pub(crate) fn member(id: u8, role: Option<Role>) -> MemberView {
     MemberView {
         id: id.to_string(),
@@ -41,7 +42,7 @@ pub(crate) fn member(id: u8, role: Option<Role>) -> MemberView {
     }
 }
 
-/// An alarm that has its code as its detail.
+/// Returns an alarm whose detail message is the same as its code.
 pub(crate) fn alarm(code: &str) -> AlarmView {
     AlarmView { code: code.into(), since: Moment(0), detail: code.into() }
 }

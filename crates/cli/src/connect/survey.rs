@@ -1,4 +1,4 @@
-//! Asks all nodes of a cluster for its state, and finds faults by comparing their responses.
+//! Queries every node for the cluster's status, and detects faults by comparing the responses.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,29 +13,30 @@ use roster_wire::scalar::Hex;
 use crate::connect::connection::Connection;
 use crate::connect::nodes::member_endpoints;
 
-/// Time limit of each request. It is long enough for a node to answer that it cannot reach the
-/// others.
+/// Timeout for each status request. It leaves a node enough time to try to contact its peers and
+/// report that they are unreachable.
 const NODE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Returns the alarm that explains why writes fail.
+/// Returns the active alarm that explains why the cluster rejects writes, if there is one.
 pub(crate) fn outage(cluster: &ClusterView) -> Option<&AlarmView> {
     let codes = ["read-only", "no-quorum", "no-leader"];
     cluster.alarms.iter().find(|alarm| codes.contains(&alarm.code.as_str()))
 }
 
-/// Returns whether most voters answer. Only then can they add a node with a new disk.
+/// Returns whether a majority of the voters is reachable. Without a majority, a node that has lost
+/// its disk cannot rejoin the cluster.
 fn has_majority(cluster: &ClusterView) -> bool {
     let voters = || cluster.nodes.iter().filter(|node| node.votes);
     2 * voters().filter(|node| node.role.is_some()).count() > voters().count()
 }
 
-/// The responses of one node.
+/// The status responses collected from one node.
 #[derive(Debug)]
 pub(crate) struct Report {
     /// The node's address and credentials.
     pub at: Connection,
     pub node: Result<NodeView, Error>,
-    /// The response of `/v1/cluster`: its parsed fields and the raw response.
+    /// The response to `/v1/cluster`, both parsed and raw.
     pub cluster: Result<(ClusterView, ApiResponse), Error>,
     /// The result of `/readyz`. `Ok` means that the node serves requests, including writes.
     pub ready: Result<(), Error>,
@@ -77,45 +78,45 @@ impl Report {
     }
 }
 
-/// Creates a client that asks a node once, and does not wait long.
+/// Creates a client for one node, with a short timeout and no retries.
 pub(crate) fn client(node: &Connection) -> Result<roster_client::Client, Error> {
     let options =
         Options { call_timeout: NODE_TIMEOUT, retry_timeout: Duration::ZERO, ..Options::default() };
     node.client_with(options)
 }
 
-/// The responses of all nodes.
+/// The status responses collected from all nodes.
 pub(crate) struct Survey(pub Vec<Report>);
 
 impl Survey {
-    /// Asks the given nodes, then the other members that they name.
+    /// Queries the nodes of `connection`, then any other cluster members that they report.
     pub async fn of(connection: &Connection) -> Self {
-        let given = connection.nodes();
-        let ask = |node: &String| Report::of(connection.at(node.clone()));
-        let mut reports = join_all(given.iter().map(ask)).await;
-        let responded: BTreeSet<_> = reports.iter().filter_map(Report::id).collect();
+        let endpoints = connection.nodes();
+        let query = |node: &String| Report::of(connection.at(node.clone()));
+        let mut reports = join_all(endpoints.iter().map(query)).await;
+        let responding_ids: BTreeSet<_> = reports.iter().filter_map(Report::id).collect();
         let members = reports.iter().flat_map(Report::members);
-        let others = members.filter(|member| !responded.contains(member.id.as_str()));
+        let others = members.filter(|member| !responding_ids.contains(member.id.as_str()));
         let others: BTreeSet<_> = others.map(|member| &member.api).collect();
         // `member_endpoints` fails if an address, the CA file or the token is invalid. In that
-        // case, ask no further nodes.
+        // case, query no further nodes.
         let mut others = member_endpoints(connection, others).unwrap_or_default();
-        others.retain(|node| !given.contains(node));
-        reports.extend(join_all(others.iter().map(ask)).await);
+        others.retain(|node| !endpoints.contains(node));
+        reports.extend(join_all(others.iter().map(query)).await);
         Self(reports)
     }
 
-    /// Returns the most reliable answer to `/v1/cluster`. Prefers nodes that know the cluster's
+    /// Returns the most reliable response to `/v1/cluster`. Prefers nodes that know the cluster's
     /// members, and among those, nodes that are ready.
     ///
     /// # Errors
-    /// The first error, if no node answers.
+    /// Returns the first node's error if no node responded.
     pub fn cluster(&self) -> Result<&(ClusterView, ApiResponse), Error> {
         let best = self.0.iter().rev().filter(|report| report.cluster.is_ok());
         let best = best.max_by_key(|report| (!report.members().is_empty(), report.ready.is_ok()));
         match best.or(self.0.first()) {
             Some(report) => report.cluster.as_ref().map_err(Error::clone),
-            None => Err(Error::Invalid("no endpoint is given".into())),
+            None => Err(Error::Invalid("no endpoint was specified".into())),
         }
     }
 
@@ -140,21 +141,26 @@ impl Survey {
         rejected.map_or(Ok(()), |e| Err(e.clone()))
     }
 
-    /// Describes nodes whose states have diverged, that belong to another cluster, or that do not
-    /// answer, each with advice on what to do.
+    /// Returns a message, with advice, for each serious fault: nodes whose replicated states have
+    /// diverged, nodes that belong to another cluster, and nodes that do not respond.
     pub fn failures(&self) -> Vec<String> {
         let Ok((cluster, _)) = self.cluster() else { return Vec::new() };
         let silent = cluster.nodes.iter().filter_map(|member| self.silent(cluster, member));
         self.diverged().into_iter().chain(self.foreign(cluster)).chain(silent).collect()
     }
 
-    /// Describes the problems that [`Survey::failures`] does not report, the most serious first.
-    /// Omits failed readiness checks that add nothing new: those that repeat an alarm, and those
-    /// about the leader when the cluster has none.
+    /// Returns a message for each problem that [`Survey::failures`] does not report, most serious
+    /// first.
+    ///
+    /// A node's failed readiness check is omitted in two cases:
+    ///
+    /// - An alarm already reports the same cause.
+    /// - The whole cluster has no leader, and the check reports nothing else.
     pub fn differences(&self) -> Vec<String> {
         let Ok((cluster, _)) = self.cluster() else { return Vec::new() };
         let mut found: Vec<_> = self.not_ready(cluster).collect();
-        // A node that is cut off misses all others, too. So the one that most nodes miss is first.
+        // A node that is cut off reports all other nodes as unreachable, although they are healthy.
+        // To put the real culprit first, sort the nodes by how many peers cannot reach them.
         let mut cut_off: Vec<_> = cluster.nodes.iter().filter_map(|of| self.cut_off(of)).collect();
         cut_off.sort_by_key(|(missed_by, _)| Reverse(*missed_by));
         found.extend(cut_off.into_iter().map(|(_, text)| text));
@@ -174,40 +180,41 @@ impl Survey {
             return None;
         }
         let MemberView { id, api, role, .. } = member;
-        let is_own = |at: &str| at.split("://").last() == Some(api);
-        let own = self.0.iter().find(|report| is_own(&report.at.endpoints));
-        let why = own.and_then(|report| report.node.as_ref().err());
+        let is_member_address = |at: &str| at.split("://").last() == Some(api);
+        let member_report = self.0.iter().find(|report| is_member_address(&report.at.endpoints));
+        let why = member_report.and_then(|report| report.node.as_ref().err());
         match (role, why) {
             (None, why) => {
-                let why = why.map_or_else(|| "no response to the other nodes".into(), reason);
-                // Without a majority, the alarm `no-quorum` says what to do about lost disks.
+                let why = why.map_or_else(|| "the other nodes cannot reach it".into(), reason);
+                // Without a majority, the `no-quorum` alarm explains what to do about lost disks.
                 let advice = if has_majority(cluster) {
-                    "; if its disk is lost, with `--replace-disk`"
+                    ", with `--replace-disk` if its disk was lost"
                 } else {
-                    " with the data that it had"
+                    " with its existing data"
                 };
                 Some(format!(
-                    "node {id} at {api} does not answer: {why}. Read its log. Start it again{advice}"
+                    "node {id} at {api} does not respond: {why}. Check its log, and restart it{advice}"
                 ))
             }
             (Some(_), Some(why)) => Some(format!(
-                "node {id} answers the other nodes, but not this machine: {}. Its --advertise-api, now \
-                 {api}, must be an address that clients reach, unless they come through a load \
-                 balancer. To change it, start the node with an empty data directory and \
-                 `--replace-disk`, while all other nodes work",
+                "node {id} responds to the other nodes, but not to this machine: {}. Its \
+                 --advertise-api, currently {api}, must be reachable by clients unless they connect \
+                 through a load balancer. To change it, start the node with an empty data \
+                 directory and `--replace-disk` while all other nodes are healthy",
                 reason(why)
             )),
-            // No fault: the node answers its peers, and this command did not query it
-            // (`member_endpoints` leaves out some addresses).
+            // Not a fault: the node responds to its peers, and this command did not query it
+            // (`member_endpoints` skips some addresses).
             (Some(_), None) => None,
         }
     }
 
-    /// Describes a node that this machine can reach but some other nodes cannot. Also returns the
-    /// number of those nodes.
+    /// Checks whether `member` is reachable from this machine but not from some of the other nodes.
+    /// If so, returns the number of nodes that cannot reach it, and a message that describes the
+    /// problem.
     fn cut_off(&self, member: &MemberView) -> Option<(usize, String)> {
-        // A node that is starting, or has an empty or a wrong disk, gives its peers no status
-        // either. It fails the check `cluster`, which names the real reason.
+        // A node that is starting, or has an empty or wrong disk, does not report its status to its
+        // peers either. It fails the `cluster` check, which gives the real reason.
         if self.report(member)?.failed_checks().contains(&CheckName::Cluster) {
             return None;
         }
@@ -232,9 +239,9 @@ impl Survey {
         let is_leaderless = cluster.leader.is_none();
         let reasons = self.0.iter().filter_map(|report| {
             let why = reason(report.ready.as_ref().err()?);
-            let is_known = cluster.alarms.iter().any(|alarm| why.contains(&alarm.detail))
+            let is_redundant = cluster.alarms.iter().any(|alarm| why.contains(&alarm.detail))
                 || (is_leaderless && report.failed_checks().first() == Some(&CheckName::Leader));
-            (!is_known).then_some((why, report.id()?))
+            (!is_redundant).then_some((why, report.id()?))
         });
         let reasons = grouped(reasons).into_iter();
         reasons.map(|(why, ids)| {
@@ -246,17 +253,18 @@ impl Survey {
     fn foreign(&self, cluster: &ClusterView) -> impl Iterator<Item = String> {
         self.0.iter().filter_map(|report| {
             let node = report.node.as_ref().ok()?;
-            let other = node.cluster_id.as_ref().filter(|id| Some(*id) != cluster.cluster_id.as_ref())?;
+            let other =
+                node.cluster_id.as_ref().filter(|id| Some(*id) != cluster.cluster_id.as_ref())?;
             Some(format!(
-                "node {} at {} belongs to another cluster, {other}. The address is wrong, or its data \
-                 directory is that of the other cluster",
+                "node {} at {} belongs to another cluster, {other}. Either the address is wrong, \
+                 or the node uses a data directory from that cluster",
                 node.id, report.at.endpoints
             ))
         })
     }
 
-    /// Describes nodes whose states differ. Compares their state hashes at the log indexes for
-    /// which several nodes have reported one.
+    /// Returns a message if the replicated state differs between nodes. Divergence is detected by
+    /// comparing the state hashes that the nodes report for the same log index.
     fn diverged(&self) -> Option<String> {
         let mut hashes = BTreeMap::<(Option<&str>, u64), BTreeMap<Hex, Vec<&str>>>::new();
         for node in self.0.iter().filter_map(|report| report.node.as_ref().ok()) {
@@ -268,16 +276,16 @@ impl Survey {
         let ((_, index), differ) = hashes.into_iter().find(|(_, hashes)| hashes.len() > 1)?;
         let groups = differ.values().map(|ids| nodes(ids)).collect::<Vec<_>>().join(" and ");
         Some(format!(
-            "the state of {groups} differs since revision {index} at the latest. This must never \
-             happen: keep copies of their data directories, and report it"
+            "the state of {groups} has diverged at or before revision {index}. This must never \
+             happen: keep copies of their data directories, and report a bug"
         ))
     }
 
     fn leaders(&self) -> Option<String> {
-        let known = self.0.iter().filter_map(|report| report.node.as_ref().ok());
-        let known = known.filter(|node| node.cluster_id.is_some());
-        let known = known.map(|node| (node.leader.as_deref(), node.id.as_str()));
-        let views = grouped(known);
+        let reported = self.0.iter().filter_map(|report| report.node.as_ref().ok());
+        let reported = reported.filter(|node| node.cluster_id.is_some());
+        let reported = reported.map(|node| (node.leader.as_deref(), node.id.as_str()));
+        let views = grouped(reported);
         let view = |(leader, ids): (&Option<&str>, &Vec<&str>)| match leader {
             Some(leader) => format!("node {leader} (according to {})", nodes(ids)),
             None => format!("nobody (according to {})", nodes(ids)),
@@ -285,7 +293,7 @@ impl Survey {
         let list = || views.iter().map(view).collect::<Vec<_>>().join(", ");
         (views.len() > 1).then(|| {
             format!(
-                "the nodes disagree about the leader: {}. This is normal for some seconds",
+                "the nodes disagree about the leader: {}. This is normal for a few seconds",
                 list()
             )
         })
@@ -293,9 +301,9 @@ impl Survey {
 }
 
 fn versions(cluster: &ClusterView) -> Option<String> {
-    let known =
+    let reported =
         cluster.nodes.iter().filter_map(|node| Some((node.version.as_ref()?, node.id.as_str())));
-    let versions = grouped(known);
+    let versions = grouped(reported);
     let of = |(version, ids): (&&String, &Vec<&str>)| format!("{version} on {}", nodes(ids));
     let list = || versions.iter().map(of).collect::<Vec<_>>().join(", ");
     (versions.len() > 1).then(|| format!("the versions differ: {}. Finish the upgrade", list()))
@@ -313,7 +321,7 @@ pub(crate) fn nodes(ids: &[&str]) -> String {
     format!("{noun} {}", ids.join(", "))
 }
 
-/// Returns the reason of an error without the node's address, because callers name the node
+/// Returns an error's message without the node's address, for callers that name the node
 /// themselves.
 pub(crate) fn reason(error: &Error) -> String {
     match error {

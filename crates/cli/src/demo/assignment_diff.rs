@@ -20,9 +20,9 @@ impl AssignmentDiff<'_> {
         self.after.iter().filter(elsewhere).count()
     }
 
-    /// Returns the minimum number of shards that must move to get from `before` to a balanced
-    /// assignment, in which the shard counts of `workers` differ by at most one. Assumes that all
-    /// workers have the same weight.
+    /// Returns the minimum number of shards that must move to turn the `before` assignment into a
+    /// balanced one. An assignment is balanced if the workers' shard counts differ by at most one.
+    /// Assumes that all workers have the same weight.
     pub fn min_moves(&self, workers: &[String]) -> usize {
         let shards = self.after.len();
         let quota = shards / workers.len().max(1);
@@ -34,17 +34,17 @@ impl AssignmentDiff<'_> {
             self.before.iter().filter(stays).count()
         });
         let had: Vec<usize> = had.collect();
-        let kept: usize = had.iter().map(|count| *count.min(&quota)).sum();
+        let retained: usize = had.iter().map(|count| *count.min(&quota)).sum();
         let one_more = had.iter().filter(|count| **count > quota).count();
-        shards - (kept + one_more.min(extra))
+        shards - (retained + one_more.min(extra))
     }
 
-    /// Returns three numbers: the shards that the worker held before, those that it holds now, and
-    /// those that it kept.
+    /// Returns three shard counts for `worker`: the shards that it held before, the shards that it
+    /// holds now, and the shards that it has kept.
     pub fn of(&self, worker: &str) -> (usize, usize, usize) {
         let of = |holders: &Holders| -> BTreeSet<String> {
-            let own = holders.iter().filter(|(_, holder)| *holder == worker);
-            own.map(|(shard, _)| shard.clone()).collect()
+            let held = holders.iter().filter(|(_, holder)| *holder == worker);
+            held.map(|(shard, _)| shard.clone()).collect()
         };
         let before = of(self.before);
         let after = of(self.after);

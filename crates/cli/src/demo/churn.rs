@@ -1,6 +1,7 @@
-//! Random changes after the scripted part, until the demo ends: instances register, leave and die
-//! in waves, the number of workers follows the scaling signal, a ring changes, and instances are
-//! drained.
+//! Generates random activity after the demo's scripted part has ended. Instances register, leave
+//! and crash in waves. Workers are started and stopped to match the worker count that Roster
+//! recommends. Members join and leave a hash ring, and instances are drained (taken out of
+//! service).
 //!
 //! If a call fails, the demo prints the error and continues, so that users can kill a node and see
 //! what happens.
@@ -16,29 +17,30 @@ use crate::demo::fleet::{Fleet, Service, TTL};
 use crate::show::escape::escaped;
 use crate::show::output::{CommandError, print};
 
-/// Amplitude with which the number of instances oscillates, as a fraction of `--instances`.
-const WAVE: f64 = 0.4;
+/// How far the demo's instance count rises above and falls below `--instances`, as a fraction of
+/// that value.
+const WAVE_AMPLITUDE: f64 = 0.4;
 
-/// Period with which the number of instances oscillates.
-const WAVE_EVERY: Duration = Duration::from_secs(120);
+/// Duration of one cycle in which the demo's instance count rises and falls.
+const WAVE_PERIOD: Duration = Duration::from_secs(120);
 
-/// Divisor that limits the size of the demo's random changes: each one registers or deregisters at
-/// most `--instances / BATCH_DIVISOR` instances, or one if that is zero.
+/// Limits how many instances the demo registers or deregisters in one step. The limit is the value
+/// of `--instances` divided by this number, but at least 1.
 const BATCH_DIVISOR: usize = 25;
 
 /// Maximum number of instances whose crash the demo simulates at the same time.
 const CRASH_BATCH_MAX: usize = 3;
 
-/// Maximum number of simulated crashes of instances and workers within [`DEATHS_WITHIN`]. Low
-/// enough not to trigger self-preservation, which would slow evictions down.
+/// Maximum number of instance and worker crashes that the demo simulates within [`DEATHS_WITHIN`].
+/// More crashes could trigger self-preservation, in which the cluster slows down evictions.
 const DEATHS_MAX: usize = 8;
 const DEATHS_WITHIN: Duration = Duration::from_secs(60);
 
-/// Minimum and maximum number of caches, the instances that form the demo's ring.
+/// Minimum and maximum number of simulated cache servers on the demo's hash ring.
 const CACHES_MIN: usize = 3;
 const CACHES_MAX: usize = 8;
 
-/// Time for which an instance stays drained.
+/// How long an instance stays drained.
 const DRAINED_FOR: Duration = Duration::from_secs(15);
 
 /// Maximum number of instances that are drained at the same time.
@@ -104,7 +106,7 @@ impl<'a> Churn<'a> {
         }
     }
 
-    /// Prints a change, or the error that prevented it.
+    /// Prints a change that the demo made to the cluster, or the error if the change failed.
     fn print_change(&self, happened: Result<String, Error>) -> Result<(), CommandError> {
         let seconds = self.begun.elapsed().as_secs();
         let text = escaped(&happened.unwrap_or_else(|error| format!("failed: {error}")));
@@ -133,16 +135,16 @@ impl<'a> Churn<'a> {
         Ok(format!("{count} caches form a ring: {}", self.fleet.caches_app()))
     }
 
-    /// Returns the number of instances that the demo aims for now. It follows a sine wave around
-    /// `--instances`.
+    /// Returns the current target for the number of instances. The target follows a sine wave
+    /// around the value of `--instances`.
     fn wave(&self) -> usize {
-        let turn = self.begun.elapsed().as_secs_f64() / WAVE_EVERY.as_secs_f64();
-        let swing = 1.0 + WAVE * (turn * std::f64::consts::TAU).sin();
+        let cycles = self.begun.elapsed().as_secs_f64() / WAVE_PERIOD.as_secs_f64();
+        let swing = 1.0 + WAVE_AMPLITUDE * (cycles * std::f64::consts::TAU).sin();
         (self.fleet.services_wanted as f64 * swing) as usize
     }
 
-    /// Registers a few instances if there are fewer than [`Self::wave`] asks for. Otherwise
-    /// deregisters a few, or simulates their crash.
+    /// Registers a few instances if there are fewer than the target number from [`Self::wave`].
+    /// Otherwise, deregisters a few instances or simulates a few instance crashes.
     async fn move_services(&mut self) -> Result<String, Error> {
         let batch_max = (self.fleet.services_wanted / BATCH_DIVISOR).max(1);
         let count = self.rng.usize(1..=batch_max);
@@ -195,11 +197,12 @@ impl<'a> Churn<'a> {
         let dead = self.pick_services(count);
         self.died(dead.len());
         let ttl = TTL.as_secs();
-        Ok(format!("{} died: no more heartbeats, eviction in {ttl} s", named(&dead)))
+        Ok(format!("{} stopped sending heartbeats and will be evicted in {ttl} s", named(&dead)))
     }
 
-    /// Starts or stops a worker to match the number that the shard set recommends. If the number
-    /// already matches, simulates the crash of a random worker instead.
+    /// Starts a worker if fewer are running than the cluster recommends for the shard set, and
+    /// stops one if more are running. If the number is already right, simulates the crash of a
+    /// random worker.
     async fn scale_workers(&mut self) -> Result<String, Error> {
         let scaling = self.fleet.scaling().await?;
         let wanted = scaling.desired as usize;
@@ -207,7 +210,7 @@ impl<'a> Churn<'a> {
         let signal = format!("{wanted} workers desired, {running} running");
         if running < wanted {
             let id = self.fleet.start_worker().await?;
-            return Ok(format!("{signal}: {id} joined and gets its share"));
+            return Ok(format!("{signal}: {id} joined and will take over some shards"));
         }
         if running > wanted {
             // `victims` lists the workers that the cluster recommends stopping first, because
@@ -247,7 +250,7 @@ impl<'a> Churn<'a> {
         if let Some(cache) = self.fleet.caches.remove(id) {
             cache.leave().await?;
         }
-        Ok(format!("{id} left the ring; only its keys move"))
+        Ok(format!("{id} left the ring; keys on the other members did not move"))
     }
 
     async fn change_weight(&mut self, id: &str) -> Result<String, Error> {
@@ -260,7 +263,7 @@ impl<'a> Churn<'a> {
         Ok(format!("{id} now has weight {weight} on the ring"))
     }
 
-    /// Drains a random ring member (the demo calls them caches), worker or service instance.
+    /// Drains a randomly chosen instance, which can be a hash ring member, a worker or a service.
     async fn drain(&mut self) -> Result<String, Error> {
         let Some((app, id)) = self.pick_to_drain() else {
             return self.move_services().await;
@@ -303,7 +306,7 @@ impl<'a> Churn<'a> {
     async fn summary(&self) -> Result<String, Error> {
         let scaling = self.fleet.scaling().await?;
         Ok(format!(
-            "= {} instances, {} workers ({} desired), {} ring members",
+            "Summary: {} instances, {} workers ({} desired), {} ring members",
             self.fleet.services.len(),
             self.fleet.workers.len(),
             scaling.desired,

@@ -1,5 +1,6 @@
-//! Everything that the demo registers: services, workers that process them as shards, and caches
-//! on a ring.
+//! The simulated processes that the demo registers: service instances, workers, and cache servers
+//! on a hash ring. There is one shard for each service instance, and the shards are divided among
+//! the workers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,29 +25,29 @@ use crate::connect::connection::Connection;
 use crate::demo::assignment_diff::Holders;
 use crate::show::progress;
 
-/// Asks for as much of a list as one page can have.
+/// Paging parameters that request the maximum page size.
 const LARGEST_PAGE: PageParams = PageParams { limit: Some(LIMIT_MAX as u64), cursor: None };
 
 /// TTL of all instances. Short, so that the demo does not take long.
 pub(super) const TTL: Duration = Duration::from_secs(5);
 
-/// Time for which a failed request is retried. It is long because a cluster on a busy machine may
+/// How long a failed request is retried. This is generous because a cluster on a busy machine may
 /// have no leader for a while.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Suffixes of the names of the apps in which the demo registers its services.
+/// Name suffixes for the apps that hold the demo's service instances.
 const SERVICES: [&str; 3] = ["cart", "pay", "search"];
 
 /// Zones, assigned to instances round-robin.
 const ZONES: [&str; 3] = ["a", "b", "c"];
 
 /// Maximum number of concurrent registrations.
-const AT_ONCE: usize = 16;
+const CONCURRENCY: usize = 16;
 
 /// Everything that the demo creates. All names start with a random prefix.
 pub(super) struct Fleet {
     name: String,
-    /// One client per node. Each tries its own node first and fails over to the other nodes.
+    /// One client per node. Each client prefers a different node, and fails over to the others.
     pub clients: Vec<Client>,
     /// One client per node, without failover. Used to check what each node knows.
     pub nodes: Vec<Client>,
@@ -57,7 +58,8 @@ pub(super) struct Fleet {
     pub caches: BTreeMap<String, KeepAlive>,
     pub services_wanted: usize,
     workers_wanted: usize,
-    /// Numbers of services, workers and caches created so far, used to give each a unique id.
+    /// The number of services created so far. This counter and the two below are used to generate
+    /// unique ids.
     services_ever: usize,
     workers_ever: usize,
     caches_ever: usize,
@@ -71,8 +73,8 @@ pub(super) struct Service {
 }
 
 impl Service {
-    /// Returns the name of the instance's shard. The demo's app names contain no `/` or `%`, so
-    /// they need no escaping.
+    /// Returns the id of the shard that represents this instance: `<app>/<id>`. The app name is not
+    /// escaped, because the demo's app names never contain `/` or `%`.
     pub fn shard(&self) -> String {
         format!("{}/{}", self.app, self.id)
     }
@@ -98,7 +100,8 @@ impl WorkLog {
     }
 }
 
-/// Records in the [`WorkLog`] when one worker starts and stops working on a shard.
+/// Updates the [`WorkLog`] whenever a worker starts or stops working on a shard. Each worker has
+/// its own `LoggedWork`.
 struct LoggedWork {
     work_log: Arc<WorkLog>,
     worker: String,
@@ -122,14 +125,14 @@ impl Fleet {
     pub fn new(connection: &Connection, instances: u16, workers: u16) -> Result<Self, Error> {
         let nodes = connection.nodes();
         let options = Options { retry_timeout: RETRY_TIMEOUT, ..Options::default() };
-        let turned = |first: usize| {
+        let client_starting_at = |first: usize| {
             let order = nodes.iter().cycle().skip(first).take(nodes.len());
             let order = order.cloned().collect::<Vec<_>>().join(",");
             connection.at(order).client_with(options.clone())
         };
         Ok(Self {
             name: format!("demo-{:08x}", fastrand::u32(..)),
-            clients: (0..nodes.len()).map(turned).collect::<Result<_, _>>()?,
+            clients: (0..nodes.len()).map(client_starting_at).collect::<Result<_, _>>()?,
             nodes: nodes
                 .iter()
                 .map(|node| connection.at(node.clone()).client_with(options.clone()))
@@ -156,7 +159,8 @@ impl Fleet {
         &self.name
     }
 
-    /// Returns the names of the apps whose instances are the shards.
+    /// Returns the names of the demo's service apps. The shard set has one shard for each instance
+    /// of these apps.
     pub fn services(&self) -> Vec<String> {
         SERVICES.iter().map(|service| format!("{}-{service}", self.name)).collect()
     }
@@ -175,8 +179,9 @@ impl Fleet {
         [self.services(), vec![self.workers_app(), self.caches_app()]].concat()
     }
 
-    /// Creates the apps. The demo's registrations do not create missing apps: otherwise a late
-    /// registration could create an app again that the cleanup has deleted.
+    /// Creates the demo's apps. They are created explicitly, not as a side effect of registering
+    /// instances, so that a delayed registration cannot recreate an app after the cleanup has
+    /// deleted it.
     pub async fn make_apps(&self) -> Result<(), Error> {
         for app in &self.apps() {
             let call = Call::put(path(&["v1", "apps", app])?).json(&PolicyBody::default())?;
@@ -209,7 +214,7 @@ impl Fleet {
         let registering: Vec<_> = registering.collect();
         let progress = progress::bar("registering instances", count as u64);
         let mut registered = Vec::new();
-        let mut all = iter(registering).buffered(AT_ONCE);
+        let mut all = iter(registering).buffered(CONCURRENCY);
         while let Some(instance) = all.try_next().await? {
             registered.push(instance);
             progress.inc(1);
@@ -263,14 +268,14 @@ impl Fleet {
         Ok(id)
     }
 
-    /// Creates a ring for the app of the demo's cache instances.
+    /// Creates the hash ring for the demo's simulated cache servers.
     pub async fn make_ring(&self) -> Result<(), Error> {
         let call = Call::put(path(&["v1", "apps", &self.caches_app(), "ring"])?)
             .json(&RingBody::default())?;
         self.client(0).send(call).await.map(drop)
     }
 
-    /// Adds a member to the ring and returns its id.
+    /// Starts a simulated cache server, which joins the hash ring. Returns the server's id.
     pub async fn start_cache(&mut self) -> Result<String, Error> {
         let number = self.caches_ever;
         self.caches_ever += 1;
@@ -282,8 +287,8 @@ impl Fleet {
         Ok(id)
     }
 
-    /// Simulates a crash of the worker and the instances by stopping their heartbeats. Sends one
-    /// last heartbeat for each, so that all their TTLs start at the same moment.
+    /// Simulates a crash of the given worker and instances by stopping their heartbeats. First
+    /// sends a final heartbeat for each of them, so that they all expire at the same time.
     pub async fn kill(&mut self, worker: &str, instances: &[String]) -> Result<(), Error> {
         drop(self.workers.remove(worker));
         let is_victim = |instance: &Service| instances.contains(&instance.shard());
@@ -303,8 +308,8 @@ impl Fleet {
         Ok(())
     }
 
-    /// Returns the holder of each shard according to the cluster, and the number of shards that
-    /// have no holder or are about to move to another worker.
+    /// Fetches the shard assignment from the cluster. Returns the worker that holds each shard, and
+    /// the number of shards that are unassigned or about to move to another worker.
     pub async fn holders(&self) -> Result<(Holders, usize), Error> {
         let mut holders = Holders::new();
         let mut pending = 0;
@@ -319,18 +324,18 @@ impl Fleet {
         Ok((holders, pending))
     }
 
-    /// Returns the demo's service instances that `node` has in its local state (a stale read), each
-    /// as its shard name `app/id`.
-    pub async fn known_at(&self, node: &Client) -> Result<BTreeSet<String>, Error> {
-        let mut known = BTreeSet::new();
+    /// Returns the demo's service instances from the local, possibly stale state of `node`. Each
+    /// instance is formatted as `app/id`, which is also the name of the shard for that instance.
+    pub async fn instances_at(&self, node: &Client) -> Result<BTreeSet<String>, Error> {
+        let mut names = BTreeSet::new();
         for app in self.services() {
             let call = Call::get(path(&["v1", "apps", &app, "instances"])?);
             let stale = ReadParams { consistency: Consistency::Stale, min_revision: None };
             let call = call.params(&stale)?.params(&LARGEST_PAGE)?;
             let list: InstanceList = node.send(call).await?.json()?;
-            known.extend(list.instances.iter().map(|one| format!("{app}/{}", one.id)));
+            names.extend(list.instances.iter().map(|one| format!("{app}/{}", one.id)));
         }
-        Ok(known)
+        Ok(names)
     }
 
     pub async fn scaling(&self) -> Result<ScalingView, Error> {
@@ -338,8 +343,8 @@ impl Fleet {
         self.client(0).send(call).await?.json()
     }
 
-    /// Stops all instances and deletes everything that the demo created. Returns what could not
-    /// be deleted.
+    /// Stops all instances and deletes everything that the demo created. Returns a description of
+    /// each object that could not be deleted.
     pub async fn clean_up(mut self) -> Vec<String> {
         // Let the workers leave concurrently: if the cluster is down, each one waits for a timeout.
         // Services and caches do not deregister; they are deleted with their apps.
@@ -358,7 +363,8 @@ impl Fleet {
         left
     }
 
-    /// Returns the shell commands with which a user can do the same as [`Fleet::clean_up`].
+    /// Returns shell commands with which the user can delete the demo's objects by hand, as
+    /// [`Fleet::clean_up`] would.
     pub fn cleanup_commands(&self) -> String {
         let mut commands = vec![format!("roster shards delete {}", self.set())];
         let apps = self.apps();

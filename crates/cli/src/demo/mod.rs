@@ -2,10 +2,10 @@
 //! happens when a worker and five instances die. Then the demo keeps generating changes for the
 //! dashboard.
 //!
-//! [`Scenario`] runs the scripted part and [`Churn`] the random changes after it. [`Fleet`] has all
-//! registered instances, and `AssignmentDiff` counts the moved shards. The demo uses the public
-//! client library against a real cluster. Everything that it creates has a unique name and is
-//! deleted at the end.
+//! [`Scenario`] runs the scripted part, and [`Churn`] generates the random changes after it.
+//! [`Fleet`] owns all registered instances, and `AssignmentDiff` counts the moved shards. The demo
+//! uses the public client library against a real cluster. Everything that it creates has a unique
+//! name and is deleted at the end.
 
 mod assignment_diff;
 mod churn;
@@ -29,7 +29,8 @@ use crate::dev::LocalCluster;
 use crate::show::output::{CommandError, print};
 use crate::supervise::shutdown::{self, StopSignals};
 
-/// Time to wait for a response from a `roster dev` cluster before the demo starts its own cluster.
+/// How long the demo waits for a running `roster dev` cluster to respond. If none responds, the
+/// demo starts its own cluster.
 const FIND_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Options of `roster demo`.
@@ -41,41 +42,46 @@ pub struct Demo {
     /// Start a temporary cluster, even if --endpoint is set or a cluster is running
     #[arg(long)]
     own_cluster: bool,
-    /// Number of simulated service instances; each is one piece of work, assigned to one worker
+    /// Number of simulated service instances. Each instance is a unit of work that is assigned to
+    /// one worker
     #[arg(long, default_value_t = 100, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(10..=5_000))]
     instances: u16,
     /// Number of workers
     #[arg(long, default_value_t = 3, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(2..=50))]
     workers: u16,
-    /// Time to keep making random changes after the scenario, 0s for none [default: until Ctrl-C]
+    /// How long to keep making random changes after the demo's scripted part; 0s skips the random
+    /// changes [default: until Ctrl-C]
     #[arg(long, value_name = "DURATION")]
     duration: Option<Span>,
     /// Number of random changes per minute
     #[arg(long, default_value_t = 60, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=600))]
     rate: u16,
-    /// Seed for the random changes; runs with the same seed can still differ, because the changes
-    /// also depend on the cluster's responses
+    /// Seed for the random changes. Two runs with the same seed can still differ, because the
+    /// changes also depend on the cluster's responses
     #[arg(long, value_name = "NUMBER")]
     seed: Option<u64>,
 }
 
-/// Runs the demo until its end, Ctrl-C or a closed output, then deletes everything that the demo
-/// created. Returns an error if the cluster did not behave as documented.
+/// Runs the demo until it finishes, the user presses Ctrl-C or standard output is closed, then
+/// deletes everything that it created. Returns an error if the cluster did not behave as
+/// documented.
 pub async fn run(demo: Demo) -> Result<(), CommandError> {
-    let asked = shutdown::on_signals().map_err(|e| format!("cannot listen for signals: {e}"))?;
+    let signals = shutdown::on_signals().map_err(|e| format!("cannot listen for signals: {e}"))?;
     let begun = Instant::now();
     let cluster = tokio::select! {
         cluster = Cluster::of(&demo) => cluster?,
-        () = asked.stop.cancelled() => return Err(CommandError::Failed(INTERRUPTED.into())),
+        () = signals.stop.cancelled() => return Err(CommandError::Failed(INTERRUPTED.into())),
     };
-    let result = run_scenario(&cluster, &demo, begun, &asked).await;
-    cluster.stop(&asked.force).await;
+    let result = run_scenario(&cluster, &demo, begun, &signals).await;
+    cluster.stop(&signals.force).await;
     result?;
     let seconds = begun.elapsed().as_secs_f64();
-    print(&format!("\nEverything that the demo created is deleted. Total time: {seconds:.1} s."))
+    print(&format!(
+        "\nEverything that the demo created has been deleted. Total time: {seconds:.1} s."
+    ))
 }
 
-/// Runs the demo on the cluster and deletes what it created.
+/// Runs the demo on the cluster, then deletes the objects that the demo created.
 async fn run_scenario(
     cluster: &Cluster,
     demo: &Demo,
@@ -101,8 +107,11 @@ async fn run_scenario(
         left = fleet.clean_up() => {
             if left.is_empty() { Ok(()) } else { Err(format!("not deleted: {}", left.join("; "))) }
         }
-        () = force.cancelled() => Err(match cluster.own {
-            Some(_) => format!("{CLEANUP_INTERRUPTED}; the rest is deleted with the temporary cluster"),
+        () = force.cancelled() => Err(match cluster.temporary {
+            Some(_) => format!(
+                "{CLEANUP_INTERRUPTED}; the demo's remaining data will be deleted along with the \
+                 temporary cluster"
+            ),
             None => format!("{CLEANUP_INTERRUPTED}; to delete the rest, run: {by_hand}"),
         }),
     };
@@ -147,13 +156,13 @@ async fn generate_changes(
 /// Error message for when a second stop signal (Ctrl-C) aborts the demo's cleanup.
 const CLEANUP_INTERRUPTED: &str = "stopped before the cleanup was complete";
 
-const INTERRUPTED: &str = "stopped before the end of the scripted part";
+const INTERRUPTED: &str = "the demo was interrupted before it finished";
 
 /// The cluster that the demo runs on.
 struct Cluster {
-    /// A connection with the addresses of all nodes.
+    /// The connection settings, which contain the addresses of all nodes.
     connection: Connection,
-    own: Option<LocalCluster>,
+    temporary: Option<LocalCluster>,
 }
 
 impl Cluster {
@@ -165,26 +174,26 @@ impl Cluster {
         }
     }
 
-    async fn find_or_start(given: Connection) -> Result<Self, CommandError> {
-        if !given.is_default {
-            return Ok(Self { connection: find_nodes(&given).await?, own: None });
+    async fn find_or_start(configured: Connection) -> Result<Self, CommandError> {
+        if !configured.is_default {
+            return Ok(Self { connection: find_nodes(&configured).await?, temporary: None });
         }
-        match timeout(FIND_TIMEOUT, find_ready(&given)).await {
-            Ok(Ok(connection)) => Ok(Self { connection, own: None }),
+        match timeout(FIND_TIMEOUT, find_ready(&configured)).await {
+            Ok(Ok(connection)) => Ok(Self { connection, temporary: None }),
             Ok(Err(_)) | Err(_) => Self::start().await,
         }
     }
 
     async fn start() -> Result<Self, CommandError> {
-        let own = LocalCluster::start().await?;
-        let connection = find_nodes(&own.connection()).await?;
-        Ok(Self { connection, own: Some(own) })
+        let temporary = LocalCluster::start().await?;
+        let connection = find_nodes(&temporary.connection()).await?;
+        Ok(Self { connection, temporary: Some(temporary) })
     }
 
     fn welcome(&self) -> String {
         let all = self.connection.nodes();
         let nodes = all.join(" ");
-        match self.own {
+        match self.temporary {
             Some(_) => format!("A cluster of {} nodes was started: {nodes}", all.len()),
             None => format!("A cluster of {} nodes was found: {nodes}", all.len()),
         }
@@ -196,17 +205,17 @@ impl Cluster {
     }
 
     async fn stop(self, force: &CancellationToken) {
-        if let Some(own) = self.own {
-            own.stop(force).await;
+        if let Some(temporary) = self.temporary {
+            temporary.stop(force).await;
         }
     }
 }
 
-/// Returns the nodes of a cluster if all of them are ready.
+/// Returns a connection to all nodes of the cluster. Fails unless every node is ready.
 async fn find_ready(connection: &Connection) -> Result<Connection, CommandError> {
     let all = find_nodes(connection).await?;
     for node in all.nodes() {
-        let ready = probe::ask(all.at(node.clone()), Call::get("/readyz".into())).await;
+        let ready = probe::send_probe(all.at(node.clone()), Call::get("/readyz".into())).await;
         ready.map_err(|e| CommandError::TimedOut(format!("node {node} is not ready: {e}")))?;
     }
     Ok(all)

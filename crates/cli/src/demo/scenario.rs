@@ -19,20 +19,20 @@ const WAIT_MAX: Duration = Duration::from_secs(60);
 /// Time between checks while the demo waits for the cluster to reach an expected state.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Number of instances whose crash the demo's scripted part simulates.
+/// Number of instances that crash in the demo's scripted part.
 const DEAD: usize = 5;
 
 pub(super) struct Scenario<'a> {
     fleet: &'a mut Fleet,
 }
 
-/// The observations after the simulated crash of a worker and some instances.
-struct After {
-    /// Time from the last heartbeats of the crashed worker and instances until the surviving
-    /// workers were working on all remaining shards.
+/// What the demo observed after the simulated crash of a worker and some instances.
+struct CrashOutcome {
+    /// Recovery time, measured from the last heartbeats before the crash until the surviving
+    /// workers had taken over all remaining shards.
     covered: Duration,
     holders: Holders,
-    /// Deletions of shards reported by a watch.
+    /// The shard deletion events that the demo's watch received.
     deleted: Vec<Event>,
 }
 
@@ -60,8 +60,8 @@ impl<'a> Scenario<'a> {
         let all: BTreeSet<String> = self.fleet.services.iter().map(|one| one.shard()).collect();
         self.wait_until_all_nodes_list("every node to know all instances", &all).await?;
         print(&format!(
-            "\n1. {} instances of {} apps registered, alternating between the nodes; every node \
-             knows all of them ({:.1} s). Each is a shard.",
+            "\n1. {} instances of {} apps registered through different nodes, and every node lists \
+             all instances ({:.1} s). The demo uses one shard per instance.",
             all.len(),
             self.fleet.services().len(),
             begun.elapsed().as_secs_f64(),
@@ -86,7 +86,7 @@ impl<'a> Scenario<'a> {
         Ok(())
     }
 
-    /// Formats a table of the workers with their shards of each app.
+    /// Formats a table with each worker's number of shards per app.
     fn shares(&self, workers: &[String], holders: &Holders) -> String {
         let mut table = Table::new(&["WORKER", ">SHARDS", "BY APP"]);
         for worker in workers {
@@ -104,8 +104,9 @@ impl<'a> Scenario<'a> {
         table.text()
     }
 
-    /// Chooses the worker and the instances whose crash is simulated: the worker whose id sorts
-    /// last, and instances whose shards are spread over all workers.
+    /// Chooses which worker and which instances will crash in the simulation. The worker is the one
+    /// whose id sorts last. The instances are picked so that their shards are spread over all
+    /// workers.
     fn choose_victims(&self, holders: &Holders) -> (String, Vec<String>) {
         let mut of_each: BTreeMap<&str, Vec<&String>> = BTreeMap::new();
         for (shard, holder) in holders {
@@ -117,9 +118,9 @@ impl<'a> Scenario<'a> {
             shards.sort_by_key(|shard| shard.split('/').next_back());
         }
         let longest = of_each.values().map(Vec::len).max().unwrap_or(0);
-        let in_turn = (0..longest)
-            .flat_map(|turn| of_each.values().filter_map(move |shards| shards.get(turn)));
-        let instances = in_turn.take(DEAD).map(|shard| (*shard).clone()).collect();
+        let round_robin = (0..longest)
+            .flat_map(|round| of_each.values().filter_map(move |shards| shards.get(round)));
+        let instances = round_robin.take(DEAD).map(|shard| (*shard).clone()).collect();
         let last = self.fleet.workers.keys().next_back().cloned().unwrap_or_default();
         (last, instances)
     }
@@ -128,12 +129,12 @@ impl<'a> Scenario<'a> {
         &mut self,
         worker: &str,
         instances: &[String],
-    ) -> Result<After, CommandError> {
+    ) -> Result<CrashOutcome, CommandError> {
         let mut watch = self.watch_shards().await.map_err(report)?;
         self.fleet.kill(worker, instances).await.map_err(report)?;
         let silent = Instant::now();
         print(&format!(
-            "\n3. {worker} and {} instances die: no more heartbeats. Their TTL is {} s.",
+            "\n3. {worker} and {} instances crash and stop sending heartbeats. Their TTL is {} s.",
             instances.len(),
             TTL.as_secs()
         ))?;
@@ -141,7 +142,7 @@ impl<'a> Scenario<'a> {
         let expected: BTreeSet<String> =
             self.fleet.services.iter().map(|one| one.shard()).collect();
         let covered = self
-            .wait_for("the remaining workers to work on all shards", async |fleet| {
+            .wait_for("the remaining workers to take over all shards", async |fleet| {
                 let at_work = fleet.work_log.holders();
                 let all = at_work.keys().eq(expected.iter());
                 let living = at_work.values().all(|holder| alive.contains(holder));
@@ -152,11 +153,11 @@ impl<'a> Scenario<'a> {
             .await?;
         let holders = self.wait_until_shared(&alive).await?;
         let deleted = deletions(&mut watch, instances.len()).await?;
-        Ok(After { covered, holders, deleted })
+        Ok(CrashOutcome { covered, holders, deleted })
     }
 
-    /// Starts a watch on the instances' shards and skips its initial state, so that it returns only
-    /// changes.
+    /// Starts watching the demo's shards. The initial snapshot is skipped, so the returned watch
+    /// yields only later changes.
     async fn watch_shards(&self) -> Result<Watch, Error> {
         let mut watch = self.fleet.client(0).watch(WatchRequest {
             apps: self.fleet.services(),
@@ -170,11 +171,11 @@ impl<'a> Scenario<'a> {
         }
     }
 
-    fn compare(&self, before: &Holders, after: &After) -> Result<(), CommandError> {
+    fn compare(&self, before: &Holders, after: &CrashOutcome) -> Result<(), CommandError> {
         let covered = after.covered.as_secs_f64();
         print(&format!(
-            "\n4. After {covered:.1} s, of which {} s are the TTL, the other workers work on all \
-             {} remaining shards.\n",
+            "\n4. After {covered:.1} s (including the {} s TTL), the surviving workers are \
+             processing all {} remaining shards.\n",
             TTL.as_secs(),
             after.holders.len(),
         ))?;
@@ -188,7 +189,8 @@ impl<'a> Scenario<'a> {
         print(&indented(&deletions_table(&after.deleted)))
     }
 
-    /// Waits until each node lists exactly the instances with these shard ids.
+    /// Waits until every node lists exactly the expected demo instances. Each entry of `expected`
+    /// has the form `app/id`.
     async fn wait_until_all_nodes_list(
         &self,
         what: &str,
@@ -196,7 +198,7 @@ impl<'a> Scenario<'a> {
     ) -> Result<(), String> {
         self.wait_for(what, async |fleet| {
             for node in &fleet.nodes {
-                if fleet.known_at(node).await? != *expected {
+                if fleet.instances_at(node).await? != *expected {
                     return Ok(None);
                 }
             }
@@ -205,8 +207,8 @@ impl<'a> Scenario<'a> {
         .await
     }
 
-    /// Waits until the workers work on exactly the shards that the cluster assigned to them, every
-    /// shard is assigned, and the load is balanced.
+    /// Waits until the shard assignment has settled: every shard is assigned, the load is balanced,
+    /// and each worker is processing exactly the shards that are assigned to it.
     async fn wait_until_shared(&self, workers: &[String]) -> Result<Holders, String> {
         let shards = self.fleet.services.len();
         self.wait_for("a balanced assignment of all shards", async |fleet| {
@@ -264,9 +266,9 @@ fn ownership(diff: &AssignmentDiff<'_>, alive: &[String]) -> String {
     let mut table = Table::new(&["WORKER", ">BEFORE", ">AFTER", ">KEPT", ">GAINED", ""]);
     let all: BTreeSet<&String> = diff.before.values().chain(alive).collect();
     for worker in all {
-        let (before, after, kept) = diff.of(worker);
+        let (before, after, retained) = diff.of(worker);
         let status = if alive.contains(worker) { "" } else { "dead" };
-        table.row(&[worker, &before, &after, &kept, &(after - kept), &status]);
+        table.row(&[worker, &before, &after, &retained, &(after - retained), &status]);
     }
     table.text()
 }

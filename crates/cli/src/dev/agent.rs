@@ -1,24 +1,25 @@
-//! The agent of `roster dev`, which runs in its process.
+//! The agent that runs inside the `roster dev` process.
 
 use std::net::{Ipv4Addr, SocketAddr};
 
 use roster_agent::{Agent, AgentError, Settings, consul, dns, xds};
 use roster_client::Client;
 
-/// The ports that Consul has for its API and for DNS.
+/// Consul's default ports for its API and for DNS.
 const CONSUL_PORT: u16 = 8500;
 const DNS_PORT: u16 = 8600;
 
 pub(super) struct DevAgent {
     agent: Agent,
     dns: SocketAddr,
-    /// Those of Consul's API and of xDS. `None` in a secured cluster, whose token they would lend to every
-    /// local user.
+    /// The addresses of the Consul API and of xDS. `None` in a secured cluster, where these ports
+    /// would let any local user act with the agent's token.
     others: Option<[SocketAddr; 2]>,
 }
 
 impl DevAgent {
-    /// Starts the agent. It takes free ports unless it `has_usual_ports` and those are available.
+    /// Starts the agent. If `has_usual_ports` is true, it uses Consul's default ports where they
+    /// are available. Otherwise it picks free ports.
     pub async fn start(
         client: Client,
         is_secured: bool,

@@ -1,5 +1,5 @@
-//! `roster dev`: a cluster on this machine for trying Roster out. Each node is a separate `roster
-//! serve` process, so that single nodes can be killed.
+//! `roster dev`: runs a local cluster for trying out Roster. Each node is a separate `roster serve`
+//! process, so that individual nodes can be killed.
 
 mod agent;
 mod ports;
@@ -35,10 +35,11 @@ use crate::show::output::{CommandError, note, write_line};
 use crate::supervise::child_guard::{kill_and_wait, killed_with_parent};
 use crate::supervise::shutdown;
 
-/// Default API port of node 1. The other nodes use the following ports.
+/// Default API port of node 1. Each further node uses the next higher port.
 const API_PORT: u16 = 7401;
 
-/// Offset from the first API port to the first peer port, unless `--peer-port` is given.
+/// Default distance between a node's API port and its peer port, which carries traffic between
+/// nodes. `--peer-port` overrides it.
 const TO_PEER_PORT: u16 = 100;
 
 const NODES_MAX: u16 = 9;
@@ -55,12 +56,18 @@ const LOCK: &str = "lock";
 const CERTS: &str = "certs";
 const TOKEN_FILE: &str = "token";
 
-/// Exit code if a second stop signal ends the command before its cleanup is complete.
+/// Exit code used when a second stop signal, such as Ctrl-C, interrupts the cleanup.
 pub(crate) const INTERRUPTED: u8 = 130;
 
-/// Time limits for a new cluster to become ready, and for a node to stop.
+/// Timeouts for a new cluster to become ready, and for a node to stop.
 const READY_TIMEOUT: Duration = Duration::from_secs(30);
 const STOP_TIMEOUT: Duration = Duration::from_secs(8);
+
+/// The warning that a node logs at startup if it was built without optimizations.
+pub const DEBUG_BUILD_WARNING: &str = "this is an unoptimized debug build, which is much \
+    slower than a release build; for production and benchmarks, use `cargo build --release`";
+/// The log target of [`DEBUG_BUILD_WARNING`].
+pub const DEBUG_BUILD_TARGET: &str = "roster::debug_build";
 
 /// ANSI colour codes that tell the nodes' log lines apart, indexed by node.
 const COLOURS: [u8; 6] = [36, 33, 35, 32, 34, 31];
@@ -70,35 +77,36 @@ pub struct Dev {
     /// Number of nodes
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=NODES_MAX as i64))]
     nodes: u16,
-    /// Require TLS and an access token; creates the certificates and the token, and prints how to
-    /// use them
+    /// Require TLS and an access token. The certificates and the token are created for you, and
+    /// instructions for using them are printed
     #[arg(long)]
     secure: bool,
-    /// Start no agent, and so neither DNS nor the API of Consul's agent
+    /// Do not start a Roster agent. Without the agent, DNS and the Consul agent API are unavailable
     #[arg(long)]
     no_agent: bool,
-    /// Directory for the nodes' data [default: a temporary one, deleted at the end]
+    /// Directory for the nodes' data [default: a temporary directory that is deleted on exit]
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
     /// Log level of the nodes, such as warn or debug, or a filter as for `roster serve --log`
     #[arg(long, default_value = "info", value_name = "FILTER")]
     log: String,
-    /// HTTP API port of node 1; the other nodes use the following ports. 0 picks free ports
+    /// HTTP API port for node 1. Each further node uses the next higher port. Use 0 to pick free
+    /// ports
     #[arg(long, default_value_t = API_PORT, value_name = "PORT")]
     api_port: u16,
-    /// Port of node 1 for traffic between nodes; the other nodes use the following ports. 0 picks
-    /// free ports [default: --api-port plus 100, or 0 with --api-port 0]
+    /// Port that node 1 uses for traffic between nodes. Each further node uses the next higher
+    /// port. Use 0 to pick free ports [default: --api-port plus 100, or 0 with --api-port 0]
     #[arg(long, value_name = "PORT")]
     peer_port: Option<u16>,
 }
 
 /// Runs until Ctrl-C, or until all nodes have exited.
 pub async fn run(dev: Dev) -> Result<(), CommandError> {
-    let asked = shutdown::on_signals().map_err(|e| format!("cannot listen for signals: {e}"))?;
+    let signals = shutdown::on_signals().map_err(|e| format!("cannot listen for signals: {e}"))?;
     let mut cluster = LocalCluster::launch(dev)?;
     let ready = tokio::select! {
         ready = cluster.wait_ready() => ready.map(|()| true),
-        () = asked.stop.cancelled() => Ok(false),
+        () = signals.stop.cancelled() => Ok(false),
     };
     let ready = match ready {
         Ok(true) if cluster.dev.secure => cluster.create_token().await.map(|()| true),
@@ -110,31 +118,32 @@ pub async fn run(dev: Dev) -> Result<(), CommandError> {
                 None
             } else {
                 let started = cluster.start_agent().await;
-                started.inspect_err(|why| note(&format!("no agent runs: {why}"))).ok()
+                started.inspect_err(|why| note(&format!("cannot start the agent: {why}"))).ok()
             };
             print_welcome(&cluster, agent.as_ref());
             let result = tokio::select! {
-                () = asked.stop.cancelled() => Ok(()),
-                () = all_ended(&mut cluster.nodes) => {
+                () = signals.stop.cancelled() => Ok(()),
+                () = wait_for_all_exits(&mut cluster.nodes) => {
                     Err(CommandError::Failed("all nodes have exited".into()))
                 }
             };
             if let Some(agent) = agent {
-                asked.force.run_until_cancelled(agent.stop()).await;
+                signals.force.run_until_cancelled(agent.stop()).await;
             }
             result
         }
         Ok(false) => Ok(()),
         Err(end) => Err(end),
     };
-    let was_in_time = cluster.stop(&asked.force).await;
-    match (result, was_in_time) {
+    let was_graceful = cluster.stop(&signals.force).await;
+    match (result, was_graceful) {
         (Ok(()), false) => Err(CommandError::Code(INTERRUPTED)),
         (result, _) => result,
     }
 }
 
-/// A local cluster. Dropping it kills the nodes, [`LocalCluster::stop`] stops them gracefully.
+/// A cluster of node processes on this machine. Dropping this value kills the nodes. Use
+/// [`LocalCluster::stop`] to stop them gracefully.
 pub struct LocalCluster {
     dev: Dev,
     nodes: Vec<DevNode>,
@@ -142,8 +151,8 @@ pub struct LocalCluster {
 }
 
 impl LocalCluster {
-    /// Starts a cluster for another command, on free ports and with temporary data, and waits until
-    /// it is ready. The nodes log only errors.
+    /// Starts a temporary cluster on free ports, for use by another command such as `roster demo`,
+    /// and waits until the cluster is ready. The nodes log only errors.
     pub async fn start() -> Result<Self, CommandError> {
         const NODES: u16 = 3;
         let log = "error".into();
@@ -167,11 +176,11 @@ impl LocalCluster {
             0 => 0,
             api => api.saturating_add(TO_PEER_PORT),
         });
-        let asked = Ports { api: dev.api_port, peer };
+        let requested = Ports { api: dev.api_port, peer };
         if let Some(dir) = dev.data_dir.as_deref().filter(|dir| has_cluster(dir)) {
-            asked.must_be_given(dir)?;
+            requested.require_fixed(dir)?;
         }
-        let ports = Ports::choose(asked, dev.nodes)?;
+        let ports = Ports::choose(requested, dev.nodes)?;
         dev.api_port = ports.api;
         let dir = Directory::new(dev.data_dir.as_deref())?;
         let mut cluster = Self { dev, nodes: Vec::new(), dir };
@@ -190,7 +199,7 @@ impl LocalCluster {
         loop {
             let is_ready = self.is_ready().await;
             // Look for exited nodes after the readiness check, not before. If a node has exited,
-            // the "ready" answer may have come from another process on its port.
+            // the "ready" response may have come from another process on its port.
             for node in &mut self.nodes {
                 if let Ok(Some(status)) = node.process.try_wait() {
                     let why = format!("node {} exited ({status}); see its log above", node.id);
@@ -225,7 +234,7 @@ impl LocalCluster {
         true
     }
 
-    /// Creates the certificates of nodes that have none yet.
+    /// Creates a TLS certificate for each node that does not have one yet.
     fn create_certificates(&self) -> Result<(), CommandError> {
         let certs = self.dir.path().join(CERTS);
         let ids = (1..=self.dev.nodes).filter(|id| !certs.join(id.to_string()).exists());
@@ -234,7 +243,7 @@ impl LocalCluster {
         cert::create(&certs, &nodes, false).map(drop)
     }
 
-    /// Creates the token for users of the cluster, unless an earlier run has left one.
+    /// Creates the cluster's admin token, unless a token file from an earlier run exists.
     async fn create_token(&self) -> Result<(), CommandError> {
         let file = self.dir.path().join(TOKEN_FILE);
         if file.exists() {
@@ -249,7 +258,8 @@ impl LocalCluster {
         Ok(files::write(&file, PRIVATE, &format!("{token}\n"), false)?)
     }
 
-    /// Only the cluster on the default ports gives its agent the usual ones.
+    /// Starts the local agent. If the cluster uses the default API port, the agent tries to listen
+    /// on its own default ports. Otherwise, the agent picks free ports.
     async fn start_agent(&self) -> Result<DevAgent, Box<dyn std::error::Error>> {
         let mut connection = self.connection();
         if self.dev.secure {
@@ -260,7 +270,7 @@ impl LocalCluster {
         Ok(DevAgent::start(connection.client()?, self.dev.secure, has_usual_ports).await?)
     }
 
-    /// Returns a connection to all nodes.
+    /// Returns connection settings that contain the addresses of all nodes.
     pub fn connection(&self) -> Connection {
         let all = (0..self.nodes.len()).map(|index| address(&self.dev, index));
         Connection::open(all.collect::<Vec<_>>().join(","))
@@ -269,16 +279,16 @@ impl LocalCluster {
     /// Stops all nodes and deletes the temporary directory. Kills nodes that do not stop in time.
     /// If `force` is cancelled, kills all nodes immediately and returns false.
     pub async fn stop(mut self, force: &CancellationToken) -> bool {
-        let was_in_time = tokio::select! {
+        let was_graceful = tokio::select! {
             () = stop_all(&mut self.nodes) => true,
             () = force.cancelled() => false,
         };
-        if !was_in_time {
+        if !was_graceful {
             kill_all(&mut self.nodes).await;
-            let remains = self.dir.remains_text();
-            note(&format!("second signal: the nodes were killed; {remains}"));
+            let remains = self.dir.describe_cleanup();
+            note(&format!("received a second signal, so the nodes were killed; {remains}"));
         }
-        was_in_time
+        was_graceful
     }
 }
 
@@ -290,17 +300,17 @@ impl Drop for LocalCluster {
 
 /// The directory for the nodes' data.
 enum Directory {
-    Kept(PathBuf),
+    Persistent(PathBuf),
     /// A directory that is deleted on drop, and its lock file. The lock tells other `roster dev`
     /// processes that the directory is still in use.
     Temporary(TempDir, #[expect(dead_code, reason = "holds the lock")] File),
 }
 
 impl Directory {
-    fn new(given: Option<&Path>) -> Result<Self, String> {
-        match given {
+    fn new(data_dir: Option<&Path>) -> Result<Self, String> {
+        match data_dir {
             Some(path) => std::fs::create_dir_all(path)
-                .map(|()| Self::Kept(path.to_owned()))
+                .map(|()| Self::Persistent(path.to_owned()))
                 .map_err(|e| format!("--data-dir {}: {e}", path.display())),
             None => {
                 delete_abandoned(&std::env::temp_dir());
@@ -323,16 +333,16 @@ impl Directory {
 
     fn path(&self) -> &Path {
         match self {
-            Self::Kept(path) => path,
+            Self::Persistent(path) => path,
             Self::Temporary(dir, _) => dir.path(),
         }
     }
 
-    /// Describes for the user what happens to the data when this value is dropped.
-    fn remains_text(&self) -> String {
+    /// Returns a message that tells the user whether the nodes' data is kept or deleted on exit.
+    fn describe_cleanup(&self) -> String {
         match self {
-            Self::Kept(path) => format!("their data is kept in {}", path.display()),
-            Self::Temporary(..) => "their temporary data is deleted".into(),
+            Self::Persistent(path) => format!("their data is kept in {}", path.display()),
+            Self::Temporary(..) => "the nodes' temporary data will be deleted".into(),
         }
     }
 }
@@ -340,13 +350,13 @@ impl Directory {
 impl std::fmt::Display for Directory {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Self::Kept(path) => path.display().fmt(f),
+            Self::Persistent(path) => path.display().fmt(f),
             Self::Temporary(dir, _) => write!(f, "{} (temporary)", dir.path().display()),
         }
     }
 }
 
-/// Deletes temporary data that clusters left behind because they were killed.
+/// Deletes the temporary data directories left behind by `roster dev` processes that were killed.
 fn delete_abandoned(temporary: &Path) {
     let entries = std::fs::read_dir(temporary).into_iter().flatten().flatten();
     let is_own = |entry: &DirEntry| {
@@ -369,7 +379,7 @@ fn delete_abandoned(temporary: &Path) {
 #[derive(serde::Deserialize)]
 struct Identity {
     node_id: NodeId,
-    /// `None` until the node belongs to a cluster.
+    /// The cluster that the node belongs to, or `None` if the node is not part of a cluster yet.
     cluster: Option<ClusterIdentity>,
 }
 
@@ -379,15 +389,16 @@ struct ClusterIdentity {
 }
 
 impl Identity {
-    /// Reads the identity in a node's directory; `None` if there is none that can be read.
+    /// Reads `identity.json` from a node's data directory. Returns `None` if the file is missing or
+    /// unreadable.
     fn read(dir: &Path) -> Option<Self> {
         let json = std::fs::read(dir.join("identity.json")).ok()?;
         serde_json::from_slice(&json).ok()
     }
 }
 
-/// Returns true if the nodes in this directory have formed a cluster, and so know each other's
-/// addresses.
+/// Returns true if the nodes whose data is in `dir` have already formed a cluster. If so, they have
+/// stored each other's addresses.
 fn has_cluster(dir: &Path) -> bool {
     Identity::read(&node_dir(dir, 1)).is_some_and(|node| node.cluster.is_some())
 }
@@ -395,12 +406,13 @@ fn has_cluster(dir: &Path) -> bool {
 struct DevNode {
     id: NodeId,
     process: Child,
-    /// The command that started it, for a shell.
+    /// The shell command line that starts this node.
     command: String,
 }
 
 fn start_node(dev: &Dev, id: u16, peer_port: u16, dir: &Path) -> Result<DevNode, String> {
-    let binary = std::env::current_exe().map_err(|e| format!("cannot find this program: {e}"))?;
+    let binary =
+        std::env::current_exe().map_err(|e| format!("cannot find the roster binary: {e}"))?;
     let list: Vec<_> =
         (1..=dev.nodes).map(|n| format!("{n}=127.0.0.1:{}", peer_port + n - 1)).collect();
     let listen = format!("127.0.0.1:{}", dev.api_port + id - 1);
@@ -411,7 +423,8 @@ fn start_node(dev: &Dev, id: u16, peer_port: u16, dir: &Path) -> Result<DevNode,
         ("--listen", listen),
         ("--peer-listen", peer_listen),
         ("--cluster", list.join(",")),
-        ("--log", dev.log.clone()),
+        // Silence each node's debug build warning, because the welcome message already includes it.
+        ("--log", format!("{},{DEBUG_BUILD_TARGET}=off", dev.log)),
     ] {
         command.extend([flag.into(), value.into()]);
     }
@@ -422,29 +435,30 @@ fn start_node(dev: &Dev, id: u16, peer_port: u16, dir: &Path) -> Result<DevNode,
     // The kernel kills the nodes when this process dies. Otherwise they would keep
     // their ports in use.
     let mut process = killed_with_parent(&command)
-        .map_err(|e| format!("cannot find this program: {e}"))?
+        .map_err(|e| format!("cannot find the roster binary: {e}"))?
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
-        // Ctrl-C signals this program's whole process group. Give each node its own group, so that
-        // this program alone decides when and how the nodes stop.
+        // Ctrl-C signals the whole foreground process group. Give each node its own group, so that
+        // only `roster dev` decides when and how the nodes stop.
         .process_group(0)
         .kill_on_drop(true)
         .spawn()
         .map_err(|e| format!("cannot start node {id}: {e}"))?;
     if let (Some(out), Some(err)) = (process.stdout.take(), process.stderr.take()) {
-        tokio::spawn(pass_on(id, out));
-        tokio::spawn(pass_on(id, err));
+        tokio::spawn(forward_logs(id, out));
+        tokio::spawn(forward_logs(id, err));
     }
     let words: Vec<_> = command.iter().map(|word| shell_word(&word.to_string_lossy())).collect();
     Ok(DevNode { id: id.into(), process, command: words.join(" ") })
 }
 
-/// Prints a node's log lines with the node's name, in colour on a terminal.
-async fn pass_on(id: u16, stream: impl AsyncRead + Unpin) {
+/// Copies a node's log lines to standard error, prefixed with the node's id. The prefix is coloured
+/// on a terminal.
+async fn forward_logs(id: u16, stream: impl AsyncRead + Unpin) {
     let mut lines = BufReader::new(stream).lines();
-    let rejected = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
-    let coloured = io::stderr().is_terminal() && !rejected;
+    let no_color = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
+    let coloured = io::stderr().is_terminal() && !no_color;
     while let Ok(Some(line)) = lines.next_line().await {
         let mut out = io::stderr().lock();
         let written = if coloured {
@@ -474,19 +488,22 @@ fn admin_socket(dir: &Path) -> Connection {
     Connection::open(format!("unix://{}", dir.join("admin.sock").display()))
 }
 
-/// Returns true if the node at `connection` is ready and has the identity stored in `dir`. The
-/// identity is compared because a node of another cluster may be listening at that address.
+/// Returns true if the node at `connection` is ready and is the expected node. A node from another
+/// cluster could be listening at the same address, so the node's identity is compared with the one
+/// stored in `dir`.
 async fn is_ready(connection: &Connection, dir: &Path) -> bool {
-    let asked = async {
+    let request = async {
         let client = client_without_retries(connection)?;
         client.send(Call::get("/readyz".into())).await?;
         client.send(Call::get("/v1/node".into())).await?.json::<NodeView>()
     };
-    let (Ok::<_, Error>(response), Some(own)) = (asked.await, Identity::read(dir)) else {
+    let (Ok::<_, Error>(response), Some(identity)) = (request.await, Identity::read(dir)) else {
         return false;
     };
-    let cluster = own.cluster.map(|cluster| cluster.id);
-    response.id == own.node_id.to_string() && cluster.is_some() && response.cluster_id == cluster
+    let cluster = identity.cluster.map(|cluster| cluster.id);
+    response.id == identity.node_id.to_string()
+        && cluster.is_some()
+        && response.cluster_id == cluster
 }
 
 fn print_welcome(LocalCluster { dev, nodes, dir }: &LocalCluster, agent: Option<&DevAgent>) {
@@ -494,19 +511,23 @@ fn print_welcome(LocalCluster { dev, nodes, dir }: &LocalCluster, agent: Option<
     let first = url(&addresses[0]);
     let last = url(&addresses[nodes.len() - 1]);
     let endpoints = addresses.join(",");
-    let program = invocation(std::env::var_os("CARGO").is_some());
+    let binary = invocation(std::env::var_os("CARGO").is_some());
     // Add `--endpoint` to the example commands printed below, since a stored login or
     // ROSTER_ENDPOINT could point to another cluster. With `--secure`, the printed `export` line
     // sets the addresses instead.
     let at = if dev.secure { "".into() } else { format!(" --endpoint {endpoints}") };
-    let mut text = "\nRoster is ready.\n\n".to_owned();
+    let mut text = String::new();
+    if cfg!(debug_assertions) {
+        text += &format!("Note: {DEBUG_BUILD_WARNING}\n");
+    }
+    text += "\nRoster is ready.\n\n";
     let mut curl = "curl";
     if dev.secure {
         let path = |name: &str| shell_word(&dir.path().join(name).display().to_string());
         let ca = path(&format!("{CERTS}/ca.crt"));
         let token = path(TOKEN_FILE);
         text += &format!(
-            "It requires TLS and a token. Paste this line into each terminal that is to use it:\n\n  \
+            "It requires TLS and a token. Paste this line into each terminal that should use it:\n\n  \
              export ROSTER_ENDPOINT={endpoints} ROSTER_CA_FILE={ca} ROSTER_TOKEN_FILE={token}\n\n"
         );
         curl = "curl --cacert \"$ROSTER_CA_FILE\" -H \"authorization: Bearer $(cat \"$ROSTER_TOKEN_FILE\")\"";
@@ -514,9 +535,9 @@ fn print_welcome(LocalCluster { dev, nodes, dir }: &LocalCluster, agent: Option<
     text += &format!(
         "  Dashboard  {first}/ui/\n\n\
          To see live activity on the dashboard, run this in a second terminal:\n\n  \
-         {program} demo{at}\n\n\
+         {binary} demo{at}\n\n\
          To watch the changes in a terminal, run this in a third one:\n\n  \
-         {program} watch{at}\n\n"
+         {binary} watch{at}\n\n"
     );
     for (node, address) in nodes.iter().zip(&addresses) {
         let pid = node.process.id().unwrap_or_default();
@@ -535,16 +556,16 @@ fn print_welcome(LocalCluster { dev, nodes, dir }: &LocalCluster, agent: Option<
     let _ = write_line(&text);
 }
 
-/// Returns a command that runs this program from another terminal: through cargo if it was started
-/// that way, otherwise by its path.
+/// Returns the shell command with which the user can run `roster` in another terminal. This is a
+/// `cargo run` command if this process was started by Cargo, and the path of the binary otherwise.
 fn invocation(by_cargo: bool) -> String {
-    let program = std::env::current_exe().ok();
-    let program = program.as_deref().unwrap_or_else(|| Path::new("roster"));
-    let is_release = program.parent().is_some_and(|dir| dir.ends_with("release"));
+    let binary = std::env::current_exe().ok();
+    let binary = binary.as_deref().unwrap_or_else(|| Path::new("roster"));
+    let is_release = binary.parent().is_some_and(|dir| dir.ends_with("release"));
     match (by_cargo, is_release) {
         (true, true) => "cargo run --release --".into(),
         (true, false) => "cargo run --".into(),
-        (false, _) => shell_word(&program.display().to_string()),
+        (false, _) => shell_word(&binary.display().to_string()),
     }
 }
 
@@ -558,8 +579,8 @@ fn shell_word(text: &str) -> String {
     }
 }
 
-/// Waits until all nodes have exited, and reports each.
-async fn all_ended(nodes: &mut [DevNode]) {
+/// Waits until all nodes have exited, and reports each exit.
+async fn wait_for_all_exits(nodes: &mut [DevNode]) {
     let ends = nodes.iter_mut().map(async |node| {
         if let Ok(status) = node.process.wait().await {
             let DevNode { id, command, .. } = node;
@@ -579,7 +600,7 @@ async fn stop_all(nodes: &mut [DevNode]) {
     }
     for node in nodes {
         if timeout(STOP_TIMEOUT, node.process.wait()).await.is_err() {
-            note(&format!("node {} did not stop in time and is killed", node.id));
+            note(&format!("node {} did not stop in time; killing it", node.id));
             if let Err(e) = node.process.kill().await {
                 note(&format!("node {}: {e}", node.id));
             }
@@ -587,8 +608,8 @@ async fn stop_all(nodes: &mut [DevNode]) {
     }
 }
 
-/// Kills all nodes and waits until they have ended, so that none writes into the directory any
-/// more.
+/// Kills all nodes and waits until they have exited, so that nothing writes to the data directory
+/// afterwards.
 async fn kill_all(nodes: &mut [DevNode]) {
     for node in nodes {
         if let Err(e) = node.process.kill().await {
@@ -606,7 +627,7 @@ mod tests {
         assert_eq!(shell_word("/opt/roster-1.0/roster"), "/opt/roster-1.0/roster");
         assert_eq!(shell_word("/home/a b/it's"), r"'/home/a b/it'\''s'");
         assert_eq!(invocation(true), "cargo run --", "this test does not run in a release build");
-        let program = std::env::current_exe().expect("a path").display().to_string();
-        assert_eq!(invocation(false), shell_word(&program));
+        let binary = std::env::current_exe().expect("a path").display().to_string();
+        assert_eq!(invocation(false), shell_word(&binary));
     }
 }

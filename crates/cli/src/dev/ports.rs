@@ -1,6 +1,6 @@
-//! Chooses the ports of `roster dev`, and checks that they are free before any node starts. A node
-//! whose port is in use would exit, and `roster dev` could mistake another cluster's node on that
-//! port for its own.
+//! Chooses the ports for `roster dev`, and checks that they are free before any node starts.
+//! Without this check, a node whose port is in use would exit, and `roster dev` could mistake the
+//! process on that port for the node that it had started.
 
 use std::io::ErrorKind;
 use std::net::{Ipv4Addr, TcpListener};
@@ -15,7 +15,8 @@ const RANGE: Range<u16> = 20_000..32_000;
 
 const TRIES: usize = 100;
 
-/// The first API port and the first peer port; each further node uses the next port of each kind.
+/// The API port and the peer port of node 1. Each further node uses the next higher API port and
+/// peer port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Ports {
     pub api: u16,
@@ -23,56 +24,60 @@ pub(super) struct Ports {
 }
 
 impl Ports {
-    /// Fails if either port is 0, which means "any free ports". Call this when `dir` has data
-    /// from an earlier run: the nodes have stored each other's addresses, so their ports must stay
-    /// the same.
-    pub fn must_be_given(self, dir: &Path) -> Result<(), CommandError> {
+    /// Returns an error if either port is 0, which would select free ports automatically. Call this
+    /// when `dir` contains data from an earlier run. That data includes the nodes' addresses, so
+    /// the ports must stay the same.
+    pub fn require_fixed(self, dir: &Path) -> Result<(), CommandError> {
         for (flag, port) in [("--api-port", self.api), ("--peer-port", self.peer)] {
             if port == 0 {
                 let problem = format!(
-                    "0 means free ports, but the nodes with data in {} know each other by their \
-                     ports; give the ones they had",
+                    "0 selects any free ports, but the nodes with data in {} have stored each \
+                     other's ports; specify the ports that they used before",
                     dir.display()
                 );
-                return Err(wrong(flag, problem));
+                return Err(usage_error(flag, problem));
             }
         }
         Ok(())
     }
 
-    /// Chooses ports for `nodes` nodes. A 0 in `asked` means any free ports. The returned ports
-    /// were free when checked, but are not reserved.
+    /// Chooses ports for the given number of nodes. If a requested port is 0, free ports are picked
+    /// automatically. The returned ports were free when checked, but are not reserved.
     ///
     /// # Errors
     /// [`CommandError::Usage`] if the ports overlap or exceed 65535; [`CommandError::Failed`] if
     /// one is in use.
-    pub fn choose(asked: Self, nodes: u16) -> Result<Self, CommandError> {
-        let api = row("--api-port", asked.api, nodes)?;
-        let peer = row("--peer-port", asked.peer, nodes)?;
-        let is_shared = |port: &u16| asked.api != 0 && api.contains(port);
-        if let Some(port) = peer.clone().find(is_shared).filter(|_| asked.peer != 0) {
-            let problem = format!("port {port} is already used by --api-port; choose others");
-            return Err(wrong("--peer-port", problem));
+    pub fn choose(requested: Self, nodes: u16) -> Result<Self, CommandError> {
+        let api = port_range("--api-port", requested.api, nodes)?;
+        let peer = port_range("--peer-port", requested.peer, nodes)?;
+        let is_shared = |port: &u16| requested.api != 0 && api.contains(port);
+        if let Some(port) = peer.clone().find(is_shared).filter(|_| requested.peer != 0) {
+            let problem =
+                format!("port {port} is already used by --api-port; choose a different port");
+            return Err(usage_error("--peer-port", problem));
         }
         // Keep a listener bound to each port until all ports are chosen, so that none is chosen
         // twice.
         let mut held = Vec::new();
         for (flag, ports) in [("--api-port", api), ("--peer-port", peer)] {
             for port in ports {
-                held.push(listen(port).map_err(|e| CommandError::Failed(taken(flag, port, &e)))?);
+                held.push(
+                    listen(port)
+                        .map_err(|e| CommandError::Failed(bind_error_message(flag, port, &e)))?,
+                );
             }
         }
-        let (api, more) = or_free(asked.api, nodes)?;
+        let (api, more) = or_free(requested.api, nodes)?;
         held.extend(more);
-        let (peer, _more) = or_free(asked.peer, nodes)?;
+        let (peer, _more) = or_free(requested.peer, nodes)?;
         Ok(Self { api, peer })
     }
 }
 
-/// Returns `nodes` consecutive ports starting at `first`, or an empty range if `first` is 0. `flag`
-/// names the option in error messages.
+/// Returns a range with one port per node, starting at port `first`. The range is empty if `first`
+/// is 0. `flag` is the command-line option to mention in error messages.
 #[expect(clippy::reversed_empty_ranges, reason = "it is empty")]
-fn row(flag: &str, first: u16, nodes: u16) -> Result<RangeInclusive<u16>, CommandError> {
+fn port_range(flag: &str, first: u16, nodes: u16) -> Result<RangeInclusive<u16>, CommandError> {
     if first == 0 {
         return Ok(1..=0);
     }
@@ -82,20 +87,20 @@ fn row(flag: &str, first: u16, nodes: u16) -> Result<RangeInclusive<u16>, Comman
             "{first} is too high: {nodes} nodes need consecutive ports up to {}; use at most {highest}",
             u16::MAX
         );
-        return Err(wrong(flag, problem));
+        return Err(usage_error(flag, problem));
     }
     Ok(first..=first + (nodes - 1))
 }
 
-fn wrong(flag: &str, problem: String) -> CommandError {
+fn usage_error(flag: &str, problem: String) -> CommandError {
     CommandError::Usage(format!("{flag}: {problem}"))
 }
 
-fn taken(flag: &str, port: u16, e: &std::io::Error) -> String {
+fn bind_error_message(flag: &str, port: u16, e: &std::io::Error) -> String {
     match e.kind() {
         ErrorKind::AddrInUse => format!(
-            "port {port} is in use (by another `roster dev`?); use {flag} to choose others, 0 for \
-             free ones"
+            "port {port} is in use (by another `roster dev`?); use {flag} to choose other ports, or \
+             0 for any free ports"
         ),
         _ => format!("cannot listen on port {port}: {e}; use {flag} to choose others"),
     }
@@ -105,27 +110,27 @@ fn listen(port: u16) -> std::io::Result<TcpListener> {
     TcpListener::bind((Ipv4Addr::LOCALHOST, port))
 }
 
-/// Returns the requested port. For 0, returns the first of several consecutive free ports, with the
-/// listeners that keep them reserved.
-fn or_free(asked: u16, nodes: u16) -> Result<(u16, Vec<TcpListener>), CommandError> {
-    match asked {
-        0 => free_row(nodes),
-        asked => Ok((asked, Vec::new())),
+/// Returns the requested port, unless it is 0. In that case, finds a range of free ports, one per
+/// node, and returns the first port together with listeners that keep the range reserved.
+fn or_free(requested: u16, nodes: u16) -> Result<(u16, Vec<TcpListener>), CommandError> {
+    match requested {
+        0 => find_free_range(nodes),
+        requested => Ok((requested, Vec::new())),
     }
 }
 
 /// Returns the first of `count` consecutive free ports.
 pub fn free_ports(count: u16) -> Result<u16, CommandError> {
-    Ok(free_row(count)?.0)
+    Ok(find_free_range(count)?.0)
 }
 
-fn free_row(count: u16) -> Result<(u16, Vec<TcpListener>), CommandError> {
-    let row = |first: u16| {
+fn find_free_range(count: u16) -> Result<(u16, Vec<TcpListener>), CommandError> {
+    let port_range = |first: u16| {
         let all: std::io::Result<Vec<_>> = (first..first + count).map(listen).collect();
         Some((first, all.ok()?))
     };
     (0..TRIES)
-        .find_map(|_| row(fastrand::u16(RANGE)))
+        .find_map(|_| port_range(fastrand::u16(RANGE)))
         .ok_or_else(|| format!("found no {count} consecutive free ports in {RANGE:?}").into())
 }
 

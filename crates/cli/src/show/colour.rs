@@ -1,6 +1,6 @@
-//! The colours of states, and text in a colour.
+//! Terminal colours for states, roles and results.
 
-/// A colour of the terminal, with its ANSI code.
+/// A terminal colour. The discriminant is its ANSI code.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Colour {
     Red = 31,
@@ -9,7 +9,8 @@ pub(crate) enum Colour {
     Blue = 34,
 }
 
-/// Returns the colour of a state, role or result, chosen by its first word.
+/// Returns the colour in which to print a state, role or result. Only the first word of `text`
+/// determines the colour.
 pub(crate) fn state_colour(text: &str) -> Option<Colour> {
     match text.split([' ', ',', ':']).next().unwrap_or_default() {
         "up" | "ok" | "leader" | "held" | "registered" | "deregistered" | "released" => {
@@ -23,7 +24,7 @@ pub(crate) fn state_colour(text: &str) -> Option<Colour> {
     }
 }
 
-/// Returns the text, between the escape sequences of its colour if it has one.
+/// Wraps `text` in the ANSI escape sequences for `colour`, if there is one.
 pub(crate) fn painted(text: &str, colour: Option<Colour>) -> String {
     match colour {
         Some(colour) => format!("\x1b[{}m{text}\x1b[0m", colour as u8),

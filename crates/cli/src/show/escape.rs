@@ -16,8 +16,8 @@ pub fn escaped(text: &str) -> String {
     safe
 }
 
-/// Escapes the same characters as [`escaped`], but as JSON escapes, so that the text still parses
-/// to the same value.
+/// Makes JSON safe to print on a terminal. Escapes the same characters as [`escaped`], but uses
+/// JSON escape sequences, so that the result still parses to the same value.
 pub fn escaped_json(json: &str) -> String {
     let mut safe = String::with_capacity(json.len());
     for c in json.chars() {

@@ -1,4 +1,4 @@
-//! Changes as table rows.
+//! Formats events as table rows.
 
 use std::borrow::Cow;
 
@@ -14,7 +14,7 @@ use crate::show::colour::{Colour, painted};
 use crate::show::escape::escaped;
 use crate::show::table::address;
 
-/// The header for the lines of [`row`].
+/// The header line of the event table, whose rows are formatted by [`row`].
 pub(crate) const HEADER: &str = "TIME                              REVISION  CHANGE    KIND      NAME                            DETAILS";
 
 /// The width of the column NAME in [`HEADER`].
@@ -39,8 +39,9 @@ pub(crate) fn row(event: &Event, is_listed: bool, coloured: bool) -> String {
     row.trim_end().to_owned()
 }
 
-/// The name of a changed object: the app for apps and rings; the id for shards, locks, elections
-/// and tokens; otherwise `app/id`. The id of a shard already begins with its app.
+/// Returns the name of the object that an event is about. Apps and rings are named by their app
+/// name. Shards, locks, elections and tokens are named by their id (a shard's id already includes
+/// its app). All other objects are named `app/id`.
 pub(crate) fn name(event: &Event) -> Cow<'_, str> {
     let app = event.app.as_deref().unwrap_or_default();
     match event.kind.as_str() {
@@ -55,7 +56,9 @@ pub(crate) fn name(event: &Event) -> Cow<'_, str> {
 fn details(event: &Event) -> String {
     let of_kind = match (event.kind.as_str(), event.action) {
         // Delete events of locks and elections carry the object's last value, so show that too.
-        ("lock" | "election", action) => event.value_as().map(|it| of_lock_request(&it, action)),
+        ("lock" | "election", action) => {
+            event.value_as().map(|it| lock_request_details(&it, action))
+        }
         ("worker", _) => Some(worker_details(event)),
         ("shard", Action::Delete) => Some(deleted_shard_details(event)),
         (_, Action::Delete) => None,
@@ -71,7 +74,8 @@ fn details(event: &Event) -> String {
     parts.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join("  ")
 }
 
-/// Describes the shard a worker holds or held, and whether it is being revoked.
+/// Formats the details column for a shard assignment event: which shard the worker holds or held,
+/// and whether the shard is being revoked.
 fn worker_details(event: &Event) -> String {
     let mut details = escaped(event.shard.as_deref().unwrap_or("-"));
     if let Some(fencing_token) = event.fencing_token {
@@ -87,7 +91,7 @@ fn worker_details(event: &Event) -> String {
 }
 
 /// Describes a holder or waiter of a lock, or the leader or a candidate of an election.
-fn of_lock_request(lock_request: &LockRequestView, action: Action) -> String {
+fn lock_request_details(lock_request: &LockRequestView, action: Action) -> String {
     let mut details = match (lock_request.fencing_token, action) {
         (Some(fencing_token), Action::Put) => format!("holds  fencing_token={fencing_token}"),
         (Some(fencing_token), Action::Delete) => format!("held  fencing_token={fencing_token}"),
@@ -116,12 +120,13 @@ fn token_details(token: &GrantedView) -> String {
     escaped(&token.grants.join(", "))
 }
 
-/// Returns the address of a shard's instance, if it has one.
+/// If the shard was created for an instance, returns that instance's address.
 fn shard_details(shard: &ShardView) -> Option<String> {
     (!shard.ip.is_empty()).then(|| escaped(&address(&shard.ip, shard.port)))
 }
 
-/// Lists the last holder of a deleted shard in each shard set.
+/// Formats the details column for a deleted shard. For each shard set that contained the shard,
+/// names the worker that last held it.
 fn deleted_shard_details(event: &Event) -> String {
     let first = event.set.iter().map(|set| (set, event.holder.as_ref()));
     let others = event.also_held.iter().map(|held| (&held.set, held.holder.as_ref()));
@@ -132,7 +137,7 @@ fn deleted_shard_details(event: &Event) -> String {
     held.collect::<Vec<_>>().join("  ")
 }
 
-/// Returns the reason for a change and its detail as `reason: detail`.
+/// Formats the cause of an event as `reason: detail`.
 pub(crate) fn cause(event: &Event) -> String {
     let parts = [event.reason.as_deref(), event.detail.as_deref()];
     parts.into_iter().flatten().collect::<Vec<_>>().join(": ")

@@ -1,4 +1,4 @@
-//! What the user sees: tables, colours, progress lines, errors and exit codes.
+//! Terminal output: tables, colours, progress bars, errors and exit codes.
 
 mod colour;
 pub mod escape;

@@ -1,4 +1,4 @@
-//! What commands print, and their errors and exit codes.
+//! Output helpers, error types and exit codes for the CLI commands.
 
 use std::borrow::Cow;
 use std::io::{self, IsTerminal, Write};
@@ -31,34 +31,34 @@ impl Output {
     }
 }
 
-/// The reasons for which a command ends early.
+/// The reasons why a command exits early.
 #[derive(Debug)]
 pub enum CommandError {
-    /// The reader of the output closed it, as in `| head`. Not a failure.
+    /// Standard output was closed by its reader, as with `| head`. This is not a failure.
     OutputClosed,
     Client(Error),
     /// A client error that was already printed, and now only determines the exit code.
     AlreadyPrinted(Error),
-    /// A failure that ends with the general exit code 1, after the text is printed.
+    /// A general failure. The message is printed, and the exit code is 1.
     Failed(String),
-    /// A timeout; the text is printed.
+    /// A timeout. The message is printed, and the exit code is 5.
     TimedOut(String),
-    /// An invalid setting or argument; the text may have several lines.
+    /// An invalid setting or argument. The message may span several lines.
     Usage(String),
     /// The cluster rejected some of the requested changes, or the user declined a confirmation. The
-    /// text is printed, and the exit code is 4.
+    /// message is printed, and the exit code is 4.
     PartlyRejected(&'static str),
     Output(io::Error),
     Signals(io::Error),
-    /// The exit status of a child process cannot be read.
+    /// Reading the exit status of a child process failed.
     Waiting(io::Error),
     /// An exit code to return without printing anything more, such as that of a child process.
     Code(u8),
 }
 
-/// A command or a part of one. The functions that commands share take and return it, so that they
-/// are compiled once and not for each command.
-pub(crate) type Running<'a> = LocalBoxFuture<'a, Result<(), CommandError>>;
+/// The boxed future of a command or part of a command. Shared helpers use this type instead of
+/// generics, so that they are compiled only once.
+pub(crate) type CommandFuture<'a> = LocalBoxFuture<'a, Result<(), CommandError>>;
 
 impl CommandError {
     pub fn failed(why: impl ToString) -> Self {
@@ -115,7 +115,7 @@ pub fn exit(result: Result<(), CommandError>) -> ExitCode {
         Err(CommandError::Code(code)) => ExitCode::from(code),
         // The message may span several lines, for example to quote a settings file, so keep its
         // line breaks.
-        Err(CommandError::Usage(why)) => fail(USAGE, &by_line(&why)),
+        Err(CommandError::Usage(why)) => fail(USAGE, &escaped_by_line(&why)),
         Err(CommandError::PartlyRejected(what)) => fail(CONFLICT, &what),
         Err(CommandError::Output(e)) => fail(FAILED, &format!("cannot write the output: {e}")),
         Err(CommandError::Waiting(e)) => {
@@ -129,26 +129,28 @@ pub fn exit(result: Result<(), CommandError>) -> ExitCode {
 fn advice(error: &Error) -> Option<&'static str> {
     match error {
         Error::Rejected(problem) if problem.status == 401 => Some(
-            "set ROSTER_TOKEN_FILE to a file with a token, or run `roster login`. An administrator \
-             makes tokens with `roster token create`; on the machine of a node, that needs none if \
-             ROSTER_DATA_DIR names the node's data directory",
+            "set ROSTER_TOKEN_FILE to a file that contains a token, or run `roster login`. An \
+             administrator can create tokens with `roster token create`; on a node's machine, that \
+             command needs no token if ROSTER_DATA_DIR is set to the node's data directory",
         ),
         Error::Rejected(problem) if problem.code == Code::TokenExists => Some(
-            "`roster token rotate` gives a token another secret, and `roster token update` other grants",
+            "use `roster token rotate` to change a token's secret, or `roster token update` to \
+             change its grants",
         ),
         Error::NoResponse { endpoint, .. } if endpoint.contains("127.0.0.1:7401") => Some(
-            "`roster dev` starts nodes there. For another cluster, give --endpoint or run `roster \
-             login`; beside a running node, root may set ROSTER_DATA_DIR=/var/lib/roster instead",
+            "run `roster dev` to start a cluster at these addresses. For another cluster, pass \
+             --endpoint or run `roster login`; on a node's machine, root can set \
+             ROSTER_DATA_DIR=/var/lib/roster instead",
         ),
         Error::Untrusted { needs_ca_file: true, .. } => {
-            Some("--ca-file or ROSTER_CA_FILE names the CA file")
+            Some("specify the CA file with --ca-file or ROSTER_CA_FILE")
         }
         _ => None,
     }
 }
 
 /// Escapes control characters but keeps line breaks.
-fn by_line(text: &str) -> String {
+fn escaped_by_line(text: &str) -> String {
     let lines: Vec<_> = text.lines().map(escaped).collect();
     lines.join("\n")
 }
@@ -160,7 +162,7 @@ pub fn fail(code: u8, problem: &dyn std::fmt::Display) -> ExitCode {
     ExitCode::from(code)
 }
 
-/// Exit code of failures that have no code of their own.
+/// Exit code for failures that have no more specific code.
 pub const FAILED: u8 = 1;
 
 /// Exit code for invalid arguments and settings.
@@ -172,10 +174,12 @@ const NOT_FOUND: u8 = 3;
 /// Exit code: the change conflicts with the cluster's state, or a held lock may have been lost.
 pub(crate) const CONFLICT: u8 = 4;
 
-/// Exit code: no leader, no response in time or overload; retrying later may help.
+/// Exit code used when the cluster has no leader or is overloaded, or a request times out. Retrying
+/// later may help.
 const UNAVAILABLE: u8 = 5;
 
-/// Returns whether the cluster cannot answer now, as without a leader, but may later.
+/// Returns whether `error` means that the cluster is temporarily unavailable, for example because
+/// it has no leader.
 pub(crate) fn is_unavailable(error: &Error) -> bool {
     error.is_retryable() && code_of(error) == UNAVAILABLE
 }
@@ -200,8 +204,8 @@ fn code_of(error: &Error) -> u8 {
 }
 
 /// Prints a line to standard output and flushes it. On a terminal, the control characters U+0080 to
-/// U+009F are escaped: callers print JSON values from the server as they are, and JSON does not
-/// escape these characters.
+/// U+009F are escaped first. They can occur in JSON from the server, because JSON does not require
+/// them to be escaped.
 pub fn print(line: &str) -> Result<(), CommandError> {
     let is_c1 = |c: char| c.is_control() && !c.is_ascii();
     if line.contains(is_c1) && io::stdout().is_terminal() {
@@ -211,15 +215,16 @@ pub fn print(line: &str) -> Result<(), CommandError> {
     Ok(write_line(line)?)
 }
 
-/// Prints a line to standard output and flushes it. A closed output is an error, not a panic.
+/// Prints a line to standard output and flushes it. Unlike `println!`, returns an error instead of
+/// panicking if the output is closed.
 pub fn write_line(line: &str) -> io::Result<()> {
     let mut out = io::stdout().lock();
     writeln!(out, "{line}")?;
     out.flush()
 }
 
-/// Prints a response: unchanged for `-o json`, only `name` for `-o name`, and the result of `text`
-/// otherwise.
+/// Prints a response in the selected output format. `-o json` prints the response unchanged, and
+/// `-o name` prints the `name` argument. The table formats print the result of the `text` closure.
 pub(crate) fn print_response(
     output: Output,
     response: &ApiResponse,
@@ -233,24 +238,26 @@ pub(crate) fn print_response(
     }
 }
 
-/// Prints JSON. On a terminal, control characters are written as JSON escapes, which does not
-/// change its meaning.
+/// Prints JSON. On a terminal, control characters are replaced with JSON escape sequences, so the
+/// output still parses to the same value.
 pub(crate) fn print_json(json: &str) -> Result<(), CommandError> {
     if io::stdout().is_terminal() { print(&escaped_json(json)) } else { print(json) }
 }
 
-/// Returns a message as one line of JSON, with its fields in alphabetical order.
+/// Serializes a message as one line of JSON, with its fields in alphabetical order.
 pub(crate) fn json_line(message: &impl Serialize) -> Result<String, Error> {
     let value = serde_json::to_value(message).map(|value| value.to_string());
     value.map_err(|e| Error::Invalid(format!("cannot print the response: {e}")))
 }
 
-/// Prints a name for use by other commands; on a terminal, control characters are escaped.
+/// Prints an object's name in the form that other commands accept. On a terminal, control
+/// characters are escaped.
 pub(crate) fn print_name(name: &str) -> Result<(), CommandError> {
     if io::stdout().is_terminal() { print(&escaped(name)) } else { print(name) }
 }
 
-/// Joins app and id as in shard names: `%` and `/` in the app become `%25` and `%2F`.
+/// Joins an app name and an instance id into `app/id`, the format of shard names. In the app name,
+/// `%` is escaped as `%25` and `/` as `%2F`.
 pub(crate) fn qualified(app: &str, id: &str) -> String {
     let app = if app.contains(['%', '/']) {
         Cow::Owned(app.replace('%', "%25").replace('/', "%2F"))
@@ -260,8 +267,8 @@ pub(crate) fn qualified(app: &str, id: &str) -> String {
     format!("{app}/{id}")
 }
 
-/// Asks the user to confirm the action `what`, such as "delete app pay", unless `yes` is set. Fails
-/// if the user declines, or if there is no terminal to ask on.
+/// Asks the user to confirm an action, unless the `yes` flag is set. `what` describes the action,
+/// such as "delete app pay". Fails if the user declines, or if standard input is not a terminal.
 pub(crate) fn confirm(yes: bool, what: &str) -> Result<(), CommandError> {
     if yes {
         return Ok(());
@@ -289,8 +296,8 @@ pub fn note(text: &str) {
 pub(crate) fn output_closed() -> bool {
     let out = io::stdout();
     let mut fds = [PollFd::new(&out, PollFlags::empty())];
-    let at_once = Timespec { tv_sec: 0, tv_nsec: 0 };
-    match poll(&mut fds, Some(&at_once)) {
+    let no_wait = Timespec { tv_sec: 0, tv_nsec: 0 };
+    match poll(&mut fds, Some(&no_wait)) {
         Ok(_) => fds[0].revents().contains(PollFlags::ERR),
         Err(_) => false,
     }

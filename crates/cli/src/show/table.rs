@@ -1,4 +1,4 @@
-//! Text tables with columns as wide as their contents.
+//! Plain-text tables whose column widths fit their contents.
 
 use std::fmt::Display;
 
@@ -10,7 +10,7 @@ use crate::show::escape::escaped;
 /// The style of a table.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct TableStyle {
-    /// Also show the columns for `-o wide`.
+    /// Whether to include the columns that only `-o wide` shows.
     pub wide: bool,
     pub headers: bool,
     pub colours: bool,
@@ -34,7 +34,7 @@ pub(crate) struct Table {
 
 struct Column {
     name: &'static str,
-    /// Right-aligned, for numbers.
+    /// Whether the column is right-aligned, as columns of numbers are.
     right: bool,
     wide_only: bool,
 }
@@ -46,7 +46,7 @@ impl Column {
         Self { name, right: signs.contains('>'), wide_only: signs.contains('+') }
     }
 
-    /// Returns the colour of a cell in this column. Only states have colours.
+    /// Returns the colour of a cell in this column. Only cells that show a state are coloured.
     fn colour_of(&self, cell: &str) -> Option<Colour> {
         let has_states = ["STATE", "HEALTH", "ROLE", "RESULT"].contains(&self.name);
         state_colour(cell).filter(|_| has_states)
@@ -54,13 +54,13 @@ impl Column {
 }
 
 impl Table {
-    /// Creates a table. A `>` before a column's name aligns it to the right, a `+` shows it only in
-    /// wide tables.
+    /// Creates a table with the given column names. Prefix a name with `>` to right-align the
+    /// column, or with `+` to show the column only with `-o wide`.
     pub fn new(columns: &[&'static str]) -> Self {
         Self::with(columns, TableStyle::default())
     }
 
-    /// Creates a table with a style; for the columns see [`Table::new`].
+    /// Creates a table with the given style. See [`Table::new`] for the syntax of the column names.
     pub fn with(columns: &[&'static str], style: TableStyle) -> Self {
         let columns: Vec<_> = columns.iter().map(|text| Column::parse(text)).collect();
         let widths = vec![0; columns.len()];
@@ -77,7 +77,7 @@ impl Table {
         self.rows.extend(rows);
     }
 
-    /// The number of rows that have not been printed yet.
+    /// Returns the number of rows that have not been printed yet.
     pub fn rows(&self) -> usize {
         self.rows.len()
     }
@@ -127,18 +127,19 @@ impl Table {
     }
 }
 
-/// Returns "-" for an empty text, so that scripts can split rows at spaces.
+/// Replaces an empty string with "-". This keeps table cells non-empty, so that scripts can split
+/// rows at whitespace.
 pub(crate) fn dash_if_empty(text: &str) -> &str {
     if text.is_empty() { "-" } else { text }
 }
 
-/// Returns the text of a value, or "-" if there is none.
+/// Formats a value, or returns "-" for `None`.
 pub(crate) fn or_dash(value: Option<impl Display>) -> String {
     value.map_or_else(|| "-".into(), |value| value.to_string())
 }
 
-/// Returns the address of an instance, with the port if there is one, and "-" if there is no
-/// address.
+/// Formats an instance's address, including the port if there is one. Returns "-" if the instance
+/// has no address.
 pub(crate) fn address(ip: &str, port: u32) -> String {
     match (ip, port) {
         ("", _) => "-".into(),
@@ -153,7 +154,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn columns_are_aligned_and_nothing_reaches_the_terminal_as_it_is() {
+    fn columns_are_aligned_and_control_characters_are_escaped() {
         let mut table = Table::new(&["WORKER", ">SHARDS", "ZONE"]);
         table.row(&[&"f1", &7, &"a"]);
         table.row(&[&"fetcher\u{1b}", &1200, &""]);
@@ -181,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn wide_columns_headers_and_colours_are_shown_as_they_are_wanted() {
+    fn wide_columns_headers_and_colours_depend_on_the_style() {
         let row = |style| {
             let mut table = Table::with(&["ID", "STATE", "+>TTL"], style);
             table.row(&[&"a", &"suspect", &"30s"]);

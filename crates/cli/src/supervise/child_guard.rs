@@ -1,10 +1,14 @@
 //! Ensures that a command does not outlive the process that holds a lock for it.
 //!
-//! The lock holder cannot stop its command if it gets SIGKILL itself, for example from the OOM
-//! killer. So it starts two helper processes in advance. [`RunFor`] asks the kernel for a SIGKILL
-//! when its parent dies, and then execs the command. [`Guard`] leads the command's process group
-//! and reads a pipe from the lock holder. When the holder dies, the pipe closes, and the guard
-//! kills the whole group.
+//! If the lock holder is killed with SIGKILL, for example by the OOM killer, it has no chance to
+//! stop its command. To handle this case, the lock holder starts two helper processes in advance.
+//!
+//! The [`RunFor`] helper sets its parent-death signal to SIGKILL, and then execs the command. The
+//! kernel therefore kills the command when the lock holder dies.
+//!
+//! The [`Guard`] helper is the leader of the command's process group. It reads from a pipe that the
+//! lock holder keeps open. When the lock holder dies, the pipe closes, and the guard kills the
+//! whole group.
 
 use std::ffi::OsString;
 use std::io;
@@ -19,12 +23,13 @@ use tokio::time::timeout;
 
 use crate::show::output::{CommandError, print};
 use crate::show::output::{FAILED, USAGE, fail};
+use crate::supervise::executable::{run_error_code, run_error_message};
 use crate::supervise::family::POLL_INTERVAL;
-use crate::supervise::program::{run_error_code, run_error_text};
 use crate::supervise::shutdown::{STOPS, for_commands};
 
-/// How long the guard may take to answer. It does not while its group is suspended.
-const RESPONSE_TIME: Duration = Duration::from_secs(1);
+/// How long to wait for a reply from the guard process. A timeout is needed because the guard
+/// cannot reply while its process group is suspended.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Maximum number of times that `kill_and_wait` checks whether the killed processes have exited.
 /// The limit is high because a server that uses a lot of memory is slow to exit.
@@ -41,21 +46,24 @@ pub struct RunFor {
 
 impl RunFor {
     /// Asks the kernel to send this process SIGKILL when its parent dies, then execs the command.
-    /// Returns only on failure. The request survives the exec, unless the command changes its user,
-    /// as `sudo` does.
+    /// Returns only on failure. The parent-death signal stays in effect after the exec, unless the
+    /// command switches to another user, as `sudo` does.
     pub fn run(self) -> ExitCode {
         #[cfg(target_os = "linux")]
         if let Err(e) = rustix::process::set_parent_process_death_signal(Some(Signal::KILL)) {
-            return fail(FAILED, &format!("cannot request a signal for the parent's death: {e}"));
+            return fail(
+                FAILED,
+                &format!("cannot set the parent-death signal (PR_SET_PDEATHSIG): {e}"),
+            );
         }
         // The kernel sends no signal if the parent died before the request above, so check that the
         // parent is still there.
         if getppid().map(pid_number) != Some(self.parent) {
             return fail(FAILED, &"the parent process is gone");
         }
-        let [program, arguments @ ..] = &self.command[..] else { return ExitCode::from(USAGE) };
-        let e = std::process::Command::new(program).args(arguments).exec();
-        fail(run_error_code(&e), &run_error_text(program, &e))
+        let [executable, arguments @ ..] = &self.command[..] else { return ExitCode::from(USAGE) };
+        let e = std::process::Command::new(executable).args(arguments).exec();
+        fail(run_error_code(&e), &run_error_message(executable, &e))
     }
 }
 
@@ -63,19 +71,20 @@ fn pid_number(pid: Pid) -> u32 {
     pid.as_raw_nonzero().get().unsigned_abs()
 }
 
-/// Returns a command that the kernel kills when the thread that spawns it ends. Spawn it on the
-/// main thread, which lives as long as the process.
+/// Builds a `Command` whose process is killed when its parent exits. The kernel ties this to the
+/// thread that spawns the process, so spawn it from the main thread, which lives as long as the
+/// parent process.
 pub fn killed_with_parent(command: &[OsString]) -> io::Result<Command> {
-    let mut wrapper = this_program()?;
+    let mut wrapper = current_binary()?;
     wrapper.args(["run-for", &std::process::id().to_string(), "--"]).args(command);
     Ok(wrapper)
 }
 
-/// Returns a command that starts this same program, even if its file was replaced on disk.
-fn this_program() -> io::Result<Command> {
-    let program =
+/// Returns a command that runs the current binary, even if its file has been replaced on disk.
+fn current_binary() -> io::Result<Command> {
+    let binary =
         if cfg!(target_os = "linux") { "/proc/self/exe".into() } else { std::env::current_exe()? };
-    let mut command = Command::new(program);
+    let mut command = Command::new(binary);
     command.arg0("roster");
     Ok(command)
 }
@@ -84,8 +93,12 @@ fn this_program() -> io::Result<Command> {
 pub struct GuardGroup {}
 
 impl GuardGroup {
-    /// Answers each line of its input with whether a stop signal has arrived. Call it in a process
-    /// with one thread, which handles a signal before it reads a later line.
+    /// Runs the guard process, which kills its own process group when standard input is closed. For
+    /// each line of input, the guard prints `true` if it has received a stop signal since the
+    /// previous line, and `false` otherwise.
+    ///
+    /// The process must be single-threaded, so that a signal is handled before any later line is
+    /// read.
     pub fn run(self) -> Result<(), CommandError> {
         // This guard process shares its process group with the user's command, and signals meant
         // for the command go to the whole group. Catch them, so that they do not end the guard.
@@ -104,19 +117,19 @@ impl GuardGroup {
     }
 }
 
-/// Handle of the guard, a child process that kills its own process group when its parent (the lock
-/// holder) dies. While this handle exists, the system cannot reuse the group's id.
+/// A handle to the guard, a child process that kills its own process group when its parent (the
+/// lock holder) dies. While this handle exists, the OS cannot reuse the process group id.
 #[derive(Debug)]
 pub struct Guard {
-    /// The guard process. This handle owns the pipe to the guard's standard input. When the lock
-    /// holder dies, the kernel closes the pipe, which tells the guard to kill its group.
+    /// The guard process, including the pipe to its standard input. If the current process dies,
+    /// the kernel closes the pipe. The guard then kills its own process group.
     process: Child,
     group: Pid,
 }
 
 impl Guard {
     pub async fn start() -> io::Result<Self> {
-        let mut command = this_program()?;
+        let mut command = current_binary()?;
         command.arg("guard-group").process_group(0).kill_on_drop(true);
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
         let mut process = command.spawn()?;
@@ -124,7 +137,7 @@ impl Guard {
         let number = process.id().and_then(|id| i32::try_from(id).ok());
         match number.and_then(Pid::from_raw) {
             Some(group) if is_ready => Ok(Self { process, group }),
-            _ => Err(io::Error::other("the guard of the command has ended")),
+            _ => Err(io::Error::other("the command's guard process exited unexpectedly")),
         }
     }
 
@@ -133,17 +146,17 @@ impl Guard {
         self.group
     }
 
-    /// Returns whether the guard has got a stop signal since the last call. It gets those that are sent
-    /// to the whole process group or control group.
-    pub async fn has_got_stop(&mut self) -> bool {
+    /// Returns whether the guard has received a stop signal since the last call. The guard receives
+    /// the signals that are sent to the whole process group or cgroup.
+    pub async fn received_stop_signal(&mut self) -> bool {
         let response = async {
             self.process.stdin.as_mut()?.write_all(b"\n").await.ok()?;
             next_line(&mut self.process).await?.parse().ok()
         };
-        timeout(RESPONSE_TIME, response).await == Ok(Some(true))
+        timeout(RESPONSE_TIMEOUT, response).await == Ok(Some(true))
     }
 
-    /// Sends a signal to the whole group.
+    /// Sends a signal to every process in the guard's process group.
     pub fn signal(&self, signal: Signal) {
         // Ignore the error: it means that all processes of the group have already exited.
         let _ = kill_process_group(self.group, signal);
@@ -160,8 +173,8 @@ async fn next_line(process: &mut Child) -> Option<String> {
     BufReader::new(process.stdout.as_mut()?).lines().next_line().await.ok()?
 }
 
-/// Kills processes and waits until they have exited, since they could otherwise still write into a
-/// directory that is about to be deleted.
+/// Kills the given child processes and waits until they have exited. Waiting ensures that they no
+/// longer write files when the caller deletes their data directory.
 pub fn kill_and_wait<'a>(processes: impl Iterator<Item = &'a mut Child>) {
     let mut processes: Vec<_> = processes.collect();
     for process in &mut processes {

@@ -1,8 +1,8 @@
 //! Child processes and signals.
 
 pub mod child_guard;
+pub(crate) mod executable;
 pub(crate) mod family;
 pub(crate) mod process;
-pub(crate) mod program;
 pub(crate) mod run_locked;
 pub mod shutdown;

@@ -1,5 +1,5 @@
-//! The user's command that `roster run`, `lock run` and `election campaign` start. It does not
-//! outlive this process.
+//! Supervises the user's command for `roster run`, `lock run` and `election campaign`, and ensures
+//! that it does not outlive this process.
 
 use std::collections::HashSet;
 use std::ffi::OsString;
@@ -14,14 +14,14 @@ use tokio::time::timeout;
 
 use crate::show::output::{CommandError, note};
 use crate::supervise::child_guard::{Guard, killed_with_parent};
+use crate::supervise::executable::NOT_RUN;
 use crate::supervise::family::{
     adopt_orphans, descendants, group_of, ignores, kill_descendants, own_children, reap,
     through_shells, traps_term, with_descendants,
 };
-use crate::supervise::program::NOT_RUN;
 use crate::supervise::shutdown::{Caught, SIGNAL_OFFSET, STOPS, Signals};
 
-/// Ends this command with the exit code of the one that it has run.
+/// Converts a child's exit status to a result that makes `roster` exit with the same code.
 pub(crate) fn exit_with(status: ExitStatus) -> Result<(), CommandError> {
     let of_signal = || Some(i32::from(SIGNAL_OFFSET) + status.signal()?);
     let code = status.code().or_else(of_signal).unwrap_or(i32::from(NOT_RUN));
@@ -31,34 +31,43 @@ pub(crate) fn exit_with(status: ExitStatus) -> Result<(), CommandError> {
     }
 }
 
-/// Who gets a signal that is passed on.
+/// Which processes receive a forwarded signal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Reach {
-    /// The command alone, so that a server can stop its workers in its own way. What a shell runs also
-    /// gets SIGINT and SIGQUIT: a shell expects these to come from a terminal, and only waits. One with a
-    /// trap for SIGTERM is trusted to stop its commands itself.
+    /// Signal only the command itself, so that a server can shut down its own worker processes.
+    ///
+    /// If the command is or starts a shell, SIGINT and SIGQUIT are also sent to the shell's
+    /// children. Shells do not forward these two signals, because they assume that the terminal has
+    /// already delivered them.
+    ///
+    /// A shell that traps SIGTERM is expected to stop its own children, so those children are not
+    /// signalled.
     Command,
-    /// The command and what its shells run.
+    /// Signal the command. If the command is a shell or has started shells, also signal the child
+    /// processes of those shells.
     Script,
-    /// The command and everything that it started.
+    /// Signal the command and all its descendants.
     All,
 }
 
-/// The running command. Use it only on the main thread, whose children it reaps.
+/// A handle to the user's running command. The handle reaps child processes of the main thread, so
+/// it must only be used on the main thread.
 pub(crate) struct Process {
     pid: Pid,
-    /// `None` until the command is reaped. After that, `pid` may belong to another process.
+    /// The command's exit status, or `None` until the command is reaped. Once it is reaped, the OS
+    /// may reuse `pid` for another process.
     status: Option<ExitStatus>,
-    /// The helper process that leads the command's process group.
-    /// `None` at a terminal, where the command has no group of its own.
+    /// The helper process that leads the command's process group. `None` when running in a
+    /// terminal, where the command does not get its own process group.
     guard: Option<Guard>,
     reach: Reach,
-    /// SIGCHLD.
-    endings: Stream,
-    /// The last stop signal that the command was given.
+    /// The stream of SIGCHLD signals.
+    sigchld: Stream,
+    /// The last stop signal that was sent to the command.
     stop: Option<Signal>,
-    /// Who has got which stop signal. Many programs take a second one as an order to hurry.
-    told: HashSet<(Pid, i32)>,
+    /// The stop signals already sent, as `(pid, signal)` pairs. Tracked to avoid duplicates,
+    /// because many applications treat a second signal as a request to exit immediately.
+    signalled: HashSet<(Pid, i32)>,
 }
 
 impl Process {
@@ -69,8 +78,8 @@ impl Process {
         reach: Reach,
     ) -> Result<Self, CommandError> {
         Self::spawn(command, variables, reach).await.map_err(|e| {
-            let program = command.first().map(OsString::as_os_str).unwrap_or_default();
-            note(&format!("cannot run {}: {e}", program.display()));
+            let executable = command.first().map(OsString::as_os_str).unwrap_or_default();
+            note(&format!("cannot run {}: {e}", executable.display()));
             CommandError::Code(NOT_RUN)
         })
     }
@@ -81,7 +90,7 @@ impl Process {
         reach: Reach,
     ) -> io::Result<Self> {
         adopt_orphans();
-        let endings = signal(SignalKind::child())?;
+        let sigchld = signal(SignalKind::child())?;
         // The command normally runs in a separate process group, led by the guard process. At a
         // terminal it stays in ours, because only the foreground group can read input.
         let guard = if io::stdin().is_terminal() { None } else { Some(Guard::start().await?) };
@@ -91,17 +100,17 @@ impl Process {
             command.process_group(guard.group().as_raw_nonzero().get());
         }
         let pid = Pid::from_child(&command.spawn()?);
-        Ok(Self { pid, status: None, guard, reach, endings, stop: None, told: HashSet::new() })
+        Ok(Self { pid, status: None, guard, reach, sigchld, stop: None, signalled: HashSet::new() })
     }
 
-    /// Waits until the command has ended, and reaps orphans meanwhile. Cancel safe.
+    /// Waits for the command to exit, reaping orphans in the meantime. Cancel safe.
     pub async fn wait(&mut self) -> ExitStatus {
         loop {
             self.reap();
             if let Some(status) = self.status {
                 return status;
             }
-            self.endings.recv().await;
+            self.sigchld.recv().await;
         }
     }
 
@@ -110,25 +119,26 @@ impl Process {
             if pid == self.pid {
                 self.status.get_or_insert(ExitStatus::from_raw(status.as_raw()));
             }
-            // If somebody has killed the guard, the group's id is no longer reserved.
+            // If the guard has been killed, the process group id is no longer reserved.
             self.guard.take_if(|guard| guard.group() == pid);
         }
     }
 
-    /// Passes a signal on to the command or, after its end, to the processes that it left behind.
-    /// Skips those that the terminal has already sent it to (Ctrl-C, Ctrl-\).
+    /// Forwards a signal to the command or, if it has exited, to the processes that it left behind.
+    /// Skips processes that already received the signal from the terminal (Ctrl-C, Ctrl-\).
     pub fn pass_on(&mut self, Caught { signal, is_from_terminal }: Caught) {
-        let heads = if self.status.is_none() { vec![self.pid] } else { self.children() };
+        let roots = if self.status.is_none() { vec![self.pid] } else { self.children() };
         if is_from_terminal {
-            self.send_outside(group_of(getpid()), self.reached(heads, signal), signal);
+            self.send_outside(group_of(getpid()), self.recipients(roots, signal), signal);
         } else if self.reach == Reach::All {
             self.signal_all(signal);
         } else {
-            self.send_outside(None, self.reached(heads, signal), signal);
+            self.send_outside(None, self.recipients(roots, signal), signal);
         }
     }
 
-    /// Signals the command and everything it started, even without a process group.
+    /// Sends a signal to the command and all its descendants. This works even if the command has no
+    /// process group of its own.
     pub fn signal_all(&mut self, signal: Signal) {
         let group = self
             .guard
@@ -138,59 +148,65 @@ impl Process {
         self.send_outside(group, with_descendants(self.children(), |_, _| true), signal);
     }
 
-    /// Returns whether the command was given a stop signal, or a signal has ended it.
+    /// Returns whether the command was sent a stop signal or was terminated by a signal.
     pub fn was_stopped(&self) -> bool {
         self.stop.is_some() || self.status.is_some_and(|status| status.signal().is_some())
     }
 
-    /// Returns whether somebody else has sent a stop signal to all processes, as systemd does by default.
+    /// Returns whether another process has sent a stop signal to the whole process group or cgroup,
+    /// as systemd does by default.
     pub async fn was_stopped_by_others(&mut self) -> bool {
         match &mut self.guard {
-            Some(guard) if self.stop.is_none() => guard.has_got_stop().await,
+            Some(guard) if self.stop.is_none() => guard.received_stop_signal().await,
             _ => false,
         }
     }
 
-    /// Stops what the command has left behind, such as the server of a start script or the workers of a
-    /// crashed master. Each process gets the stop signal, or else SIGTERM, when its parent has ended.
-    /// What still runs after `limit` is killed.
+    /// Stops the processes that are still running after the command has exited, such as a server
+    /// launched by a start script or the workers of a crashed master process.
+    ///
+    /// Each process is signalled once its parent has exited. It gets the same stop signal as the
+    /// command did, or SIGTERM if the command got none. Processes that are still running after the
+    /// timeout `limit` are killed.
     pub async fn stop_rest(&mut self, signals: &mut Signals, limit: Duration) {
         let stopped = async {
-            while self.tell_orphans() {
+            while self.signal_orphans() {
                 tokio::select! {
-                    _ = self.endings.recv() => {}
+                    _ = self.sigchld.recv() => {}
                     caught = signals.caught() => self.pass_on(caught),
                 }
             }
         };
         if timeout(limit, stopped).await.is_err() {
             note(&format!(
-                "killing what the command has left behind: it still runs after {limit:?}"
+                "killing the processes that the command left behind: still running after {limit:?}"
             ));
         }
         self.kill().await;
     }
 
-    /// Asks the orphans to stop that have not been asked yet. Returns false if none is left.
-    fn tell_orphans(&mut self) -> bool {
+    /// Sends a stop signal to each orphan that has not received one yet. Returns false if no
+    /// orphans remain.
+    fn signal_orphans(&mut self) -> bool {
         self.reap();
         let mut orphans = self.children();
         let stop = self.stop.unwrap_or(Signal::TERM);
         let are_left = !orphans.is_empty();
-        // What a shell starts with `&` ignores SIGINT and SIGQUIT.
+        // Background jobs that a shell starts with `&` ignore SIGINT and SIGQUIT.
         let signal_for = |pid| if ignores(pid, stop) { Signal::TERM } else { stop };
-        // What an orphan starts after it was asked is part of its cleaning up.
-        orphans.retain(|pid| !self.told.contains(&(*pid, signal_for(*pid).as_raw())));
-        for pid in self.reached(orphans, stop) {
+        // Processes that an orphan starts after being signalled are part of its cleanup, so leave
+        // them alone.
+        orphans.retain(|pid| !self.signalled.contains(&(*pid, signal_for(*pid).as_raw())));
+        for pid in self.recipients(orphans, stop) {
             let signal = signal_for(pid);
-            if self.told.insert((pid, signal.as_raw())) {
+            if self.signalled.insert((pid, signal.as_raw())) {
                 let _ = kill_process(pid, signal);
             }
         }
         are_left
     }
 
-    /// Kills the command and everything it started, and waits for their end.
+    /// Kills the command and all its descendants, and waits for them to exit.
     pub async fn kill(&mut self) {
         self.signal_all(Signal::KILL);
         kill_descendants().await;
@@ -203,7 +219,7 @@ impl Process {
         }
     }
 
-    /// Returns the command, if it runs, and the orphans.
+    /// Returns the pids of the adopted orphans, and of the command if it is still running.
     fn children(&self) -> Vec<Pid> {
         let command = self.status.is_none().then_some(self.pid);
         let guard = self.guard.as_ref().map(Guard::group);
@@ -212,27 +228,29 @@ impl Process {
         orphans.chain(command).collect()
     }
 
-    /// Returns who gets a signal that is meant for these processes.
-    fn reached(&self, heads: Vec<Pid>, signal: Signal) -> Vec<Pid> {
+    /// Returns the processes to which `signal` should be sent: the processes in `roots`, plus any
+    /// descendants that the [`Reach`] setting includes.
+    fn recipients(&self, roots: Vec<Pid>, signal: Signal) -> Vec<Pid> {
         match self.reach {
-            Reach::Command if signal != Signal::INT && signal != Signal::QUIT => heads,
-            Reach::Command => through_shells(heads, traps_term),
-            Reach::Script => through_shells(heads, |_| false),
-            Reach::All => with_descendants(heads, |_, _| true),
+            Reach::Command if signal != Signal::INT && signal != Signal::QUIT => roots,
+            Reach::Command => through_shells(roots, traps_term),
+            Reach::Script => through_shells(roots, |_| false),
+            Reach::All => with_descendants(roots, |_, _| true),
         }
     }
 
-    /// Sends a signal to these processes, except to the members of `group`, which have all got it.
+    /// Sends a signal to the processes in `pids`. Members of the process group `group` are skipped,
+    /// because they have already received the signal.
     fn send_outside(&mut self, group: Option<i32>, mut pids: Vec<Pid>, signal: Signal) {
         let has_it = |pid: &Pid| group.is_some() && group_of(*pid) == group;
         for pid in pids.iter().filter(|pid| !has_it(pid)) {
-            // Errors are ignored: sending a signal fails only if the process has ended.
+            // Ignore errors: sending a signal fails only if the process has exited.
             let _ = kill_process(*pid, signal);
         }
         if STOPS.contains(&signal) {
             self.stop = Some(signal);
             pids.extend(descendants(getpid()).into_iter().filter(has_it));
-            self.told.extend(pids.into_iter().map(|pid| (pid, signal.as_raw())));
+            self.signalled.extend(pids.into_iter().map(|pid| (pid, signal.as_raw())));
         }
     }
 }

@@ -1,5 +1,5 @@
-//! Runs a command while a lock or leadership is held, and ends the command before another process
-//! can get the lock.
+//! Runs a command while this process holds a lock or is the leader of an election. If the lock or
+//! leadership is lost, terminates the command before another process can take over.
 
 use std::ffi::OsString;
 use std::process::ExitStatus;
@@ -13,19 +13,24 @@ use crate::show::output::{CONFLICT, CommandError, note};
 use crate::supervise::process::{Process, Reach, exit_with};
 use crate::supervise::shutdown::Signals;
 
-/// When the lock may be lost, the command gets SIGTERM, and SIGKILL a tenth of the TTL later. That
-/// is before another process can get the lock, because a disconnected client reports the loss a
-/// fifth of the TTL before its session can expire.
-const TTL_FRACTION_TO_END: u32 = 10;
+/// The session's TTL is divided by this number to get the grace period between SIGTERM and SIGKILL.
+/// These signals stop the command when its lock may have been lost.
+///
+/// The command must be killed before the session expires, because another process can then acquire
+/// the lock. A disconnected client reports the lock as lost while 20% of the TTL still remains, so
+/// a grace period of 10% ends in time.
+const GRACE_PERIOD_DIVISOR: u32 = 10;
 
-/// How long the processes that a stopped command has left behind may take to end.
+/// How long to wait for a command's remaining child processes to exit after the command itself has
+/// been stopped.
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A command to run under a lock or leadership, with the details of that lock or election.
+/// A command to run while holding a lock or leading an election, together with the details of that
+/// lock or election.
 pub(crate) struct LockedCommand<'a> {
-    /// Description for messages, such as `lock "db"`.
+    /// How messages refer to the lock or election, such as `lock "db"`.
     pub what: String,
-    /// Name and value of the environment variable that tells the command its lock or election, such
+    /// The environment variable that passes the name of the lock or election to the command, such
     /// as `("ROSTER_LOCK_NAME", "db")`.
     pub name: (&'a str, &'a str),
     pub command: &'a [OsString],
@@ -34,11 +39,14 @@ pub(crate) struct LockedCommand<'a> {
 }
 
 impl LockedCommand<'_> {
-    /// Runs the command until it ends, releases the lock and returns the command's exit code.
+    /// Runs the command until it exits, releases the lock, and returns the command's exit code.
     pub async fn run(self, mut held: HeldLock, signals: &mut Signals) -> Result<(), CommandError> {
         let ran = self.run_until_lost(&mut held, signals).await;
         if let Err(error) = held.release().await {
-            note(&format!("cannot release {}, it expires with its TTL: {error}", self.what));
+            note(&format!(
+                "cannot release {}, so it will expire after its TTL: {error}",
+                self.what
+            ));
         }
         ran
     }
@@ -52,25 +60,26 @@ impl LockedCommand<'_> {
         let variables = [self.name, ("ROSTER_FENCING_TOKEN", &token)];
         let mut process = Process::start(self.command, &variables, Reach::Script).await?;
         let loss = tokio::select! {
-            status = until_end(&mut process, signals) => {
+            status = wait_for_exit(&mut process, signals) => {
                 process.dismiss_guard();
                 return exit_with(status);
             }
             loss = held.lost() => loss,
         };
-        note(&format!("{} may be lost ({loss}); ending the command", self.what));
-        let killed_at = Instant::now() + self.ttl / TTL_FRACTION_TO_END;
+        note(&format!("{} may have been lost ({loss}); stopping the command", self.what));
+        let killed_at = Instant::now() + self.ttl / GRACE_PERIOD_DIVISOR;
         process.signal_all(Signal::TERM);
-        let _ = timeout_at(killed_at, until_end(&mut process, signals)).await;
+        let _ = timeout_at(killed_at, wait_for_exit(&mut process, signals)).await;
         // The lock may be lost, so also kill the processes that the command left behind.
         process.kill().await;
         Err(CommandError::Code(CONFLICT))
     }
 }
 
-/// Passes signals on until the command has ended. If it was stopped, also waits for what it started: a
-/// shell ends at once, while its program still finishes its work.
-async fn until_end(process: &mut Process, signals: &mut Signals) -> ExitStatus {
+/// Forwards signals to the command until it exits. If a signal stopped the command, also waits for
+/// its descendants to exit. This matters for shells, which exit immediately even if their child is
+/// still finishing its work.
+async fn wait_for_exit(process: &mut Process, signals: &mut Signals) -> ExitStatus {
     let status = loop {
         tokio::select! {
             biased;

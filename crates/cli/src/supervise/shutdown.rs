@@ -12,23 +12,24 @@ use tokio::net::UnixStream;
 use tokio::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 
-use crate::show::output::{CommandError, Running};
+use crate::show::output::{CommandError, CommandFuture};
 use crate::supervise::family::ignores;
 
-/// Offset for exit codes: shells report a command that was killed by a signal as 128 plus the
-/// signal's number.
+/// The number that shells add to a signal's number to form the exit code of a command killed by
+/// that signal.
 pub(crate) const SIGNAL_OFFSET: u8 = 128;
 
-/// Time within which repeated signals count as one. A single stop request often arrives twice. The
-/// `timeout` command signals both the process and its group. A closing terminal and its shell both
-/// send SIGHUP. Ctrl-C may be pressed twice by accident.
+/// Stop signals that arrive within this interval count as a single request to stop. Duplicates are
+/// common. For example, the `timeout` command signals both a process and its group, and a closing
+/// terminal and its shell both send SIGHUP. A user may also press Ctrl-C twice by accident.
 pub(crate) const DEBOUNCE: Duration = Duration::from_secs(1);
 
 /// The signals that ask a command to stop.
 pub(crate) const STOPS: [Signal; 3] = [Signal::TERM, Signal::INT, Signal::QUIT];
 
-/// The signals that cannot be caught, or that report on this process itself.
-const OWN: [Signal; 10] = [
+/// The signals that are never forwarded, because they cannot be caught or they concern only this
+/// process.
+const NOT_FORWARDED: [Signal; 10] = [
     Signal::KILL,
     Signal::STOP,
     Signal::CHILD,
@@ -41,12 +42,12 @@ const OWN: [Signal; 10] = [
     Signal::SYS,
 ];
 
-/// The highest number of a signal.
+/// The highest signal number.
 const SIGNAL_MAX: i32 = 64;
 
-/// Returns all signals that can be meant for a command, with the real-time signals.
+/// Returns all signals that can be forwarded to a command, including real-time signals.
 pub(crate) fn for_commands() -> impl Iterator<Item = Signal> {
-    (1..=SIGNAL_MAX).filter_map(with_number).filter(|signal| !OWN.contains(signal))
+    (1..=SIGNAL_MAX).filter_map(with_number).filter(|signal| !NOT_FORWARDED.contains(signal))
 }
 
 fn with_number(number: i32) -> Option<Signal> {
@@ -56,8 +57,8 @@ fn with_number(number: i32) -> Option<Signal> {
     Signal::from_named_raw(number)
 }
 
-/// Returns a token that the first signal cancels. Another signal more than a second later ends the
-/// process immediately.
+/// Returns a token that is cancelled by the first stop signal. Another signal more than a second
+/// later terminates the process immediately.
 pub fn on_signal() -> io::Result<CancellationToken> {
     let StopSignals { stop, force } = on_signals()?;
     tokio::spawn(async move {
@@ -67,8 +68,8 @@ pub fn on_signal() -> io::Result<CancellationToken> {
     Ok(stop)
 }
 
-/// Runs `work` until its end or the first signal. A signal counts as success.
-pub(crate) async fn until_signal(work: Running<'_>) -> Result<(), CommandError> {
+/// Runs `work` until it completes or a stop signal arrives. A signal counts as success.
+pub(crate) async fn until_signal(work: CommandFuture<'_>) -> Result<(), CommandError> {
     let stop = on_signal().map_err(CommandError::Signals)?;
     tokio::select! {
         () = stop.cancelled() => Ok(()),
@@ -81,8 +82,9 @@ pub(crate) async fn until_signal(work: Running<'_>) -> Result<(), CommandError> 
 pub struct StopSignals {
     /// Cancelled by the first signal.
     pub stop: CancellationToken,
-    /// Cancelled by another signal more than a second after the first one. The process must then
-    /// skip slow steps, such as a graceful shutdown, but still clean up.
+    /// Cancelled when another signal arrives, provided that more than one second has passed since
+    /// the first signal. The process must then skip slow steps, such as a graceful shutdown, but
+    /// still clean up.
     pub force: CancellationToken,
 }
 
@@ -90,11 +92,11 @@ pub struct StopSignals {
 /// [`on_signal`], never exits the process, so that the caller can always clean up.
 ///
 /// # Errors
-/// If the signal handlers cannot be installed.
+/// Fails if the signal handlers cannot be installed.
 pub fn on_signals() -> io::Result<StopSignals> {
-    let asked = StopSignals::default();
+    let stop_signals = StopSignals::default();
     let mut signals = Signals::to_stop()?;
-    let tokens = asked.clone();
+    let tokens = stop_signals.clone();
     tokio::spawn(async move {
         signals.next().await;
         let first = Instant::now();
@@ -106,18 +108,20 @@ pub fn on_signals() -> io::Result<StopSignals> {
             }
         }
     });
-    Ok(asked)
+    Ok(stop_signals)
 }
 
-/// A signal that has arrived.
+/// A signal that this process has received.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Caught {
     pub signal: Signal,
-    /// Whether the terminal has sent it, as for Ctrl-C. The whole process group has got it then.
+    /// Whether the signal came from the terminal, as with Ctrl-C. If so, the whole process group
+    /// has received it.
     pub is_from_terminal: bool,
 }
 
-/// Streams of the signals that this process catches. A caught signal no longer ends the process.
+/// A stream of the signals that this process catches. A caught signal no longer terminates the
+/// process.
 pub(crate) struct Signals(SignalDelivery<UnixStream, WithOrigin>);
 
 impl Signals {
@@ -133,8 +137,9 @@ impl Signals {
         Self::catch(&all).map_err(CommandError::Signals)
     }
 
-    /// Catches all signals that can be meant for a command. Under a terminal's job control, Ctrl-Z
-    /// and the like still suspend this process, which the shell waits for.
+    /// Catches all signals that can be forwarded to a command. Under a terminal's job control,
+    /// Ctrl-Z and the other job control signals are not caught, because the shell expects them to
+    /// suspend this process.
     pub fn all() -> Result<Self, CommandError> {
         let is_job = !getpid().is_init() && File::open("/dev/tty").is_ok();
         let suspends =
@@ -143,13 +148,13 @@ impl Signals {
         Self::catch(&all).map_err(CommandError::Signals)
     }
 
-    /// Catches the signals that stop a daemon, and SIGHUP, with which it reads its file again. That
-    /// is also wanted under `nohup`.
+    /// Catches the signals that stop a daemon. Also catches SIGHUP, which tells the daemon to
+    /// reload its configuration file. SIGHUP is caught even if the process runs under `nohup`.
     pub fn to_stop_or_reload() -> Result<Self, CommandError> {
         Self::catch_all(&[Signal::HUP, Signal::INT, Signal::TERM]).map_err(CommandError::Signals)
     }
 
-    /// Catches these signals, except SIGHUP under `nohup`.
+    /// Catches the given signals. SIGHUP is left ignored if the process runs under `nohup`.
     fn catch(signals: &[Signal]) -> io::Result<Self> {
         let ignores_hangups = ignores(getpid(), Signal::HUP);
         Self::catch_all(signals.iter().filter(|one| **one != Signal::HUP || !ignores_hangups))
@@ -175,13 +180,13 @@ impl Signals {
                 let is_from_terminal = sender.is_none() && of_terminals.contains(&signal);
                 return Caught { signal, is_from_terminal };
             }
-            // Each signal writes a byte.
+            // The signal handler writes a byte to this socket for each signal.
             drop(self.0.get_read_mut().read_u8().await);
         }
     }
 
-    /// Waits for a signal and returns an error with the exit code 128 plus the signal's number.
-    /// Used while no child command is running that could receive the signal.
+    /// Waits for a signal, then returns an error whose exit code is 128 plus the signal's number.
+    /// Use this while there is no child process to forward signals to.
     pub async fn ended(&mut self) -> CommandError {
         let signal = u8::try_from(self.next().await.as_raw()).unwrap_or(0);
         CommandError::Code(SIGNAL_OFFSET.saturating_add(signal))

@@ -1,4 +1,4 @@
-//! `roster cert show`: prints the certificates in files, or those that a running node presents.
+//! `roster cert show`: prints certificates from files or from a running node.
 
 use std::fs;
 use std::net::{IpAddr, TcpStream, ToSocketAddrs};
@@ -22,7 +22,7 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Show {
-    /// Certificate file, directory with certificates, or address of a node, HOST:PORT
+    /// Certificate file, directory that contains certificates, or a node's address as HOST:PORT
     #[arg(value_name = "DIR|FILE|HOST:PORT")]
     from: String,
 }
@@ -42,17 +42,19 @@ impl Show {
             let address = self.from.strip_prefix("https://").unwrap_or(&self.from);
             let address = address.trim_end_matches('/');
             let Some((host, _)) = address.rsplit_once(':') else {
-                return Err(format!("{address}: no such file, and not HOST:PORT").into());
+                return Err(
+                    format!("{address}: not an existing file or a HOST:PORT address").into()
+                );
             };
-            let chain = served(address, host).map_err(|e| format!("{address}: {e}"))?;
+            let chain = fetch_chain(address, host).map_err(|e| format!("{address}: {e}"))?;
             add(&mut table, address, &chain)?;
         }
         print(&table.text())
     }
 }
 
-/// Returns `path` if it is a file, otherwise the certificate files in this directory and its
-/// subdirectories.
+/// Returns the certificate files to show. If `path` is a file, returns just that file. If it is a
+/// directory, returns the certificate files in it and in its subdirectories.
 fn certificate_files(path: &Path) -> Result<Vec<PathBuf>, String> {
     if path.is_file() {
         return Ok(vec![path.to_owned()]);
@@ -75,7 +77,7 @@ fn certificate_files(path: &Path) -> Result<Vec<PathBuf>, String> {
         }
     }
     if files.is_empty() {
-        Err(format!("{}: no certificates (*.crt) there", path.display()))
+        Err(format!("{}: no certificates (*.crt) found", path.display()))
     } else {
         Ok(files)
     }
@@ -83,7 +85,7 @@ fn certificate_files(path: &Path) -> Result<Vec<PathBuf>, String> {
 
 fn add(table: &mut Table, from: &str, chain: &[CertificateDer<'_>]) -> Result<(), String> {
     if chain.is_empty() {
-        return Err(format!("{from}: no certificate in it"));
+        return Err(format!("{from}: no certificate found"));
     }
     for der in chain {
         let (_, certificate) =
@@ -100,19 +102,20 @@ fn add(table: &mut Table, from: &str, chain: &[CertificateDer<'_>]) -> Result<()
         let begin = validity.not_before.to_datetime();
         let end = validity.not_after.to_datetime();
         let until = if end < now {
-            format!("{} (expired)", minute(end))
+            format!("{} (expired)", format_to_minute(end))
         } else if now < begin {
-            format!("{} (not before {})", minute(end), minute(begin))
+            format!("{} (not before {})", format_to_minute(end), format_to_minute(begin))
         } else {
-            minute(end)
+            format_to_minute(end)
         };
         table.row(&[&from, &names, &until, certificate.issuer()]);
     }
     Ok(())
 }
 
-/// Formats a time in UTC to the minute, since some certificates last only for hours.
-fn minute(time: OffsetDateTime) -> String {
+/// Formats a time in UTC, down to the minute. The date alone would not be enough, because some
+/// certificates are valid for only a few hours.
+fn format_to_minute(time: OffsetDateTime) -> String {
     format!("{}T{:02}:{:02}Z", time.date(), time.hour(), time.minute())
 }
 
@@ -129,7 +132,7 @@ fn host(name: &GeneralName<'_>) -> String {
 }
 
 /// Returns the certificates that a server presents, without verifying them.
-fn served(address: &str, host: &str) -> Result<Vec<CertificateDer<'static>>, String> {
+fn fetch_chain(address: &str, host: &str) -> Result<Vec<CertificateDer<'static>>, String> {
     let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
     let name = ServerName::try_from(host).map_err(|e| e.to_string())?;
     // Safe here: the certificate is only printed, and nothing secret is sent to the server.
@@ -137,7 +140,7 @@ fn served(address: &str, host: &str) -> Result<Vec<CertificateDer<'static>>, Str
     let mut tls = ClientConnection::new(config, name).map_err(|e| e.to_string())?;
     let mut stream = connect(address).map_err(|e| format!("cannot connect: {e}"))?;
     while tls.is_handshaking() {
-        tls.complete_io(&mut stream).map_err(|e| format!("no TLS there: {e}"))?;
+        tls.complete_io(&mut stream).map_err(|e| format!("TLS handshake failed: {e}"))?;
     }
     Ok(tls.peer_certificates().unwrap_or_default().to_vec())
 }

@@ -1,5 +1,6 @@
-//! `roster cluster evictions`: self-preservation, which slows evictions after a mass expiry, and
-//! the operator's overrides that allow or suspend evictions.
+//! `roster cluster evictions`: shows the status of self-preservation, which slows evictions when
+//! many instances expire together. Also lets operators override it by allowing or suspending
+//! evictions.
 
 use roster_client::Call;
 use roster_wire::query::ScopeParams;
@@ -24,35 +25,37 @@ pub(super) struct Evictions {
 
 #[derive(Debug, clap::Subcommand)]
 enum EvictionsCommand {
-    /// Show whether the removal of expired instances is slowed down, allowed or suspended
+    /// Show whether the removal of expired instances is slowed down, forced to run at the normal
+    /// rate, or suspended
     #[command(after_help = "Example: roster cluster evictions show")]
     Show(Target),
     /// Remove expired instances at the normal rate, even if many expire together
     ///
     /// Normally the cluster slows such a mass removal down (self-preservation), because a network
-    /// failure may be the cause. This command turns that protection off for one hour, or until
-    /// --expires. Use it when the instances are really gone.
+    /// failure may be the cause. This command turns that protection off for one hour, or until the
+    /// time set with --expires. Use it when you know that the instances are really gone.
     #[command(
         after_help = "Example: roster cluster evictions allow --app pay --reason 'scaled down'"
     )]
     Allow(SetOverride),
     /// Keep instances registered even after their heartbeats have stopped
     ///
-    /// Such instances show as `suspect`, and keep their shards. Locks and leaderships do not expire
-    /// either. This lasts until --expires, or until you run `roster cluster evictions clear`.
+    /// These instances are shown in the state `suspect` and keep their shards. Lock holders and
+    /// election leaders do not expire either. The suspension lasts until the time set with
+    /// --expires, or until you run `roster cluster evictions clear`.
     #[command(
         after_help = "Example: roster cluster evictions suspend --reason 'network work' --expires 2h"
     )]
     Suspend(SetOverride),
-    /// Undo `allow` or `suspend`: the cluster again decides by itself when to remove expired
-    /// instances
+    /// Undo `allow` or `suspend`, so that the cluster again decides automatically when to remove
+    /// expired instances
     #[command(after_help = "Example: roster cluster evictions clear --app pay")]
     Clear(Clear),
 }
 
 #[derive(Debug, clap::Args)]
 struct SetOverride {
-    /// Apply this only to the instances of this app [default: all apps]
+    /// Affect only this app's instances [default: all apps]
     #[arg(long, value_name = "APP")]
     app: Option<String>,
     /// Reason, shown to other operators
@@ -68,8 +71,8 @@ struct SetOverride {
 
 #[derive(Debug, clap::Args)]
 struct Clear {
-    /// Undo the setting for this app. Without --app, only the setting for the whole cluster is
-    /// undone
+    /// Undo the `allow` or `suspend` that was set for this app. Without --app, only the
+    /// cluster-wide `allow` or `suspend` is undone
     #[arg(long, value_name = "APP")]
     app: Option<String>,
     #[command(flatten)]
@@ -95,7 +98,8 @@ impl Evictions {
     }
 }
 
-/// The text that the `evictions` commands print with `-o name`, since they have no named object.
+/// Placeholder that the `roster cluster evictions` commands print with `-o name`. Other commands
+/// print the name of the affected object, but these commands have no such object.
 const EVICTIONS: &str = "evictions";
 
 const PATH: &str = "/v1/cluster/evictions";
@@ -145,14 +149,18 @@ fn status_text(status: &SelfPreservationStatus, style: TableStyle) -> String {
         text += &format!("\n\n{}{more}", table.text());
     }
     text + &format!(
-        "\n\nself-preservation starts if, within {window}, more than {threshold_percent} % of all \
-         instances (on more than {min_sessions_of_all} sessions)\nor {app_threshold_percent} % of an app's instances (on more \
-         than {min_sessions}) expire; they are then evicted over {evict_within},\notherwise at up to {eviction_rate} per \
-         second"
+        "\n\nself-preservation starts if either of these happens within {window}:\n\
+         - more than {threshold_percent} % of all instances expire, and they belong to more than \
+         {min_sessions_of_all} sessions\n\
+         - more than {app_threshold_percent} % of an app's instances expire, and they belong to more \
+         than {min_sessions} sessions\n\
+         during self-preservation, evictions are spread over {evict_within}\n\
+         at other times, up to {eviction_rate} instances are evicted per second"
     )
 }
 
-/// Returns a line with the number of omitted entries, if any.
+/// Returns an output line that says how many table entries were omitted, or an empty string if none
+/// were.
 fn more_text(count: usize, what: &str) -> String {
     match count {
         0 => String::new(),
@@ -168,7 +176,7 @@ fn scope_text(PreservedScopeView { app, alarm, .. }: &PreservedScopeView) -> Str
     }
 }
 
-fn whose(app: Option<&str>) -> String {
+fn describe_scope(app: Option<&str>) -> String {
     app.map_or_else(
         || "all expired instances".into(),
         |app| format!("expired instances of app {}", escaped(app)),
@@ -186,7 +194,7 @@ impl SetOverride {
         };
         let call = Call::put(PATH.into()).json(&body)?;
         let text = |EvictionOverrideChanged { revision, .. }| {
-            format!("{} {what} as of revision {revision}", whose(self.app.as_deref()))
+            format!("{} {what} as of revision {revision}", describe_scope(self.app.as_deref()))
         };
         self.target.send(call, EVICTIONS, text).await
     }
@@ -198,7 +206,7 @@ impl Clear {
         let params = ScopeParams { scope, app: self.app.as_ref().map(Into::into) };
         let call = Call::delete(PATH.into()).params(&params)?;
         let text = |_: EvictionOverrideChanged| {
-            format!("override for {} removed", whose(self.app.as_deref()))
+            format!("override for {} removed", describe_scope(self.app.as_deref()))
         };
         self.target.send(call, EVICTIONS, text).await
     }

@@ -36,17 +36,17 @@ use crate::supervise::shutdown;
 /// Maximum number of instances per `POST /v1/instances:batch`. The nodes reject larger batches.
 const ITEMS_MAX: usize = 5_000;
 
-/// Maximum size of a batch in bytes, below the nodes' default limit for requests.
+/// Maximum size of a batch in bytes. It is lower than the default request size limit of the nodes.
 const BYTES_MAX: usize = 2 << 20;
 
-/// Maximum number of rejected lines of `--file` that are reported individually. Further ones are
+/// Maximum number of rejected `--file` lines to report individually. Any further rejections are
 /// only counted.
 const REJECTIONS_SHOWN_MAX: u64 = 20;
 
 /// Default TTL of the session that `register --file --keep-alive` opens for its instances.
-const KEPT_TTL: Duration = Duration::from_secs(15);
+const KEEP_ALIVE_TTL: Duration = Duration::from_secs(15);
 
-/// Options of a single instance, which conflict with --file.
+/// The options that describe a single instance, and therefore conflict with `--file`.
 const SINGLE_INSTANCE_OPTIONS: [&str; 11] = [
     "app",
     "id",
@@ -63,7 +63,7 @@ const SINGLE_INSTANCE_OPTIONS: [&str; 11] = [
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Register {
-    /// App of the instance; or app and id as APP/ID
+    /// Name of the instance's app. You can also pass APP/ID and omit the separate id
     #[arg(value_name = "APP", required_unless_present = "file")]
     app: Option<String>,
     /// Id of the instance, unique within its app; required unless you give APP/ID or --file
@@ -72,7 +72,7 @@ pub(super) struct Register {
     /// File with instances to register, one JSON object per line; - for standard input
     #[arg(long, value_name = "FILE", conflicts_with_all = SINGLE_INSTANCE_OPTIONS)]
     file: Option<PathBuf>,
-    /// IP address or host name at which the instance is reached [default: none]
+    /// IP address or host name at which clients can reach the instance [default: none]
     #[arg(long, default_value = "", value_name = "ADDRESS", hide_default_value = true)]
     ip: String,
     /// Port on which the instance serves; 0 for none
@@ -81,46 +81,48 @@ pub(super) struct Register {
     /// Name of the machine on which the instance runs
     #[arg(long, default_value = "", value_name = "NAME", hide_default_value = true)]
     hostname: String,
-    /// Version of the instance's software
+    /// Version of the software that the instance runs
     #[arg(long, default_value = "", value_name = "TEXT", hide_default_value = true)]
     version: String,
-    /// Zone or data centre of the instance
+    /// Zone or data centre in which the instance runs
     #[arg(long, default_value = "", value_name = "NAME", hide_default_value = true)]
     zone: String,
-    /// Relative share of hash ring keys and shards that the instance gets, 1 to 1,024 [default: 1]
+    /// Weight from 1 to 1,024. Instances get hash ring keys and shards in proportion to their
+    /// weights [default: 1]
     #[arg(long, value_name = "NUMBER")]
     weight: Option<u16>,
     /// Metadata entry; can be repeated
     #[arg(long, value_name = "KEY=VALUE", value_parser = key_and_value)]
     metadata: Vec<(String, String)>,
-    /// Tag, by which DNS and Consul's clients select; can be repeated
+    /// Tag that DNS and Consul clients can filter by; can be repeated
     #[arg(long = "tag", value_name = "TAG")]
     tags: Vec<String>,
-    /// Time without heartbeats after which the instance is removed, 1s to 24h unless the app has
-    /// narrower limits. Not allowed with --session [default: the app's TTL]
+    /// Remove the instance if it sends no heartbeat for this long. Must be between 1s and 24h, and
+    /// within the app's own limits. Cannot be combined with --session [default: the app's TTL]
     #[arg(long, value_name = "DURATION", conflicts_with = "session")]
     ttl: Option<Span>,
-    /// Existing session (see `roster session`) whose heartbeats keep the instance registered
-    /// [default: a new session for this instance]
+    /// Attach the instance to this existing session (see `roster session`). The session's
+    /// heartbeats then keep the instance registered [default: a new session for this instance]
     #[arg(long, value_name = "ID")]
     session: Option<String>,
-    /// The instance needs no heartbeats and stays until it is deregistered, like a database or an
-    /// outside service
+    /// Register an instance that needs no heartbeats and stays until it is deregistered, such as a
+    /// database or an external service
     #[arg(long, conflicts_with_all = ["ttl", "session", "keep_alive", "file"])]
     persistent: bool,
-    /// If the id is registered already, end that registration instead of updating it. The process
-    /// that registered it is told to stop
+    /// If the id is already registered, replace that registration instead of updating it. The
+    /// process that made the old registration is told to stop
     #[arg(long, conflicts_with = "create_only")]
     takeover: bool,
-    /// Fail if the instance exists already
+    /// Fail if the instance already exists
     #[arg(long)]
     create_only: bool,
     /// Fail if the app does not exist, instead of creating it
     #[arg(long)]
     no_create_app: bool,
-    /// Send heartbeats until Ctrl-C, then deregister the instance. Implies --takeover, unless you
-    /// give --create-only. Without --file, exits with code 4 if another process takes over the id;
-    /// do not restart the command then, or the two processes will keep replacing each other
+    /// Send heartbeats until Ctrl-C, then deregister the instance. Implies --takeover unless
+    /// --create-only is set. When registering a single instance, the command exits with code 4 if
+    /// another process takes over the id. Do not restart the command after that, or the two
+    /// processes will keep replacing each other
     #[arg(long)]
     keep_alive: bool,
     #[command(flatten)]
@@ -129,7 +131,8 @@ pub(super) struct Register {
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Deregister {
-    /// App of the instance; or app and id as APP/ID, as printed by `-o name`
+    /// Name of the instance's app. You can also pass APP/ID, as printed by `-o name`, and omit the
+    /// separate id
     #[arg(value_name = "APP", required_unless_present = "file")]
     app: Option<String>,
     /// Id of the instance, unique within its app; required unless you give APP/ID or --file
@@ -139,12 +142,12 @@ pub(super) struct Deregister {
     /// standard input
     #[arg(long, value_name = "FILE", conflicts_with_all = ["app", "id", "reason", "incarnation"])]
     file: Option<PathBuf>,
-    /// Fail unless the instance has this incarnation: the number that identifies one registration
-    /// of its id, as shown by `roster instance show -o wide`
+    /// Fail unless the instance has this incarnation number. The number distinguishes successive
+    /// registrations of the same id, and is shown by `roster instance show -o wide`
     #[arg(long, value_name = "NUMBER")]
     incarnation: Option<Incarnation>,
-    /// Reason for the removal. With it, `roster events` shows that an operator removed the
-    /// instance; without it, that the instance deregistered itself
+    /// Reason for the removal. If set, `roster events` attributes the removal to an operator;
+    /// otherwise it shows that the instance deregistered itself
     #[arg(long, value_name = "TEXT")]
     reason: Option<String>,
     /// With --file, do not ask for confirmation
@@ -159,8 +162,7 @@ impl Register {
         match (&self.file, self.keep_alive) {
             (Some(file), false) => self.register_all(file, None).await,
             (Some(_), true) if self.session.is_some() => {
-                let problem =
-                    "--keep-alive with --file creates its own session; leave out --session";
+                let problem = "--keep-alive with --file creates its own session; omit --session";
                 Err(Error::Invalid(problem.into()).into())
             }
             (Some(file), true) => self.keep_all(file).await,
@@ -208,11 +210,11 @@ impl Register {
         let stop = shutdown::on_signal().map_err(CommandError::Signals)?;
         let (app, id) = self.which().key()?;
         let mut keep = self.target.client()?.keep_alive(&app, &id, self.registration()).await?;
-        let mut ended = Ok(());
+        let mut result = Ok(());
         if let Status::Alive(registered) = keep.status() {
-            ended = self.print_registered(&registered);
+            result = self.print_registered(&registered);
         }
-        while ended.is_ok() {
+        while result.is_ok() {
             let status = tokio::select! {
                 () = stop.cancelled() => break,
                 status = keep.changed() => status,
@@ -223,17 +225,17 @@ impl Register {
                     note(&format!("heartbeat failed, retrying: {why}"));
                 }
                 Status::Ended(Ended::Left) => break,
-                Status::Ended(Ended::Rejected(error)) => ended = Err(error.into()),
+                Status::Ended(Ended::Rejected(error)) => result = Err(error.into()),
                 Status::Ended(Ended::Replaced { detail, .. }) => {
                     let name = qualified(&app, &id);
                     note(&format!("another process took over {name}: {detail}"));
-                    ended = Err(CommandError::Code(CONFLICT));
+                    result = Err(CommandError::Code(CONFLICT));
                 }
             }
         }
-        match (ended, keep.leave().await) {
+        match (result, keep.leave().await) {
             (Ok(()), Err(error)) => Err(error.into()),
-            (ended, _) => ended,
+            (result, _) => result,
         }
     }
 
@@ -278,26 +280,27 @@ impl Register {
         batches.send_file(file, item_of).await
     }
 
-    /// Registers all instances in one session and keeps it alive until Ctrl-C.
+    /// Registers all instances from the file under one new session, and keeps that session alive
+    /// until Ctrl-C.
     async fn keep_all(&self, file: &Path) -> Result<(), CommandError> {
         let stop = shutdown::on_signal().map_err(CommandError::Signals)?;
-        let ttl = self.ttl.map_or(KEPT_TTL, |Span(ttl)| ttl);
+        let ttl = self.ttl.map_or(KEEP_ALIVE_TTL, |Span(ttl)| ttl);
         let name = format!("roster instance register, pid {}", std::process::id());
         let settings = SessionSettings { name, ttl: Some(ttl), ..Default::default() };
         let session = self.target.client()?.keep_session(&settings).await?;
-        let mut kept = tokio::select! {
+        let mut result = tokio::select! {
             registered = self.register_all(file, Some(session.id())) => registered,
             () = stop.cancelled() => Ok(()),
         };
         // Even if some lines of the file were rejected, keep the other instances registered.
-        if matches!(kept, Ok(()) | Err(CommandError::PartlyRejected(_))) && !stop.is_cancelled() {
+        if matches!(result, Ok(()) | Err(CommandError::PartlyRejected(_))) && !stop.is_cancelled() {
             tokio::select! {
-                lost = Self::wait_until_lost(&session) => kept = lost,
+                lost = Self::wait_until_lost(&session) => result = lost,
                 () = stop.cancelled() => {}
             }
         }
         session.try_close().await;
-        kept
+        result
     }
 
     /// Waits until the session is lost, reporting failed heartbeats meanwhile. Always returns an
@@ -343,7 +346,7 @@ impl Deregister {
         confirm(self.yes, &format!("deregister all instances in {}", file.display()))?;
         let client = self.target.client()?;
         let item_of = |line| {
-            let Identified { app, id, incarnation } = parse(line)?;
+            let InstanceKey { app, id, incarnation } = parse(line)?;
             Ok(ItemBody { incarnation, ..ItemBody::new(Op::Deregister, app, id) })
         };
         let batches = Batches::new(&client, self.target.output, "deregistered");
@@ -354,20 +357,20 @@ impl Deregister {
 /// A line of the input file.
 type Line = Map<String, Value>;
 
-/// The fields of a line that identify an instance. Deregistering ignores all others, so that the
-/// file that was used for registering also works for it.
+/// The fields of an input line that identify an instance. Deregistration ignores all other fields,
+/// so the same file can be used to register and to deregister.
 #[derive(Deserialize)]
-struct Identified {
+struct InstanceKey {
     app: AppName,
     id: InstanceId,
     incarnation: Option<Integer<u64>>,
 }
 
-/// Sends the lines of a file in batches.
+/// Sends the instances from an input file to the cluster in batches.
 struct Batches<'a> {
     client: &'a Client,
     output: Output,
-    /// Past participle for messages: "registered" or "deregistered".
+    /// The verb to use in messages about the result: "registered" or "deregistered".
     done: &'static str,
     progress: ProgressBar,
     items: Vec<Item>,
@@ -417,7 +420,7 @@ impl<'a> Batches<'a> {
             number += 1;
             let read = lines.next_line().await;
             let read = read.inspect_err(|_| {
-                self.report_stop(self.first_waiting(number), Outcome::Nothing);
+                self.report_stop(self.first_unsent_line(number), Outcome::Nothing);
             });
             let Some(text) = read.map_err(|e| unreadable(file, &e))? else { break };
             if text.trim().is_empty() {
@@ -463,9 +466,9 @@ impl<'a> Batches<'a> {
         Ok(())
     }
 
-    /// Returns the number of the first line that has not been sent. If no lines are queued, this is
-    /// `read`, the number of the line being read.
-    fn first_waiting(&self, read: u64) -> u64 {
+    /// Returns the number of the first input line that has not been sent to the cluster. If no
+    /// lines are queued, this is the current line, whose number the caller passes as `read`.
+    fn first_unsent_line(&self, read: u64) -> u64 {
         self.items.first().map_or(read, |item| item.line)
     }
 
@@ -496,8 +499,8 @@ impl<'a> Batches<'a> {
         }
     }
 
-    /// Reports a line that cannot be sent. JSON output has a result for it, in the order of the
-    /// lines.
+    /// Reports an invalid input line. With `-o json`, also prints an error result for it, keeping
+    /// the results in input order.
     async fn invalid(&mut self, line: u64, detail: String) -> Result<(), CommandError> {
         self.rejected(line, &detail);
         if !matches!(self.output, Output::Json) {

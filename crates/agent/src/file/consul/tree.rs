@@ -1,16 +1,17 @@
-//! The values of a file in JSON or HCL, with their offsets in bytes.
+//! The syntax tree of a JSON or HCL file, with byte offsets.
 
 use std::collections::BTreeSet;
 
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
-use super::quoted;
-use crate::consul::messages::is_zero;
-use crate::file::At;
+use crate::consul_schema::is_zero;
+use crate::error::ValidationError;
+use crate::file::content::At;
 
 pub(super) struct Node {
-    /// The offset of its key, if it has one.
+    /// The byte offset of this node in the file. For a value in a key-value pair, this is the
+    /// offset of the key.
     pub at: usize,
     pub shape: Shape,
 }
@@ -18,17 +19,17 @@ pub(super) struct Node {
 pub(super) enum Shape {
     Plain(Value),
     List(Vec<Node>),
-    /// In HCL, a key may be repeated.
+    /// The key-value pairs of an object. In HCL, the same key may appear more than once.
     Object(Vec<(String, Node)>),
 }
 
-/// A file, a service or a check, with the fields that are not taken yet.
+/// A file, service or check, with the fields that have not been consumed yet.
 pub(super) struct Object {
     pub at: usize,
     pub fields: Vec<(String, Node)>,
 }
 
-/// Returns a key as it is compared: in any case, and with or without underscores.
+/// Normalizes a key for comparison by lowercasing it and removing underscores.
 fn plain(key: &str) -> String {
     key.to_lowercase().replace('_', "")
 }
@@ -37,12 +38,17 @@ pub(super) fn is_named(key: &str, name: &str) -> bool {
     plain(key) == plain(name)
 }
 
+pub(super) fn quoted(key: &str) -> String {
+    format!("`{}`", key.escape_debug())
+}
+
 pub(super) fn twice(key: &str) -> String {
-    format!("{} is given twice; join them into one", quoted(key))
+    format!("{} is defined twice; merge the definitions", quoted(key))
 }
 
 impl Node {
-    /// Templates write the zero values of the fields that they do not use.
+    /// Returns whether this is a zero value. Templates emit zero values for fields that they do not
+    /// use.
     fn is_zero(&self) -> bool {
         match &self.shape {
             Shape::Plain(value) => is_zero(value),
@@ -51,7 +57,8 @@ impl Node {
         }
     }
 
-    /// As in Consul, a list of one object stands for that object.
+    /// Converts the node to JSON. As in Consul, a list with a single object is treated as that
+    /// object.
     fn to_json(&self) -> Result<Value, At<String>> {
         match &self.shape {
             Shape::Plain(value) => Ok(value.clone()),
@@ -64,7 +71,8 @@ impl Node {
     }
 }
 
-/// Fails for two keys that are equal after `compared`.
+/// Converts fields to a JSON map. Fails if there are duplicate keys. The `compared` argument is a
+/// function that normalizes each key for this check.
 fn to_map(
     fields: &[(String, Node)],
     compared: fn(&str) -> String,
@@ -84,14 +92,15 @@ impl Object {
         self.fields.iter().find(|(key, _)| is_named(key, name)).map(|(_, node)| node)
     }
 
-    /// Removes the fields with one of these names, and returns those that are not zero.
+    /// Removes all fields that match one of `names`, and returns the ones with non-zero values.
     pub fn take(&mut self, names: &[&str]) -> Vec<(String, Node)> {
         let taken =
             self.fields.extract_if(.., |(key, _)| names.iter().any(|name| is_named(key, name)));
         taken.filter(|(_, node)| !node.is_zero()).collect()
     }
 
-    /// Takes a field that has one of these names.
+    /// Removes and deserializes the field that matches one of `names`. Fails if several fields
+    /// match.
     pub fn take_value<T: DeserializeOwned>(
         &mut self,
         names: &[&str],
@@ -104,14 +113,18 @@ impl Object {
         }
     }
 
-    /// Takes the services or the checks in Consul's order: those under `many`, and then `one`.
+    /// Removes and returns the service or check objects in Consul's order: first those under the
+    /// plural key `many`, then those under the singular key `one`.
     pub fn take_objects(&mut self, many: &str, one: &str) -> Result<Vec<Self>, At<String>> {
         let mut objects = Vec::new();
         for (key, node) in [self.take(&[many]), self.take(&[one])].into_iter().flatten() {
             let items = if let Shape::List(items) = node.shape { items } else { vec![node] };
             for Node { at, shape } in items {
                 let Shape::Object(fields) = shape else {
-                    return Err((at, format!("`{key}` takes objects, as in `{{ … }}`")));
+                    return Err((
+                        at,
+                        format!("`{key}` must be an object (`{{ … }}`) or a list of objects"),
+                    ));
                 };
                 objects.push(Self { at, fields });
             }
@@ -123,11 +136,10 @@ impl Object {
         to_map(&self.fields, plain)
     }
 
-    /// Gives a problem the offset of the field that it names at its beginning, or in quotes at its end.
-    pub fn locate(&self, problem: String) -> At<String> {
-        let first = problem.split([':', ' ']).next();
-        let last = problem.strip_suffix('"').and_then(|text| text.rsplit('"').next());
-        let field = [first, last].into_iter().flatten().find_map(|name| self.find(name));
-        (field.map_or(self.at, |node| node.at), problem)
+    /// Pairs the message of `error` with the byte offset of the invalid field. If the field cannot
+    /// be found, uses the offset of this object instead.
+    pub fn locate(&self, error: ValidationError) -> At<String> {
+        let field = error.field.and_then(|name| self.find(&name));
+        (field.map_or(self.at, |node| node.at), error.message)
     }
 }

@@ -1,5 +1,6 @@
-//! Consul's service files. Each service and check is brought into the shape that it has in the
-//! agent's API, so [`messages`] knows the fields and their defaults for both.
+//! Parses Consul's service files. Each service and check is converted to the JSON format that
+//! Consul's agent API uses. This lets [`consul_schema`] define the fields and defaults for both
+//! files and API requests.
 
 mod hcl;
 mod json;
@@ -7,17 +8,18 @@ mod tree;
 
 use serde_json::{Value, json};
 
-use super::messages::{self, Fields, IGNORED_OF_CHECK, IGNORED_OF_SERVICE};
-use crate::file::{At, Content};
-use crate::{Check, Service};
-use tree::{Node, Object, Shape, is_named};
+use super::content::{At, Content};
+use crate::checks::Check;
+use crate::consul_schema::{self, Fields, IGNORED_OF_CHECK, IGNORED_OF_SERVICE};
+use crate::service::Service;
+use tree::{Node, Object, Shape, is_named, quoted};
 
-/// Consul's timeout of a check that runs a command.
+/// Consul's default timeout for a check that runs a command.
 const COMMAND_TIMEOUT: &str = "30s";
 
-/// Settings of Consul's agent, and the options that take their place.
+/// Consul agent settings, each paired with the Roster option that replaces it.
 const OPTIONS: [(&str, &str); 8] = [
-    ("datacenter", "the nodes --datacenter"),
+    ("datacenter", "--datacenter on the nodes"),
     ("client_addr", "--listen and --dns"),
     ("node_name", "--hostname"),
     ("advertise_addr", "--ip"),
@@ -29,44 +31,42 @@ const OPTIONS: [(&str, &str); 8] = [
 
 const NO_MESH: &str = "Roster has no service mesh";
 
-pub(crate) fn parse_json(text: &str) -> Result<Content, At<String>> {
+pub(super) fn parse_json(text: &str) -> Result<Content, At<String>> {
     let mut content = Content::default();
-    let mut repeated = Vec::new();
-    let top = json::parse(text, &mut repeated)?;
-    for (at, key) in repeated {
-        content.ignore(at, &quoted(&key), "a later one replaces it");
+    let mut duplicates = Vec::new();
+    let top = json::parse(text, &mut duplicates)?;
+    for (at, key) in duplicates {
+        content.ignore(at, &quoted(&key), "the key appears again later, and the last value wins");
     }
     content.add_file(top).map(|()| content)
 }
 
-pub(crate) fn parse_hcl(text: &str) -> Result<Content, At<String>> {
-    let mut repeated = Vec::new();
+pub(super) fn parse_hcl(text: &str) -> Result<Content, At<String>> {
+    let mut duplicates = Vec::new();
     let is_json = text.trim_start().starts_with('{');
-    let top = if is_json { json::parse(text, &mut repeated) } else { hcl::parse(text) };
+    let top = if is_json { json::parse(text, &mut duplicates) } else { hcl::parse(text) };
     let mut content = Content::default();
-    // The settings of Consul's agent need not be changed for Roster's sake.
+    // Ignore syntax errors in files that only configure Consul's agent, so that users need not edit
+    // them.
     if top.is_err() && !may_have_services(text) {
-        content.ignore(0, "this file", "it has no service or check");
+        content.ignore(0, "this file", "the file defines no services or checks");
         return Ok(content);
     }
     let top = top?;
-    // Here Consul does not take the last one, but joins some of them.
-    if let Some((at, key)) = repeated.first() {
+    // In `.hcl` files, Consul merges some duplicate keys instead of using the last one.
+    if let Some((at, key)) = duplicates.first() {
         return Err((*at, tree::twice(key)));
     }
     content.add_file(top).map(|()| content)
 }
 
-/// Returns false if a text has none of the keys that are read, in any place or spelling.
+/// Returns whether a file might define services or checks. It returns false only if none of the
+/// relevant keys appears anywhere, in any letter case.
 fn may_have_services(text: &str) -> bool {
     let mut words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
     let is_key =
         |word| ["service", "services", "check", "checks"].iter().any(|it| is_named(word, it));
     text.contains('\\') || words.any(is_key)
-}
-
-fn quoted(key: &str) -> String {
-    format!("`{}`", key.escape_debug())
 }
 
 impl Content {
@@ -94,7 +94,7 @@ impl Content {
         }
         for (key, node) in top.fields {
             let why = match OPTIONS.iter().find(|(name, _)| is_named(&key, name)) {
-                Some((_, option)) => format!("give {option} instead"),
+                Some((_, option)) => format!("use {option} instead"),
                 None => "only services and checks are read".into(),
             };
             self.ignore(node.at, &quoted(&key), &why);
@@ -108,13 +108,13 @@ impl Content {
             return Ok(());
         }
         self.ignore_fields(&mut object, &["connect", "proxy"], NO_MESH);
-        self.ignore_fields(&mut object, &IGNORED_OF_SERVICE, "Roster has nothing like it");
+        self.ignore_fields(&mut object, &IGNORED_OF_SERVICE, "Roster has no equivalent");
         let warning = object.find("weights").and_then(|weights| match &weights.shape {
             Shape::Object(fields) => fields.iter().find(|(key, _)| is_named(key, "warning")),
             Shape::Plain(_) | Shape::List(_) => None,
         });
         if let Some((_, node)) = warning {
-            self.ignore(node.at, "the weight `warning`", "a service passes or fails");
+            self.ignore(node.at, "the weight `warning`", "Roster has no warning status");
         }
         if let Some(Node { at, shape: Shape::Plain(Value::Bool(true)) }) =
             object.find("enable_tag_override")
@@ -122,32 +122,37 @@ impl Content {
             self.ignore(
                 *at,
                 "`enable_tag_override`",
-                "the agent undoes what others change in its tags",
+                "the agent reverts external changes to the tags",
             );
         }
         let checks = object.take_objects("checks", "check")?.into_iter().map(|mut check| {
-            self.ignore_fields(&mut check, &["service_id"], "the check is inside a service");
+            self.ignore_fields(
+                &mut check,
+                &["service_id"],
+                "a nested check always belongs to the enclosing service",
+            );
             self.check(check)
         });
         let checks = checks.collect::<Result<_, _>>()?;
         let mut fields = object.to_json()?;
-        // Over the API, a missing one is 0.
+        // The `warning` weight defaults to 1 in files, but to 0 in the API.
         let weights = fields.iter_mut().find(|(key, _)| is_named(key, "weights"));
         if let Some((_, Value::Object(weights))) = weights
             && !weights.keys().any(|key| is_named(key, "warning"))
         {
             weights.insert("warning".into(), json!(1));
         }
-        let service = messages::service(Fields::of(fields)).map_err(|why| object.locate(why))?;
+        let service =
+            consul_schema::service(Fields::of(fields)).map_err(|why| object.locate(why))?;
         self.services.push((object.at, Service { checks, ..service }));
         Ok(())
     }
 
-    /// Adds a check that stands outside the services.
+    /// Adds a top-level check, which refers to its service by `service_id`.
     fn add_check(&mut self, mut object: Object) -> Result<(), At<String>> {
         let at = object.at;
         let Some(service) = object.take_value(&["service_id"])? else {
-            let why = "Roster has no checks of a whole node; give each service one of its own";
+            let why = "Roster has no node-level checks; give each service its own check";
             self.ignore(at, "a check without `service_id`", why);
             return Ok(());
         };
@@ -159,20 +164,20 @@ impl Content {
     }
 
     fn check(&mut self, mut object: Object) -> Result<Check, At<String>> {
-        // Without such a check, its service would pass for healthy.
+        // Fail instead of ignoring the check, because its service would then appear healthy.
         if let Some((key, node)) =
             object.take(&["script", "docker_container_id", "os_service"]).first()
         {
-            let mend = r#"write a command for this host, as in `args = ["sh", "-c", "…"]`"#;
-            return Err((node.at, format!("Roster has no checks with `{key}`; {mend}")));
+            let fix = r#"use a command that runs on this host, such as `args = ["sh", "-c", "…"]`"#;
+            return Err((node.at, format!("checks that use `{key}` are not supported; {fix}")));
         }
         self.ignore_fields(&mut object, &["shell"], "`args` run without a shell");
-        self.ignore_fields(&mut object, &IGNORED_OF_CHECK, "Roster has nothing like it");
+        self.ignore_fields(&mut object, &IGNORED_OF_CHECK, "Roster has no equivalent");
         let command: Vec<String> = object.take_value(&["args", "script_args"])?.unwrap_or_default();
         let mut fields = object.to_json()?;
         if !command.is_empty() && object.find("timeout").is_none() {
             fields.insert("timeout".into(), json!(COMMAND_TIMEOUT));
         }
-        messages::check_running(command, Fields::of(fields)).map_err(|why| object.locate(why))
+        consul_schema::check_running(command, Fields::of(fields)).map_err(|why| object.locate(why))
     }
 }

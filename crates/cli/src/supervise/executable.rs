@@ -1,4 +1,5 @@
-//! Finds the program that a command line names, and explains why a program cannot run.
+//! Looks up a command's executable, and produces the error message and exit code if the command
+//! cannot be run.
 
 use std::env;
 use std::ffi::{OsStr, OsString};
@@ -10,7 +11,8 @@ use rustix::fs::{Access, access};
 
 use crate::show::output::{CommandError, note};
 
-/// The exit codes that shells use for a command that does not exist, and one that cannot be run.
+/// The exit codes that shells use for a command that is not found (127) or cannot be executed
+/// (126).
 const NOT_FOUND: u8 = 127;
 pub(crate) const NOT_RUN: u8 = 126;
 
@@ -18,24 +20,24 @@ pub(crate) const NOT_RUN: u8 = 126;
 const PATH: &str = "/bin:/usr/bin";
 
 /// Checks that the command exists and is executable, so that `lock run` and `election campaign`
-/// report a typo before they wait for their turn.
+/// report a typo before waiting for the lock or for leadership.
 pub(crate) fn check_command(command: &[OsString]) -> Result<(), CommandError> {
-    let Some(program) = command.first() else { return Ok(()) };
-    find(program).map_err(|e| {
-        note(&run_error_text(program, &e));
+    let Some(executable) = command.first() else { return Ok(()) };
+    find(executable).map_err(|e| {
+        note(&run_error_message(executable, &e));
         CommandError::Code(run_error_code(&e))
     })
 }
 
-/// Searches PATH as exec does.
-fn find(program: &OsStr) -> io::Result<()> {
-    if program.as_bytes().contains(&b'/') {
-        return check(Path::new(program));
+/// Searches for an executable in the directories of `PATH`, in the same way as `execvp`.
+fn find(executable: &OsStr) -> io::Result<()> {
+    if executable.as_bytes().contains(&b'/') {
+        return check(Path::new(executable));
     }
     let path = env::var_os("PATH").unwrap_or_else(|| PATH.into());
     let mut problem = io::Error::from(io::ErrorKind::NotFound);
     for dir in env::split_paths(&path) {
-        match check(&dir.join(program)) {
+        match check(&dir.join(executable)) {
             Ok(()) => return Ok(()),
             Err(e) if is_missing(&e) => {}
             Err(e) => problem = e,
@@ -44,11 +46,11 @@ fn find(program: &OsStr) -> io::Result<()> {
     Err(problem)
 }
 
-fn check(program: &Path) -> io::Result<()> {
-    if program.metadata()?.is_dir() {
+fn check(executable: &Path) -> io::Result<()> {
+    if executable.metadata()?.is_dir() {
         return Err(io::ErrorKind::IsADirectory.into());
     }
-    Ok(access(program, Access::EXEC_OK)?)
+    Ok(access(executable, Access::EXEC_OK)?)
 }
 
 fn is_missing(e: &io::Error) -> bool {
@@ -61,9 +63,9 @@ pub(crate) fn run_error_code(e: &io::Error) -> u8 {
 }
 
 /// Returns an error message for a command that could not be run.
-pub(crate) fn run_error_text(program: &OsStr, e: &io::Error) -> String {
-    let name = program.display();
-    match (is_missing(e), program.as_bytes().contains(&b'/')) {
+pub(crate) fn run_error_message(executable: &OsStr, e: &io::Error) -> String {
+    let name = executable.display();
+    match (is_missing(e), executable.as_bytes().contains(&b'/')) {
         (true, true) => format!("{name}: no such file"),
         (true, false) => format!("{name}: command not found"),
         (false, _) => format!("cannot run {name}: {e}"),

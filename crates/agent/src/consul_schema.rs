@@ -1,5 +1,7 @@
-//! The bodies of Consul's agent API. As in Consul, the names of fields are matched in any case and
-//! with or without underscores, null counts as absent, and an unknown field is rejected.
+//! Consul's JSON schema for services and checks, as used by its agent API and its service files.
+//!
+//! As in Consul, field names are matched ignoring case and underscores, null counts as absent, and
+//! unknown fields are rejected.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,50 +11,60 @@ use roster_wire::consul::{Extras, TaggedAddress, Weights};
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
-use crate::{Check, Service};
+use crate::checks::Check;
+use crate::error::ValidationError;
+use crate::service::Service;
 
-/// Consul's timeout of a check.
+/// Consul's default check timeout.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Fields of a service and of a check that are accepted and have no effect.
-pub(super) const IGNORED_OF_SERVICE: [&str; 4] = ["Locality", "Namespace", "Partition", "Token"];
-pub(super) const IGNORED_OF_CHECK: [&str; 6] =
+/// Service fields that are accepted but ignored.
+pub(crate) const IGNORED_OF_SERVICE: [&str; 4] = ["Locality", "Namespace", "Partition", "Token"];
+/// The fields of a health check that are accepted but ignored.
+pub(crate) const IGNORED_OF_CHECK: [&str; 6] =
     ["OutputMaxSize", "ServiceID", "FailuresBeforeWarning", "Namespace", "Partition", "Token"];
 
-/// The fields of an object that are not taken yet, by their names in lower case.
-pub(super) struct Fields(BTreeMap<String, (String, Value)>);
+/// The fields of a JSON object that have not been consumed yet, keyed by normalized name.
+pub(crate) struct Fields(BTreeMap<String, (String, Value)>);
 
 impl Fields {
-    pub fn parse(body: &[u8]) -> Result<Self, String> {
+    pub fn parse(body: &[u8]) -> Result<Self, ValidationError> {
         serde_json::from_slice(body)
             .map(Self::of)
-            .map_err(|e| format!("the body is not a JSON object: {e}"))
+            .map_err(|e| format!("the body is not a JSON object: {e}").into())
     }
 
-    /// Clients send the zero values of the fields that they do not use.
+    /// Wraps a JSON object and drops its zero-valued fields, which clients send for options that
+    /// they do not use.
     pub fn of(object: Map<String, Value>) -> Self {
         let given = object.into_iter().filter(|(_, value)| !is_zero(value));
         Self(given.map(|(name, value)| (plain(&name), (name, value))).collect())
     }
 
-    /// Returns whether a body has a field, even with a zero value.
+    /// Returns whether the JSON object in `body` contains the field `name`. The field counts as
+    /// present even if it has a zero value, such as `null` or `false`.
     pub fn names(body: &[u8], name: &str) -> bool {
         let object = serde_json::from_slice::<Map<_, _>>(body).unwrap_or_default();
         object.keys().any(|key| plain(key) == plain(name))
     }
 
-    pub fn take<T: DeserializeOwned>(&mut self, name: &str) -> Result<Option<T>, String> {
+    pub fn take<T: DeserializeOwned>(&mut self, name: &str) -> Result<Option<T>, ValidationError> {
         let value =
             self.0.remove(&name.to_lowercase()).map(|(_, value)| serde_json::from_value(value));
-        value.transpose().map_err(|e| format!("{name}: {e}"))
+        value.transpose().map_err(|e| ValidationError::in_field(name, format!("{name}: {e}")))
     }
 
-    /// Takes a duration of Go: a text such as `15.0s`, or nanoseconds.
-    fn duration(&mut self, name: &str) -> Result<Option<Span>, String> {
+    /// Consumes a Go duration field, which is either a string such as `15.0s` or a number of
+    /// nanoseconds.
+    fn duration(&mut self, name: &str) -> Result<Option<Span>, ValidationError> {
         let span = match self.take(name)? {
-            Some(Value::String(text)) => text.parse().map_err(|why| format!("{name}: {why}"))?,
+            Some(Value::String(text)) => text
+                .parse()
+                .map_err(|why| ValidationError::in_field(name, format!("{name}: {why}")))?,
             Some(other) => {
-                let nanos = other.as_u64().ok_or_else(|| format!("{name} is not a duration"))?;
+                let nanos = other.as_u64().ok_or_else(|| {
+                    ValidationError::in_field(name, format!("{name} is not a duration"))
+                })?;
                 Span(Duration::from_nanos(nanos))
             }
             None => return Ok(None),
@@ -60,26 +72,27 @@ impl Fields {
         Ok(Some(span).filter(|span| !span.0.is_zero()))
     }
 
-    /// Takes fields that may only have zero values, at any depth.
-    pub fn reject(&mut self, names: &[&str], why: &str) -> Result<(), String> {
+    /// Removes the unsupported fields listed in `names`. Fails with the message `why` if one of
+    /// them is set to something other than a zero value, such as `0` or `""`. Nested objects are
+    /// checked recursively.
+    pub fn reject(&mut self, names: &[&str], why: &str) -> Result<(), ValidationError> {
         let mut is_given =
             |name: &str| self.0.remove(&name.to_lowercase()).is_some_and(|it| !is_blank(&it.1));
         names
             .iter()
             .find(|name| is_given(name))
-            .map_or(Ok(()), |name| Err(format!("{name}: {why}")))
+            .map_or(Ok(()), |name| Err(ValidationError::in_field(name, format!("{name}: {why}"))))
     }
 
     pub fn ignore(&mut self, names: &[&str]) {
         self.0.retain(|key, _| !names.iter().any(|name| name.eq_ignore_ascii_case(key)));
     }
 
-    pub fn end(mut self, ignored: &[&str]) -> Result<(), String> {
+    pub fn end(mut self, ignored: &[&str]) -> Result<(), ValidationError> {
         self.ignore(ignored);
-        self.0
-            .into_values()
-            .next()
-            .map_or(Ok(()), |(name, _)| Err(format!("unknown field {name:?}")))
+        self.0.into_values().next().map_or(Ok(()), |(name, _)| {
+            Err(ValidationError::in_field(&name, format!("unknown field {name:?}")))
+        })
     }
 }
 
@@ -87,7 +100,7 @@ fn plain(name: &str) -> String {
     name.to_lowercase().replace('_', "")
 }
 
-pub(super) fn is_zero(value: &Value) -> bool {
+pub(crate) fn is_zero(value: &Value) -> bool {
     match value {
         Value::Null | Value::Bool(false) => true,
         Value::Bool(true) => false,
@@ -103,12 +116,12 @@ fn is_blank(value: &Value) -> bool {
 }
 
 /// Parses the body of `agent/service/register`.
-pub(super) fn service(fields: Fields) -> Result<Service, String> {
+pub(crate) fn service(fields: Fields) -> Result<Service, ValidationError> {
     service_named_by("Name", fields)
 }
 
-/// Parses a service whose name is in this field.
-pub(super) fn service_named_by(name: &str, mut fields: Fields) -> Result<Service, String> {
+/// Parses a service. The `name` argument specifies which JSON field contains the service name.
+pub(crate) fn service_named_by(name: &str, mut fields: Fields) -> Result<Service, ValidationError> {
     fields.reject(&["Kind", "Connect", "Proxy"], "Roster has no service mesh")?;
     let weights = fields.take("Weights")?.map(Fields::of).map(weights).transpose()?;
     let addresses: BTreeMap<String, Map<_, _>> =
@@ -119,7 +132,9 @@ pub(super) fn service_named_by(name: &str, mut fields: Fields) -> Result<Service
     let more = fields.take::<Vec<Map<_, _>>>("Checks")?.unwrap_or_default();
     let checks = one.into_iter().chain(more).map(Fields::of).filter(|check| !check.0.is_empty());
     let service = Service {
-        name: fields.take(name)?.ok_or_else(|| format!("{name} is missing"))?,
+        name: fields
+            .take(name)?
+            .ok_or_else(|| ValidationError::in_field(name, format!("{name} is missing")))?,
         id: fields.take("ID")?,
         ip: fields.take("Address")?,
         port: fields.take("Port")?.unwrap_or_default(),
@@ -127,7 +142,7 @@ pub(super) fn service_named_by(name: &str, mut fields: Fields) -> Result<Service
         metadata: fields.take("Meta")?.unwrap_or_default(),
         tags: fields.take("Tags")?.unwrap_or_default(),
         consul: Extras {
-            tagged_addresses: addresses.collect::<Result<_, String>>()?,
+            tagged_addresses: addresses.collect::<Result<_, ValidationError>>()?,
             weights: weights.filter(|it| [it.passing, it.warning] != [it.of_instance(); 2]),
             enable_tag_override: fields.take("EnableTagOverride")?.unwrap_or_default(),
             ..Extras::default()
@@ -140,41 +155,46 @@ pub(super) fn service_named_by(name: &str, mut fields: Fields) -> Result<Service
     Ok(service)
 }
 
-fn weights(mut fields: Fields) -> Result<Weights, String> {
+fn weights(mut fields: Fields) -> Result<Weights, ValidationError> {
     let passing = fields.take("Passing")?;
     let warning = fields.take("Warning")?;
     fields.end(&[])?;
     Ok(Weights { passing: passing.unwrap_or(1), warning: warning.unwrap_or(0) })
 }
 
-fn tagged_address(mut fields: Fields) -> Result<TaggedAddress, String> {
+fn tagged_address(mut fields: Fields) -> Result<TaggedAddress, ValidationError> {
     let address = fields.take("Address")?;
     let port = fields.take("Port")?;
     fields.end(&[])?;
     Ok(TaggedAddress { address: address.unwrap_or_default(), port: port.unwrap_or_default() })
 }
 
-/// Parses the body of `agent/check/register` into the id of a service and its check.
-pub(super) fn check_of_service(mut fields: Fields) -> Result<(String, Check), String> {
+/// Parses the body of `agent/check/register`. Returns the id of the service that the check belongs
+/// to, and the check itself.
+pub(crate) fn check_of_service(mut fields: Fields) -> Result<(String, Check), ValidationError> {
     let service = fields
         .take("ServiceID")?
-        .ok_or("ServiceID is missing: Roster has no checks of a whole host")?;
+        .ok_or("ServiceID is missing: Roster does not support host-level checks")?;
     let check = check(fields)?;
     let id = check.id.clone().or_else(|| check.name.clone()).ok_or("Name is missing")?;
     Ok((service, Check { id: Some(id), ..check }))
 }
 
-fn check(fields: Fields) -> Result<Check, String> {
+fn check(fields: Fields) -> Result<Check, ValidationError> {
     check_running(Vec::new(), fields)
 }
 
-/// Parses a check, and gives it a command, which only a file may have.
-pub(super) fn check_running(command: Vec<String>, mut fields: Fields) -> Result<Check, String> {
+/// Parses a health check from `fields`, and uses `command` as the command to run. `command` must be
+/// empty unless the check comes from a service file.
+pub(crate) fn check_running(
+    command: Vec<String>,
+    mut fields: Fields,
+) -> Result<Check, ValidationError> {
     let commands = ["Args", "ScriptArgs", "Script", "Shell", "DockerContainerID", "OSService"];
-    fields.reject(&commands, "a check that runs a command can only be in the agent's file")?;
+    fields.reject(&commands, "a check that runs a command must be defined in a service file")?;
     fields.reject(
         &["UDP", "H2PING", "AliasNode", "AliasService"],
-        "Roster has HTTP, TCP, GRPC and TTL",
+        "Roster supports only HTTP, TCP, GRPC and TTL checks",
     )?;
     let headers: BTreeMap<String, Vec<String>> = fields.take("Header")?.unwrap_or_default();
     let check = Check {
@@ -208,11 +228,15 @@ pub(super) fn check_running(command: Vec<String>, mut fields: Fields) -> Result<
     Ok(check)
 }
 
-/// Returns whether a status of Consul is healthy. A service with a warning stays in Consul's DNS.
-pub(super) fn passes(status: &str) -> Result<bool, String> {
+/// Returns whether a Consul status counts as healthy. `warning` does, because Consul keeps such
+/// services in DNS.
+pub(crate) fn passes(status: &str) -> Result<bool, ValidationError> {
     match status {
         "passing" | "warning" => Ok(true),
         "critical" => Ok(false),
-        _ => Err(format!("Status {status:?} is not passing, warning or critical")),
+        _ => Err(ValidationError::in_field(
+            "Status",
+            format!("Status {status:?} is not passing, warning or critical"),
+        )),
     }
 }

@@ -1,5 +1,5 @@
-//! HCL 1, as far as a parser of HCL 2 takes it. What both have gets the meaning that it has in HCL 1,
-//! and any other form is an error that says what to write for both.
+//! Parses HCL 1 files with an HCL 2 parser. Syntax that both versions share gets its HCL 1 meaning.
+//! Any other syntax produces an error that suggests a form valid in both.
 
 use hcl_edit::Span;
 use hcl_edit::expr::{Expression, ObjectKey};
@@ -8,20 +8,25 @@ use hcl_edit::structure::{Body, Structure};
 use serde_json::Value;
 
 use super::tree::{Node, Shape};
-use crate::file::At;
+use crate::file::content::At;
 
-/// HCL 1 has no templates, and `${HOME:-/}` or `%{http_code}` are no valid ones of HCL 2. So the parser
-/// sees this character, which HCL 1 rejects, in place of their `{`.
+/// The placeholder that is substituted for the `{` in `${` and `%{` before parsing.
+///
+/// HCL 1 treats strings such as `${HOME:-/}` or `%{http_code}` as plain text, but the HCL 2 parser
+/// would reject them as invalid templates. NUL is a safe placeholder because a valid HCL 1 file
+/// cannot contain it.
 const MASK: char = '\0';
 
-/// It shows no backslash, since the command line would double it.
-const UNESCAPED: &str = "`${…}` has a backslash or a quote; escape each of them, and write its `$` \
-                         as a backslash and `u0024`";
+/// The error message for a backslash or quote inside `${…}`. The message uses the word "backslash",
+/// because the CLI would print the character itself as `\\`.
+const UNESCAPED: &str = "`${…}` contains a backslash or a quote; escape every backslash and quote \
+                         inside the braces, and replace the `$` with a backslash followed by \
+                         `u0024`";
 
-/// Maximum number of labels of a block. Each is one more level.
+/// Maximum number of labels on a block. Each label adds one level of nesting.
 const LABELS_MAX: usize = 4;
 
-/// Parses a file, which may have 64 levels.
+/// Parses an HCL file, which may be nested up to 64 levels deep.
 pub(super) fn parse(text: &str) -> Result<Node, At<String>> {
     if let Some(at) = text.find(MASK).or_else(|| text.find("\\u0000").or(text.find("\\U00000000")))
     {
@@ -42,7 +47,7 @@ fn body(text: &str, structures: &Body) -> Result<Shape, At<String>> {
         let (key, shape) = match structure {
             Structure::Attribute(it) => (&it.key, shape(text, &it.value)?),
             Structure::Block(it) if it.labels.len() > LABELS_MAX => {
-                return Err((at, format!("a block may have {LABELS_MAX} labels")));
+                return Err((at, format!("a block may have at most {LABELS_MAX} labels")));
             }
             // `a "b" {…}` is `a { b {…} }`.
             Structure::Block(it) => {
@@ -87,7 +92,7 @@ fn shape(text: &str, expression: &Expression) -> Result<Shape, At<String>> {
             let value = heredoc(source, it.delimiter.as_str()).filter(|_| ends_line);
             value.map(Value::from).ok_or("the end of this heredoc needs a line of its own")
         }
-        _ => Err("write a text in quotes, a number, true, false, a list or an object"),
+        _ => Err("write a quoted string, a number, true, false, a list or an object"),
     };
     value.map(Shape::Plain).map_err(|problem| (at, problem.into()))
 }
@@ -106,7 +111,8 @@ fn unmasked(text: &str) -> String {
     text.replace(MASK, "{")
 }
 
-/// Between `${` and its `}`, HCL 1 knows no escapes, and a quote does not end the text.
+/// Returns the value of a string literal. Fails if there is a backslash or quote inside `${…}`. HCL
+/// 1 treats these as ordinary characters there, but the HCL 2 parser that is used here does not.
 fn string(source: &str, value: &str) -> Result<String, &'static str> {
     let mut depth = 0_usize;
     let mut before = ' ';
@@ -122,7 +128,8 @@ fn string(source: &str, value: &str) -> Result<String, &'static str> {
     Ok(unmasked(value))
 }
 
-/// HCL 1 removes the indentation of the last line, if the first one has `<<-` and all others have it.
+/// Returns the value of a heredoc by HCL 1's rules. With `<<-`, the closing line's indentation is
+/// removed from every line, provided that all lines have it.
 fn heredoc(source: &str, marker: &str) -> Option<String> {
     let source = source.replace("\r\n", "\n");
     let (head, lines) = source.strip_suffix(marker)?.split_once('\n')?;
@@ -135,25 +142,28 @@ fn heredoc(source: &str, marker: &str) -> Option<String> {
     Some(without.map_or_else(|| lines.trim_end_matches([' ', '\t']).into(), |it| it.join("\n")))
 }
 
-/// Tells the forms that only HCL 1 has by the text at which the parser has stopped.
+/// Converts a parse error into a suggested fix. Syntax that exists only in HCL 1 is recognized from
+/// the source around the error position.
 fn explain(text: &str, error: &Error) -> At<String> {
     let at = error.location().offset();
     let message = error.message();
     let (before, rest) = text.split_at_checked(at).unwrap_or_default();
     let line = before.rsplit('\n').next().unwrap_or_default();
     let is_word = |it: char| it.is_alphanumeric() || it == '_';
-    let mend = match rest.trim_start_matches([' ', '\t']).chars().next() {
-        _ if message.contains("redefined") => "this key is given twice; join them into one",
+    let fix = match rest.trim_start_matches([' ', '\t']).chars().next() {
+        _ if message.contains("redefined") => "this key is defined twice; merge the definitions",
         _ if message.contains("escape sequence") => {
             "write this escape with `u` and four hex digits"
         }
-        _ if message.contains("object value") => "write `=` after the key, also before a `{`",
+        _ if message.contains("object value") => {
+            "write `=` after the key, even if the value starts with `{`"
+        }
         _ if rest.trim_end().len() <= 1 && message.contains("`}`") => {
             return (at, "the file ends before the `}` of a block".into());
         }
         _ if line.rsplit_once("${").is_some_and(|(_, inside)| !inside.contains('}')) => UNESCAPED,
         Some('\r' | '\n') if line.trim_end().ends_with('=') => {
-            "write the value on the line of its key"
+            "write the value on the same line as its key"
         }
         Some('x' | 'X') if before.ends_with('0') => "write this number in decimal",
         Some('\r' | '\n') if rest.trim_start().starts_with('{') => {
@@ -161,13 +171,13 @@ fn explain(text: &str, error: &Error) -> At<String> {
         }
         Some(',') => "remove the comma, and give each attribute of the block a line of its own",
         Some('"' | '.') => {
-            "a key in a block can have no quotes or dots; remove them, or write the block as \
-             `NAME = { … }` with such keys in quotes"
+            "a key in a block must not contain quotes or dots; remove them, or use the syntax \
+             `NAME = { … }`, which allows any key in quotes"
         }
         Some(next) if is_word(next) || next == '{' || message.contains("newline") => {
-            "give each attribute, each block and the `}` of a block a line of its own"
+            "put each attribute, block and closing `}` on a separate line"
         }
         _ => return (at, message.into()),
     };
-    (at, format!("{mend} (Roster reads the forms that HCL 1 and 2 share)"))
+    (at, format!("{fix} (Roster only accepts syntax that is valid in both HCL 1 and HCL 2)"))
 }

@@ -1,4 +1,5 @@
-//! JSON with offsets. `serde_json` tells none, but a raw value points into the text.
+//! Parses JSON and records the byte offset of each value. `serde_json` does not report offsets, so
+//! they are computed from raw values, which point into the input.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -9,15 +10,17 @@ use serde_json::Value;
 use serde_json::value::RawValue;
 
 use super::tree::{Node, Shape};
-use crate::file::At;
+use crate::file::content::At;
 
-/// Parses a file. Of equal keys the last counts, and the others are added to `repeated`.
-pub(super) fn parse(text: &str, repeated: &mut Vec<At<String>>) -> Result<Node, At<String>> {
+/// Parses a JSON file. If a key occurs more than once, the last value wins and the earlier
+/// occurrences are added to `duplicates`.
+pub(super) fn parse(text: &str, duplicates: &mut Vec<At<String>>) -> Result<Node, At<String>> {
     if text.trim().is_empty() {
         return Ok(Node { at: 0, shape: Shape::Plain(Value::Null) });
     }
-    // Unlike a raw value, a `Value` is limited to 128 levels, and its errors have the file's lines.
-    let top = serde_json::from_str::<Value>(text).and_then(|_| node(text, text.trim(), repeated));
+    // Parse as a `Value` first: unlike a raw value, it limits nesting to 128 levels, and its errors
+    // have line numbers relative to the file.
+    let top = serde_json::from_str::<Value>(text).and_then(|_| node(text, text.trim(), duplicates));
     top.map_err(|e| {
         let before = text.split_inclusive('\n').take(e.line().saturating_sub(1));
         let problem = e.to_string().replace(&format!(" at line {}", e.line()), " in");
@@ -25,25 +28,25 @@ pub(super) fn parse(text: &str, repeated: &mut Vec<At<String>>) -> Result<Node, 
     })
 }
 
-/// `part` is one value within `text`.
-fn node(text: &str, part: &str, repeated: &mut Vec<At<String>>) -> serde_json::Result<Node> {
+/// Parses `part`, which must be a subslice of `text` that contains one JSON value.
+fn node(text: &str, part: &str, duplicates: &mut Vec<At<String>>) -> serde_json::Result<Node> {
     let shape = if part.starts_with('{') {
         let mut fields = BTreeMap::new();
         for (key, raw) in serde_json::Deserializer::from_str(part).deserialize_map(Entries)? {
-            let earlier = fields.insert(key.clone(), node(text, raw.get(), repeated)?);
-            repeated.extend(earlier.map(|earlier| (earlier.at, key)));
+            let earlier = fields.insert(key.clone(), node(text, raw.get(), duplicates)?);
+            duplicates.extend(earlier.map(|earlier| (earlier.at, key)));
         }
         Shape::Object(fields.into_iter().collect())
     } else if part.starts_with('[') {
         let items = serde_json::from_str::<Vec<&RawValue>>(part)?.into_iter();
-        Shape::List(items.map(|raw| node(text, raw.get(), repeated)).collect::<Result<_, _>>()?)
+        Shape::List(items.map(|raw| node(text, raw.get(), duplicates)).collect::<Result<_, _>>()?)
     } else {
         Shape::Plain(serde_json::from_str(part)?)
     };
     Ok(Node { at: part.as_ptr().addr() - text.as_ptr().addr(), shape })
 }
 
-/// Keeps the entries of an object that have equal keys.
+/// A visitor that collects all entries of an object, including duplicate keys.
 struct Entries;
 
 impl<'de> Visitor<'de> for Entries {

@@ -1,8 +1,13 @@
-//! Fills the cache, and keeps it up to date by one watch for every 1,000 apps.
+//! Fills the cache and keeps it up to date, using one watch per 1,000 apps.
 //!
-//! A new app is *loaded* by the initial state of a short watch, and then the lasting ones begin again
-//! with all apps. All are the same subscriber, so drains wait for this agent from the first moment. It
-//! acknowledges a revision only when every app has it, also those that are being loaded (invariant S20).
+//! A new app is *loaded* from the initial state of a short-lived watch. The long-lived watches are
+//! then restarted to include the app.
+//!
+//! Draining an instance (taking it out of service) waits until every subscriber that watches the
+//! app has acknowledged the change. All of the agent's watches use the same subscriber id, so the
+//! agent counts as a subscriber as soon as it starts loading an app. The agent acknowledges a
+//! revision only when every app is up to date with that revision, including apps that are still
+//! loading. See invariant S20 in ARCHITECTURE.md.
 
 mod acks;
 
@@ -14,7 +19,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use acks::Told;
+use acks::Reported;
 use futures::FutureExt;
 use futures::future::select_all;
 use parking_lot::Mutex;
@@ -22,6 +27,7 @@ use roster_client::{
     Action, Call, Client, Error, Event, Instance, Item, Revision, Watch, WatchRequest,
 };
 use roster_registry::names::{AppName, InstanceId};
+use roster_util::leaky_bucket::LeakyBucket;
 use roster_wire::app::{AppLookup, AppView};
 use roster_wire::query::VALUES_MAX;
 use roster_world::wall_ms;
@@ -31,66 +37,79 @@ use tokio_util::sync::CancellationToken;
 
 use super::listing::{Listed, Policy};
 use super::{App, Cache, DATACENTER_FOR, Entry, Round, Stage, State, Unknown, key_of};
-use crate::FLUSH_TIMEOUT;
-use crate::callers::Callers;
+use crate::downstreams::Downstreams;
+use crate::tasks::FLUSH_TIMEOUT;
 
-/// Maximum number of names in a round.
+/// Maximum number of app names that the agent looks up in one request.
 const NAMES_AT_ONCE: usize = 400;
 
-/// Maximum size of the names in a query.
+/// Maximum total size of the app names in one URL query string.
 const QUERY_BYTES_MAX: usize = 56 * 1024;
 
-/// Longer names are no DNS labels, and wait behind the others in a flood: few fit into a query.
+/// Maximum length of a DNS label, in bytes. App names that exceed this length are looked up with a
+/// lower priority, because long names quickly fill up a lookup request.
 const LABEL_BYTES_MAX: usize = 63;
 
-/// This many rounds with a name that has no app may come in quick succession, and from then on one per
-/// [`MISS_EVERY`]. That bounds what random names cost the nodes.
+/// How many lookup requests for unknown apps may be sent in a burst. After the burst, one such
+/// request is allowed per [`MISS_EVERY`]. This rate limit bounds the load that queries for random
+/// names put on the nodes.
 const MISSES_AT_ONCE: u32 = 10;
 const MISS_EVERY: Duration = Duration::from_millis(100);
 
-/// Time after which all names are looked up again, in milliseconds, since no watch tells of a new app
-/// with another spelling.
+/// Range of the random interval, in milliseconds, at which all cached app names are resolved again.
+/// A new app may have the same name as a cached app except for letter case, and watches would not
+/// report that new app.
 const LOOK_UP_EVERY_MS: Range<u64> = 30_000..60_000;
 
-/// Time for which a round tries the nodes, the limit of a load, and the pause after a failure.
+/// How long the client keeps retrying a failed request during a round.
 const RETRY_TIMEOUT: Duration = Duration::from_millis(500);
+/// Timeout for loading the instances of new apps.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(30);
+/// Delay before retrying a failed round or watch.
 const RETRY_AFTER: Duration = Duration::from_millis(500);
 
-/// Time for which further new apps are awaited before the watch begins again.
+/// Debounce interval for restarting the watches after the set of apps changes.
 const REGROUP_AFTER: Duration = Duration::from_millis(50);
 
 const SHRINK_EVERY: Duration = Duration::from_secs(1);
 
-/// Pause between two rounds that find out whether a remote cluster works again.
+/// How often to check whether a failing remote cluster has recovered.
 const PROBE_AFTER: Duration = Duration::from_secs(5);
 
-pub(crate) struct Follower {
+pub(crate) struct CacheUpdater {
     cache: Arc<Cache>,
     client: Client,
     subscriber: String,
-    callers: Arc<Callers>,
+    downstreams: Arc<Downstreams>,
     acks: Mutex<JoinSet<Result<(), Error>>>,
-    told: Mutex<Told>,
+    reported: Mutex<Reported>,
 }
 
-/// What a watch says, in whole revisions.
+/// An update from a watch, with its events grouped into complete revisions.
 enum Update {
     InitialState(Revision, Vec<Event>),
     Changes(Revision, Vec<Event>),
     Bookmark(Revision),
     AckRequested(Revision),
-    Interrupted,
+    Interrupted { endpoint: String, why: String },
 }
 
-impl Follower {
-    pub fn new(cache: Arc<Cache>, client: Client, callers: Arc<Callers>) -> Self {
-        // A remote cluster may be home once more, where two of one name would answer for each other.
+impl CacheUpdater {
+    pub fn new(cache: Arc<Cache>, client: Client, downstreams: Arc<Downstreams>) -> Self {
+        // A remote may point at the local cluster. Use a distinct id, because two subscribers with
+        // the same id would acknowledge on each other's behalf.
         let subscriber = match &cache.remote {
-            Some(remote) => format!("{}-{remote}", callers.subscriber),
-            None => callers.subscriber.clone(),
+            Some(remote) => format!("{}-{remote}", downstreams.subscriber),
+            None => downstreams.subscriber.clone(),
         };
-        Self { cache, client, subscriber, callers, acks: Mutex::default(), told: Mutex::default() }
+        Self {
+            cache,
+            client,
+            subscriber,
+            downstreams,
+            acks: Mutex::default(),
+            reported: Mutex::default(),
+        }
     }
 
     pub async fn run(self, stop: CancellationToken) {
@@ -99,10 +118,11 @@ impl Follower {
         };
         let stopped = async {
             stop.cancelled().await;
-            // The watch must still be there, so that the nodes wait for the return of these callers.
-            self.tell_news();
+            // Report while the watch is still open, so that the nodes wait for these xDS clients
+            // to reconnect.
+            self.report_changes();
             let acks = take(&mut *self.acks.lock());
-            if !self.callers.is_empty() {
+            if !self.downstreams.is_empty() {
                 drop(timeout(FLUSH_TIMEOUT, acks.join_all()).await);
             }
         };
@@ -110,8 +130,8 @@ impl Follower {
             _ = all => {}
             () = stopped => {}
         }
-        if self.cache.stats().apps > 0 && self.callers.is_empty() {
-            // Otherwise drains wait a lease for its return.
+        if self.cache.stats().apps > 0 && self.downstreams.is_empty() {
+            // Otherwise drains would wait a full lease for this agent to reconnect.
             drop(timeout(FLUSH_TIMEOUT, self.client.unsubscribe(&self.subscriber)).await);
         }
     }
@@ -119,6 +139,7 @@ impl Follower {
     async fn tidy(&self) {
         let mut own_app = self.own_app();
         let mut was_rejected = false;
+        let mut stale_apps = BTreeSet::new();
         loop {
             let until = Instant::now() + Duration::from_millis(fastrand::u64(LOOK_UP_EVERY_MS));
             while Instant::now() < until {
@@ -127,22 +148,48 @@ impl Follower {
                 }
                 sleep(SHRINK_EVERY).await;
                 self.cache.shrink();
+                self.log_staleness(&mut stale_apps);
                 if std::mem::replace(&mut own_app, self.own_app()) != own_app {
                     self.cache.regrouped.notify_one();
                 }
-                self.callers.count_down();
-                self.tell_news();
+                self.downstreams.count_down();
+                self.report_changes();
             }
             self.want_all();
-            self.tell_again();
+            self.report_again();
         }
     }
 
-    /// Finds out what is wrong with a remote cluster or its token, before a failover needs them.
+    /// Logs the apps that have become stale or fresh since `previous` was last updated.
+    fn log_staleness(&self, previous: &mut BTreeSet<AppName>) {
+        if !tracing::enabled!(tracing::Level::DEBUG) {
+            return;
+        }
+        let now = Instant::now();
+        let state = self.cache.state.lock();
+        let apps = state.entries.values().flat_map(|entry| &entry.apps);
+        let stale = apps.filter(|(_, app)| app.stale_for(now).is_some());
+        let stale = BTreeSet::from_iter(stale.map(|(name, _)| name.clone()));
+        let datacenter = self.cache.remote.as_deref();
+        for app in stale.difference(previous) {
+            tracing::debug!(
+                datacenter,
+                app = app.as_str(),
+                "the app's cached data is stale: no node has recently confirmed that it is current"
+            );
+        }
+        for app in previous.difference(&stale) {
+            tracing::debug!(datacenter, app = app.as_str(), "cached app is no longer stale");
+        }
+        *previous = stale;
+    }
+
+    /// Periodically checks a remote cluster and its token, so that problems show up before a
+    /// failover.
     fn probe(&self, datacenter: &str, was_rejected: &mut bool) {
         let names = self.cache.stats().rejected_names;
         if !std::mem::replace(was_rejected, names > 0) && names > 0 {
-            tracing::warn!(datacenter, names, "the token may not read all that callers ask for");
+            tracing::warn!(datacenter, names, "the token cannot read some of the requested apps");
         }
         let mut state = self.cache.state.lock();
         let pause = if state.failure.is_some() { PROBE_AFTER } else { DATACENTER_FOR };
@@ -163,10 +210,11 @@ impl Follower {
         self.cache.wants.notify_one();
     }
 
-    /// Does one round after the other, while any name wants one.
+    /// Waits for names that need a lookup, and looks them up in rounds. Only one round runs at a
+    /// time.
     async fn look_up(&self) {
         let client = self.client.retrying_for(RETRY_TIMEOUT);
-        let mut rested_at = Instant::now();
+        let mut misses = LeakyBucket::new(Instant::now());
         let datacenter = self.cache.remote.as_deref();
         loop {
             let Some((number, keys)) = self.cache.state.lock().begin_round() else {
@@ -174,10 +222,10 @@ impl Follower {
                 continue;
             };
             let failure = self.round(&client, &keys, true).await.err();
-            let is_outage = failure.as_ref().is_some_and(|why| !why.is_about_access());
+            let is_outage = failure.as_ref().is_some_and(|why| !why.is_access_denied());
             let unknown = self.cache.state.lock().unknown_of(&keys);
             if is_outage && (!unknown.is_empty() || self.cache.datacenter.borrow().is_err()) {
-                // Without a leader, what a node has in its memory is better than nothing.
+                // Without a leader, a stale read from a node is better than no data.
                 drop(self.round(&client.stale(), &unknown, false).await);
             }
             let failure = failure.map(|why| {
@@ -190,23 +238,21 @@ impl Follower {
             match &failure {
                 same if same.as_ref().map(discriminant) == before => {}
                 Some(Unknown::Rejected(why) | Unknown::Unreachable(why)) => {
-                    tracing::warn!(datacenter, "the cache gets no news, and keeps trying: {why}");
+                    tracing::warn!(datacenter, error = %why, "cannot update the cache; retrying");
                 }
-                None => tracing::info!(datacenter, "the cache gets news again"),
+                None => tracing::info!(datacenter, "the cache is receiving updates again"),
             }
             if failure.is_some() {
                 sleep(RETRY_AFTER).await;
             } else if has_missed {
-                rested_at = rested_at.max(Instant::now()) + MISS_EVERY;
-                sleep_until(
-                    rested_at.checked_sub(MISS_EVERY * MISSES_AT_ONCE).unwrap_or(rested_at),
-                )
-                .await;
+                misses.charge(Instant::now(), MISS_EVERY);
+                sleep_until(misses.ready_at(MISS_EVERY * MISSES_AT_ONCE)).await;
             }
         }
     }
 
-    /// Finds the apps of some names, and loads those that are new. `is_current` is false for a stale read.
+    /// Looks up the apps whose names match `keys`, and loads any that are not cached yet.
+    /// `is_current` must be false if `client` is configured to accept stale reads.
     async fn round(&self, client: &Client, keys: &[String], is_current: bool) -> Result<(), Error> {
         let call =
             keys.iter().fold(Call::get("/v1/app-lookup".into()), |it, key| it.query("app", key));
@@ -216,7 +262,10 @@ impl Follower {
         if before.ok().as_ref() != Some(&datacenter) {
             if let Some(name) = self.cache.remote.as_ref().filter(|name| **name != datacenter) {
                 tracing::warn!(
-                    "the nodes of {name} call their datacentre {datacenter}; check their addresses"
+                    configured = name,
+                    reported = datacenter,
+                    "the cluster given with --remote reports a different datacentre name than the \
+                     configured one; check the node addresses in that option"
                 );
             }
             self.cache.changed.notify_one();
@@ -228,7 +277,7 @@ impl Follower {
             for (key, apps) in &mut names {
                 apps.retain(|app, _| key_of(app) == *key);
                 let is_new =
-                    |app: &&String| state.app(app).is_none_or(|it| it.stage == Stage::Kept);
+                    |app: &&String| state.app(app).is_none_or(|it| it.stage == Stage::Restored);
                 new.extend(apps.keys().filter(is_new).cloned());
             }
             let at_least = response.revision.filter(|_| is_current).unwrap_or_default();
@@ -266,7 +315,8 @@ impl Follower {
         Ok(())
     }
 
-    /// Tells the readers how a round has ended. Returns whether a name has no app.
+    /// Records the result of a round and wakes the readers. Returns true if any of the names
+    /// matched no app.
     fn end_round(&self, number: u64, keys: &[String], failure: Option<Unknown>) -> bool {
         if let Some(why) = failure.clone().filter(|_| self.cache.datacenter.borrow().is_err()) {
             self.cache.datacenter.send_modify(|it| *it = Err(why));
@@ -277,11 +327,12 @@ impl Follower {
         state.failure.clone_from(&failure);
         for key in keys {
             let Some(entry) = state.entries.get_mut(key) else { continue };
-            let unreadable = || Unknown::Rejected(format!("it needs the grant \"read {key}\""));
+            let unreadable =
+                || Unknown::Rejected(format!("the token needs the grant \"read {key}\""));
             let failure = failure.clone().or_else(|| (!entry.is_readable).then(unreadable));
             match &failure {
                 None => (entry.verified, entry.wanted_at) = (number, None),
-                // Drains do not wait for an agent that may not follow the app.
+                // Drop the apps, because drains do not wait for an agent that may not watch them.
                 Some(Unknown::Rejected(_)) => {
                     if !take(&mut entry.apps).is_empty() {
                         self.cache.regroup();
@@ -291,9 +342,18 @@ impl Follower {
                 Some(Unknown::Unreachable(_)) if !entry.apps.is_empty() || entry.is_pinned => {}
                 Some(Unknown::Unreachable(_)) => entry.wanted_at = None,
             }
+            tracing::debug!(
+                datacenter = self.cache.remote.as_deref(),
+                name = key,
+                round = number,
+                apps = entry.apps.len(),
+                instances = entry.apps.values().map(|app| app.instances.len()).sum::<usize>(),
+                error = failure.as_ref().map(tracing::field::display),
+                "cache lookup finished"
+            );
             has_missed |= entry.apps.is_empty();
             entry.last_round = Some(Round { number, ended_at: Instant::now(), failure });
-            entry.news.send_replace(());
+            entry.updates.send_replace(());
         }
         has_missed
     }
@@ -313,7 +373,8 @@ impl Follower {
         }
     }
 
-    /// Returns the app of this host's services, if they have only one. Otherwise nothing tells who asks.
+    /// Returns the app that this host's services belong to, if they all belong to the same one.
+    /// Otherwise the agent cannot tell which app is making the queries.
     fn own_app(&self) -> Option<String> {
         let wanted = self.cache.wanted.borrow();
         let ((first, _), (last, _)) =
@@ -321,7 +382,7 @@ impl Follower {
         (first == last).then(|| first.clone())
     }
 
-    /// Returns some apps as they are now.
+    /// Fetches the current instances and policies of `apps`.
     async fn load(&self, client: &Client, apps: &[String]) -> Result<BTreeMap<String, App>, Error> {
         let load = async {
             let mut loaded = BTreeMap::new();
@@ -340,18 +401,20 @@ impl Follower {
         timeout(LOAD_TIMEOUT, load).await.map_err(late)?
     }
 
-    /// Follows the apps that are loaded, and begins again whenever they are others.
+    /// Watches the loaded apps, and restarts the watches whenever the set of apps changes.
     async fn watch(&self) {
         loop {
-            let follow = async {
+            let watch_all = async {
                 let apps = self.cache.state.lock().begin_watches();
                 if apps.is_empty() {
                     return pending().await;
                 }
-                let watches = in_queries(&apps).map(|apps| self.follow(apps).boxed());
+                let watches = in_queries(&apps).map(|apps| self.watch_apps(apps).boxed());
                 let Err(why) = select_all(watches).await.0;
+                let datacenter = self.cache.remote.as_deref();
+                tracing::debug!(datacenter, error = %why, "cache subscription failed; retrying");
                 if !why.is_retryable() {
-                    // The look-up finds out which apps the token has lost.
+                    // A lookup will show which apps the token can no longer read.
                     self.want_all();
                 }
                 sleep(RETRY_AFTER).await;
@@ -359,19 +422,21 @@ impl Follower {
             let regrouped = async {
                 self.cache.regrouped.notified().await;
                 sleep(REGROUP_AFTER).await;
-                // The next watch has the apps that have come meanwhile.
+                // The next watch already includes any apps that were added during the delay.
                 self.cache.regrouped.notified().now_or_never();
             };
             tokio::select! {
-                () = follow => {}
+                () = watch_all => {}
                 () = regrouped => {}
             }
         }
     }
 
-    async fn follow(&self, apps: &[String]) -> Result<Infallible, Error> {
+    async fn watch_apps(&self, apps: &[String]) -> Result<Infallible, Error> {
         let from = self.cache.state.lock().oldest_of(apps);
         let mut watch = self.client.watch(self.request(apps, from));
+        let datacenter = self.cache.remote.as_deref();
+        tracing::debug!(datacenter, ?apps, from = from.map(|it| it.0), "cache subscribing to apps");
         let mut is_new = true;
         loop {
             let update = next_update(&mut watch).await?;
@@ -379,6 +444,13 @@ impl Follower {
             match update {
                 Update::InitialState(revision, events) => {
                     for (name, App { instances, policy, .. }) in by_app(apps, revision, &events) {
+                        tracing::debug!(
+                            datacenter,
+                            app = name,
+                            instances = instances.len(),
+                            revision = revision.0,
+                            "the cache received the app's full instance list"
+                        );
                         state.change(&name, revision, |it| {
                             (it.instances, it.policy) = (instances, policy);
                         });
@@ -386,12 +458,25 @@ impl Follower {
                     state.confirm(apps, revision);
                     drop(state);
                     self.cache.changed.notify_one();
-                    // It may be another cluster.
+                    // The watch may have connected to a different cluster, so look up all names
+                    // again.
                     self.want_all();
                 }
-                // An instance that restarts is deleted and put in one revision. No query may come
-                // between the two.
+                // A restarting instance is deleted and re-added in one revision. Apply both events
+                // together, so that no query sees the gap.
                 Update::Changes(revision, events) => {
+                    for event in &events {
+                        tracing::debug!(
+                            datacenter,
+                            app = event.app,
+                            kind = event.kind,
+                            id = event.id,
+                            action = ?event.action,
+                            state = event.value_as::<Instance>().map(|it| it.state.to_string()),
+                            revision = revision.0,
+                            "cache received an update"
+                        );
+                    }
                     for app in BTreeSet::from_iter(events.iter().filter_map(|it| it.app.as_ref())) {
                         let own = events.iter().filter(|event| event.app.as_ref() == Some(app));
                         state.change(app, revision, |known| {
@@ -400,7 +485,13 @@ impl Follower {
                     }
                     self.cache.changed.notify_one();
                 }
-                Update::Interrupted => {
+                Update::Interrupted { endpoint, why } => {
+                    tracing::debug!(
+                        datacenter,
+                        endpoint,
+                        error = why,
+                        "cache subscription interrupted; reconnecting"
+                    );
                     is_new = true;
                     self.cache.moved.notify_waiters();
                 }
@@ -408,9 +499,9 @@ impl Follower {
                     state.confirm(apps, revision);
                     self.acknowledge(&mut state);
                     drop(state);
-                    // The node of a new watch knows nothing of the callers.
+                    // The node that serves a new watch does not know this agent's xDS clients yet.
                     if take(&mut is_new) {
-                        self.tell_again();
+                        self.report_again();
                     }
                 }
                 Update::AckRequested(revision) => {
@@ -429,8 +520,8 @@ impl State {
         self.entries.get(&key_of(name))?.apps.get(name)
     }
 
-    /// Returns the number and the names of the next round; `None` if no name wants one. Names that would
-    /// want one soon come along.
+    /// Starts a round. Returns its number and the names to look up, or `None` if no lookup is
+    /// needed. The round also includes names that will need a lookup soon.
     fn begin_round(&mut self) -> Option<(u64, Vec<String>)> {
         if !take(&mut self.wants_datacenter) {
             self.entries.values().find(|entry| entry.wanted_at.is_some())?;
@@ -445,8 +536,8 @@ impl State {
         };
         let mut due = Vec::from_iter(self.entries.iter().filter(|(_, entry)| is_due(entry)));
         due.sort_by_key(|(key, it)| {
-            let is_doubtful = (!it.is_pinned && !it.is_awaited(), key.len() > LABEL_BYTES_MAX);
-            let as_new = it.apps.is_empty().then_some(is_doubtful);
+            let low_priority = (!it.is_pinned && !it.is_awaited(), key.len() > LABEL_BYTES_MAX);
+            let as_new = it.apps.is_empty().then_some(low_priority);
             let last = it.last_round.as_ref().map(|round| round.number);
             (it.wanted_at.is_none(), as_new, last, it.wanted_at)
         });
@@ -462,22 +553,23 @@ impl State {
         keys.iter().filter(is_unknown).cloned().collect()
     }
 
-    /// Returns the apps of the new watches.
+    /// Marks all loaded apps as watched, and returns their names.
     fn begin_watches(&mut self) -> Vec<String> {
         let all = self.entries.values_mut().flat_map(|entry| &mut entry.apps);
         let watch = |(name, app): (&AppName, &mut App)| {
             app.stage = Stage::Watched;
             name.to_string()
         };
-        all.filter(|(_, app)| app.stage != Stage::Kept).map(watch).collect()
+        all.filter(|(_, app)| app.stage != Stage::Restored).map(watch).collect()
     }
 
-    /// Returns the revision from which none of these apps misses a change.
+    /// Returns the revision from which a watch must resume so that none of `apps` misses a change.
     fn oldest_of(&self, apps: &[String]) -> Option<Revision> {
         apps.iter().filter_map(|name| Some(self.app(name)?.as_of)).min()
     }
 
-    /// Applies a revision to an app of the watch, unless it has that already.
+    /// Applies the change at `revision` to a watched app, unless the app has already reached that
+    /// revision.
     fn change(&mut self, name: &str, revision: Revision, change: impl FnOnce(&mut App)) {
         let Some(entry) = self.entries.get_mut(&key_of(name)) else { return };
         let is_lagging = |app: &&mut App| app.stage == Stage::Watched && app.as_of < revision;
@@ -487,7 +579,7 @@ impl State {
         entry.touch(revision);
     }
 
-    /// Notes that the watch of these apps has brought all changes up to a revision.
+    /// Records that the watch has delivered all changes to `apps` up to `revision`.
     fn confirm(&mut self, apps: &[String], revision: Revision) {
         let now = Instant::now();
         for name in apps {
@@ -495,14 +587,14 @@ impl State {
             let app = entry.apps.get_mut(name.as_str());
             let Some(app) = app.filter(|app| app.stage == Stage::Watched) else { continue };
             if app.as_of < app.expected {
-                entry.news.send_replace(());
+                entry.updates.send_replace(());
             }
             (app.as_of, app.confirmed) = (app.as_of.max(revision), Some(now));
         }
     }
 }
 
-/// Splits names into parts that each fit into a query.
+/// Splits `names` into chunks that each fit into one URL query string.
 fn in_queries(mut names: &[String]) -> impl Iterator<Item = &[String]> {
     std::iter::from_fn(move || {
         let mut bytes = 0;
@@ -516,7 +608,7 @@ fn in_queries(mut names: &[String]) -> impl Iterator<Item = &[String]> {
     })
 }
 
-/// Not cancel safe.
+/// Reads the next complete update from a watch. Not cancel safe.
 async fn next_update(watch: &mut Watch) -> Result<Update, Error> {
     let mut events = Vec::new();
     loop {
@@ -537,13 +629,13 @@ async fn next_update(watch: &mut Watch) -> Result<Update, Error> {
             }
             Item::Bookmark { revision, .. } => Update::Bookmark(revision),
             Item::AckRequested { revision, .. } => Update::AckRequested(revision),
-            Item::Interrupted { .. } => Update::Interrupted,
+            Item::Interrupted { endpoint, why, .. } => Update::Interrupted { endpoint, why },
             _ => continue,
         });
     }
 }
 
-/// Returns some apps by their initial state.
+/// Builds the cached state of each app from a watch's initial state.
 fn by_app(apps: &[String], as_of: Revision, events: &[Event]) -> BTreeMap<String, App> {
     let mut apps =
         BTreeMap::from_iter(apps.iter().map(|app| (app.clone(), App { as_of, ..App::default() })));
@@ -556,7 +648,7 @@ fn by_app(apps: &[String], as_of: Revision, events: &[Event]) -> BTreeMap<String
 }
 
 impl App {
-    /// Applies an event, which is a change or else a part of an initial state.
+    /// Applies a watch event. `is_change` is false if the event is part of an initial state.
     fn apply(&mut self, event: &Event, is_change: bool) {
         if event.kind == "app" {
             match event.value_as::<AppView>() {
@@ -564,7 +656,7 @@ impl App {
                 None if event.action == Action::Delete => self.policy = Policy::default(),
                 None => tracing::warn!(
                     app = event.app,
-                    "the app's new policy cannot be read and has no effect here; upgrade this agent"
+                    "cannot parse the app's new policy, so it is ignored; upgrade this agent"
                 ),
             }
             return;

@@ -1,0 +1,237 @@
+//! Creates the parts of an agent, starts their tasks, and stops them.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use roster_client::{Client, Code, DrainView, Error, Health, HealthStatus};
+use roster_registry::names::TokenName;
+use roster_wire::instance::id_on_host;
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout_at};
+
+use crate::cache::{Cache, CacheUpdater};
+use crate::datacenters::{Datacenter, Datacenters};
+use crate::downstreams::Downstreams;
+use crate::error::AgentError;
+use crate::host::{Limits, Origin, SharedHost};
+use crate::metrics::Metrics;
+use crate::publish::{Progress, Publisher};
+use crate::registrar::{Registrar, RestartState};
+use crate::service::{Service, validate_host};
+use crate::settings::Settings;
+use crate::store::{CACHE, DOWNSTREAMS, STATE, Store, boot_id};
+use crate::tasks::Tasks;
+
+/// The part of a drain's timeout that is reserved for receiving the response, which lists the
+/// subscribers that have not seen the change.
+const RESPONSE_TIME: Duration = Duration::from_millis(100);
+
+/// The sub-agents of this agent, keyed by token name. The main agent runs one sub-agent for each
+/// tenant (a client with its own access token), and includes the sub-agents' metrics in its own.
+pub(crate) type TenantAgents = Arc<Mutex<BTreeMap<TokenName, Agent>>>;
+
+/// A handle to a running agent. Clones refer to the same agent, which runs until [`Agent::stop`] or
+/// [`Agent::stop_for_restart`] is called.
+#[derive(Clone)]
+pub struct Agent {
+    client: Client,
+    settings: Arc<Settings>,
+    registrar: Arc<Registrar>,
+    datacenters: Arc<Datacenters>,
+    downstreams: Arc<Downstreams>,
+    store: Arc<Store>,
+    metrics: Metrics,
+    tenants: TenantAgents,
+    tasks: Tasks,
+}
+
+impl Agent {
+    /// Starts an agent with the given services and those in its data directory. Each service must
+    /// have passed [`Service::validate`]. Requires a Tokio runtime, but not a running cluster.
+    ///
+    /// # Errors
+    /// Fails if a setting is invalid or the data directory cannot be used.
+    pub fn start(
+        client: Client,
+        settings: Settings,
+        services: Vec<Service>,
+    ) -> Result<Self, AgentError> {
+        Self::start_with_limits(Limits::OF_HOST, client, settings, services)
+    }
+
+    pub(crate) fn start_with_limits(
+        limits: Limits,
+        client: Client,
+        settings: Settings,
+        services: Vec<Service>,
+    ) -> Result<Self, AgentError> {
+        validate_host(&settings).map_err(AgentError::Invalid)?;
+        let store = Arc::new(Store::open(settings.data_dir.as_deref())?);
+        let stored = store.services()?;
+        let RestartState { session, mut results, boot, rejected } = store.load(&STATE);
+        results.retain(|_, _| boot == boot_id());
+        let host = Arc::new(SharedHost::new(settings.clone(), limits, stored, services, results));
+        let (progress_sender, progress) =
+            watch::channel(Progress { session, rejected, ..Progress::default() });
+
+        let datacenter = |(remote, client): (Option<&str>, &Client)| {
+            let persisted = store.load(&CACHE.of(remote));
+            let cache =
+                Cache::new(remote.map(Into::into), persisted, host.subscribe(), progress.clone());
+            Datacenter { client: client.clone(), cache: Arc::new(cache) }
+        };
+        let remotes = settings.remotes.iter().map(|it| (Some(it.name.as_str()), &it.client));
+        let datacenters =
+            Datacenters([(None, &client)].into_iter().chain(remotes).map(datacenter).collect());
+        let downstreams = Downstreams::new(&settings.name, &store);
+
+        let tasks = Tasks::default();
+        let cache = datacenters.home_cache().clone();
+        let registrar = Registrar::new(host, progress, cache, store.clone(), tasks.clone());
+        let agent = Self {
+            client,
+            settings: Arc::new(settings),
+            registrar: Arc::new(registrar),
+            datacenters: Arc::new(datacenters),
+            downstreams: Arc::new(downstreams),
+            store,
+            metrics: Metrics::default(),
+            tenants: TenantAgents::default(),
+            tasks,
+        };
+        agent.spawn_tasks(progress_sender);
+        Ok(agent)
+    }
+
+    fn spawn_tasks(&self, progress: watch::Sender<Progress>) {
+        let Self { client, settings, registrar, datacenters, downstreams, store, tasks, .. } = self;
+        let host = registrar.host.clone();
+        let session_opened = registrar.state_changed.clone();
+        let publisher = Publisher::new(client.clone(), settings, host, progress, session_opened);
+        tasks.spawn_graceful(publisher.run(tasks.clone()));
+
+        for Datacenter { client, cache } in datacenters.iter() {
+            let updater = CacheUpdater::new(cache.clone(), client.clone(), downstreams.clone());
+            tasks.spawn_graceful(updater.run(tasks.stop_token().clone()));
+            let file = CACHE.of(cache.remote.as_deref());
+            let cache = cache.clone();
+            store.persist(tasks, file, cache.changed.clone(), move || cache.to_persisted());
+        }
+
+        tasks.spawn(registrar.clone().watch_checks());
+        let registrar = registrar.clone();
+        let changed = registrar.state_changed.clone();
+        store.persist(tasks, STATE, changed, move || registrar.restart_state());
+        let downstreams = downstreams.clone();
+        let changed = downstreams.changed.clone();
+        store.persist(tasks, DOWNSTREAMS, changed, move || downstreams.to_persisted());
+    }
+
+    /// Replaces the services that come from files or the command line. Unchanged checks keep their
+    /// results. Each service must have passed [`Service::validate`].
+    pub fn set_services(&self, services: Vec<Service>) {
+        self.registrar.host.change(|host| host.replace_all(Origin::File, services));
+    }
+
+    /// Overrides the health of a service, regardless of its checks.
+    pub fn force_health(&self, id: &str, health: Health) {
+        self.registrar.host.change(|host| host.force(id, Some(health)));
+    }
+
+    /// Waits up to 2 s until the cluster has received all changes made so far. Returns the error if
+    /// the cluster rejected the service `id`. An outage does not count as a rejection.
+    pub async fn flush(&self, id: &str) -> Option<Error> {
+        self.registrar.flush(id).await
+    }
+
+    /// Marks the service `id` of `app` as draining, which takes it out of service. Then waits until
+    /// every subscriber (a client that watches the app) has seen the change. If another process has
+    /// taken over the id, that process's instance is not drained, but the call still waits for the
+    /// subscribers.
+    ///
+    /// The call returns within `wait`, whether it succeeds or fails.
+    ///
+    /// # Errors
+    /// See [`Client::drain`].
+    pub async fn drain(&self, app: &str, id: &str, wait: Duration) -> Result<DrainView, Error> {
+        let until = Instant::now() + wait;
+        let left = || until.saturating_duration_since(Instant::now() + RESPONSE_TIME);
+        self.force_health(id, Health::new(HealthStatus::Draining, "asked to stop"));
+        let drain = async {
+            // No earlier health update may still be in flight when the wait begins.
+            self.flush(id).await;
+            let own = self.registrar.progress.borrow().incarnations.get(id).copied();
+            if own.is_some() {
+                let id = id_on_host(id, &self.settings.name);
+                match self.client.drain(app, &id, own, left()).await {
+                    Err(why) if why.is(Code::StaleIncarnation) || why.is(Code::UnknownInstance) => {
+                    }
+                    drained => return drained,
+                }
+            }
+            self.client.wait_for_subscribers(app, left()).await
+        };
+        let late = |_| Error::Background(format!("no node responded within {wait:?}"));
+        timeout_at(until, drain).await.map_err(late)?
+    }
+
+    /// Stops the checks, closes the ports and deregisters all services. If the cluster does not
+    /// respond within 2 s, the services are left to expire.
+    pub async fn stop(&self) {
+        self.tasks.set_leaving();
+        self.stop_for_restart().await;
+    }
+
+    /// Like [`Self::stop`], but the services stay registered if the agent has a data directory. An
+    /// agent that starts with that directory within the TTL takes them over without interruption.
+    pub async fn stop_for_restart(&self) {
+        if self.settings.data_dir.is_none() {
+            self.tasks.set_leaving();
+        }
+        self.tasks.shut_down().await;
+        self.registrar.host.lock().clear();
+        self.store.close().await;
+    }
+}
+
+/// Accessors for the agent's components. The agent's servers, such as the Consul and xDS servers,
+/// call these accessors when they are created.
+impl Agent {
+    pub(crate) fn client(&self) -> &Client {
+        &self.client
+    }
+
+    pub(crate) fn settings(&self) -> &Arc<Settings> {
+        &self.settings
+    }
+
+    pub(crate) fn registrar(&self) -> &Arc<Registrar> {
+        &self.registrar
+    }
+
+    pub(crate) fn datacenters(&self) -> &Arc<Datacenters> {
+        &self.datacenters
+    }
+
+    pub(crate) fn downstreams(&self) -> &Arc<Downstreams> {
+        &self.downstreams
+    }
+
+    pub(crate) fn store(&self) -> &Arc<Store> {
+        &self.store
+    }
+
+    pub(crate) fn metrics(&self) -> &Metrics {
+        &self.metrics
+    }
+
+    pub(crate) fn tenants(&self) -> &TenantAgents {
+        &self.tenants
+    }
+
+    pub(crate) fn tasks(&self) -> &Tasks {
+        &self.tasks
+    }
+}
