@@ -1,8 +1,7 @@
 // Package roster is the client of a Roster cluster: registrations with heartbeats, cached lists of
 // instances, locks, elections, hash rings and shard workers.
 //
-// A [Client] asks one node after the other until one answers. All its methods may be called from
-// several goroutines.
+// A [Client] tries one node after another until one responds. It is safe for concurrent use by multiple goroutines.
 package roster
 
 import (
@@ -24,43 +23,45 @@ import (
 )
 
 const (
-	// The time for one node to answer, unless the request says otherwise.
+	// The default timeout for one node to respond.
 	attemptTimeout = 2 * time.Second
-	// A request that waits is sent again after this time, so that a silent node is noticed.
+	// A long poll is sent again after this time, so that the client notices an unresponsive node.
 	pollWait = 10 * time.Second
-	// A request that a node has held for this long does not count as a failure when it breaks.
+	// If a node has held a long poll open for this long, a broken connection does not count as a failure.
 	servedAfter = time.Second
 	// The longest pause between two attempts.
-	backoffMax     = 5 * time.Second
-	answerBytesMax = 256 << 20
+	backoffMax       = 5 * time.Second
+	responseBytesMax = 256 << 20
 )
 
-// Config has the settings of a [Client].
+// Config holds the settings of a [Client].
 type Config struct {
-	// Endpoints are the nodes, separated by commas: host:port, https://host:port or http://host:port.
-	// With a token or a CAFile, an address without a scheme uses TLS. One address may be that of a
-	// load balancer. The client learns the addresses of further nodes from the cluster.
+	// Endpoints lists the addresses of the nodes, separated by commas: host:port, https://host:port or http://host:port.
+	// With a token or a CAFile, an address without a scheme uses TLS. A single address may point to a load balancer. The
+	// client learns the addresses of other nodes from the cluster.
 	Endpoints string
-	// CAFile has the CAs of the nodes' certificates, in PEM; by default those of the system. It is read
-	// again when a certificate is rejected.
+	// CAFile is the path of a PEM file with the CAs that issue the nodes' certificates; by default the system's CAs are
+	// used. The file is reloaded when a certificate fails verification.
 	CAFile string
-	// TokenFile has the token. It is read again when a node rejects the token.
+	// TokenFile is the path of a file that contains the token. It is reloaded when a node rejects the token.
 	TokenFile string
 	// Token is the token itself, instead of a file.
 	Token string
-	// App is the app that this process belongs to. The apps that it follows show it as a subscriber.
+	// App is the name of the app that this process belongs to. When this process watches another app, it is listed under
+	// this name among that app's subscribers.
 	App string
-	// Zone is that of this process, to which [Instances.Choose] keeps if an app's policy says so.
+	// Zone is the zone of this process. [Instances.Choose] prefers instances in this zone if the app's policy sets
+	// own_zone_first.
 	Zone string
 	// RetryTimeout is the time for which a call is retried before it fails; 5 s by default.
 	RetryTimeout time.Duration
-	// Logger gets the failures of work in the background; [slog.Default] by default.
+	// Logger receives the errors of background work; [slog.Default] by default.
 	Logger *slog.Logger
 }
 
-// ConfigFromEnv returns the settings in ROSTER_ENDPOINT, ROSTER_CA_FILE, ROSTER_TOKEN_FILE and
-// ROSTER_TOKEN, as the command line reads them, and in ROSTER_ZONE. The default endpoints are those of
-// `roster dev`.
+// ConfigFromEnv reads the settings from the environment. It uses the same variables as the roster command
+// (ROSTER_ENDPOINT, ROSTER_CA_FILE, ROSTER_TOKEN_FILE and ROSTER_TOKEN), plus ROSTER_ZONE. The endpoints default to the
+// addresses that `roster dev` listens on.
 func ConfigFromEnv() Config {
 	return Config{
 		Endpoints: cmp.Or(os.Getenv("ROSTER_ENDPOINT"), "127.0.0.1:7401,127.0.0.1:7402,127.0.0.1:7403"),
@@ -78,7 +79,7 @@ type Client struct {
 	nodes       *nodes
 }
 
-// New checks the settings and reads their files. It opens no connection yet.
+// New creates a client. It validates the settings and reads the CA and token files, but opens no connection yet.
 func New(config Config) (*Client, error) {
 	config.RetryTimeout = cmp.Or(config.RetryTimeout, 5*time.Second)
 	config.Logger = cmp.Or(config.Logger, slog.Default())
@@ -93,18 +94,18 @@ func New(config Config) (*Client, error) {
 	return &Client{config, credentials, nodes}, nil
 }
 
-// Error is the failure of a call: the rejection of a node, or the lack of a response.
+// Error describes a failed call: either a node rejected it, or no response arrived.
 type Error struct {
-	// Code names the rejection, such as "lock-held". It is empty if no node answered.
+	// Code is the API's error code, such as "lock-held". It is empty if no node responded.
 	Code string `json:"code"`
-	// Status is that of HTTP; 0 if no node answered.
+	// Status is the HTTP status code, or 0 if no node responded.
 	Status int    `json:"-"`
 	Detail string `json:"detail"`
 	// Retryable is true if the same call may succeed later.
 	Retryable bool `json:"retryable"`
-	// MayHaveApplied is true if a write may have taken effect nevertheless.
+	// MayHaveApplied is true if a write may have taken effect despite the error.
 	MayHaveApplied bool `json:"-"`
-	// Node is the address of the node that was asked.
+	// Node is the address of the node that the request was sent to.
 	Node string `json:"-"`
 
 	retryAfter time.Duration
@@ -117,7 +118,7 @@ func (e *Error) Error() string {
 
 func (e *Error) Unwrap() error { return e.cause }
 
-// Code returns the code of the [Error] in err; empty if it has none.
+// Code returns the error code of the [Error] that err wraps, or an empty string if there is none.
 func Code(err error) string { return asError(err).Code }
 
 func asError(err error) *Error {
@@ -126,24 +127,24 @@ func asError(err error) *Error {
 	return failure
 }
 
-// A request is safe to send twice.
+// A request is an API request. It must be idempotent, because it may be retried.
 type request struct {
 	method, path string
 	query        url.Values
 	header       http.Header
 	body         any
-	// The time for which a node may hold the request. It is sent as ?wait=, unless the body has it.
+	// How long a node may hold the request open. It is sent as ?wait=, or in the body if waitInBody is set.
 	wait       time.Duration
 	waitInBody bool
-	// The time for one node to answer, that for all attempts, and the longest pause between two of
-	// them; 0 for the defaults.
+	// The timeout of one attempt, the timeout of all attempts together, and the maximum backoff. For each, 0 selects the
+	// default.
 	attempt, retryFor, pauseMax time.Duration
-	// If set, the retries end at this time. However many nodes are silent, the call outlasts it only by
-	// the time for one answer.
+	// If set, the deadline for retries. Even if many nodes are unresponsive, the call exceeds this deadline by at most the
+	// timeout of one attempt.
 	until time.Time
 }
 
-// path joins segments below /v1.
+// path builds an API path from /v1 and the escaped segments.
 func path(segments ...string) string {
 	joined := "/v1"
 	for _, segment := range segments {
@@ -159,7 +160,7 @@ func duration(d time.Duration) string {
 	return strconv.FormatInt((max(d, 0)+time.Millisecond-1).Milliseconds(), 10) + "ms"
 }
 
-// call sends a request, decodes the response into out unless that is nil, and returns its revision.
+// call sends a request and returns the revision of the response. If out is not nil, it decodes the response into out.
 func (c *Client) call(ctx context.Context, r request, out any) (revision uint64, err error) {
 	err = c.failOver(ctx, r, func(node string, wait, limit time.Duration) *Error {
 		ctx, cancel := context.WithTimeout(ctx, limit)
@@ -169,12 +170,12 @@ func (c *Client) call(ctx context.Context, r request, out any) (revision uint64,
 			return failure
 		}
 		defer response.Body.Close()
-		body, err := io.ReadAll(io.LimitReader(response.Body, answerBytesMax))
+		body, err := io.ReadAll(io.LimitReader(response.Body, responseBytesMax))
 		if err == nil && out != nil {
 			err = json.Unmarshal(body, out)
 		}
 		if err != nil {
-			return unanswered(node, err)
+			return noResponse(node, err)
 		}
 		revision, _ = strconv.ParseUint(response.Header.Get("Roster-Revision"), 10, 64)
 		return nil
@@ -182,8 +183,9 @@ func (c *Client) call(ctx context.Context, r request, out any) (revision uint64,
 	return revision, err
 }
 
-// failOver tries one node after the other, until one answers or all were asked and the time is over.
-// An attempt gets what is left of the request's wait, and its time limit.
+// failOver calls the function try for one node after another. It stops when an attempt succeeds, or when all nodes have
+// been tried and the deadline has passed. The wait argument of try is how much longer a node may hold the request open.
+// The limit argument is the timeout for that attempt.
 func (c *Client) failOver(ctx context.Context, r request, try func(node string, wait, limit time.Duration) *Error) error {
 	retryFor, attempt := cmp.Or(r.retryFor, c.config.RetryTimeout), cmp.Or(r.attempt, attemptTimeout)
 	giveUp, waitUntil := time.Now().Add(retryFor), time.Now().Add(r.wait)
@@ -210,7 +212,7 @@ func (c *Client) failOver(ctx context.Context, r request, try func(node string, 
 			return context.Cause(ctx)
 		}
 		mayHaveApplied = mayHaveApplied || failure.MayHaveApplied
-		// A rejection says more than a connection that failed.
+		// A rejection is more informative than a failed connection.
 		if reported == nil || failure.Status != 0 || reported.Status == 0 {
 			reported = failure
 		}
@@ -219,7 +221,7 @@ func (c *Client) failOver(ctx context.Context, r request, try func(node string, 
 			return reported
 		}
 		if wait > 0 && time.Since(began) > servedAfter && failure.Status == 0 {
-			// A proxy has ended a silent connection, or the node is gone, which the next attempt shows.
+			// Either a proxy closed the idle connection or the node is gone. The next attempt will show which.
 			if failures = 0; !hasEnd {
 				giveUp = time.Now().Add(retryFor)
 			}
@@ -249,16 +251,16 @@ func (c *Client) open(ctx context.Context, node string, r request, wait time.Dur
 		query[name] = values
 	}
 	// A wait of 0 would take a waiter out of the queue of its lock.
-	if text := duration(max(wait, time.Millisecond)); r.wait > 0 && r.waitInBody {
-		body.(map[string]string)["wait"] = text
+	if formatted := duration(max(wait, time.Millisecond)); r.wait > 0 && r.waitInBody {
+		body.(map[string]string)["wait"] = formatted
 	} else if r.wait > 0 {
-		query.Set("wait", text)
+		query.Set("wait", formatted)
 	}
 	var encoded []byte
 	if body != nil {
-		encoded, _ = json.Marshal(body) // The bodies of this package have only texts and numbers.
+		encoded, _ = json.Marshal(body) // The bodies of this package contain only strings and numbers.
 	}
-	for repeated := false; ; repeated = true {
+	for isRetry := false; ; isRetry = true {
 		target := strings.TrimSuffix(node+r.path+"?"+query.Encode(), "?")
 		sent, err := http.NewRequestWithContext(ctx, r.method, target, bytes.NewReader(encoded))
 		if err != nil {
@@ -268,14 +270,14 @@ func (c *Client) open(ctx context.Context, node string, r request, wait time.Dur
 			sent.Header[name] = values
 		}
 		response, again, err := c.credentials.send(sent)
-		if again && !repeated {
+		if again && !isRetry {
 			if err == nil {
 				response.Body.Close()
 			}
 			continue
 		}
 		if err != nil {
-			return nil, unanswered(node, err)
+			return nil, noResponse(node, err)
 		}
 		if response.StatusCode/100 != 2 {
 			return nil, rejection(node, response)
@@ -284,8 +286,8 @@ func (c *Client) open(ctx context.Context, node string, r request, wait time.Dur
 	}
 }
 
-func unanswered(node string, err error) *Error {
-	// The URL may have the secret id of a session.
+func noResponse(node string, err error) *Error {
+	// The URL may contain the secret id of a session.
 	if withURL := new(url.Error); errors.As(err, &withURL) {
 		err = withURL.Err
 	}
@@ -300,8 +302,8 @@ func rejection(node string, response *http.Response) *Error {
 		Outcome string `json:"outcome"`
 	}
 	if json.Unmarshal(body, &problem) != nil || problem.Code == "" {
-		// The response of a proxy, or of something else than Roster.
-		return unanswered(node, fmt.Errorf("HTTP %s %.200q", response.Status, body))
+		// The response came from a proxy, or from something other than Roster.
+		return noResponse(node, fmt.Errorf("HTTP %s %.200q", response.Status, body))
 	}
 	seconds, _ := strconv.Atoi(response.Header.Get("Retry-After"))
 	problem.Status, problem.Node, problem.MayHaveApplied = response.StatusCode, node, problem.Outcome == "unknown"
@@ -309,7 +311,7 @@ func rejection(node string, response *http.Response) *Error {
 	return &problem.Error
 }
 
-// sleep returns false if ctx has ended first.
+// sleep waits for d. It returns false if ctx is done first.
 func sleep(ctx context.Context, d time.Duration) bool {
 	timer := time.NewTimer(d)
 	defer timer.Stop()
@@ -321,8 +323,8 @@ func sleep(ctx context.Context, d time.Duration) bool {
 	}
 }
 
-// poll reads an object again and again, each time when it has changed, until ctx ends or read returns
-// false. Failures are passed to read, too, and followed by a pause.
+// poll long-polls an object and passes each version to the callback read, until ctx is done or the callback returns
+// false. Errors are also passed to the callback, and poll pauses after each error.
 func poll[T any](ctx context.Context, c *Client, path string, query url.Values, read func(T, error) bool) {
 	for index := uint64(0); ; {
 		r := request{method: "GET", path: path, query: url.Values{}}

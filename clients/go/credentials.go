@@ -13,7 +13,7 @@ import (
 	"time"
 )
 
-// credentials has the token, and the connections to nodes that the CAs vouch for.
+// credentials holds the token, and an HTTP transport that trusts the configured CAs.
 type credentials struct {
 	caFile, tokenFile string
 	token             atomic.Pointer[string]
@@ -32,16 +32,16 @@ func (c *credentials) readToken() error {
 	if c.tokenFile == "" {
 		return nil
 	}
-	text, err := os.ReadFile(c.tokenFile)
-	token := strings.TrimSpace(string(text))
-	// No message may show a secret.
+	content, err := os.ReadFile(c.tokenFile)
+	token := strings.TrimSpace(string(content))
+	// Error messages must not reveal the token.
 	switch {
 	case err != nil && strings.HasPrefix(c.tokenFile, "rst_"):
 		return errors.New("roster: TokenFile is a token, not a path; use Token")
 	case err != nil:
 		return fmt.Errorf("roster: cannot read the token: %w", err)
 	case token == "" || strings.ContainsFunc(token, func(r rune) bool { return r <= ' ' || r > '~' }):
-		return fmt.Errorf("roster: %s has no token, which is one word: rst_…", c.tokenFile)
+		return fmt.Errorf("roster: %s does not contain a token; expected a single word that begins with rst_", c.tokenFile)
 	}
 	c.token.Store(&token)
 	return nil
@@ -50,15 +50,15 @@ func (c *credentials) readToken() error {
 func (c *credentials) readCAs() error {
 	trust := &tls.Config{}
 	if c.caFile != "" {
-		text, err := os.ReadFile(c.caFile)
+		content, err := os.ReadFile(c.caFile)
 		if err != nil {
 			return fmt.Errorf("roster: cannot read the CAs: %w", err)
 		}
-		if trust.RootCAs = x509.NewCertPool(); !trust.RootCAs.AppendCertsFromPEM(text) {
-			return fmt.Errorf("roster: %s has no certificate in PEM", c.caFile)
+		if trust.RootCAs = x509.NewCertPool(); !trust.RootCAs.AppendCertsFromPEM(content) {
+			return fmt.Errorf("roster: %s contains no certificate in PEM format", c.caFile)
 		}
 	}
-	// With HTTP/1.1, a request that is given up closes its connection, which the node notices.
+	// With HTTP/1.1, cancelling a request closes its connection, which the node notices.
 	next := &http.Transport{TLSClientConfig: trust, MaxIdleConnsPerHost: 8, IdleConnTimeout: time.Minute}
 	if former := c.transport.Swap(next); former != nil {
 		former.CloseIdleConnections()
@@ -66,8 +66,9 @@ func (c *credentials) readCAs() error {
 	return nil
 }
 
-// send sends a request with the token, and follows no redirect. again is true if it has failed for a
-// token or a CA whose file may have a better one by now. A file that is being replaced is ignored.
+// send sends a request with the token, without following redirects. If the node rejects the token, send reloads the
+// token file. If the node's certificate is not trusted, send reloads the CA file. The result "again" is true if a retry
+// may now succeed. A file that cannot be read, for example while it is being replaced, is ignored.
 func (c *credentials) send(request *http.Request) (response *http.Response, again bool, err error) {
 	token, transport := *c.token.Load(), c.transport.Load()
 	if token != "" {

@@ -19,48 +19,50 @@ import (
 )
 
 const (
-	// The part of its weight with which an instance begins to warm up.
-	cold = 0.1
-	// The longest time for which a call to an instance that is out of service delays a drain.
+	// The fraction of its weight that an instance gets at the start of its warm-up.
+	initialWeightFraction = 0.1
+	// The maximum time for which in-flight calls to an out-of-service instance delay a drain.
 	callsEndWithin = 5 * time.Second
-	// Drains pass over a subscriber that no node has served for this long.
+	// If a subscriber has been disconnected from all nodes for this long, drains stop waiting for it.
 	subscriberLease = 5 * time.Second
-	// Nodes send a subscriber a line every second.
+	// The watch reconnects if it receives nothing for this long. Nodes send a line to each subscriber every second.
 	watchSilenceMax = 2 * time.Second
 )
 
-// Instances is a cache of the instances of an app that may be called. While no node answers, it keeps
-// the last ones that it knew. It is a subscriber of the app, which drains wait for, until it is closed.
+// Instances is a cache of an app's available instances. While the cluster is unreachable, it keeps the last known list.
+// The cache is a subscriber of the app until it is closed: a drain of an instance waits until the cache has stopped
+// using that instance.
 type Instances struct {
 	client  *Client
 	app, id string
 	list    atomic.Pointer[list]
 	failure atomic.Pointer[Error]
 	stop    context.CancelFunc
-	// The last time at which a node said that the list lacks no change.
+	// The last time a node confirmed that the list is up to date.
 	confirmed atomic.Pointer[time.Time]
 
-	// Only the goroutine of the watch uses these.
+	// Only the watch goroutine uses these fields.
 	position uint64
 	former   []*calls
-	// The number of streams in a row that fell silent before they confirmed the list.
+	// The number of consecutive streams that timed out before the node confirmed that the list is up to date.
 	silences int
 }
 
-// A list never changes. Its channel is closed when there is a newer one.
+// A list is an immutable snapshot of the instances. Its channel is closed when a newer snapshot replaces it.
 type list struct {
 	members []member // By id.
 	policy
 	changed chan struct{}
 }
 
-// policy is the part of an app's policy that is about its callers.
+// policy is the part of an app's policy that affects load balancing.
 type policy struct {
 	WarmUp       span `json:"warm_up"`
 	OwnZoneFirst int  `json:"own_zone_first"`
 }
 
-// staysIn reports whether enough of the accepted members are up in a zone for its callers to use no other.
+// staysIn reports whether calls from the given zone should go only to instances in that zone. They should if the zone
+// has at least OwnZoneFirst instances that are up and pass the accept filter.
 func (l *list) staysIn(zone string, accept func(Instance) bool) bool {
 	if zone == "" || l.OwnZoneFirst == 0 {
 		return false
@@ -80,27 +82,27 @@ type member struct {
 	calls *calls
 }
 
-// calls counts those who have chosen one incarnation of an instance.
+// calls counts the in-flight calls to one incarnation of an instance.
 type calls struct {
 	open     atomic.Int64
 	isFormer atomic.Bool
-	// Once it is former, the time until which its calls delay drains.
+	// Set when the instance is removed from the list. Until this deadline, drains wait for its in-flight calls.
 	countUntil time.Time
 }
 
 func (c *calls) areOver() bool { return c.open.Load() == 0 || time.Now().After(c.countUntil) }
 
-// Follow keeps the instances of an app in memory, and returns once it has them. The app need not exist
-// yet. ctx limits only this call.
-func (c *Client) Follow(ctx context.Context, app string) (*Instances, error) {
-	// Operators find a stalled subscriber by its host, or else by its address.
+// WatchInstances creates a cache that watches the instances of an app. It returns once the initial instance list has
+// arrived. The app does not have to exist yet. ctx applies only to this call, not to the cache.
+func (c *Client) WatchInstances(ctx context.Context, app string) (*Instances, error) {
+	// The host name lets operators locate a stalled subscriber. If it is missing, they still see the subscriber's address.
 	host, _ := os.Hostname()
 	i := &Instances{client: c, app: app, id: fmt.Sprintf("%.100s-%012x", host, rand.Uint64()>>16)}
 	empty, failed := &list{changed: make(chan struct{})}, make(chan error, 1)
 	i.list.Store(empty)
 	watching, stop := context.WithCancel(context.WithoutCancel(ctx))
 	i.stop = stop
-	go i.follow(watching, failed)
+	go i.run(watching, failed)
 	select {
 	case <-empty.changed:
 		return i, nil
@@ -113,8 +115,8 @@ func (c *Client) Follow(ctx context.Context, app string) (*Instances, error) {
 	}
 }
 
-// List returns the instances in the order of their ids, and a channel that is closed at the next change.
-// To call one, use [Instances.Choose]. Their metadata, tags and payloads must not be changed.
+// List returns the instances, sorted by id, and a channel that is closed at the next change. To pick an instance for a
+// call, use [Instances.Choose]. The caller must not modify the instances' metadata, tags or payloads.
 func (i *Instances) List() (instances []Instance, changed <-chan struct{}) {
 	list := i.list.Load()
 	for _, member := range list.members {
@@ -123,8 +125,9 @@ func (i *Instances) List() (instances []Instance, changed <-chan struct{}) {
 	return instances, list.changed
 }
 
-// Borrow is like [Instances.List], for a balancer that chooses by itself. Call done when it has a newer
-// list: a drain of one of these instances waits for that, for up to 5 s.
+// Borrow is like [Instances.List], but is meant for a load balancer that picks instances itself. Call the returned done
+// function once the balancer has switched to a newer list. If one of the returned instances is being drained (taken out
+// of service), the drain waits up to 5 s for done to be called.
 func (i *Instances) Borrow() (instances []Instance, changed <-chan struct{}, done func()) {
 	list := i.list.Load()
 	for _, member := range list.members {
@@ -139,15 +142,17 @@ func (i *Instances) Borrow() (instances []Instance, changed <-chan struct{}, don
 	})
 }
 
-// Choose picks an instance at random by its weight, which rises during the app's warm-up, and in
-// [Config.Zone] if the app's policy says so. It makes no request and takes no lock. Call done when the call
-// to the instance has ended: a drain of the instance waits for that, for up to 5 s. ok is false if there is
-// no instance.
+// Choose picks an instance by weighted random choice. ok is false if there is no instance. A new instance's weight
+// ramps up during the app's warm-up. Instances in [Config.Zone] are preferred if the app's policy says so. Choose sends
+// no request and takes no lock.
+//
+// Call the returned done function when the request to the instance has finished. A drain of the instance waits up to 5
+// s for done to be called.
 func (i *Instances) Choose() (instance Instance, done func(), ok bool) {
 	return i.ChooseFunc(func(Instance) bool { return true })
 }
 
-// ChooseFunc is like [Instances.Choose], among the instances that are accepted.
+// ChooseFunc is like [Instances.Choose], but considers only the instances for which accept returns true.
 func (i *Instances) ChooseFunc(accept func(Instance) bool) (instance Instance, done func(), ok bool) {
 	for {
 		var chosen *member
@@ -161,7 +166,7 @@ func (i *Instances) ChooseFunc(accept func(Instance) bool) (instance Instance, d
 			}
 			weight := float64(member.Weight)
 			if age := now.Sub(member.since); age < warmUp && warmUp > 0 {
-				weight *= max(cold, float64(age)/float64(warmUp))
+				weight *= max(initialWeightFraction, float64(age)/float64(warmUp))
 			}
 			if sum += weight; rand.Float64()*sum < weight {
 				chosen = member
@@ -170,7 +175,8 @@ func (i *Instances) ChooseFunc(accept func(Instance) bool) (instance Instance, d
 		if chosen == nil {
 			return Instance{}, func() {}, false
 		}
-		// Either the watch sees this call before it acknowledges, or this sees that it came too late.
+		// Count the call before checking isFormer. Either the watch sees the call before it acknowledges a drain, or this
+		// goroutine sees that the instance was removed.
 		if chosen.calls.open.Add(1); !chosen.calls.isFormer.Load() {
 			return chosen.Instance, sync.OnceFunc(func() { chosen.calls.open.Add(-1) }), true
 		}
@@ -178,12 +184,12 @@ func (i *Instances) ChooseFunc(accept func(Instance) bool) (instance Instance, d
 	}
 }
 
-// IsStale reports whether no node has confirmed the list for 5 s, so that drains may have passed this
-// cache over. It keeps trying.
+// IsStale reports whether 5 s have passed since a node last confirmed that the instance list is up to date. If so,
+// drains may have completed without waiting for this cache. The cache keeps trying to reconnect.
 func (i *Instances) IsStale() bool { return time.Since(*i.confirmed.Load()) > subscriberLease }
 
-// Err returns why the list may be outdated, such as a revoked token or an outage; nil while a node
-// sends its changes. The cache keeps trying.
+// Err returns the reason why the list may be outdated, such as a revoked token or an outage, or nil while the watch is
+// connected. The cache keeps retrying.
 func (i *Instances) Err() error {
 	if failure := i.failure.Load(); failure != nil {
 		return failure
@@ -191,14 +197,15 @@ func (i *Instances) Err() error {
 	return nil
 }
 
-// Close ends the subscription. After an error, drains wait for it for another 5 s.
+// Close unsubscribes from the app. If Close fails, the cluster treats this client as subscribed for another 5 s. During
+// that time, a request to drain an instance (take it out of service) still waits for this client.
 func (i *Instances) Close(ctx context.Context) error {
 	i.stop()
 	_, err := i.client.call(ctx, request{method: "DELETE", path: path("subscribers", i.id)}, nil)
 	return err
 }
 
-func (i *Instances) follow(ctx context.Context, failed chan<- error) {
+func (i *Instances) run(ctx context.Context, failed chan<- error) {
 	for pause := time.Duration(0); sleep(ctx, pause); {
 		pause = rand.N(100 * time.Millisecond)
 		if err := i.watch(ctx); err != nil && ctx.Err() == nil {
@@ -214,7 +221,7 @@ func (i *Instances) follow(ctx context.Context, failed chan<- error) {
 	}
 }
 
-// watch opens a stream and reads it to its end. It fails only if no stream begins.
+// watch opens a stream and reads it to its end. It returns an error only if no stream could be opened.
 func (i *Instances) watch(ctx context.Context) error {
 	query := url.Values{"app": {i.app}, "kind": {"app,instance"}, "restart": {"initial-state"}, "subscriber": {i.id}}
 	if app := i.client.config.App; app != "" {
@@ -241,9 +248,9 @@ func (i *Instances) watch(ctx context.Context) error {
 			began, before := time.Now(), i.confirmed.Load()
 			heard := began
 			isSentAway := i.read(ctx, response.Body, func() bool {
-				// A busy node must get the time to send one initial state or large revision.
+				// The timeout grows: a busy node may need longer to send an initial state or a large revision.
 				limit := watchSilenceMax << i.silences
-				// After a pause of this process, the lines in the connection are old.
+				// If this process was paused, the lines buffered in the connection are stale.
 				if time.Since(heard) > max(limit, subscriberLease) {
 					cancel()
 				}
@@ -255,7 +262,7 @@ func (i *Instances) watch(ctx context.Context) error {
 			if isSilent && i.confirmed.Load() == before {
 				i.silences = min(i.silences+1, 4)
 			}
-			// Proxies end connections. If the node is gone, the next attempt shows it.
+			// Proxies routinely close connections. If the node is gone, the next attempt will show it.
 			if ctx.Err() == nil && (isSilent || isSentAway || time.Since(began) < servedAfter) {
 				i.client.nodes.leave(node)
 			}
@@ -278,8 +285,9 @@ type event struct {
 	}
 }
 
-// read applies the events of each revision together, and those of an initial state, while heard accepts
-// their lines. It reports whether the node has said that another one must be asked.
+// read reads events from the stream and applies them in batches. A batch contains either the events of one revision or
+// a full snapshot. read calls the heard callback before and after each line, and stops if the callback returns false.
+// read returns true if the node told the client to switch to another node.
 func (i *Instances) read(ctx context.Context, stream io.Reader, heard func() bool) bool {
 	lines := bufio.NewScanner(stream)
 	lines.Buffer(nil, 1<<20)
@@ -369,6 +377,6 @@ func (i *Instances) acknowledge(ctx context.Context, revision uint64, former []*
 			time.Sleep(5 * time.Millisecond)
 		}
 	}
-	// The node asks again if this fails.
+	// If the acknowledgement fails, the node requests it again.
 	_, _ = i.client.call(ctx, request{method: "PUT", path: path("subscribers", i.id), body: map[string]uint64{"revision": revision}}, nil)
 }

@@ -9,11 +9,12 @@ import (
 	"time"
 )
 
-// ErrLeaseLost ends work for which the cluster has acknowledged no heartbeat in time.
+// ErrLeaseLost means that the cluster acknowledged no heartbeat in time, so work under the lease must stop.
 var ErrLeaseLost = errors.New("roster: no heartbeat was acknowledged within four fifths of the TTL")
 
-// A lease is a time in which the cluster cannot give this process's work to another. It ends a fifth
-// of the TTL before the cluster may do so, and is never renewed after its end.
+// A lease is a period during which the cluster cannot give this process's work to another process. The lease expires
+// early, leaving a safety margin before the cluster can reassign the work. The margin is one fifth of the TTL. An
+// expired lease cannot be renewed.
 type lease struct {
 	ctx   context.Context
 	end   context.CancelCauseFunc
@@ -29,7 +30,7 @@ type timing struct {
 	sent time.Time
 }
 
-// newLease begins a lease with the response to a request.
+// newLease starts a lease. Its expiry time is computed from t, the timing fields of a node's response.
 func newLease(t timing) *lease {
 	l := &lease{}
 	l.ctx, l.end = context.WithCancelCause(context.Background())
@@ -39,7 +40,7 @@ func newLease(t timing) *lease {
 	return l
 }
 
-// renew returns false if it comes too late.
+// renew extends the lease. It returns false if the lease has already expired.
 func (l *lease) renew(t timing) bool {
 	if !l.isSafe() || !l.timer.Stop() {
 		l.end(ErrLeaseLost)
@@ -51,29 +52,30 @@ func (l *lease) renew(t timing) bool {
 	return true
 }
 
-// isSafe also reads the clock, since the timer may be late in a process that has stood still.
+// isSafe reports whether the lease is still valid. It checks the clock as well as the context, because the timer may
+// fire late if the process was paused.
 func (l *lease) isSafe() bool { return l.ctx.Err() == nil && time.Now().Before(*l.until.Load()) }
 
 func (t timing) safeUntil() time.Time { return t.sent.Add(time.Duration(t.TTL) * 4 / 5) }
 
-// pause returns the time until the next heartbeat, after one that has ended with err. It varies, so
-// that processes that began together do not stay together.
+// pause returns the delay before the next heartbeat. err is the result of the last heartbeat. The delay has jitter, so
+// that processes that started together drift apart.
 func (t timing) pause(err error) time.Duration {
 	interval := max(time.Duration(t.Interval), 100*time.Millisecond)
 	if err != nil {
 		return interval/20 + rand.N(interval/5)
 	}
-	// Like the lease, it counts from the last request, which may have taken long.
+	// Like the lease, the interval counts from when the last request was sent. That request may have been slow.
 	return interval*9/10 + rand.N(interval/10) - time.Since(t.sent)
 }
 
-// heartbeat returns a request that leaves time for another node before the TTL is over.
+// heartbeat returns a heartbeat request whose timeout leaves time to try another node before the TTL expires.
 func (t timing) heartbeat(path string) request {
 	interval := time.Duration(t.Interval)
 	return request{method: "PUT", path: path, attempt: min(max(interval/2, 250*time.Millisecond), backoffMax), retryFor: interval}
 }
 
-// A span is a duration as the API writes it: "500ms", "1m30s".
+// A span is a duration in the API's format: "500ms", "1m30s".
 type span time.Duration
 
 func (s *span) UnmarshalJSON(data []byte) error {

@@ -11,24 +11,24 @@ import (
 	"time"
 )
 
-// ErrTakenAway ends a lock or a leadership that an operator has taken.
+// ErrTakenAway means that an operator forcibly released the lock, or forced this process to step down as leader.
 var ErrTakenAway = errors.New("roster: the lock was taken away")
 
 // The longest wait that a node accepts.
 const waitMax = 10 * time.Minute
 
-// LockOptions has the settings of a lock or a candidacy.
+// LockOptions holds the settings for acquiring a lock or campaigning in an election.
 type LockOptions struct {
-	// TTL is the time after which the lock of a process that has died passes on; 15 s by default.
+	// TTL is the time after which the lock is released if its holder dies; 15 s by default.
 	TTL time.Duration
-	// Shared lets others hold the lock at the same time, if they also ask for a shared one.
+	// Shared requests the lock in shared mode. Several processes can hold a lock in shared mode at the same time.
 	Shared bool
 }
 
-// Lock is a lock or a leadership that this process holds, on a session of its own.
+// Lock represents a lock that this process holds, or an election that it has won. Each Lock has its own session.
 type Lock struct {
-	// FencingToken is higher than those of all earlier holders. Send it with each write, and let the
-	// receiver reject lower ones.
+	// FencingToken is higher than the token of any earlier holder. Send it with each write, so that the receiver can
+	// reject writes with a lower token.
 	FencingToken uint64
 
 	client        *Client
@@ -36,7 +36,7 @@ type Lock struct {
 	lease         *lease
 }
 
-// Lock waits for a lock, in a fair queue, until ctx ends.
+// Lock acquires a lock, waiting in a fair queue until it is free or ctx is done.
 func (c *Client) Lock(ctx context.Context, name string, options LockOptions) (*Lock, error) {
 	return c.hold(ctx, path("locks", name), options, func(ctx context.Context, l *Lock) (err error) {
 		for err = l.acquire(ctx, options, waitMax); hasCode(err, "lock-held"); {
@@ -53,11 +53,12 @@ func (c *Client) TryLock(ctx context.Context, name string, options LockOptions) 
 	})
 }
 
-// Lead waits until this process leads an election, or until ctx ends. The election then publishes value.
+// Lead campaigns in an election and waits until this process is the leader or ctx is done. While this process is the
+// leader, other clients can read the given value from the election.
 func (c *Client) Lead(ctx context.Context, election, value string, options LockOptions) (*Lock, error) {
 	return c.hold(ctx, path("elections", election), options, func(ctx context.Context, l *Lock) (err error) {
 		for l.FencingToken == 0 && err == nil {
-			err = l.ask(ctx, "/campaign", map[string]string{"value": value}, waitMax)
+			err = l.enqueue(ctx, "/campaign", map[string]string{"value": value}, waitMax)
 		}
 		return err
 	})
@@ -66,15 +67,15 @@ func (c *Client) Lead(ctx context.Context, election, value string, options LockO
 // Leader returns the value that the leader of an election publishes. Without a leader, it fails with
 // the [Code] "unknown-election".
 func (c *Client) Leader(ctx context.Context, election string) (string, error) {
-	var answer struct{ Value string }
-	_, err := c.call(ctx, request{method: "GET", path: path("elections", election)}, &answer)
-	return answer.Value, err
+	var response struct{ Value string }
+	_, err := c.call(ctx, request{method: "GET", path: path("elections", election)}, &response)
+	return response.Value, err
 }
 
-// FollowLeader yields the value that the leader of an election publishes, and whether there is a leader:
-// at first, and after each change, until ctx ends. While no node answers, it yields nothing. A slow loop
-// skips to the newest value.
-func (c *Client) FollowLeader(ctx context.Context, election string) func(yield func(string, bool) bool) {
+// WatchLeader returns an iterator over the state of an election. Each item is the value that the leader publishes, and
+// a flag that is true if there is a leader. The iterator yields the current state and then each change, until ctx is
+// done. While no node responds, it yields nothing. A slow consumer skips to the newest value.
+func (c *Client) WatchLeader(ctx context.Context, election string) func(yield func(string, bool) bool) {
 	return func(yield func(string, bool) bool) {
 		type leader struct {
 			Value  string
@@ -95,7 +96,8 @@ func (c *Client) FollowLeader(ctx context.Context, election string) func(yield f
 	}
 }
 
-// hold opens a session, and keeps it while get waits and afterwards.
+// hold opens a session and acquires the lock by calling the function get. It keeps the session alive both while waiting
+// for the lock and while holding it.
 func (c *Client) hold(ctx context.Context, lock string, options LockOptions, get func(context.Context, *Lock) error) (*Lock, error) {
 	body, key := map[string]string{}, fmt.Sprintf("%016x%016x", rand.Uint64(), rand.Uint64())
 	if options.TTL > 0 {
@@ -116,7 +118,7 @@ func (c *Client) hold(ctx context.Context, lock string, options LockOptions, get
 	defer cancel(nil)
 	defer context.AfterFunc(l.lease.ctx, func() { cancel(context.Cause(l.lease.ctx)) })()
 	err := get(waiting, l)
-	// After a pause of this process, a grant may be read before the lease's timer fires.
+	// If this process was paused, the lease may have expired although its timer has not fired yet.
 	if err == nil && !l.IsSafe() {
 		err = ErrLeaseLost
 	}
@@ -134,18 +136,18 @@ func (l *Lock) acquire(ctx context.Context, options LockOptions, wait time.Durat
 	if options.Shared {
 		body["mode"] = "shared"
 	}
-	return l.ask(ctx, "/acquire", body, wait)
+	return l.enqueue(ctx, "/acquire", body, wait)
 }
 
-func (l *Lock) ask(ctx context.Context, verb string, body map[string]string, wait time.Duration) error {
-	var answer struct {
+func (l *Lock) enqueue(ctx context.Context, verb string, body map[string]string, wait time.Duration) error {
+	var response struct {
 		FencingToken uint64 `json:"fencing_token"`
 	}
 	body["session"] = l.session
-	// An outage ends the wait only when it ends the lease.
+	// Retry throughout an outage, until the lease expires.
 	post := request{method: "POST", path: l.path + verb, body: body, wait: wait, waitInBody: true, retryFor: wait}
-	_, err := l.client.call(ctx, post, &answer)
-	l.FencingToken = answer.FencingToken
+	_, err := l.client.call(ctx, post, &response)
+	l.FencingToken = response.FencingToken
 	return err
 }
 
@@ -160,26 +162,28 @@ func (l *Lock) keep(last timing) {
 	}
 }
 
-// guard checks the lock after each of its changes.
+// guard watches the lock and checks after each change that this process still holds it, because an operator can
+// forcibly release it.
 func (l *Lock) guard() {
 	check := request{method: "GET", path: l.path + "/check", query: url.Values{"fencing_token": number(l.FencingToken)}}
 	poll(l.lease.ctx, l.client, l.path, nil, func(struct{}, error) bool {
-		var answer struct{ Holds bool }
-		if _, err := l.client.call(l.lease.ctx, check, &answer); err == nil && !answer.Holds {
+		var response struct{ Holds bool }
+		if _, err := l.client.call(l.lease.ctx, check, &response); err == nil && !response.Holds {
 			l.lease.end(ErrTakenAway)
 		}
 		return true
 	})
 }
 
-// Context ends when the lock is lost or released, which is before another process can get it, unless an
-// operator takes it away. [context.Cause] says why.
+// Context returns a context that is cancelled when the lock is lost or released. The context is cancelled before
+// another process can acquire the lock, unless an operator forcibly releases the lock. [context.Cause] returns the
+// reason.
 func (l *Lock) Context() context.Context { return l.lease.ctx }
 
 // IsSafe reports whether the lock is held at this moment.
 func (l *Lock) IsSafe() bool { return l.lease.isSafe() }
 
-// Release passes the lock on. After an error, it passes on when the TTL is over.
+// Release releases the lock. If the request fails, the lock is released when the TTL expires.
 func (l *Lock) Release(ctx context.Context) error {
 	l.lease.end(net.ErrClosed)
 	if _, err := l.client.call(ctx, request{method: "DELETE", path: path("sessions", l.session)}, nil); !isGone(err) {

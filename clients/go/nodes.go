@@ -13,7 +13,7 @@ import (
 
 const learnNodesEvery = 5 * time.Minute
 
-// nodes has the addresses of a cluster, such as https://a:7400, and knows which to ask next.
+// nodes holds the addresses of a cluster's nodes, such as https://a:7400, and tracks which node to try next.
 type nodes struct {
 	configured []string
 
@@ -47,14 +47,14 @@ func parseNodes(config Config) (*nodes, error) {
 
 func usesTLS(node string) bool { return strings.HasPrefix(node, "https://") }
 
-// current returns the node to ask, and the number of all.
+// current returns the node to try next and the total number of nodes.
 func (n *nodes) current() (string, int) {
 	n.mutex.Lock()
 	defer n.mutex.Unlock()
 	return n.all[n.next%len(n.all)], len(n.all)
 }
 
-// leave goes on to the next node, unless another call has done so since it chose the failed one.
+// leave fails over from the failed node to the next one, unless another call has already done so.
 func (n *nodes) leave(failed string) {
 	n.mutex.Lock()
 	defer n.mutex.Unlock()
@@ -63,9 +63,10 @@ func (n *nodes) leave(failed string) {
 	}
 }
 
-// learnNodes asks a node that has just answered for the others, in the background, if that is due.
+// learnNodes refreshes the list of nodes in the background if a refresh is due. source is a node that has just
+// responded.
 func (c *Client) learnNodes(source string) {
-	// A token in the clear goes only where the user has sent it.
+	// Never send the token unencrypted to addresses that the user has not configured.
 	if c.credentials.hasToken() && !usesTLS(source) {
 		return
 	}
@@ -83,15 +84,15 @@ func (c *Client) readNodes(source string) {
 		ClusterID string `json:"cluster_id"`
 		Nodes     []node
 	}
-	read := func(address, what string) (answer node, ok bool) {
+	read := func(address, what string) (result node, ok bool) {
 		ctx, cancel := context.WithTimeout(context.Background(), attemptTimeout)
 		defer cancel()
 		response, failure := c.open(ctx, address, request{method: "GET", path: path(what)}, 0)
 		if failure != nil {
-			return answer, false
+			return result, false
 		}
 		defer response.Body.Close()
-		return answer, json.NewDecoder(response.Body).Decode(&answer) == nil
+		return result, json.NewDecoder(response.Body).Decode(&result) == nil
 	}
 	cluster, ok := read(source, "cluster")
 	if !ok {
@@ -100,7 +101,7 @@ func (c *Client) readNodes(source string) {
 	all := slices.Clone(c.nodes.configured)
 	scheme, _, _ := strings.Cut(source, "://")
 	for _, member := range cluster.Nodes {
-		// Behind a proxy, the address that a node gives may lead nowhere, or to another cluster.
+		// Behind a proxy, a node's advertised address may be unreachable or lead to another cluster.
 		if address := scheme + "://" + member.API; !slices.Contains(all, address) {
 			if found, ok := read(address, "node"); ok && found.ID == member.ID && found.ClusterID == cluster.ClusterID {
 				all = append(all, address)

@@ -14,7 +14,7 @@ import (
 
 const gamma = 0x9e3779b97f4a7c15
 
-// Ring maps keys to the instances of an app, as docs/reference/ring.md specifies. It never changes.
+// Ring maps keys to the instances of an app, as docs/reference/ring.md specifies. It is immutable.
 type Ring struct {
 	// Epoch is the revision of the ring's last change.
 	Epoch uint64
@@ -32,7 +32,7 @@ type worker struct {
 	hash   uint64
 }
 
-// UnmarshalJSON reads the response to GET /v1/apps/{app}/ring, and rejects one that it may misunderstand.
+// UnmarshalJSON parses the response to GET /v1/apps/{app}/ring. It rejects malformed rings and unknown formats.
 func (r *Ring) UnmarshalJSON(data []byte) error {
 	var d struct {
 		V, Replicas int
@@ -45,12 +45,12 @@ func (r *Ring) UnmarshalJSON(data []byte) error {
 		return err
 	}
 	if d.V != 1 || d.Kind != "jump-probe-1" {
-		return fmt.Errorf("the ring is of version %d and kind %q, which this client does not know", d.V, d.Kind)
+		return fmt.Errorf("the ring has version %d and kind %q, which this client does not support", d.V, d.Kind)
 	}
 	held := make([]int, len(d.Workers))
 	for _, index := range d.Slots {
 		if index < -1 || index >= len(held) {
-			return errors.New("a slot of the ring names no worker")
+			return errors.New("malformed ring: a slot refers to a worker that does not exist")
 		} else if index >= 0 {
 			held[index]++
 		}
@@ -62,7 +62,7 @@ func (r *Ring) UnmarshalJSON(data []byte) error {
 			return err
 		}
 		if w.weight != held[index] || w.weight < 1 || index > 0 && workers[index-1].id >= w.id {
-			return fmt.Errorf("the worker %q of the ring is out of order, or lacks its slots", w.id)
+			return fmt.Errorf("malformed ring: worker %q is out of order, or its weight does not match its slots", w.id)
 		}
 		w.hash = xxh64([]byte(w.id), d.Seed)
 	}
@@ -78,7 +78,7 @@ func (r *Ring) Owner(key []byte) string {
 	return r.workers[r.owner(xxh64(key, r.seed))].id
 }
 
-// Owners returns up to n instances for the copies of a key, the owner first.
+// Owners returns the ids of up to n instances that hold replicas of a key. The key's primary owner comes first.
 func (r *Ring) Owners(key []byte, n int) (ids []string) {
 	if len(r.workers) == 0 || n < 1 {
 		return nil
@@ -139,9 +139,10 @@ func jump(hash uint64, slots int) int {
 	return int(slot)
 }
 
-// FollowRing reads the ring of an app, and follows it until ctx ends. The function returns the newest
-// one without a request. While no node answers, or the ring is deleted, it returns the last one.
-func (c *Client) FollowRing(ctx context.Context, app string) (func() *Ring, error) {
+// WatchRing reads the ring of an app, and keeps it up to date until ctx is done. The returned function returns the
+// newest known ring without sending a request. If no node responds or the ring is deleted, the function keeps returning
+// the last known ring.
+func (c *Client) WatchRing(ctx context.Context, app string) (func() *Ring, error) {
 	var newest atomic.Pointer[Ring]
 	first := &Ring{}
 	if _, err := c.call(ctx, request{method: "GET", path: path("apps", app, "ring")}, first); err != nil {

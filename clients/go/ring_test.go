@@ -26,9 +26,9 @@ func TestRingsMatchTheSharedVectors(t *testing.T) {
 		}
 		Reject []json.RawMessage
 	}
-	text, err := os.ReadFile("../../crates/registry/tests/vectors/ring.json")
+	data, err := os.ReadFile("../../crates/registry/tests/vectors/ring.json")
 	if err == nil {
-		err = json.Unmarshal(text, &vectors)
+		err = json.Unmarshal(data, &vectors)
 	}
 	if err != nil {
 		t.Fatal(err)

@@ -8,24 +8,27 @@ import (
 	"time"
 )
 
-// Shard is the assignment of a shard to this worker.
+// Shard describes a unit of work that is assigned to this worker.
 type Shard struct {
-	// Name is that of a static shard, or app/instance.
+	// Name is the name of a static shard, or app/instance.
 	Name string `json:"shard"`
-	// FencingToken is higher than those of all earlier holders. Send it with each write, and let the
-	// receiver reject lower ones.
+	// FencingToken is higher than the token of any earlier holder. Send it with each write, so that the receiver can
+	// reject writes with a lower token.
 	FencingToken uint64 `json:"fencing_token"`
 }
 
-// Work registers worker, an instance of the app of a shard set's workers, and calls work in a goroutine
-// for each shard that it gets. The context of work ends when the shard is revoked or heartbeats fail.
-// work must then return within a fifth of the TTL; the shard passes to another worker only afterwards.
-// If work returns while its context lasts, it is called again after a second. Work that does not return
-// holds up only its own shard. A panic ends the process, as in any goroutine.
+// Work registers the given instance as a worker and processes the shards that are assigned to it. The instance must
+// belong to the shard set's worker app.
 //
-// When ctx ends, Work waits for all work, deregisters the worker, and returns nil. If the work on one
-// shard hangs then, the worker keeps all its shards until that returns or the process ends. Work returns
-// [ErrReplaced] if another process takes the worker's id.
+// For each shard, Work calls the work callback in a new goroutine. The callback's context is cancelled when the shard
+// is revoked or heartbeats fail, and the callback must then return within a fifth of the TTL. The shard is released to
+// another worker only after the callback has returned. If the callback returns before its context is cancelled, it is
+// called again after a second. A callback that hangs blocks only its own shard. A panic crashes the process, as in any
+// goroutine.
+//
+// When ctx is done, Work waits for all callbacks to return, deregisters the worker, and returns nil. If a callback
+// hangs, the worker keeps all its shards until that callback returns or the process exits. Work returns [ErrReplaced]
+// if another process takes over the worker's id.
 func (c *Client) Work(ctx context.Context, set string, worker Instance, work func(context.Context, Shard)) error {
 	registration, err := c.Register(ctx, worker)
 	if err != nil {
@@ -48,16 +51,16 @@ func (c *Client) Work(ctx context.Context, set string, worker Instance, work fun
 	return errors.Join(registration.Err(), registration.Close(context.WithoutCancel(ctx)))
 }
 
-// A shardWorker follows the protocol in docs/guides/shards.md.
+// A shardWorker implements the protocol in docs/guides/shards.md.
 type shardWorker struct {
 	client *Client
 	path   string
 	work   func(context.Context, Shard)
-	// The work on each shard, until it has returned.
+	// The running work callback for each shard, by shard name.
 	running map[string]running
-	// Has a value if some work has returned.
+	// Signalled when a work callback has returned.
 	returned chan struct{}
-	// Assignments that were stopped to be released. They are never resumed.
+	// Assignments whose work was stopped so that the shard can be released. Work on them is never resumed.
 	spent map[Shard]bool
 }
 
@@ -74,13 +77,13 @@ type assignments struct {
 	}
 }
 
-// serve works until a lease or ctx ends, which ends the context of all work.
+// serve processes shards until the lease expires or ctx is done, and then cancels the context of all work.
 func (w *shardWorker) serve(ctx context.Context, current *incarnation) {
 	leased, cancel := context.WithCancel(current.ctx)
 	defer context.AfterFunc(ctx, cancel)()
 	defer cancel()
 	views := make(chan *assignments)
-	go w.follow(leased, current, views)
+	go w.watchAssignments(leased, current, views)
 	var wanted, unreleased map[Shard]bool
 	var again <-chan time.Time
 	for {
@@ -106,8 +109,9 @@ func (w *shardWorker) serve(ctx context.Context, current *incarnation) {
 	}
 }
 
-// follow sends the worker's assignments after each change; nil if the cluster knows no such worker.
-func (w *shardWorker) follow(ctx context.Context, current *incarnation, views chan<- *assignments) {
+// watchAssignments sends the worker's assignments to the views channel after each change. It sends nil if the cluster
+// reports that the worker is not registered.
+func (w *shardWorker) watchAssignments(ctx context.Context, current *incarnation, views chan<- *assignments) {
 	lastCode := "none"
 	poll(ctx, w.client, w.path, url.Values{"incarnation": number(current.number)}, func(view *assignments, err error) bool {
 		if err == nil {
@@ -138,7 +142,8 @@ func (w *shardWorker) split(view *assignments) (wanted, spent map[Shard]bool) {
 	return wanted, spent
 }
 
-// stopAllBut ends the context of all other work, and forgets the work that has returned.
+// stopAllBut cancels the work on all shards that are not in the wanted set. It also removes a shard from w.running if
+// the work on that shard has finished.
 func (w *shardWorker) stopAllBut(wanted map[Shard]bool) {
 	for name, work := range w.running {
 		if !wanted[work.Shard] {
@@ -152,7 +157,8 @@ func (w *shardWorker) stopAllBut(wanted map[Shard]bool) {
 	}
 }
 
-// start begins the work on those shards whose earlier work has returned.
+// start runs the work callback in a new goroutine for each shard in wanted. It skips a shard if an earlier call for
+// that shard is still running.
 func (w *shardWorker) start(ctx context.Context, wanted map[Shard]bool) {
 	for shard := range wanted {
 		if _, runs := w.running[shard.Name]; runs {
@@ -174,7 +180,8 @@ func (w *shardWorker) start(ctx context.Context, wanted map[Shard]bool) {
 	}
 }
 
-// release passes on those shards whose work has returned, and removes them from unreleased.
+// release releases the shards in the unreleased map and removes them from the map. It skips a shard if that shard's
+// callback is still running.
 func (w *shardWorker) release(ctx context.Context, unreleased map[Shard]bool) error {
 	var stopped []Shard
 	for shard := range unreleased {
@@ -185,12 +192,12 @@ func (w *shardWorker) release(ctx context.Context, unreleased map[Shard]bool) er
 	for len(stopped) > 0 {
 		some := stopped[:min(len(stopped), 10_000)]
 		stopped = stopped[len(some):]
-		var answer struct{ Results []struct{ Code string } }
+		var response struct{ Results []struct{ Code string } }
 		release := request{method: "POST", path: w.path + "/release", body: map[string][]Shard{"shards": some}}
-		if _, err := w.client.call(ctx, release, &answer); err != nil {
+		if _, err := w.client.call(ctx, release, &response); err != nil {
 			return err
 		}
-		for _, result := range answer.Results {
+		for _, result := range response.Results {
 			if result.Code != "" && result.Code != "stale-fencing-token" {
 				return errors.New(result.Code)
 			}

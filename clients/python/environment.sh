@@ -1,5 +1,5 @@
 # Common start of `run-tests` here and in ../openstack: creates a Python environment, installs the package `here` with
-# its tests, and starts a cluster if there is a program. Exports ROSTER_BINARY and ROSTER_ENDPOINT.
+# its tests, and starts a cluster if there is a binary. Exports ROSTER_BINARY and ROSTER_ENDPOINT.
 
 source "$(dirname "${BASH_SOURCE[0]}")/../../cluster-tests/common/suite.sh"
 

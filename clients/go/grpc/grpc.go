@@ -1,13 +1,13 @@
-// Package rostergrpc lets gRPC call the instances of an app in Roster, by the target roster:///APP.
+// Package rostergrpc provides a gRPC resolver and balancer for targets of the form roster:///APP.
 //
 //	conn, err := rostergrpc.NewClient(client, "roster:///pay", credentials)
 //
-// Calls are balanced by [roster.Instances.Choose]. So weights, warm-up and zones apply, and the drain of
-// an instance waits for the calls that are on their way to it.
+// Calls are balanced by [roster.Instances.Choose], so weights, warm-up and zones apply, and the drain of an instance
+// waits for its in-flight calls.
 //
-// A service config of the caller applies as it does with dns:///, and so does its balancer, by default
-// pick_first. It gets the one of this package with "loadBalancingPolicy": "roster". With any other, a
-// drain waits only until gRPC has the new list.
+// The caller's own service config applies as it does with dns:///, including its balancer, which is pick_first by
+// default. Set "loadBalancingPolicy": "roster" to use this package's balancer. With any other balancer, a drain waits
+// only until gRPC has received the new list.
 package rostergrpc
 
 import (
@@ -31,14 +31,16 @@ func init() {
 	balancer.Register(base.NewBalancerBuilder(name, pickerBuilder{}, base.Config{HealthCheck: true}))
 }
 
-// NewClient is [grpc.NewClient] with [WithClient], and with a service config that selects this package's
-// balancer. A [grpc.WithDefaultServiceConfig] among the options replaces that config.
+// NewClient creates a gRPC connection that uses Roster for name resolution and load balancing. It calls
+// [grpc.NewClient], adding the [WithClient] option and a service config that selects this package's balancer. To
+// replace that config, pass [grpc.WithDefaultServiceConfig].
 func NewClient(client *roster.Client, target string, options ...grpc.DialOption) (*grpc.ClientConn, error) {
 	own := []grpc.DialOption{WithClient(client), grpc.WithDefaultServiceConfig(`{"loadBalancingPolicy":"` + name + `"}`)}
 	return grpc.NewClient(target, append(own, options...)...)
 }
 
-// WithClient makes a connection resolve roster:///APP with this client. It selects no balancer.
+// WithClient returns a dial option that resolves roster:///APP targets with the given client. The option does not
+// change which load balancer is used.
 func WithClient(client *roster.Client) grpc.DialOption { return grpc.WithResolvers(builder{client}) }
 
 type builder struct{ client *roster.Client }
@@ -47,11 +49,11 @@ func (builder) Scheme() string { return name }
 
 func (b builder) Build(target resolver.Target, conn resolver.ClientConn, _ resolver.BuildOptions) (resolver.Resolver, error) {
 	ctx, stop := context.WithCancel(context.Background())
-	r := follower{stop, make(chan struct{})}
+	r := appResolver{stop, make(chan struct{})}
 	go func() {
 		defer close(r.done)
 		for ctx.Err() == nil {
-			err := follow(ctx, b.client, target.Endpoint(), conn)
+			err := watchApp(ctx, b.client, target.Endpoint(), conn)
 			if ctx.Err() == nil {
 				conn.ReportError(err)
 			}
@@ -64,24 +66,25 @@ func (b builder) Build(target resolver.Target, conn resolver.ClientConn, _ resol
 	return r, nil
 }
 
-// cacheKey is the attribute by which an address leads to the cache that it is from.
+// cacheKey is the key of a gRPC address attribute. The attribute's value is the instance cache that supplied the
+// address.
 type cacheKey struct{}
 
-func follow(ctx context.Context, client *roster.Client, app string, conn resolver.ClientConn) error {
-	cache, err := client.Follow(ctx, app)
+func watchApp(ctx context.Context, client *roster.Client, app string, conn resolver.ClientConn) error {
+	cache, err := client.WatchInstances(ctx, app)
 	if err != nil {
 		return err
 	}
 	for replaced := func() {}; ; {
 		instances, changed, done := cache.Borrow()
-		// A service config in here would replace that of the caller.
+		// Set no service config here: it would replace the caller's.
 		var state resolver.State
-		// With pick_first, not all callers must choose the same instance.
+		// Shuffle, so that clients that use pick_first do not all choose the same instance.
 		for _, at := range rand.Perm(len(instances)) {
 			address := resolver.Address{Addr: instances[at].Address(), Attributes: attributes.New(cacheKey{}, cache)}
 			state.Addresses = append(state.Addresses, address)
 		}
-		// An error asks for another resolution, which the next change brings.
+		// An error here only asks the resolver to resolve again, which it does anyway at the next change.
 		_ = conn.UpdateState(state)
 		replaced()
 		replaced = done
@@ -95,14 +98,14 @@ func follow(ctx context.Context, client *roster.Client, app string, conn resolve
 	}
 }
 
-type follower struct {
+type appResolver struct {
 	stop context.CancelFunc
 	done chan struct{}
 }
 
-func (follower) ResolveNow(resolver.ResolveNowOptions) {}
+func (appResolver) ResolveNow(resolver.ResolveNowOptions) {}
 
-func (r follower) Close() {
+func (r appResolver) Close() {
 	r.stop()
 	<-r.done
 }
@@ -129,7 +132,7 @@ type picker struct {
 func (p picker) Pick(balancer.PickInfo) (balancer.PickResult, error) {
 	instance, done, ok := p.cache.ChooseFunc(func(i roster.Instance) bool { return p.ready[i.Address()] != nil })
 	if !ok {
-		// The cache is ahead of this picker. gRPC waits for the next one.
+		// The cache has newer instances than this picker knows. gRPC waits for the next picker.
 		return balancer.PickResult{}, balancer.ErrNoSubConnAvailable
 	}
 	return balancer.PickResult{SubConn: p.ready[instance.Address()], Done: func(balancer.DoneInfo) { done() }}, nil

@@ -63,8 +63,8 @@ class Cluster:
             )
 
     def recreate(self) -> None:
-        """Stops all nodes, empties their disks and starts them again: another cluster at the same
-        addresses."""
+        """Stops all nodes, empties their disks and restarts them, which creates a new cluster at
+        the same addresses."""
         self.stop()
         shutil.rmtree(self._data)
         self._process = self._start()
@@ -92,8 +92,8 @@ class Cluster:
     def _leader(self) -> str:
         for address in self._addresses:
             with contextlib.suppress(OSError, ValueError):
-                with urllib.request.urlopen(f"http://{address}/v1/node", timeout=2) as answer:
-                    leader = json.load(answer).get("leader")
+                with urllib.request.urlopen(f"http://{address}/v1/node", timeout=2) as response:
+                    leader = json.load(response).get("leader")
                     if leader:
                         return str(leader)
         return ""
@@ -153,5 +153,5 @@ def _is_free(port: int) -> bool:
 def call(endpoint: str, method: str, path: str) -> Any:
     """Sends a request to the first node of a cluster and returns the JSON response."""
     request = urllib.request.Request(f"http://{endpoint.split(',')[0]}{path}", method=method)
-    with urllib.request.urlopen(request, timeout=10) as answer:
-        return json.load(answer)
+    with urllib.request.urlopen(request, timeout=10) as response:
+        return json.load(response)

@@ -1,4 +1,4 @@
-"""A program that uses the client under eventlet's monkey patching, in green threads of one process.
+"""A script that uses the client under eventlet's monkey patching, in green threads of one process.
 
 ``test_eventlet.py`` runs it with the endpoints as its argument. It prints one line of JSON."""
 
@@ -27,16 +27,16 @@ def main() -> None:
     eventlet.spawn(tick)
     client = Client(sys.argv[1])
     keep = client.keep_alive("pay", "a", Registration(ip="10.0.0.1", port=8719))
-    follower = RingWatcher(client, "fetchers")
-    view = follower.wait_for(timeout=20)
-    changed = follower.wait_for(9, timeout=20)
+    watcher = RingWatcher(client, "fetchers")
+    view = watcher.wait_for(timeout=20)
+    changed = watcher.wait_for(9, timeout=20)
     watch = client.watch(from_revision=4)
     event = next(watch)
     before = len(ticks)
     eventlet.spawn_after(0.1, watch.close)
     rest = len(list(watch))
     ticked = len(ticks) > before
-    follower.stop()
+    watcher.stop()
     safe = keep.is_safe()
     keep.leave()
     epochs = [view.epoch if view else None, changed.epoch if changed else None]

@@ -11,7 +11,7 @@ from typing import List, Optional, Type
 
 
 class LoadBalancer:
-    """Forwards connections to the nodes in turn. Closes a connection that has been idle for
+    """Forwards connections to the nodes round-robin. Closes a connection that has been idle for
     ``silence`` seconds, as a proxy does, even if a request waits for its response. If ``drops`` is
     true, it leaves such a connection open but stops forwarding, as a firewall does."""
 

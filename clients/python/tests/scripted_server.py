@@ -71,8 +71,8 @@ class Drop:
 
 @dataclass
 class Stream:
-    """The lines of a watch. A callable among them is called when its turn comes, for example to
-    wait. With ``breaks`` the connection breaks after the last line; otherwise the stream ends
+    """The lines of a watch. A callable among them is called when the stream reaches it, for example
+    to wait. With ``breaks`` the connection breaks after the last line; otherwise the stream ends
     cleanly."""
 
     lines: Iterable[Union[Dict[str, Any], str, Callable[[], None]]]
@@ -108,10 +108,10 @@ class ScriptedServer:
                 except (ConnectionError, ValueError):
                     self.close_connection = True
 
-            def answer(self) -> None:
-                owner.answer(self)
+            def respond(self) -> None:
+                owner.respond(self)
 
-            do_GET = do_PUT = do_POST = do_DELETE = answer
+            do_GET = do_PUT = do_POST = do_DELETE = respond
 
             def log_message(self, format: str, *args: Any) -> None:
                 pass
@@ -145,7 +145,7 @@ class ScriptedServer:
     def received(self, method: str, suffix: str = "") -> List[Request]:
         return [r for r in self.requests if r.method == method and r.path.endswith(suffix)]
 
-    def answer(self, handler: BaseHTTPRequestHandler) -> None:
+    def respond(self, handler: BaseHTTPRequestHandler) -> None:
         parts = urllib.parse.urlsplit(handler.path)
         request = Request(
             method=handler.command,

@@ -37,7 +37,7 @@ class SecuredNode:
             )
 
     def __enter__(self) -> SecuredNode:
-        # `roster dev` ends by itself if the node does not become ready.
+        # `roster dev` exits if the node does not become ready.
         while not self.endpoints:
             assert self._process.poll() is None, f"the node exited: {self._log.read_text()}"
             time.sleep(0.05)
@@ -57,7 +57,7 @@ class SecuredNode:
         """Creates a token with these grants and writes it to a file. If a token of this name
         exists, it gets a new secret, and its earlier secret becomes invalid."""
         token = f"rst_{name}_{secrets.token_urlsafe(32)}"
-        # Write the file first: a client whose old secret is rejected rereads it at once.
+        # Write the file first: a client whose old secret is rejected rereads it immediately.
         file.write_text(f"{token}\n")
         digest = hashlib.sha256(token.encode()).hexdigest()
         status = self._call("PUT", f"/v1/tokens/{name}", {"grants": grants, "sha256": digest})
@@ -72,8 +72,8 @@ class SecuredNode:
         connection.sock = socket.socket(socket.AF_UNIX)
         try:
             connection.sock.connect(str(self._socket))
-            text = None if body is None else json.dumps(body)
-            connection.request(method, path, text, {"content-type": "application/json"})
+            payload = None if body is None else json.dumps(body)
+            connection.request(method, path, payload, {"content-type": "application/json"})
             return connection.getresponse().status
         finally:
             connection.close()

@@ -7,7 +7,7 @@ from typing import Any, Dict, List, Type
 import pytest
 
 from roster_client import (
-    Answer,
+    ApiResponse,
     Call,
     Client,
     Compacted,
@@ -20,7 +20,7 @@ from roster_client import (
     RosterError,
     TooLarge,
     Unavailable,
-    UnexpectedAnswer,
+    UnexpectedResponse,
     WorkerShard,
 )
 from roster_client.durations import format_duration, parse_duration
@@ -52,7 +52,7 @@ def client_of(*nodes: Any, timeout: float = 10.0) -> Client:
     return Client([n if isinstance(n, str) else n.endpoint for n in nodes], timeout=timeout)
 
 
-def test_a_call_fails_over_if_a_connection_is_rejected() -> None:
+def test_a_call_fails_over_if_a_connection_is_refused() -> None:
     with ScriptedServer(registers) as node:
         client = client_of(closed_endpoint(), node)
         registered = client.register("pay", "a", HERE, takeover=True)
@@ -108,12 +108,12 @@ def test_a_node_gets_its_share_of_the_timeout_and_a_single_address_three_attempt
 ) -> None:
     given: List[float] = []
 
-    def hangs(node: Node, call: Call, timeout: float) -> Answer:
+    def hangs(node: Node, call: Call, timeout: float) -> ApiResponse:
         given.append(timeout)
         raise Unavailable("no response", outcome=Outcome.UNKNOWN, retryable=True)
 
     monkeypatch.setattr(Node, "send", hangs)
-    for nodes, repeatable, node_timeout in (
+    for nodes, idempotent, node_timeout in (
         (2, True, 5.0),
         (2, False, 10.0),
         (64, True, 2.0),
@@ -123,12 +123,12 @@ def test_a_node_gets_its_share_of_the_timeout_and_a_single_address_three_attempt
         transport = Transport(["a:1"] * nodes, 10.0)
         monkeypatch.setattr(transport, "leave", raising)
         with pytest.raises(LookupError):
-            transport.send(Call("PUT", "/", repeatable=repeatable))
+            transport.send(Call("PUT", "/", idempotent=idempotent))
         assert given.pop() == node_timeout
         # A long poll extends the timeout per node by its wait time, but by at most 10 seconds.
         for wait, trusted in ((7.0, 7.0), (30.0, 10.0)):
             with pytest.raises(LookupError):
-                transport.send(Call("GET", "/", repeatable=repeatable, wait=wait))
+                transport.send(Call("GET", "/", idempotent=idempotent, wait=wait))
             assert given.pop() == node_timeout + trusted
 
 
@@ -195,7 +195,7 @@ def test_an_error_without_a_problem_document_is_derived_from_the_http_status() -
     assert isinstance(too_large, TooLarge) and not too_large.retryable
     for status, outcome in ((400, Outcome.NONE), (404, Outcome.NONE), (501, Outcome.UNKNOWN)):
         other = error_of(status, b"<html>")
-        assert isinstance(other, UnexpectedAnswer)
+        assert isinstance(other, UnexpectedResponse)
         assert (other.code, other.outcome) == (f"http-{status}", outcome)
 
 
@@ -212,7 +212,7 @@ def test_a_call_fails_over_from_a_server_that_is_not_a_node() -> None:
         assert len(other.requests) == 1
 
 
-def test_an_invalid_response_raises_unexpected_answer() -> None:
+def test_an_invalid_response_raises_unexpected_response() -> None:
     for reply in (
         Reply(b"hello"),
         Reply([1]),
@@ -221,7 +221,7 @@ def test_an_invalid_response_raises_unexpected_answer() -> None:
         Reply(None, 302, {"location": "http://127.0.0.1:1/"}),
     ):
         with ScriptedServer(lambda _: reply) as node:
-            with pytest.raises(UnexpectedAnswer, match="not answer like a Roster") as raised:
+            with pytest.raises(UnexpectedResponse, match="not respond like a Roster") as raised:
                 client_of(node, timeout=0.05).register("pay", "a", HERE, takeover=True)
         assert raised.value.outcome is Outcome.UNKNOWN
 
@@ -289,7 +289,7 @@ def test_the_timeout_of_a_long_poll_includes_its_wait(
 ) -> None:
     waits: List[float] = []
 
-    def no_ring(node: Node, call: Call, timeout: float) -> Answer:
+    def no_ring(node: Node, call: Call, timeout: float) -> ApiResponse:
         waits.append(call.wait)
         raise NotFound("no ring", code="no-ring")
 
@@ -329,8 +329,8 @@ def test_a_list_contains_all_pages() -> None:
 
 
 def test_durations_use_the_format_of_the_api() -> None:
-    texts = {"10s": 10.0, "500ms": 0.5, "1m 30s": 90.0, "1h2m3s4ms": 3723.004, "2days": 172800.0}
-    for text, seconds in texts.items():
+    expected = {"10s": 10.0, "500ms": 0.5, "1m 30s": 90.0, "1h2m3s4ms": 3723.004, "2days": 172800.0}
+    for text, seconds in expected.items():
         assert parse_duration(text) == pytest.approx(seconds)
     for wrong in ("", "10", "s", "10 s x", "-1s", "1.5s", " "):
         with pytest.raises(ValueError):

@@ -171,29 +171,29 @@ def test_locally_computed_owners_match_those_of_the_nodes(client: Client, app: s
     assert many.epoch == view.epoch
     assert [list(owners) for owners in many.owners] == [view.owners(key, 3) for key in keys]
     for key in ("plain", "a b+c&d/%", b"\xff\x00\xfe", b""):
-        answer = client.ring_owners(app, key)
-        assert [owner.id for owner in answer.owners] == view.owners(key)
+        response = client.ring_owners(app, key)
+        assert [owner.id for owner in response.owners] == view.owners(key)
     client.delete_ring(app)
     with pytest.raises(NotFound):
         client.ring(app)
 
 
-def test_a_followed_ring_changes_when_workers_join_and_leave(client: Client, app: str) -> None:
+def test_a_watched_ring_changes_when_workers_join_and_leave(client: Client, app: str) -> None:
     for number in range(4):
         client.register(app, f"w{number}", instance_at(number + 1))
     client.put_ring(app)
-    follower = RingWatcher(client, app)
-    before = follower.wait_for(timeout=20)
+    watcher = RingWatcher(client, app)
+    before = watcher.wait_for(timeout=20)
     assert before is not None
     keys = [f"key-{number}" for number in range(300)]
     client.deregister(app, "w1")
-    after = follower.wait_for(before.epoch + 1, timeout=20)
-    assert after is not None and after is follower.view
+    after = watcher.wait_for(before.epoch + 1, timeout=20)
+    assert after is not None and after is watcher.view
     moved = [key for key in keys if before.owner(key) != after.owner(key)]
     assert moved == [key for key in keys if before.owns("w1", key)]
     client.register(app, "w1", instance_at(9))
-    again = follower.wait_for(after.epoch + 1, timeout=20)
-    follower.stop()
+    again = watcher.wait_for(after.epoch + 1, timeout=20)
+    watcher.stop()
     assert again is not None
     assert [again.owner(key) for key in keys] == [before.owner(key) for key in keys]
 
@@ -242,7 +242,7 @@ class Member:
         self.keep.leave()
 
     def crash(self) -> None:
-        """Stops the worker's heartbeats, like a crash. The worker stops its shards by itself when
+        """Stops the worker's heartbeats, like a crash. The worker stops its own shards when
         its TTL runs out."""
         self.keep.stop()
 

@@ -20,7 +20,7 @@ from roster_client import (
     Registration,
     Untrusted,
 )
-from roster_client.transport import Answer
+from roster_client.transport import ApiResponse
 
 from .scripted_server import (
     TIMEOUT_SECONDS,
@@ -76,7 +76,7 @@ def test_every_call_carries_the_token(token_file: Path) -> None:
     assert "authorization" not in node.requests[-1].headers
 
 
-def test_a_rejected_call_is_repeated_once_if_the_file_has_another_token(
+def test_a_rejected_call_is_retried_once_if_the_file_has_another_token(
     token_file: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     accepts = Node(NEW)
@@ -116,8 +116,8 @@ def test_a_node_of_a_new_ca_is_trusted_as_soon_as_the_file_has_that_ca(
         assert "No such file" in caplog.text
         file.write_text(old + new)
         # The very first attempt must trust the new CA, so bypass the client's retries.
-        answer = client._transport.current().send(Call("GET", "/v1/sessions/3"), TIMEOUT_SECONDS)
-        assert answer.json() == client.session("3") == SESSION
+        response = client._transport.current().send(Call("GET", "/v1/sessions/3"), TIMEOUT_SECONDS)
+        assert response.json() == client.session("3") == SESSION
 
 
 def test_a_port_without_tls_is_reported() -> None:
@@ -174,7 +174,7 @@ def test_a_repr_does_not_show_the_secret_of_a_session() -> None:
         Registration("10.0.0.1", 1, session=session),
         Registered("pay", "a", 1, session, 30, 10, 1),
         Call("PUT", f"/v1/sessions/{session}", [("session", session)], session.encode()),
-        Answer(200, 1, session.encode(), "a:1"),
+        ApiResponse(200, 1, session.encode(), "a:1"),
     ]
     assert "secret" not in repr(values)
 
@@ -214,7 +214,7 @@ def test_invalid_settings_are_rejected(tmp_path: Path) -> None:
     no_certificate.write_text("hello")
     settings: Dict[str, Dict[str, Any]] = {
         f"cannot read token_file '{missing}': .*No such file": {"token_file": missing},
-        "token_file .* does not have a token": {"token_file": "/dev/null"},
+        "token_file .* does not contain a token": {"token_file": "/dev/null"},
         f"ca_file '{missing}': .*No such file": {"ca_file": missing},
         "cannot read the CA certificates": {"ca_file": str(no_certificate)},
         "all endpoints must begin with https://": {"endpoints": "https://a:1,b:1"},

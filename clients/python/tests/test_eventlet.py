@@ -38,7 +38,7 @@ def test_all_green_threads_run_while_one_waits() -> None:
                 return Reply(description(5, "a"))
             if request.one("index") == "9":
                 node.wait_until_closed()
-            # Answer only after three more heartbeats, to prove that the poll does not block them.
+            # Respond only after three more heartbeats, to prove that the poll does not block them.
             seen = len(heartbeats)
             while len(heartbeats) < seen + 3 and not node.closed.is_set():
                 time.sleep(0.005)

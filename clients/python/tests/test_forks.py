@@ -65,8 +65,8 @@ def test_a_child_does_not_cancel_the_call_of_its_parent() -> None:
     with connection, node:
         cancellation.connected(connection)
         in_child(cancellation.cancel)
-        node.sendall(b"answer")
-        assert connection.recv(6) == b"answer"
+        node.sendall(b"result")
+        assert connection.recv(6) == b"result"
 
 
 @needs_cluster
@@ -140,19 +140,19 @@ def test_a_child_runs_no_shards_of_its_parent(client: Client, name: str) -> None
 
 
 @needs_cluster
-def test_a_child_follows_the_ring_too(client: Client, name: str) -> None:
+def test_a_child_watches_the_ring_too(client: Client, name: str) -> None:
     client.register(name, "a", INSTANCE)
     client.put_ring(name)
-    follower = RingWatcher(client, name)
-    assert follower.wait_for(timeout=TIMEOUT_SECONDS)
+    watcher = RingWatcher(client, name)
+    assert watcher.wait_for(timeout=TIMEOUT_SECONDS)
 
     def work() -> None:
         client.register(name, "b", INSTANCE)
         epoch = client.ring(name).epoch
-        wait_until(lambda: follower.view and follower.view.epoch >= epoch, "the new ring")
+        wait_until(lambda: watcher.view and watcher.view.epoch >= epoch, "the new ring")
 
     in_child(work)
-    follower.stop()
+    watcher.stop()
 
 
 @needs_cluster

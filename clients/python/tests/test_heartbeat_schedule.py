@@ -24,7 +24,7 @@ def pauses(schedule: HeartbeatSchedule, safe_for: float = SAFE) -> List[float]:
 
 def steady(interval: float = INTERVAL) -> HeartbeatSchedule:
     schedule = HeartbeatSchedule(interval)
-    schedule.answered(interval, SOON)
+    schedule.succeeded(interval, SOON)
     return schedule
 
 
@@ -50,11 +50,11 @@ def test_a_heartbeat_comes_within_a_lease_that_is_nearly_used_up() -> None:
 
 def test_a_new_interval_applies_from_the_next_heartbeat() -> None:
     schedule = steady()
-    schedule.answered(INTERVAL * 3, SOON)
+    schedule.succeeded(INTERVAL * 3, SOON)
     assert all(pause >= INTERVAL * 2.7 for pause in pauses(schedule, SAFE * 3))
-    schedule.answered(INTERVAL, SOON)
+    schedule.succeeded(INTERVAL, SOON)
     assert all(pause <= INTERVAL * 1.1 for pause in pauses(schedule))
-    schedule.answered(0, SOON)
+    schedule.succeeded(0, SOON)
     assert all(pause >= INTERVAL_SECONDS_MIN for pause in pauses(schedule))
 
 
@@ -77,7 +77,7 @@ def test_clients_are_spread_again_after_an_outage(rejected: bool) -> None:
         schedule.failed()
     # When an outage ends, all clients get their responses at the same moment. Their next heartbeats
     # must still be spread over the interval.
-    schedule.answered(INTERVAL, SOON if rejected else 2.0)
+    schedule.succeeded(INTERVAL, SOON if rejected else 2.0)
     assert are_spread(pauses(schedule), INTERVAL)
 
 

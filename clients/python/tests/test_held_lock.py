@@ -1,5 +1,5 @@
 """Tests of the client's held locks and leaderships, each of which keeps its own session alive. The
-nodes are fakes with scripted answers."""
+nodes are fakes with scripted responses."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from roster_client.clock import lease_now
 from .scripted_server import TIMEOUT_SECONDS, Drop, Reply, Request, ScriptedServer, problem, wait_until
 
 class Node:
-    """A fake node with one lock and one election. To override its default answer to a request, set
-    ``answers[<last segment of the path>]``."""
+    """A fake node with one lock and one election. To override its default response to a request,
+    set ``responses[<last segment of the path>]``."""
 
     def __init__(self) -> None:
-        self.answers: Dict[str, Union[Reply, Drop]] = {}
+        self.responses: Dict[str, Union[Reply, Drop]] = {}
         self.lease = {"ttl": "1m", "heartbeat_interval": "20ms", "revision": 7}
 
     def __call__(self, request: Request) -> Union[Reply, Drop]:
@@ -30,7 +30,7 @@ class Node:
             "acquire": {"name": "l", "fencing_token": 8, "mode": "exclusive", "revision": 8},
             "campaign": {"name": "e", "leader": True, "fencing_token": 9, "revision": 9},
         }
-        return self.answers.get(last, Reply(usual.get(last, {"revision": 9})))
+        return self.responses.get(last, Reply(usual.get(last, {"revision": 9})))
 
 
 class Clock:
@@ -78,7 +78,7 @@ def test_a_leader_resigns_at_the_end_of_the_block() -> None:
 
 
 @pytest.mark.parametrize(
-    "ttl_ms, path, answer",
+    "ttl_ms, path, response",
     [
         (60_000, "heartbeat", problem(404, "unknown-session")),
         (300, "heartbeat", Drop()),
@@ -86,7 +86,7 @@ def test_a_leader_resigns_at_the_end_of_the_block() -> None:
     ],
 )
 def test_the_holder_learns_that_the_lock_may_be_lost(
-    ttl_ms: int, path: str, answer: Union[Reply, Drop]
+    ttl_ms: int, path: str, response: Union[Reply, Drop]
 ) -> None:
     node = Node()
     with ScriptedServer(node) as server:
@@ -96,7 +96,7 @@ def test_the_holder_learns_that_the_lock_may_be_lost(
                 # could expire during the acquisition.
                 node.lease["ttl"] = f"{ttl_ms}ms"
                 wait_until(lambda: lock.safe_for() * 1_000 < ttl_ms, "the TTL")
-                node.answers = {path: answer, "release": problem(409, "stale-fencing-token")}
+                node.responses = {path: response, "release": problem(409, "stale-fencing-token")}
                 assert lock.wait_lost(TIMEOUT_SECONDS)
                 assert not lock.is_safe()
 
@@ -106,7 +106,7 @@ def test_an_error_of_the_block_is_not_replaced() -> None:
     with ScriptedServer(node) as server:
         with pytest.raises(KeyError):
             with client_of(server).lock("l"):
-                node.answers = {"release": problem(409, "stale-fencing-token")}
+                node.responses = {"release": problem(409, "stale-fencing-token")}
                 raise KeyError
 
 
@@ -124,7 +124,7 @@ def test_an_interrupted_release_closes_the_session(monkeypatch: pytest.MonkeyPat
 
 def test_a_lock_that_is_not_free_in_time_leaves_no_session() -> None:
     node = Node()
-    node.answers = {
+    node.responses = {
         "acquire": problem(409, "lock-held"),
         "campaign": Reply({"name": "e", "leader": False, "fencing_token": None, "revision": 9}),
     }
@@ -145,7 +145,7 @@ def test_a_lock_is_not_returned_after_the_end_of_its_heartbeats(clock: Clock) ->
 
     with ScriptedServer(script) as server:
         for wait_for in (client_of(server).lock, client_of(server).lead):
-            with pytest.raises(Unavailable, match="no heartbeat was answered"):
+            with pytest.raises(Unavailable, match="no heartbeat was acknowledged"):
                 wait_for("l")
             assert server.requests[-1].method == "DELETE"
 

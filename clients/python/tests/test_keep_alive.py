@@ -104,15 +104,15 @@ def test_a_lease_starts_when_the_registration_was_sent(clock: Clock) -> None:
 
 def test_a_lease_starts_when_the_last_acknowledged_heartbeat_was_sent(clock: Clock) -> None:
     app = App()
-    answered: List[bool] = []
+    acknowledged: List[bool] = []
 
     def script(request: Request) -> Any:
         if request.path.endswith("/heartbeat"):
-            if answered:
+            if acknowledged:
                 return Drop()
             # The response takes 6 seconds.
             clock.now += 6
-            answered.append(True)
+            acknowledged.append(True)
         return app(request)
 
     with ScriptedServer(script) as node:
@@ -147,7 +147,7 @@ def test_a_process_takes_over_from_the_one_that_has_its_id() -> None:
         (request.headers.get("if-none-match"), request.headers.get("if-match"))
         for request in registrations(node)
     ]
-    # The node dropped the third registration without a response, so the fourth one repeats it.
+    # The node dropped the third registration without a response, so the fourth one is a retry.
     assert sent == [("*", None), (None, '"r5"'), (None, '"r6"'), (None, '"r6"')]
     takeovers = [request.one("takeover") for request in registrations(node)]
     assert takeovers == [None, "true", "true", "true"]
@@ -264,7 +264,7 @@ def test_heartbeats_end_after_a_rejection_but_not_while_nodes_cannot_serve() -> 
         app.heartbeat = Reply(RENEWED)
         wait_until(lambda: keep.error is None, "a good heartbeat")
         app.heartbeat = problem(400, "invalid-parameter")
-        assert keep.wait_ended(20) is Ended.REFUSED
+        assert keep.wait_ended(20) is Ended.REJECTED
         assert keep.error is not None and keep.error.code == "invalid-parameter"
 
 
@@ -331,7 +331,7 @@ def test_heartbeats_of_instances_that_start_together_are_spread(clock: Clock) ->
     with ScriptedServer(app) as node:
         keep = keep_alive(node)
         first = [keep._pause(clock.now) for _ in range(200)]
-        keep._schedule.answered(hour, 0.0)
+        keep._schedule.succeeded(hour, 0.0)
         later = [keep._pause(clock.now) for _ in range(200)]
         keep.stop()
     assert min(first) < hour / 3 and max(first) > hour * 2 / 3

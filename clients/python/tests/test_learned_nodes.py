@@ -100,7 +100,7 @@ def hangs(request: Request) -> Drop:
     return Drop()
 
 
-def test_only_members_that_answer_at_their_address_are_learned(
+def test_only_members_that_respond_at_their_address_are_learned(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("roster_client.transport._MEMBERS_TIMEOUT_SECONDS", 1.0)

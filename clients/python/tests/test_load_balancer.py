@@ -20,7 +20,7 @@ pytestmark = pytest.mark.skipif(not ENDPOINT, reason="ROSTER_ENDPOINT is not set
 
 HERE = Registration(ip="10.0.0.1", port=1, ttl=600)
 
-# Time limit for a blocked call to return once the test unblocks it. Shorter than the calls' own
+# Timeout for a blocked call to return once the test unblocks it. Shorter than the calls' own
 # ``wait=600``, so that a call cannot pass by merely waiting until its end.
 TIMEOUT_SECONDS = 60.0
 

@@ -195,11 +195,11 @@ def test_locks_and_elections_can_be_listed_and_read() -> None:
 
 
 def test_a_campaign_returns_whether_the_candidate_leads() -> None:
-    answers = [
+    responses = [
         {"name": "e", "leader": False, "fencing_token": None, "revision": 9},
         {"name": "e", "leader": True, "fencing_token": 813, "revision": 813},
     ]
-    with ScriptedServer(lambda _: Reply(answers.pop(0))) as node:
+    with ScriptedServer(lambda _: Reply(responses.pop(0))) as node:
         client = client_of(node)
         waiting = client.campaign("e", "17", value="here")
         leading = client.campaign("e", "17", value="here", wait=2)
@@ -222,7 +222,7 @@ def test_a_lock_request_fails_if_its_session_has_ended() -> None:
     assert raised.value.code == "unknown-session"
 
 
-def test_a_cancelled_wait_ends_at_once_without_a_retry() -> None:
+def test_a_cancelled_wait_ends_immediately_without_a_retry() -> None:
     cancellation = Cancellation()
     with ScriptedServer(unexpected) as first, ScriptedServer(unexpected) as second:
 

@@ -57,5 +57,5 @@ def test_a_rejected_connection_says_what_to_change(
     settings["ca_file"] = node.ca_file
     with pytest.raises(Untrusted, match="not valid for 'a.example'; connect to a name"):
         Client(f"https://a.example:{port}", **settings).session("1")
-    with pytest.raises(InvalidRequest, match="requires TLS: write https://"):
+    with pytest.raises(InvalidRequest, match="requires TLS: use https://"):
         Client(f"127.0.0.1:{port}").session("1")

@@ -152,7 +152,7 @@ def test_revoked_shards_are_stopped_and_then_released_in_one_call(harness: Harne
     assert sorted(harness.work.calls[3:]) == ["start s4 12", "stop s1", "stop s2"]
 
 
-def test_a_new_fencing_token_restarts_a_shard_and_kept_shards_are_left_alone(
+def test_a_new_fencing_token_restarts_a_shard_and_unchanged_shards_are_left_alone(
     harness: Harness,
 ) -> None:
     harness.shards.set(s1=(13, False), s2=(5, False))
@@ -333,7 +333,7 @@ def test_a_large_release_is_split_into_several_calls() -> None:
     shards = Shards()
     shards.set(**{f"s{number}": (5, True) for number in range(10_001)})
     with ScriptedServer(shards) as node:
-        # The timeout is long so that the worker does not time out and repeat the large release.
+        # The timeout is long so that the worker does not time out and retry the large release.
         harness = Harness(node, shards, FakeLease(), timeout=20.0)
         wait_until(lambda: not shards.held, "the releases")
         harness.worker.stop()
@@ -350,7 +350,7 @@ def test_a_failing_release_does_not_delay_starts(harness: Harness) -> None:
     wait_until(lambda: "s1" not in harness.shards.held, "the release")
 
 
-def test_a_release_that_times_out_for_one_shard_is_repeated_for_it(harness: Harness) -> None:
+def test_a_release_that_times_out_for_one_shard_is_retried_for_it(harness: Harness) -> None:
     harness.shards.timing_out.add("s1")
     harness.shards.set(s1=(5, True), s2=(5, True), s3=(6, False), s4=(12, False))
     harness.wait_for_running(s3=6, s4=12)

@@ -133,7 +133,7 @@ def test_a_revision_too_large_to_buffer_ends_or_restarts_the_watch(
     assert seen(events)[:2] == [("compacted", 4, ""), ("initial-state-begin", 4, "")]
 
 
-def test_an_invalid_request_ends_the_watch_at_once() -> None:
+def test_an_invalid_request_ends_the_watch_immediately() -> None:
     with ScriptedServer(lambda _: problem(400, "invalid-kind")) as node:
         watch = Client(node.endpoint).watch(kinds=["nonsense"])
         with pytest.raises(InvalidRequest, match="invalid-kind"):
@@ -201,7 +201,7 @@ LINES: List[Line] = [
     mark("bookmark", 8),
     put(9, "a", True),
     put(9, "b"),
-    {"event": "news", "revision": 10},
+    {"event": "future-event", "revision": 10},
     put(11, "a"),
 ]
 
@@ -211,7 +211,7 @@ def lines_after(position: int) -> List[Line]:
 
 
 @pytest.mark.parametrize("end", ["break", "bye"])
-def test_no_event_is_lost_repeated_or_separated_wherever_the_stream_ends(end: str) -> None:
+def test_no_event_is_lost_duplicated_or_separated_wherever_the_stream_ends(end: str) -> None:
     whole = [(line["revision"], line["id"]) for line in LINES if line["event"] == "put"]
     for cut in range(len(LINES) + 1):
         state = WatchState(4)

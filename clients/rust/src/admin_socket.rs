@@ -1,5 +1,6 @@
-//! Connects to the admin socket of a node, and checks who answers. The path does not say that: who
-//! can write to its directory can put a socket there, or a link to that of another cluster.
+//! Connects to a node's admin socket and verifies which user owns the listening process. The path
+//! alone proves nothing: anyone who can write to its directory can put a socket there, or a link to
+//! another cluster's socket.
 
 use std::ops::RangeInclusive;
 use std::os::unix::fs::MetadataExt;
@@ -9,19 +10,20 @@ use std::{fs, io};
 use rustix::process::geteuid;
 use tokio::net::UnixStream;
 
-/// The mode bit that lets everyone write.
+/// The file mode bit for world-writable.
 const WRITABLE_BY_ALL: u32 = 0o002;
 
-/// The users of systemd's `DynamicUser`. Since systemd 257 their directories belong to [`NOBODY`], and
-/// only the service sees them as its own.
+/// The user ids of systemd's `DynamicUser` services. Since systemd 257, the directories of these
+/// services appear to other processes as owned by [`NOBODY`].
 const DYNAMIC_USERS: RangeInclusive<u32> = 61_184..=65_519;
 const NOBODY: u32 = 65_534;
 
-/// Another user than the expected one answers at the socket.
+/// The process listening on the socket belongs to an unexpected user.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "a process of user {peer} answers at this socket, but its directory belongs to user {owner}; name \
-     the socket in a directory of the node's user, or run this as that user"
+    "the process listening on this socket belongs to user {peer}, but the socket's directory \
+     belongs to user {owner}; use a socket in a directory owned by the node's user, or run this \
+     command as that user"
 )]
 pub(super) struct WrongPeer {
     peer: u32,
@@ -40,10 +42,13 @@ pub(super) async fn connect(path: &Path) -> io::Result<UnixStream> {
     Err(io::Error::new(io::ErrorKind::PermissionDenied, WrongPeer { peer, owner }))
 }
 
-/// Returns whether `caller` may take a process of the user `peer` for the node of a directory.
+/// Returns whether the process listening on the socket can be trusted to be the node. `peer` is the
+/// user id of that process, and `caller` is the user id of this process. `owner` and `mode`
+/// describe the socket's directory.
 fn is_expected(peer: u32, (owner, mode): (u32, u32), caller: u32) -> bool {
     match owner {
-        // The top directory of a volume, `/run` or `/tmp`. If a group may write, root has chosen it.
+        // The root directory of a volume, `/run` or `/tmp`. Group write access is acceptable,
+        // because root chose the group.
         0 => mode & WRITABLE_BY_ALL == 0 || peer == caller,
         NOBODY => peer == owner || DYNAMIC_USERS.contains(&peer),
         _ => peer == owner,
@@ -57,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_user_of_a_directory_may_answer_in_it() {
+    fn only_the_owner_of_a_directory_may_listen_in_it() {
         for (peer, dir, caller, expected) in [
             (1, (1, 0o700), 0, true),
             (2, (1, 0o700), 0, false),

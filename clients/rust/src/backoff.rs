@@ -34,15 +34,16 @@ impl Backoff {
         self.failures < self.nodes
     }
 
-    /// Counts a failure and returns the pause before the next attempt. `retry_after` is ignored
-    /// until every node was tried, since the next one may be able to serve.
+    /// Records a failure and returns the pause before the next attempt. The `retry_after` delay is
+    /// ignored until every node has been tried, because the next node may be able to serve the
+    /// call.
     pub fn next(&mut self, retry_after: Option<Duration>) -> Duration {
         self.failures += 1;
         let rounds = self.failures / self.nodes;
         let limit = self.limit(rounds);
         let pause = limit.mul_f64(0.5 + fastrand::f64() / 2.0);
         match retry_after {
-            Some(asked) if rounds > 0 => pause.max(asked.min(RETRY_AFTER_MAX)),
+            Some(requested) if rounds > 0 => pause.max(requested.min(RETRY_AFTER_MAX)),
             Some(_) | None => pause,
         }
     }

@@ -27,20 +27,22 @@ use crate::admin_socket;
 use crate::credentials::{read_cas, trusting};
 use crate::error::Error;
 
-/// Timeout for opening a connection. Short, since nodes are expected on the client's network.
+/// Timeout for opening a connection. The timeout is short because the nodes are expected to be on
+/// the same network as the client.
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_millis(1_500);
 
-/// Interval of TCP keep-alive probes on idle connections, so that firewalls do not drop them, and
-/// the time after which unanswered ones end the connection.
+/// Interval of TCP keep-alive probes. The probes keep firewalls from dropping idle connections. A
+/// connection is closed if its probes go unacknowledged for [`TCP_KEEP_ALIVE_TIMEOUT`].
 const TCP_KEEP_ALIVE: Duration = Duration::from_secs(15);
 const TCP_KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(45);
 
-/// That interval where a request waits. The probe is what shows that a node's machine has restarted.
-const TCP_KEEP_ALIVE_OF_WAITS: Duration = Duration::from_secs(2);
+/// Interval of TCP keep-alive probes on connections that carry a long poll. It is short because
+/// only a probe reveals that the node's machine has rebooted.
+const LONG_POLL_TCP_KEEP_ALIVE: Duration = Duration::from_secs(2);
 
 pub(super) type Response = http::Response<Incoming>;
 
-/// Returns the next piece of a response's body; `None` at its end.
+/// Returns the next chunk of a response body, or `None` at the end.
 pub(super) async fn next_chunk(response: &mut Response) -> hyper::Result<Option<Bytes>> {
     while let Some(frame) = response.body_mut().frame().await {
         if let Ok(data) = frame?.into_data() {
@@ -56,9 +58,12 @@ type HttpClient = Client<Connector, Full<Bytes>>;
 #[derive(Debug)]
 pub(super) struct HttpClients {
     connector: Connector,
-    /// One client for each address and keep-alive, which keeps idle connections for later calls. Such a
-    /// connection may have died silently, which a call only notices when it gets no response. A single
-    /// client would close its connections in the order of a hash map, which no simulation can repeat.
+    /// The HTTP clients, keyed by address and keep-alive interval. Each client has its own
+    /// connection pool. A single client for all addresses would close its connections in hash map
+    /// order, which would make simulations nondeterministic.
+    ///
+    /// A connection can break while it is in a pool. This is not detected until a request on that
+    /// connection gets no response.
     pooled: Mutex<BTreeMap<(String, Duration), HttpClient>>,
     /// The trusted CAs; `None` for those of the system.
     cas: Option<RootCertStore>,
@@ -72,15 +77,15 @@ impl HttpClients {
         Ok(Self { connector, pooled: Mutex::default(), cas })
     }
 
-    /// Sends a request on an idle connection if `may_reuse` is set and there is one, or else on a
-    /// new one. `waits` says that the node may leave it unanswered for long.
+    /// Sends a request, reusing an idle connection if `may_reuse` is set and one is available. Set
+    /// `is_long_poll` if the node may hold the request open for a long time.
     pub fn send(
         &self,
         request: Request<Full<Bytes>>,
         may_reuse: bool,
-        waits: bool,
+        is_long_poll: bool,
     ) -> ResponseFuture {
-        let keep_alive = if waits { TCP_KEEP_ALIVE_OF_WAITS } else { TCP_KEEP_ALIVE };
+        let keep_alive = if is_long_poll { LONG_POLL_TCP_KEEP_ALIVE } else { TCP_KEEP_ALIVE };
         let new = |idle_max| Connector { keep_alive, ..self.connector.clone() }.client(idle_max);
         let Some(address) = request.uri().authority().filter(|_| may_reuse) else {
             return new(0).request(request);
@@ -95,7 +100,8 @@ impl HttpClients {
     }
 }
 
-/// Opens connections through [`roster_world`], or to a Unix socket.
+/// Opens TCP connections using the [`roster_world`] crate. If `socket` is set, connects to that
+/// Unix socket instead.
 #[derive(Clone, Debug)]
 struct Connector {
     tls: Arc<rustls::ClientConfig>,
@@ -154,8 +160,8 @@ impl tower::Service<Uri> for Connector {
     }
 }
 
-/// The HTTP clients in use. If the CAs come from a file, the file is read again when a node is not
-/// trusted, so that CAs can be replaced without a restart.
+/// The HTTP clients in use. If the CAs come from a file, the file is read again when a node's
+/// certificate fails verification, so that CAs can be replaced without a restart.
 #[derive(Debug)]
 pub(super) struct Connections {
     ca_file: Option<PathBuf>,
@@ -179,8 +185,9 @@ impl Connections {
         self.http.load_full()
     }
 
-    /// Reloads the CA file after a request rejected a node's certificate. Returns true if a retry
-    /// may succeed, because the CAs have changed since that request got its clients (`used`).
+    /// Reloads the CA file after a node's certificate failed verification. `used` is the set of
+    /// HTTP clients that sent the failed request. Returns true if the trusted CAs have changed
+    /// since then, so that a retry may succeed.
     pub fn read_again(&self, used: &Arc<HttpClients>) -> bool {
         // The last CAs stay in use if the file cannot be read, for example while it is being
         // replaced.

@@ -35,17 +35,18 @@ impl fmt::Debug for Token {
 }
 
 impl Token {
-    /// Returns the value of the `Authorization` header, for programs that send it themselves.
+    /// Returns the value of the `Authorization` header, for applications that send their own
+    /// requests.
     ///
     /// # Errors
-    /// [`Error::Invalid`] if the file cannot be read or the text is not a token.
+    /// [`Error::Invalid`] if the file cannot be read or the token is malformed.
     pub fn header(&self) -> Result<HeaderValue, Error> {
         let (text, from) = match self {
             Self::Text(text) => (text.clone(), "the token".to_owned()),
             Self::File(path) if is_token(path) => {
                 return Err(Error::Invalid(
-                    "the setting for the token file needs a path, but holds a token; write the \
-                     token to a file and give the path of that file"
+                    "the token file setting needs a path, but its value is a token; write the \
+                     token to a file and specify the path of that file"
                         .into(),
                 ));
             }
@@ -80,7 +81,7 @@ fn is_token(path: &Path) -> bool {
 pub(super) struct Authorization {
     token: Option<Token>,
     header: ArcSwapOption<HeaderValue>,
-    /// What is tried when a node rejects `header`.
+    /// Fallback headers to try when a node rejects `header`.
     spares: ArcSwap<Vec<HeaderValue>>,
 }
 
@@ -95,14 +96,15 @@ impl Authorization {
     }
 
     pub fn set_spares(&self, tokens: &[Token]) -> Result<(), Error> {
-        // A client without a token may have learned addresses to which none must go.
+        // A client without a token may have learned addresses that must not receive one.
         self.token.as_ref().ok_or_else(|| Error::Invalid("the client has no token".into()))?;
         self.spares.store(Arc::new(tokens.iter().map(Token::header).collect::<Result<_, _>>()?));
         Ok(())
     }
 
-    /// Reloads the token file after a node rejected the header `sent`. Returns whether the client
-    /// now has a different token, so that a retry may succeed.
+    /// Reloads the token file after a node rejected a request. `sent` is the `Authorization` header
+    /// of that request. Returns true if the client now has a different token, so that a retry may
+    /// succeed.
     pub fn read_again(&self, sent: Option<&HeaderValue>) -> bool {
         // The last token stays in use if the file cannot be read, for example while it is being
         // replaced.
@@ -118,8 +120,8 @@ impl Authorization {
     }
 }
 
-/// Returns TLS settings, for programs that open connections themselves. Without a CA file, the CAs
-/// of the system are trusted.
+/// Returns the TLS configuration, for applications that open their own connections. Without a CA
+/// file, the system's CAs are trusted.
 ///
 /// # Errors
 /// [`Error::Invalid`] if the CAs cannot be read.

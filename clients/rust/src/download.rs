@@ -1,4 +1,4 @@
-//! Responses of any size, read in pieces.
+//! Streaming of response bodies of any size.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use crate::connections::{Response, next_chunk};
 use crate::error::{Error, Outcome, broken_connection};
 use crate::{Call, Client};
 
-/// The body of a response.
+/// A response body that is read chunk by chunk.
 #[derive(Debug)]
 pub struct Download {
     response: Response,
@@ -36,7 +36,7 @@ impl Client {
 }
 
 impl Download {
-    /// Returns the next piece, `None` at the end.
+    /// Returns the next chunk of the body, or `None` at the end.
     ///
     /// # Errors
     /// The connection broke, or the node sent nothing for `Options::idle_timeout`.

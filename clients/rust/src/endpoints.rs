@@ -1,4 +1,4 @@
-//! The list of nodes and the one to ask next.
+//! The list of node addresses, and the choice of which one to try next.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -10,11 +10,11 @@ use http::uri::Authority;
 
 use crate::error::Error;
 
-/// Maximum number of endpoints. A longer list is a mistake.
+/// Maximum number of endpoints. A longer list is assumed to be a configuration error.
 const ENDPOINTS_MAX: usize = 64;
 
-/// Assumed number of nodes behind a single address, which may be that of a load balancer. A call
-/// divides its time limit so that this many attempts fit in.
+/// Number of nodes that the client assumes if only one address is configured, since that address
+/// may belong to a load balancer. A call divides its timeout to allow this many attempts.
 const NODES_BEHIND_ONE_ADDRESS: usize = 3;
 
 /// The prefix that marks an endpoint as a Unix socket.
@@ -38,7 +38,7 @@ impl Endpoint {
             return Ok(Self::Socket(path.into()));
         }
         if text.contains(['@', '?']) {
-            // The error does not show the text, which may contain a secret.
+            // Do not include the input in the error: it may contain a secret.
             return Err(Error::Invalid(
                 "an endpoint must not contain a user name or a query".into(),
             ));
@@ -75,7 +75,8 @@ impl fmt::Display for Endpoint {
     }
 }
 
-/// Adds `https://` to those addresses in a list that have no scheme.
+/// Takes a comma-separated list of addresses, and prepends `https://` to each address that has no
+/// scheme.
 pub fn with_tls(endpoints: &str) -> String {
     let nodes = endpoints.split(',').map(str::trim).filter(|node| !node.is_empty());
     let with_scheme =
@@ -90,23 +91,25 @@ pub(super) struct Endpoints {
     configured: Vec<Endpoint>,
     /// Other nodes, whose addresses the cluster has reported.
     learned: ArcSwap<Vec<Endpoint>>,
-    /// The endpoints that are asked in turn. Normally only `configured`; if none of those answers,
-    /// `learned` is appended.
-    asked: ArcSwap<Vec<Endpoint>>,
-    /// Number of attempts without a response at each configured endpoint, counted since any endpoint
-    /// last answered.
-    unanswered: Vec<AtomicUsize>,
+    /// The endpoints that calls rotate through. Normally these are only the `configured` endpoints.
+    /// If none of them responds, the `learned` endpoints are appended.
+    active: ArcSwap<Vec<Endpoint>>,
+    /// For each configured endpoint, the number of attempts that got no response. All counts are
+    /// reset when any endpoint responds.
+    silent_attempts: Vec<AtomicUsize>,
     current: AtomicUsize,
 }
 
 impl Endpoints {
-    /// Parses a list of addresses that are separated by commas.
+    /// Parses a comma-separated list of addresses.
     pub fn parse(list: &str) -> Result<Self, Error> {
-        let texts = list.split(',').map(str::trim).filter(|text| !text.is_empty());
-        let all = texts.map(Endpoint::parse).collect::<Result<Vec<_>, _>>()?;
+        let addresses = list.split(',').map(str::trim).filter(|text| !text.is_empty());
+        let all = addresses.map(Endpoint::parse).collect::<Result<Vec<_>, _>>()?;
         let is_tls = |endpoint: &Endpoint| matches!(endpoint, Endpoint::Tcp { uses_tls: true, .. });
         if all.iter().any(is_tls) && !all.iter().all(is_tls) {
-            return Err(Error::Invalid("all endpoints must begin with https://, or none".into()));
+            return Err(Error::Invalid(
+                "if one endpoint uses TLS, all endpoints must begin with https://".into(),
+            ));
         }
         if all.len() > 1 && all.iter().any(|one| matches!(one, Endpoint::Socket(_))) {
             return Err(Error::Invalid("a Unix socket must be the only endpoint".into()));
@@ -123,8 +126,8 @@ impl Endpoints {
     pub fn new(configured: Vec<Endpoint>) -> Self {
         Self {
             learned: ArcSwap::default(),
-            asked: ArcSwap::from_pointee(configured.clone()),
-            unanswered: configured.iter().map(|_| AtomicUsize::new(0)).collect(),
+            active: ArcSwap::from_pointee(configured.clone()),
+            silent_attempts: configured.iter().map(|_| AtomicUsize::new(0)).collect(),
             current: AtomicUsize::new(0),
             configured,
         }
@@ -135,15 +138,15 @@ impl Endpoints {
     }
 
     pub fn count(&self) -> usize {
-        self.asked.load().len()
+        self.active.load().len()
     }
 
-    /// Returns the number of nodes that the endpoints stand for: one for each address, or an
-    /// assumed number for a single address, which may be that of a load balancer.
+    /// Returns the number of nodes behind the endpoints, normally one per address. A single address
+    /// may belong to a load balancer, so it counts as [`NODES_BEHIND_ONE_ADDRESS`] nodes.
     pub fn node_count(&self) -> usize {
-        match self.asked.load()[..] {
+        match self.active.load()[..] {
             [Endpoint::Tcp { .. }] => NODES_BEHIND_ONE_ADDRESS,
-            ref asked => asked.len(),
+            ref active => active.len(),
         }
     }
 
@@ -152,7 +155,7 @@ impl Endpoints {
     }
 
     /// Parses the address that the cluster reports for a node, which must be exactly one
-    /// `HOST:PORT`. The scheme is that of the configured endpoints.
+    /// `HOST:PORT`. The result uses the same scheme as the configured endpoints.
     pub fn parse_reported(&self, api: &str) -> Option<Endpoint> {
         let scheme = if self.uses_tls() { "https" } else { "http" };
         Endpoint::parse(&format!("{scheme}://{api}")).ok().filter(|_| !api.contains(','))
@@ -172,68 +175,72 @@ impl Endpoints {
     }
 
     pub fn get(&self, index: usize) -> Endpoint {
-        let asked = self.asked.load();
-        asked[index % asked.len()].clone()
+        let active = self.active.load();
+        active[index % active.len()].clone()
     }
 
     pub fn after(&self, index: usize) -> usize {
         (index + 1) % self.count()
     }
 
-    /// Records that some endpoint has answered, which resets all counts of unanswered attempts.
-    pub fn responded(&self) {
-        for attempts in &self.unanswered {
+    /// Records that an endpoint responded. This resets every endpoint's count of unanswered
+    /// attempts.
+    pub fn record_response(&self) {
+        for attempts in &self.silent_attempts {
             if attempts.load(Ordering::Relaxed) > 0 {
                 attempts.store(0, Ordering::Relaxed);
             }
         }
     }
 
-    /// Records an attempt without a response. Once no configured endpoint answers, the client also
-    /// asks the addresses that it has learned from the cluster. Returns true if this attempt
-    /// triggered that fallback. A subscriber has no time to try a single address several times.
-    pub fn unanswered(&self, index: usize, is_subscriber: bool) -> bool {
-        if let Some(attempts) = self.unanswered.get(index) {
+    /// Records an attempt that got no response. Once no configured endpoint responds, the client
+    /// falls back to the addresses that it has learned from the cluster. Returns true if this
+    /// attempt triggered the fallback.
+    ///
+    /// If only one address is configured, it is normally tried several times before the fallback. A
+    /// subscriber (`is_subscriber`) skips these retries, because it must reconnect quickly.
+    pub fn record_no_response(&self, index: usize, is_subscriber: bool) -> bool {
+        if let Some(attempts) = self.silent_attempts.get(index) {
             attempts.fetch_add(1, Ordering::Relaxed);
         }
         let is_patient = self.configured.len() == 1 && !is_subscriber;
         let enough = if is_patient { NODES_BEHIND_ONE_ADDRESS } else { 1 };
         let is_silent = |attempts: &AtomicUsize| attempts.load(Ordering::Relaxed) >= enough;
-        if self.asks_learned() || !self.unanswered.iter().all(is_silent) {
+        if self.uses_learned() || !self.silent_attempts.iter().all(is_silent) {
             return false;
         }
-        self.ask_learned();
-        self.asks_learned()
+        self.activate_learned();
+        self.uses_learned()
     }
 
-    fn ask_learned(&self) {
-        let asked = self.configured.iter().chain(&**self.learned.load()).cloned().collect();
-        self.asked.store(Arc::new(asked));
+    fn activate_learned(&self) {
+        let active = self.configured.iter().chain(&**self.learned.load()).cloned().collect();
+        self.active.store(Arc::new(active));
     }
 
     /// Returns whether the client has fallen back to addresses learned from the cluster, because no
-    /// configured endpoint answers.
-    pub fn asks_learned(&self) -> bool {
+    /// configured endpoint responds.
+    pub fn uses_learned(&self) -> bool {
         self.count() > self.configured.len()
     }
 
     /// Replaces the fallback addresses that the client has learned from the cluster's member list.
     pub fn learn(&self, learned: Vec<Endpoint>) {
         self.learned.store(Arc::new(learned));
-        if self.asks_learned() {
-            self.ask_learned();
+        if self.uses_learned() {
+            self.activate_learned();
         }
     }
 
     /// Ends the fallback to addresses learned from the cluster. Calls go only to the configured
     /// endpoints again, starting with the one at `index`.
     pub fn return_to(&self, index: usize) {
-        self.asked.store(Arc::new(self.configured.clone()));
+        self.active.store(Arc::new(self.configured.clone()));
         self.current.store(index, Ordering::Relaxed);
     }
 
-    /// Makes the endpoint after `failed` the first choice for new calls, unless another call has
-    /// already moved away from `failed`.
+    /// Makes new calls prefer the endpoint that follows the one at index `failed`. Does nothing if
+    /// another call has already failed over from that endpoint.
     pub fn fail_over_from(&self, failed: usize) {
         let next = self.after(failed);
         let _ = self.current.compare_exchange(failed, next, Ordering::Relaxed, Ordering::Relaxed);
@@ -283,17 +290,17 @@ mod tests {
     }
 
     #[test]
-    fn learned_endpoints_are_asked_while_no_configured_one_answers() {
+    fn learned_endpoints_are_used_while_no_configured_one_responds() {
         let list = Endpoints::parse("a:1,b:1").expect("a list");
         let learned = Endpoint::parse("c:1").expect("an endpoint");
         list.learn(vec![learned.clone()]);
-        list.unanswered(0, false);
-        list.unanswered(0, false);
-        assert_eq!(list.after(1), 0, "the other one may answer");
-        list.responded();
-        list.unanswered(1, false);
-        assert!(!list.asks_learned(), "there was a response");
-        list.unanswered(0, false);
+        list.record_no_response(0, false);
+        list.record_no_response(0, false);
+        assert_eq!(list.after(1), 0, "the other one may respond");
+        list.record_response();
+        list.record_no_response(1, false);
+        assert!(!list.uses_learned(), "there was a response");
+        list.record_no_response(0, false);
         assert_eq!(list.get(list.after(1)), learned);
         list.return_to(1);
         assert_eq!((list.current(), list.after(1)), (1, 0));
@@ -303,11 +310,11 @@ mod tests {
     fn a_single_address_gets_three_attempts_before_learned_ones_are_asked() {
         let list = Endpoints::parse("a:1").expect("a list");
         list.learn(vec![Endpoint::parse("c:1").expect("an endpoint")]);
-        let asks_learned = [0; 3].map(|at| {
-            list.unanswered(at, false);
-            list.asks_learned()
+        let uses_learned = [0; 3].map(|at| {
+            list.record_no_response(at, false);
+            list.uses_learned()
         });
-        assert_eq!(asks_learned, [false, false, true]);
+        assert_eq!(uses_learned, [false, false, true]);
     }
 
     #[test]

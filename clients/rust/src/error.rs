@@ -1,4 +1,4 @@
-//! Errors, sorted by what the caller can do about them.
+//! Error types, grouped by how the caller can handle them.
 
 use std::io::{self, ErrorKind};
 use std::path::Path;
@@ -22,7 +22,7 @@ pub enum Error {
     /// The request is malformed and was never sent.
     #[error("{0}")]
     Invalid(String),
-    /// A background task has failed or takes too long, such as stopping the work on a shard.
+    /// A background task, such as stopping the work on a shard, has failed or is taking too long.
     #[error("{0}")]
     Background(String),
     /// A node rejected the call.
@@ -37,36 +37,36 @@ pub enum Error {
         detail: String,
         /// True if the node refused the connection or closed it without a response.
         is_closed: bool,
-        /// The effect that the call may have had; [`Outcome::Nothing`] if it never connected.
+        /// Whether the call may have taken effect; [`Outcome::Nothing`] if it never connected.
         outcome: Outcome,
     },
-    /// No encrypted connection: the node's certificate is not trusted, or the node does not use
+    /// The TLS handshake failed: the node's certificate is not trusted, or the node does not use
     /// TLS.
     #[error("{endpoint}: {detail}")]
     Untrusted {
         /// The node's address, or the addresses of several nodes that failed with this error.
         endpoint: String,
-        /// The problem, and what to change.
+        /// A description of the problem and how to fix it.
         detail: String,
-        /// True if no CA file is set, and no CA of the system has issued the certificate.
+        /// True if no CA file is set and the certificate was not issued by one of the system's CAs.
         needs_ca_file: bool,
     },
-    /// The response is not what a Roster node would send. Probably another program listens on this
-    /// address.
-    #[error("{endpoint} does not answer like a Roster node: {detail}")]
+    /// The response is not what a Roster node would send. Another application is probably listening
+    /// on this address.
+    #[error("{endpoint} does not respond like a Roster node: {detail}")]
     NotRoster {
-        /// The node that was asked.
+        /// The address that the request was sent to.
         endpoint: String,
-        /// The part of the response that is wrong.
+        /// What is wrong with the response.
         detail: String,
-        /// The effect that the call may have had.
+        /// Whether the call may have taken effect.
         outcome: Outcome,
     },
-    /// No heartbeat of a session was acknowledged for most of its TTL: the session may have
-    /// expired, and its locks, candidacies and instances with it.
+    /// No heartbeat was acknowledged for most of the session's TTL. The session may have expired,
+    /// along with its locks, candidacies and instances.
     #[error(
-        "no heartbeat of session {session} was answered in time: it may have expired, and its locks \
-         with it; retry when the cluster answers"
+        "no heartbeat of session {session} was acknowledged in time, so the session and its locks \
+         may have expired; retry when the cluster is reachable"
     )]
     Unacknowledged {
         /// The session's id without its secret: the first part of `<number>.<secret>`.
@@ -84,7 +84,8 @@ pub enum Error {
         /// The explanation from the node.
         detail: String,
     },
-    /// One revision has more changes than fit in the watch's buffer, which must hold them all.
+    /// The changes of one revision do not fit in the watch's buffer. A watch must buffer a whole
+    /// revision before it delivers any of the changes.
     #[error(
         "the changes of revision {revision} exceed the {bytes_max} bytes that a watch can \
          buffer; watch fewer apps or kinds, or list again and watch from a later revision"
@@ -111,7 +112,7 @@ impl Error {
         }
     }
 
-    /// Returns the error code of the problem document, if there is one.
+    /// Returns the API error code, if the error has one.
     pub fn code(&self) -> Option<&Code> {
         match self {
             Self::Rejected(problem) => Some(&problem.code),
@@ -140,9 +141,9 @@ impl Error {
         }
     }
 
-    /// Returns whether the token is not valid or lacks a grant. A later attempt may succeed: the
-    /// token's file may get another token, or an administrator may add the grant.
-    pub fn is_about_access(&self) -> bool {
+    /// Returns whether the token is invalid or is missing a grant. A later attempt may succeed if
+    /// the token file is updated or an administrator adds the grant.
+    pub fn is_access_denied(&self) -> bool {
         matches!(self, Self::Rejected(problem) if [401, 403].contains(&problem.status))
     }
 
@@ -165,7 +166,7 @@ impl Error {
         self
     }
 
-    /// Creates the error for a watch that a node ended because of missing rights.
+    /// Creates the error for a watch that a node closed because the token lost access.
     pub(super) fn forbidden(detail: &str) -> Self {
         let problem = Problem::of_status(StatusCode::FORBIDDEN, detail.into());
         Self::Rejected(Box::new(Problem { code: Code::Forbidden, ..problem }))
@@ -184,11 +185,11 @@ impl Error {
     }
 }
 
-/// The error text for a node that refuses connections or closes them without a response. A dying
-/// node does either of these, depending on the moment, so both have the same text.
+/// The error message for a node that refuses connections or closes them without a response. A node
+/// that is going down can do either, depending on timing, so both cases share one message.
 pub(super) const NO_CONNECTION: &str = "connection refused or closed";
 
-/// Describes an error in the middle of a response's body.
+/// Describes a connection error that occurred while reading a response body.
 pub(super) fn broken_connection(e: &Cause) -> String {
     if has_no_connection(e) {
         "the connection broke".into()
@@ -209,7 +210,7 @@ fn has_no_connection(e: &Cause) -> bool {
             ErrorKind::UnexpectedEof,
         ]
         .contains(&kind),
-        // hyper has no type for this error, so it is recognized by its text.
+        // hyper has no type for this error, so it is recognized by its message.
         None => cause.to_string() == "connection closed before message completed",
     }
 }
@@ -233,21 +234,26 @@ pub(super) fn tls_problem(
         ) => match ca_file {
             Some(file) => {
                 let file = file.display();
-                format!("no CA in {file} has issued its certificate; use the ca.crt of its cluster")
+                format!(
+                    "the node's certificate was not issued by any CA in {file}; use the ca.crt of \
+                     its cluster"
+                )
             }
             None => {
                 needs_ca_file = true;
-                "no CA that this system trusts has issued its certificate; set the CA file to \
-                     the ca.crt of the cluster"
+                "the node's certificate was not issued by a CA that this system trusts; set the CA \
+                 file to the ca.crt of the cluster"
                     .into()
             }
         },
         rustls::Error::InvalidMessage(_) => {
-            "it does not use TLS, so check the address and the port; without a token, http:// is \
-             possible"
+            "the node does not use TLS; check the address and the port, or use http:// if no token \
+             is needed"
                 .into()
         }
-        rustls::Error::InvalidCertificate(why) => format!("its certificate is not valid: {why}"),
+        rustls::Error::InvalidCertificate(why) => {
+            format!("the node's certificate is not valid: {why}")
+        }
         other => format!("the TLS handshake failed: {other}"),
     };
     Some(Error::Untrusted { endpoint: endpoint.to_string(), detail, needs_ca_file })
@@ -261,7 +267,7 @@ fn innermost(mut cause: &Cause) -> &Cause {
     cause
 }
 
-/// Returns the innermost cause as text, without the system's error number.
+/// Returns the message of the innermost cause, without the OS error number.
 fn root_cause(e: &Cause) -> String {
     let text = innermost(e).to_string();
     match text.split_once(" (os error ") {
@@ -278,16 +284,16 @@ pub struct Problem {
     pub status: u16,
     /// The stable error code, such as `unknown-instance`; `http-<status>` if the response had none.
     pub code: Code,
-    /// The explanation, for people.
+    /// A human-readable explanation.
     pub detail: String,
-    /// The effect that this call, or an earlier attempt of it, may have had.
+    /// Whether this call, or an earlier attempt of it, may have taken effect.
     pub outcome: Outcome,
     /// True if the call may succeed on another node or later.
     pub retryable: bool,
     /// The node's revision when it rejected the call.
     pub revision: Option<Revision>,
-    /// For the code `stale-incarnation`, which means that the instance was registered anew: the
-    /// incarnation that identifies the new registration.
+    /// The incarnation of the instance's newer registration. Set only for the code
+    /// `stale-incarnation`, which means that the instance has been registered again.
     pub incarnation: Option<Incarnation>,
     /// For the code `compacted`: the minimum revision at which to list the objects again.
     pub restart_from: Option<Revision>,
@@ -304,7 +310,7 @@ fn unknown_note(outcome: Outcome) -> &'static str {
     }
 }
 
-/// Maximum length of the excerpt that is shown of a response without a problem document.
+/// Maximum number of characters to quote from a response body that is not a problem document.
 const EXCERPT_CHARS_MAX: usize = 200;
 
 impl Problem {
@@ -327,8 +333,8 @@ impl Problem {
         }
     }
 
-    /// Derives a rejection from the HTTP status alone, for a response without a problem document,
-    /// such as that of a proxy.
+    /// Builds a [`Problem`] from the HTTP status alone. Used for error responses that have no
+    /// problem document, such as those from a proxy.
     fn of_status(status: StatusCode, detail: String) -> Self {
         Self {
             status: status.as_u16(),

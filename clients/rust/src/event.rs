@@ -1,47 +1,48 @@
-//! Events of watches and of the history.
+//! Events that a watch or the event history delivers.
 
 use std::ops::Deref;
 
 use roster_types::names::Revision;
 use roster_wire::event::{AssignmentView, EventView, MarkKind, MarkView, WatchLine};
 
-/// The reason why a line is no event.
+/// The reason why a line could not be parsed as an event.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum InvalidEvent {
     #[error("invalid event: {0}")]
     Json(#[from] serde_json::Error),
     #[error("event {0:?} without {1}")]
-    Lacks(&'static str, &'static str),
+    MissingField(&'static str, &'static str),
     #[error("unexpected event in the history")]
     NoChange,
 }
 
-/// A change of one object. It dereferences to an [`EventView`], whose strings are as the node sent
-/// them; escape them before printing to a terminal.
+/// A change to one object. It dereferences to an [`EventView`]. The strings in the view are exactly
+/// as the node sent them, so escape them before printing to a terminal.
 ///
-/// The `kind` of object is one of these, or one that only a newer node knows:
+/// The field `kind` is one of the following, although newer nodes may send other kinds:
 ///
 /// - `app`, `instance`, `shard` or `document`
 /// - `ring`: the ring of an app
-/// - `worker`: the assignment of a shard to a worker. The event always has its `fencing_token`.
+/// - `worker`: the assignment of a shard to a worker. These events always include `fencing_token`.
 /// - `lock`: a lock request
 /// - `election`: a candidacy
 ///
-/// The `id` is the name of an app, a ring, a lock or an election. The id of a shard begins with its
-/// app's name, and a `worker` event has the worker's id. The id is not always unique: the
-/// assignments of one worker differ only in `set` and `shard`, and the requests for one lock or
-/// election only in `value`.
+/// The field `id` is the name of the app, ring, lock or election. A shard's id begins with its
+/// app's name. In a `worker` event, `id` is the worker's id.
 ///
-/// These are the values of `reason`:
+/// The id is not always unique. One worker's assignments share an id and differ in `set` and
+/// `shard`. Requests for the same lock or election share an id and differ in `value`.
 ///
-/// - Any deletion may have `deregistered`, `expired`, `replaced` or `operator`.
-/// - The deletion of a `worker` assignment may also have `released`, or `worker-left` if the
+/// The field `reason` says why the change happened:
+///
+/// - For any deletion, the reason can be `deregistered`, `expired`, `replaced` or `operator`.
+/// - For a deleted shard assignment, the reason can also be `released`. It is `worker-left` if the
 ///   worker's registration ended.
-/// - The deletion of a lock request or candidacy may also have `released`, even if it was only
-///   waiting in the queue.
+/// - For a deleted lock request or candidacy, the reason can also be `released`, even if the
+///   request or candidate was only waiting in the queue.
 /// - `unmatched` means that the object still exists but no longer matches this watch's filter.
-/// - A put has `operator` if an operator's override, such as draining, changed an instance's state,
-///   and `health` if the instance's health changed.
+/// - For a put, the reason is `operator` if an operator overrode an instance's state, for example
+///   by draining the instance. It is `health` if the instance's health changed.
 #[derive(Clone, Debug)]
 pub struct Event {
     /// The parsed event.
@@ -69,7 +70,7 @@ impl Event {
         Self { view, line }
     }
 
-    /// Parses an event of the history.
+    /// Parses one event from the event history.
     pub(super) fn parse(json: &str) -> Result<Self, InvalidEvent> {
         // `Event::line` must be a single line. In JSON, line breaks are only whitespace.
         let line = json.replace(['\n', '\r'], " ");
@@ -109,7 +110,7 @@ pub(super) enum Message {
         detail: String,
         line: Box<str>,
     },
-    /// A drain waits for an acknowledgement of this revision.
+    /// A drain is waiting for the subscriber to acknowledge this revision.
     AckRequest {
         revision: Revision,
     },
@@ -117,12 +118,13 @@ pub(super) enum Message {
     Forbidden {
         detail: String,
     },
-    /// A kind of message that is newer than this client. The protocol allows ignoring it.
+    /// A message of an unknown kind, from a newer version of Roster. The protocol allows clients to
+    /// ignore it.
     Unknown,
 }
 
 impl Message {
-    /// Parses a line. The error says what is wrong with it.
+    /// Parses one line of a watch stream.
     pub fn parse(line: String) -> Result<Self, InvalidEvent> {
         match WatchLine::parse(&line)? {
             Some(WatchLine::Event(view)) => Ok(Self::Change(Event::new(*view, line.into()).into())),
@@ -131,10 +133,11 @@ impl Message {
         }
     }
 
-    /// Checks that a marker has the fields that its kind needs.
+    /// Converts a marker (a line of the stream that is not a change, such as a bookmark) to a
+    /// message. Fails if a field that this kind of marker requires is missing.
     fn of_mark(mark: MarkView, line: Box<str>) -> Result<Self, InvalidEvent> {
         let kind = mark.event.as_str();
-        let at = mark.revision.ok_or(InvalidEvent::Lacks(kind, "a revision"));
+        let at = mark.revision.ok_or(InvalidEvent::MissingField(kind, "a revision"));
         let detail = mark.detail.unwrap_or_default();
         Ok(match mark.event {
             MarkKind::InitialStateBegin => Self::InitialStateBegin { revision: at?, line },
@@ -144,7 +147,8 @@ impl Message {
             MarkKind::Lagging => Self::Lagging { revision: at?, detail },
             MarkKind::Bye => Self::Bye { revision: at?, detail },
             MarkKind::Compacted => {
-                let from = mark.restart_from.ok_or(InvalidEvent::Lacks(kind, "restart_from"))?;
+                let from =
+                    mark.restart_from.ok_or(InvalidEvent::MissingField(kind, "restart_from"))?;
                 Self::Compacted { restart_from: from, detail, line }
             }
             MarkKind::Forbidden => Self::Forbidden { detail },

@@ -1,8 +1,9 @@
-//! Collects the failures of one call at each node, and chooses the error to return when every node
-//! has failed. Pure logic, without sockets and clocks.
+//! Records the error from each node that a call tries, and chooses which error to return if all
+//! nodes fail. This module does no I/O and reads no clock.
 //!
-//! The last failure is often not the most informative one: a node that explains why it cannot serve
-//! says more than two that are unreachable, regardless of the order in which they were asked.
+//! The last error is often not the most informative one. For example, if one node explains why it
+//! rejected the call and two others are unreachable, the explanation is the most useful error. The
+//! order in which the nodes were tried does not matter.
 
 use crate::endpoints::Endpoints;
 use crate::error::{Error, Outcome};
@@ -16,13 +17,13 @@ pub(super) struct Failures(Vec<Option<Error>>);
 enum FailureKind {
     /// No connection could be opened, or the node closed it without a response.
     NotReached,
-    /// The node accepted the connection but did not answer.
+    /// The node accepted the connection but did not respond.
     Silent,
     /// The TLS handshake failed, for example because the node's certificate is not trusted.
     Untrusted,
-    /// A program other than Roster answered.
+    /// The response came from something other than Roster.
     NotRoster,
-    /// The node answered with an error response that says why it rejected the call.
+    /// The node returned an error response that says why it rejected the call.
     Rejected,
 }
 
@@ -37,8 +38,9 @@ impl Failures {
         }
     }
 
-    /// Returns whether every node except `at` was unreachable at its last attempt. Always false
-    /// with a single address, which may be a load balancer in front of several nodes.
+    /// Returns whether all nodes except the one at index `at` were unreachable when they were last
+    /// tried. Always false if there is only one address, because it may be a load balancer in front
+    /// of several nodes.
     pub fn is_alone(&self, at: usize) -> bool {
         let is_gone = |error: &Option<Error>| {
             error.as_ref().is_some_and(|error| kind(error) == FailureKind::NotReached)
@@ -47,7 +49,8 @@ impl Failures {
             && self.0.iter().enumerate().all(|(other, error)| other == at || is_gone(error))
     }
 
-    /// Returns whether the node accepted its last attempt but did not answer.
+    /// Returns whether the node at index `at` accepted the connection but did not respond, the last
+    /// time the client tried that node.
     pub fn is_silent(&self, at: usize) -> bool {
         matches!(self.0.get(at), Some(Some(error)) if kind(error) == FailureKind::Silent)
     }
@@ -58,8 +61,8 @@ impl Failures {
         self.0.iter().all(|error| matches!(error, Some(Error::Untrusted { .. })))
     }
 
-    /// Returns the most informative failure, with a summary of the others; `last` if none was
-    /// recorded.
+    /// Returns the most informative failure, with a summary of the other failures. Returns the
+    /// error `last` if no failure was recorded.
     pub fn most_informative(&self, endpoints: &Endpoints, last: Error) -> Error {
         let mut groups = self.groups(endpoints);
         if groups.is_empty() {
@@ -69,11 +72,11 @@ impl Failures {
         groups.sort_by_key(|group| std::cmp::Reverse(group.kind));
         let first = groups.remove(0);
         let others = groups;
-        let others: String = others.iter().map(|group| format!("; {}", group.text())).collect();
+        let others: String = others.iter().map(|group| format!("; {}", group.describe())).collect();
         summarize(first, &others, endpoints.count() > 1)
     }
 
-    /// Groups nodes with the same failure, in the order of the list.
+    /// Groups the nodes that failed in the same way, in the order of the endpoint list.
     fn groups(&self, endpoints: &Endpoints) -> Vec<Group> {
         let mut groups: Vec<Group> = Vec::new();
         for (at, error) in self.0.iter().enumerate() {
@@ -106,8 +109,8 @@ impl Group {
         self.nodes.join(", ")
     }
 
-    /// Formats these nodes and their failure as text to append to the main error message.
-    fn text(&self) -> String {
+    /// Formats these nodes and their failure, to be appended to the main error message.
+    fn describe(&self) -> String {
         let nodes = self.names();
         let detail = &self.detail;
         match self.kind {
@@ -224,7 +227,7 @@ mod tests {
         assert!(!failures.is_alone(2), "the others were not tried");
         failures.record(0, &unreachable_node());
         failures.record(1, &silent_node());
-        assert!(!failures.is_alone(2), "one is there and may answer");
+        assert!(!failures.is_alone(2), "one is reachable and may respond");
         failures.record(1, &unreachable_node());
         assert!(failures.is_alone(2) && !failures.is_alone(0));
         assert!(!Failures::new(1).is_alone(0), "others may be behind the same address");

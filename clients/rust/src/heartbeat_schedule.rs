@@ -1,16 +1,16 @@
 //! Computes the time of the next heartbeat. Time and randomness are arguments, so tests need no
 //! clock.
 //!
-//! Many instances may start at the same moment, or lose the connection to the cluster. They must not
-//! all send their heartbeats at the same moments afterwards. So after a start and after failures,
-//! the first pause is a random fraction of the interval. Later pauses vary by 10 %, so that
-//! instances whose heartbeats coincide by chance drift apart.
+//! Many instances may start, or lose their connection to the cluster, at the same moment. Their
+//! heartbeats must not stay synchronized afterwards. So the first pause after a start or a failure
+//! is a random fraction of the interval. Later pauses vary by 10 %, so that instances whose
+//! heartbeats coincide by chance drift apart.
 
 use std::time::Duration;
 
 use crate::backoff::RETRY_AFTER_MAX;
 
-/// Minimum heartbeat interval, whatever a node asks for.
+/// Minimum heartbeat interval, even if a node requests a shorter one.
 const INTERVAL_MIN: Duration = Duration::from_millis(10);
 
 /// Maximum heartbeat interval, equal to the longest TTL. Adding an unbounded interval to an
@@ -28,33 +28,38 @@ const FIRST_MIN: f64 = 0.1;
 /// by this number. [`FIRST_RETRY_MAX`] also limits that pause.
 const FIRST_RETRY_PARTS: u32 = 10;
 
-/// Maximum pause before the first retry after a failure, so that the end of an outage is noticed
-/// soon even with a long TTL. The limit doubles with each further failure, up to the interval.
+/// Maximum pause before the first retry after a failure. It is short, so that the client soon
+/// notices the end of an outage even if the TTL is long. The limit doubles with each further
+/// failure, up to the heartbeat interval.
 const FIRST_RETRY_MAX: Duration = Duration::from_secs(1);
 
-/// The pause after any heartbeat is at most the lease's remaining time divided by this number,
-/// even if a node's `Retry-After` asks for more. This leaves time for another attempt before the
-/// lease ends.
+/// Limits the delay between heartbeats to a fraction of the lease's remaining time (2 means half).
+/// This leaves time for another attempt before the lease expires. The limit applies even if a node
+/// asks for a longer delay with `Retry-After`.
 const SAFE_PARTS: u32 = 2;
 
-/// Longest pause between retries once the client's lease has run out, in half heartbeat intervals.
-/// The value equals half a TTL. A newly elected leader gives every registration a full TTL, so a
-/// retry after this pause can still save the registration.
+/// Maximum pause between retries after the client's lease has expired. The unit is half a heartbeat
+/// interval, so the maximum is 1.5 intervals, or half of the TTL.
+///
+/// A newly elected leader gives every registration a full TTL. A client that retries this often can
+/// therefore still renew its registration after an outage.
 const FAILING_HALVES_MAX: u32 = 3;
 
-/// A response counts as late if it took longer than the heartbeat interval divided by this number.
-/// Late answers probably reached many clients at the same moment, as at the end of an outage, so
-/// the next pause is randomized to spread their heartbeats.
+/// The threshold for a late response, as a fraction of the heartbeat interval (10 means one tenth).
+///
+/// A late response suggests that an outage has just ended, and that many clients got their
+/// responses at the same moment. To spread out the load, the client then sends its next heartbeat
+/// after a random delay.
 const LATE_PARTS: u32 = 10;
 
 /// The heartbeat schedule of one registration or session. [`KeepAlive`](super::KeepAlive) and
-/// [`SessionHandle`](super::SessionHandle) use it. It is public for programs that send heartbeats
-/// themselves.
+/// [`SessionHandle`](super::SessionHandle) use it. It is public for applications that send
+/// heartbeats themselves.
 #[derive(Clone, Copy, Debug)]
 pub struct HeartbeatSchedule {
     interval: Duration,
-    /// True if many instances may send their heartbeats at the same moment, so that the next pause
-    /// must be a random fraction of the interval.
+    /// True if the next pause must be a random fraction of the interval, because many other
+    /// instances may be sending their heartbeats at the same moment.
     needs_spread: bool,
     failures: u32,
     /// The `Retry-After` of the last rejection.
@@ -62,7 +67,7 @@ pub struct HeartbeatSchedule {
 }
 
 impl HeartbeatSchedule {
-    /// Starts with the interval from the response to a registration.
+    /// Creates a schedule. `interval` is the heartbeat interval from the registration response.
     pub fn new(interval: Duration) -> Self {
         let interval = bounded(interval);
         Self { interval, needs_spread: true, failures: 0, retry_after: None }
@@ -75,7 +80,7 @@ impl HeartbeatSchedule {
 
     /// Records an acknowledged heartbeat. `took` is its response time, and `interval` is the
     /// heartbeat interval that the response asks for.
-    pub fn responded(&mut self, interval: Duration, took: Duration) {
+    pub fn succeeded(&mut self, interval: Duration, took: Duration) {
         let needs_spread = self.failures > 0 || took > self.interval / LATE_PARTS;
         *self = Self { needs_spread, ..Self::new(interval) };
     }
@@ -100,19 +105,20 @@ impl HeartbeatSchedule {
             0 => self.interval.mul_f64(1.0 - JITTER + 2.0 * JITTER * chance),
             failures => self.retry_pause(failures, safe_for, chance),
         };
-        // A request that has passed silent nodes has used up much of the lease.
+        // Cap the pause, because failing over from unresponsive nodes may have used up much of the
+        // lease.
         let most = if safe_for.is_zero() { pause } else { safe_for / SAFE_PARTS };
         pause.min(most).max(INTERVAL_MIN)
     }
 
-    /// Returns the pause after `failures` failures in a row: the node's `Retry-After` plus a random
-    /// fraction of a limit that doubles with each failure. The random part spreads out clients that
-    /// got the same `Retry-After`.
+    /// Returns the pause after the given number of consecutive failures. The pause is the node's
+    /// `Retry-After` plus a random backoff whose limit doubles with each failure. The backoff
+    /// spreads out clients that got the same `Retry-After`.
     fn retry_pause(&self, failures: u32, safe_for: Duration, chance: f64) -> Duration {
         let first = (self.interval / FIRST_RETRY_PARTS).min(FIRST_RETRY_MAX);
         let limit = first.saturating_mul(1 << (failures - 1).min(16)).min(self.interval);
-        let asked = self.retry_after.unwrap_or_default().min(RETRY_AFTER_MAX);
-        let pause = asked + limit.mul_f64(chance);
+        let requested = self.retry_after.unwrap_or_default().min(RETRY_AFTER_MAX);
+        let pause = requested + limit.mul_f64(chance);
         let most = self.interval / 2 * FAILING_HALVES_MAX;
         if safe_for.is_zero() && pause > most { spread_below(most, chance) } else { pause }
     }
@@ -122,8 +128,8 @@ fn bounded(interval: Duration) -> Duration {
     interval.clamp(INTERVAL_MIN, INTERVAL_MAX)
 }
 
-/// Returns a random pause between half of `most` and `most`. Many clients may have the same maximum
-/// pause, and they must not all send a heartbeat at the moment it ends.
+/// Returns a random delay between 50% and 100% of the given duration. With a fixed delay, many
+/// clients would send their heartbeats at the same moment.
 fn spread_below(most: Duration, chance: f64) -> Duration {
     most.mul_f64(0.5 + chance / 2.0)
 }
@@ -146,7 +152,7 @@ mod tests {
 
     fn running_schedule(interval: Duration) -> HeartbeatSchedule {
         let mut schedule = HeartbeatSchedule::new(interval);
-        schedule.responded(interval, SOON);
+        schedule.succeeded(interval, SOON);
         schedule
     }
 
@@ -171,7 +177,7 @@ mod tests {
         for pause in pauses(schedule, SAFE) {
             assert!((INTERVAL.mul_f64(0.9)..=INTERVAL.mul_f64(1.1)).contains(&pause), "{pause:?}");
         }
-        schedule.responded(INTERVAL, SOON);
+        schedule.succeeded(INTERVAL, SOON);
         let spread = |at: f64| schedule.pause(SAFE, at);
         assert!(spread(0.000_9) > spread(0.000_1), "they never drift apart");
     }
@@ -187,11 +193,11 @@ mod tests {
     #[test]
     fn a_new_interval_applies_from_the_next_heartbeat() {
         let mut schedule = running_schedule(INTERVAL);
-        schedule.responded(INTERVAL * 3, SOON);
+        schedule.succeeded(INTERVAL * 3, SOON);
         assert!(pauses(schedule, SAFE * 3).iter().all(|pause| *pause >= INTERVAL.mul_f64(2.7)));
-        schedule.responded(INTERVAL, SOON);
+        schedule.succeeded(INTERVAL, SOON);
         assert!(pauses(schedule, SAFE).iter().all(|pause| *pause <= INTERVAL.mul_f64(1.1)));
-        schedule.responded(Duration::ZERO, SOON);
+        schedule.succeeded(Duration::ZERO, SOON);
         assert!(pauses(schedule, SAFE).iter().all(|pause| *pause >= INTERVAL_MIN));
     }
 
@@ -214,12 +220,12 @@ mod tests {
     fn instances_are_spread_again_after_an_outage() {
         let mut schedule = running_schedule(INTERVAL);
         schedule.failed(None);
-        schedule.responded(INTERVAL, SOON);
+        schedule.succeeded(INTERVAL, SOON);
         let after_a_rejection = tenths(&pauses(schedule, SAFE), INTERVAL);
-        // A slow answer must spread the heartbeats, too: when an outage ends, all waiting requests
-        // are answered at the same moment.
+        // A slow response must spread the heartbeats, too: when an outage ends, all waiting
+        // requests complete at the same moment.
         let mut schedule = running_schedule(INTERVAL);
-        schedule.responded(INTERVAL, Duration::from_secs(2));
+        schedule.succeeded(INTERVAL, Duration::from_secs(2));
         for tenths in [after_a_rejection, tenths(&pauses(schedule, SAFE), INTERVAL)] {
             assert!(tenths[1..].iter().all(|count| (80..140).contains(count)), "{tenths:?}");
         }

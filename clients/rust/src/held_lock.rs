@@ -1,5 +1,5 @@
-//! Locks and leaderships that have their own session. The session is kept alive, and the caller
-//! learns when the lock is lost.
+//! Holding a lock, or leading an election, with a dedicated session. The client keeps the session
+//! alive and notifies the caller when the lock or the leader role is lost.
 
 use std::fmt;
 use std::future::pending;
@@ -25,18 +25,19 @@ pub struct LockSettings {
     pub session: SessionSettings,
     /// The mode of the lock: exclusive, or shared with other processes.
     pub mode: LockMode,
-    /// Longest wait for the lock. More than 10 minutes is an error.
+    /// Maximum time to wait for the lock. More than 10 minutes is an error.
     pub wait: Duration,
 }
 
-/// The reason why a lock or leadership may have passed to another holder.
+/// The reason why this process may have lost a lock, or its role as the leader of an election.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Loss {
     /// The session has ended, or no heartbeat was acknowledged for most of the TTL. In the second
     /// case, the cluster keeps the session for at least another fifth of the TTL, which leaves time
     /// to stop work.
     LeaseExpired,
-    /// The cluster has ended the lock or leadership. The text is the reason, such as `operator`.
+    /// The cluster has released the lock or removed this process as the leader. Contains the
+    /// reason, such as `operator`.
     Ended(String),
 }
 
@@ -52,17 +53,17 @@ impl fmt::Display for Loss {
     }
 }
 
-/// A held lock or leadership with its own session. [`HeldLock::release`] releases the lock
-/// immediately. Dropping this value only stops the heartbeats, so the next waiter gets the lock
-/// after the TTL.
+/// A lock that this process holds, or an election that it has won. It has its own session.
+/// [`HeldLock::release`] releases the lock immediately. Dropping this value only stops the
+/// heartbeats, so the next waiter gets the lock after the TTL.
 #[derive(Debug)]
 pub struct HeldLock {
     session: SessionHandle,
     fencing_token: Revision,
     watch: Watch,
-    /// True if this lock has appeared so far in the watch's initial state (its listing of the
-    /// existing objects). The flag is a field because [`HeldLock::lost`] may be cancelled in the
-    /// middle of the initial state, and the next call continues from there.
+    /// True once this lock has been seen in the watch's initial snapshot. The flag is stored here
+    /// because [`HeldLock::lost`] may be cancelled while it reads the snapshot, and the next call
+    /// must continue from that point.
     listed: bool,
 }
 
@@ -77,7 +78,7 @@ impl HeldLock {
         self.session.id()
     }
 
-    /// Returns the lease, which says for how long this process may act as the holder.
+    /// Returns the lease: the time for which this process may act as the lock's holder.
     pub fn lease(&self) -> &Lease {
         self.session.lease()
     }
@@ -96,15 +97,15 @@ impl HeldLock {
     /// revision.
     ///
     /// # Errors
-    /// See [`Client::send`]. The lock may still be held then, until the session expires.
+    /// See [`Client::send`]. After an error, the lock may stay held until the session expires.
     pub async fn release(self) -> Result<(), Error> {
         self.session.close().await
     }
 }
 
-/// Waits until the watch reports the end of this lock and returns the reason. If the watch fails,
-/// waits forever, so the caller notices a loss only when the lease ends. `listed` records whether
-/// the lock has appeared so far in the watch's initial state.
+/// Waits until the watch reports that this process no longer holds the lock, and returns the
+/// reason. If the watch fails, this function never returns, and the caller notices a loss only when
+/// the lease ends. Sets `listed` to true when the lock is seen in the watch's initial snapshot.
 async fn wait_for_end(
     watch: &mut Watch,
     listed: &mut bool,
@@ -144,10 +145,10 @@ impl Client {
         self.lock_unless(name, settings, pending()).await
     }
 
-    /// Like [`Client::lock`], but gives up if `stop` completes first, and returns the output of
-    /// `stop` as the error. The session is then closed, so that this process leaves the queue
-    /// immediately. If closing takes more than 2 s, the session stays open until it expires, as it
-    /// does when you drop the future of [`Client::lock`].
+    /// Like [`Client::lock`], but can be cancelled. If the future `stop` completes first, its
+    /// output is returned as the error. The session is then closed, so that this process leaves the
+    /// lock's queue immediately. If closing takes more than 2 s, the session is left to expire,
+    /// just as when the future of [`Client::lock`] is dropped.
     ///
     /// # Errors
     /// See [`Client::lock`].
@@ -167,9 +168,10 @@ impl Client {
         self.hold_unless(session, request, stop, acquire).await
     }
 
-    /// Becomes a candidate with a new session, waits until the election is won, and keeps the
-    /// session alive. `value` is published while this process leads, at most 4,096 bytes. For
-    /// `stop` see [`Client::lock_unless`]; pass [`pending`] to wait indefinitely.
+    /// Campaigns in an election with a new session, waits until this process is the leader, and
+    /// keeps the session alive. While this process is the leader, other clients can read `value`
+    /// (at most 4,096 bytes) from the election. The future `stop` cancels the wait, as in
+    /// [`Client::lock_unless`]; pass [`pending`] to wait indefinitely.
     ///
     /// # Errors
     /// Fails like [`Client::send`], or with [`Error::Unacknowledged`] if the cluster becomes
@@ -199,8 +201,8 @@ impl Client {
         self.hold_unless(session, request, stop, campaign).await
     }
 
-    /// Opens a session, acquires a lock or leadership with it, and creates a watch from `request`
-    /// to learn when the lock or leadership ends.
+    /// Opens a session and uses it to acquire a lock or win an election. Also creates the watch
+    /// described by `request`, which reports when the lock or the leader role is lost.
     async fn hold_unless<E: From<Error>>(
         &self,
         session: &SessionSettings,

@@ -20,13 +20,13 @@ pub struct EventsRequest {
     pub app: Option<String>,
     /// Only events of this instance.
     pub instance: Option<String>,
-    /// Only changes made with the token of this name.
+    /// Only changes made with the token that has this name.
     pub by: Option<String>,
-    /// Only events of these locks. If this list or `elections` is not empty, locks and elections
-    /// that are in neither list are left out.
+    /// Returns events only for these locks. If this list is empty but `elections` is set, no lock
+    /// events are returned.
     pub locks: Vec<String>,
-    /// Only events of these elections. If this list or `locks` is not empty, locks and elections
-    /// that are in neither list are left out.
+    /// Returns events only for these elections. If this list is empty but `locks` is set, no
+    /// election events are returned.
     pub elections: Vec<String>,
     /// Only these kinds of objects; all if empty.
     pub kinds: Vec<String>,
@@ -47,11 +47,11 @@ pub struct EventsRequest {
 pub struct Page {
     /// The events in the requested order.
     pub events: Vec<Event>,
-    /// The ranges of revisions for which the answering node has stored the events, both ends
-    /// included. The node lacks the events of the revisions between these ranges.
+    /// The inclusive ranges of revisions whose events the responding node has stored. It has no
+    /// events for the revisions between these ranges.
     pub covered: Vec<(Revision, Revision)>,
-    /// The gaps in the result: requested revisions that the node's history lacks, as ranges with
-    /// both ends included. Events may have happened in them.
+    /// The gaps in the result: inclusive ranges of requested revisions that are missing from the
+    /// node's history. Events may have happened in them.
     ///
     /// The client cannot map times to revisions. So if `since` or `until` is a time, this list
     /// ignores that bound, and may include gaps outside the requested period.
@@ -64,25 +64,25 @@ pub struct Events {
     client: Client,
     request: EventsRequest,
     cursor: Option<String>,
-    given: usize,
-    over: bool,
+    delivered: usize,
+    is_finished: bool,
 }
 
 impl Client {
     /// Creates a cursor over past events. Sends nothing before [`Events::next_page`] is called.
     pub fn events(&self, request: EventsRequest) -> Events {
-        Events { client: self.clone(), request, cursor: None, given: 0, over: false }
+        Events { client: self.clone(), request, cursor: None, delivered: 0, is_finished: false }
     }
 }
 
 impl Events {
     /// Returns the next page, or `None` after the last one. A page may be empty without being the
-    /// last, since a node limits the time of a search.
+    /// last, because nodes limit how long they search.
     ///
     /// # Errors
     /// See [`Client::send`]. Call this again to retry the same page.
     pub async fn next_page(&mut self) -> Result<Option<Page>, Error> {
-        if self.over { Ok(None) } else { self.read().await.map(Some) }
+        if self.is_finished { Ok(None) } else { self.read().await.map(Some) }
     }
 
     async fn read(&mut self) -> Result<Page, Error> {
@@ -95,21 +95,21 @@ impl Events {
             .collect::<Result<Vec<_>, _>>()
             .map_err(|why| response.invalid_response(why.to_string()))?;
         if next_cursor.is_some() && next_cursor == self.cursor {
-            return Err(response.invalid_response("the next page has the same cursor".into()));
+            return Err(response.invalid_response("the pagination cursor did not advance".into()));
         }
         events.truncate(self.left());
-        self.given += events.len();
-        self.over = next_cursor.is_none() || self.left() == 0;
+        self.delivered += events.len();
+        self.is_finished = next_cursor.is_none() || self.left() == 0;
         self.cursor = next_cursor;
         // Report gaps in the node's history only up to its current revision. Later revisions do not
         // exist on that node yet, so they are not missing.
         let newest = response.revision.or(covered.last().map(|(_, to)| *to)).unwrap_or_default();
-        let missing = self.request.asked(first_revision, newest).missing_in(&covered);
+        let missing = self.request.requested_range(first_revision, newest).missing_in(&covered);
         Ok(Page { events, covered, missing })
     }
 
     fn left(&self) -> usize {
-        self.request.limit.map_or(usize::MAX, |limit| limit.saturating_sub(self.given))
+        self.request.limit.map_or(usize::MAX, |limit| limit.saturating_sub(self.delivered))
     }
 
     fn call(&self) -> Result<Call, Error> {
@@ -142,9 +142,9 @@ struct Range {
 }
 
 impl EventsRequest {
-    /// Returns the requested range, clamped to the cluster's `first` revision and the node's
-    /// `newest`.
-    fn asked(&self, first: Revision, newest: Revision) -> Range {
+    /// Returns the requested revision range, limited to the revisions that exist. `first` is the
+    /// cluster's first revision, and `newest` is the node's newest revision.
+    fn requested_range(&self, first: Revision, newest: Revision) -> Range {
         let revision = |bound: &Option<String>| bound.as_deref()?.parse::<Revision>().ok();
         let began_after = Revision(first.0.saturating_sub(1));
         let after = revision(&self.since).unwrap_or_default().max(began_after);
@@ -153,20 +153,21 @@ impl EventsRequest {
 }
 
 impl Range {
-    /// Returns the parts of this range that are not in `covered`, which is in ascending order.
+    /// Returns the parts of this range that lie outside the ranges in `covered`. Those ranges must
+    /// be in ascending order.
     fn missing_in(self, covered: &[(Revision, Revision)]) -> Vec<(Revision, Revision)> {
         let next = |revision: Revision| Revision(revision.0.saturating_add(1));
         let mut missing = Vec::new();
-        let mut known = self.after;
+        let mut checked_up_to = self.after;
         for (from, to) in covered {
             let before = Revision(from.0.saturating_sub(1)).min(self.upto);
-            if before > known {
-                missing.push((next(known), before));
+            if before > checked_up_to {
+                missing.push((next(checked_up_to), before));
             }
-            known = known.max(*to);
+            checked_up_to = checked_up_to.max(*to);
         }
-        if self.upto > known {
-            missing.push((next(known), self.upto));
+        if self.upto > checked_up_to {
+            missing.push((next(checked_up_to), self.upto));
         }
         missing
     }
@@ -199,7 +200,7 @@ mod tests {
         };
         let covered: Vec<_> =
             covered.iter().map(|(from, to)| (Revision(*from), Revision(*to))).collect();
-        let missing = request.asked(Revision(first), Revision(90)).missing_in(&covered);
+        let missing = request.requested_range(Revision(first), Revision(90)).missing_in(&covered);
         missing.into_iter().map(|(from, to)| (from.0, to.0)).collect()
     }
 

@@ -19,10 +19,10 @@ use crate::request::{Call, path};
 use crate::timeouts::Timeouts;
 use crate::{Client, Instance, Registered};
 
-/// The data of an instance. Nodes reject values over the limits below.
+/// The data that an instance registers with. Nodes reject values over the limits below.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Registration {
-    /// The address that the instance listens on. Any text of at most 1,024 bytes; the same limit
+    /// The address that the instance listens on. Any string of at most 1,024 bytes; the same limit
     /// applies to `hostname`, `version` and `zone`.
     pub ip: String,
     /// The port that the instance listens on; 0 for none.
@@ -35,36 +35,39 @@ pub struct Registration {
     pub zone: String,
     /// Weight in rings and shard sets, 1 to 1,024; default 1.
     pub weight: Option<u16>,
-    /// Labels; all keys and values together at most 16 KiB.
+    /// Key-value labels. The total size of all keys and values is limited to 16 KiB.
     pub metadata: BTreeMap<String, String>,
-    /// Labels without a value, at most 256 in 16 KiB. Their order is kept.
+    /// Labels without a value: at most 256 tags and 16 KiB in total. Their order is preserved.
     pub tags: Vec<String>,
     /// Opaque data for clients, at most 64 KiB.
     pub payload: Vec<u8>,
-    /// Healthy by default. [`Client::set_health`] changes it later.
+    /// The initial health; healthy by default. Use [`Client::set_health`] to change it later.
     pub health: Health,
-    /// The instance needs no heartbeats, and stays until it is deregistered. Cannot be combined with
-    /// `ttl`, `session` or [`Client::keep_alive`].
+    /// If true, the instance needs no heartbeats, and stays registered until it is deregistered.
+    /// Cannot be combined with `ttl`, `session` or [`Client::keep_alive`].
     pub persistent: bool,
     /// Time without a heartbeat after which the instance expires, 1 s to 24 h in whole
     /// milliseconds. Defaults to the app's TTL. Cannot be combined with `session`.
     pub ttl: Option<Duration>,
     /// The session that keeps the instance alive; by default the instance gets one of its own.
     pub session: Option<String>,
-    /// Replaces a live instance of the same id immediately. [`Client::keep_alive`] does so by
-    /// default. The request is not retried if it may have taken effect.
+    /// If true, the registration immediately replaces a live instance with the same id. Such a
+    /// request is not retried if it may already have taken effect.
+    ///
+    /// [`Client::keep_alive`] replaces a live instance by default, even if this field is false.
     pub takeover: bool,
-    /// Fails with `instance-exists`, naming the live instance, if the id is in use. The request is
-    /// not retried if it may have taken effect.
+    /// If true, the registration fails with `instance-exists` if a live instance has the same id.
+    /// The error identifies that instance. The request is not retried if it may have taken effect.
     pub only_if_absent: bool,
-    /// Fails with `unknown-app` instead of creating the app.
+    /// If true, the registration fails with `unknown-app` if the app does not exist, instead of
+    /// creating the app.
     pub only_in_known_app: bool,
 }
 
-/// The page size of lists.
+/// Number of instances to request per page when listing instances.
 const PAGE: u64 = 10_000;
 
-/// Maximum number of attempts to read all pages of a list.
+/// Maximum number of attempts to read all pages of an instance list.
 const LIST_ATTEMPTS_MAX: usize = 4;
 
 /// Maximum number of attempts to replace a live instance that other processes keep changing.
@@ -92,7 +95,7 @@ impl Registration {
         Ok(call)
     }
 
-    /// Returns the instance's record, without the options of the request.
+    /// Returns the request body: the instance's data, without options such as `takeover`.
     pub fn body(&self) -> InstanceBody {
         InstanceBody {
             ip: Some(self.ip.as_str().into()),
@@ -116,7 +119,7 @@ impl Registration {
     pub fn update(&mut self, record: Instance) {
         *self = Self {
             ip: record.ip.into(),
-            // Only Sentinel's clients can register a larger number.
+            // Only Sentinel's clients can register a port number that does not fit.
             port: record.port.try_into().unwrap_or(self.port),
             hostname: record.hostname.into(),
             version: record.version.into(),
@@ -146,19 +149,24 @@ impl Client {
         self.send(registration.call(app, id)?).await?.json()
     }
 
-    /// Sets the health of a live instance. The cluster writes nothing if it is the same as before.
+    /// Sets the health of a registered instance. The cluster writes nothing if the health is
+    /// unchanged.
     ///
     /// # Errors
-    /// See [`Client::send`]. `unknown-instance` if the instance does not exist.
+    /// Fails with `unknown-instance` if the instance does not exist. See [`Client::send`] for other
+    /// errors.
     pub async fn set_health(&self, app: &str, id: &str, health: &Health) -> Result<(), Error> {
         let call = Call::put(path(&["v1", "apps", app, "instances", id, "health"])?);
         self.send(call.json(&HealthBody::from(health))?).await.map(drop)
     }
 
-    /// Registers a new incarnation, which replaces a live one immediately. Each request has a
-    /// precondition: either there is no live instance, or its record was last changed at a given
-    /// revision. That makes retries safe: a delayed request fails its precondition, and so cannot
-    /// replace the incarnation that its retry has registered.
+    /// Registers a new incarnation of the instance, immediately replacing any live instance with
+    /// the same id.
+    ///
+    /// Each request has a precondition: either that there is no live instance, or that the live
+    /// instance was last changed at a given revision. That makes retries safe. If a delayed request
+    /// arrives after its retry has succeeded, the delayed request fails its precondition and
+    /// replaces nothing.
     pub(super) async fn take_over(
         &self,
         app: &str,
@@ -189,8 +197,9 @@ impl Client {
         self.replace(app, id, &registration, replaces).await
     }
 
-    /// Registers a new incarnation, provided that the live instance was last changed at revision
-    /// `replaces`. If `replaces` is `None`, there must be no live instance.
+    /// Registers a new incarnation, provided that the live instance was last changed at the
+    /// revision given in `replaces`. If that argument is `None`, the call succeeds only if there is
+    /// no live instance.
     async fn replace(
         &self,
         app: &str,
@@ -209,11 +218,11 @@ impl Client {
     }
 
     /// Lists the instances of an app whose state is one of `states`, or all instances if `states`
-    /// is empty. All of them are as of one revision.
+    /// is empty. The list is a consistent snapshot at one revision.
     ///
-    /// To find the instances that should get traffic, ask for both `up` and `suspect`. A suspect
-    /// instance has missed its heartbeats, but so have many others at the same time, so a network
-    /// failure is more likely than a dead instance.
+    /// To find the instances that should get traffic, ask for both `up` and `suspect`. An instance
+    /// is suspect if it stopped sending heartbeats at the same time as many other instances. In
+    /// that case a network failure is more likely than a dead instance.
     ///
     /// # Errors
     /// See [`Client::send`]. `unknown-app` if the app does not exist.
@@ -223,8 +232,9 @@ impl Client {
         self.whole_list(&list, &SearchParams { state, ..SearchParams::default() }).await
     }
 
-    /// Lists the instances of all readable apps that have a text, in any case, in their app, id, address,
-    /// host name, zone, version, tags or metadata. All of them are as of one revision.
+    /// Searches all readable apps for instances whose app, id, address, host name, zone, version,
+    /// tags or metadata contain `text`, ignoring case. The result is a consistent snapshot at one
+    /// revision.
     ///
     /// # Errors
     /// See [`Client::send`].
@@ -269,12 +279,13 @@ impl Client {
         self.send(Call::get(instance(app, id)?).within(timeouts)).await?.json()
     }
 
-    /// Deregisters an instance. If `incarnation` is given, only that lifetime of the instance ends:
-    /// a newer one with the same id stays registered.
+    /// Deregisters an instance. If `incarnation` is given, only the registration with that
+    /// incarnation is removed, and a newer registration of the same id is not affected.
     ///
     /// # Errors
-    /// See [`Client::send`]. `unknown-instance` if the instance does not exist, unless an earlier
-    /// attempt of this call may have deregistered it, which counts as success.
+    /// Fails with `unknown-instance` if the instance does not exist. However, the call succeeds if
+    /// it was retried and an earlier attempt may have removed the instance. See [`Client::send`]
+    /// for other errors.
     pub async fn deregister(
         &self,
         app: &str,

@@ -1,9 +1,9 @@
-//! The instances of an app that may be called, kept in memory by a watch.
+//! An in-memory cache of an app's available instances, updated by a watch.
 
 use std::collections::BTreeMap;
 use std::mem::take;
 use std::ops::Deref;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
@@ -12,35 +12,40 @@ use roster_wire::subscriber::LEASE;
 use roster_wire::zones::stays_in;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout_at};
+use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::subscriber::new_subscriber_id;
 use crate::{Action, Client, Error, Event, Instance, Item, WatchRequest};
 
-/// The part of its weight with which an instance begins to warm up.
-const COLD: f64 = 0.1;
+/// The fraction of its weight that an instance gets at the start of its warm-up.
+const INITIAL_WEIGHT_FRACTION: f64 = 0.1;
 
-/// Longest time for which a call to an instance that is out of service delays a drain.
+/// Maximum time to wait for in-flight calls to finish when an instance is drained (taken out of
+/// service).
 const CALLS_END_WITHIN: Duration = Duration::from_secs(5);
-const CALLS_CHECKED_EVERY: Duration = Duration::from_millis(5);
 
-/// The instances of an app that are `up` or `suspect`. While no node answers, it keeps the last ones
-/// that it knew. It is a subscriber of the app, which drains wait for, until it is closed.
+/// A cache of an app's instances that are `up` or `suspect`. While the cluster is unreachable, it
+/// keeps the last known list.
+///
+/// When an instance is drained (taken out of service), the cluster waits until this cache has
+/// stopped using that instance. The cluster no longer waits for the cache once the cache is closed.
 #[derive(Debug)]
 pub struct InstanceCache {
     client: Client,
     id: String,
     list: Arc<ArcSwap<List>>,
-    /// The last time at which a node said that the list lacks no change.
+    /// The last time a node confirmed that the list is up to date.
     confirmed: watch::Receiver<Instant>,
-    /// `None` until the first list or failure.
+    /// The status of the watch: `Ok` after an instance list has arrived, or the error if the watch
+    /// was rejected. The status is `None` until one of these happens.
     state: watch::Receiver<Option<Result<(), Error>>>,
     task: AbortOnDropHandle<()>,
 }
 
-/// An instance to call. Keep this until the call has ended: a drain of the instance waits for that,
-/// for up to 5 s.
+/// An instance picked by [`InstanceCache::choose`]. Hold this value until the call to the instance
+/// has finished. A drain of the instance waits up to 5 s for this value to be dropped.
 #[derive(Clone, Debug)]
 pub struct Chosen(Arc<Member>);
 
@@ -55,8 +60,33 @@ impl Deref for Chosen {
 #[derive(Debug)]
 struct Member {
     instance: Instance,
-    /// When this cache first saw it in service, and how long it had been so by then.
+    /// When this cache first saw the instance in service, and how long the instance had already
+    /// been in service at that time.
     seen: (Instant, Duration),
+    /// Cancelled when the member is dropped, which happens once it has been removed from the
+    /// instance list and no [`Chosen`] refers to it.
+    released: CancellationToken,
+}
+
+impl Drop for Member {
+    fn drop(&mut self) {
+        self.released.cancel();
+    }
+}
+
+/// An instance that has been removed from the cache, but may still have calls in flight.
+#[derive(Clone)]
+struct RemovedMember {
+    released: CancellationToken,
+    /// The deadline for in-flight calls to the instance. After this time, these calls no longer
+    /// delay a request to drain the instance (take it out of service).
+    deadline: Instant,
+}
+
+impl RemovedMember {
+    fn delays_drains(&self) -> bool {
+        !self.released.is_cancelled() && Instant::now() < self.deadline
+    }
 }
 
 #[derive(Clone, Debug, Default)]
@@ -64,16 +94,17 @@ struct List {
     members: BTreeMap<String, Arc<Member>>,
     warm_up: Duration,
     own_zone_first: Option<u16>,
-    /// Whether only the members in the zone of this process are chosen.
+    /// Whether only members in this process's zone are chosen.
     stays_in_zone: bool,
 }
 
 impl Client {
-    /// Follows the instances of an app, and returns once it has them. The app need not exist yet.
+    /// Creates a cache that watches the instances of an app. Returns once the initial instance list
+    /// has arrived. The app does not have to exist yet.
     ///
     /// # Errors
     /// See [`Watch::next`](crate::Watch::next).
-    pub async fn follow_instances(&self, app: &str) -> Result<InstanceCache, Error> {
+    pub async fn watch_instances(&self, app: &str) -> Result<InstanceCache, Error> {
         let id = new_subscriber_id();
         let list = Arc::<ArcSwap<List>>::default();
         let (report, mut state) = watch::channel(None);
@@ -86,9 +117,10 @@ impl Client {
         };
         let (confirm, confirmed) = watch::channel(Instant::now());
         let client = self.clone();
-        let former = Vec::new();
-        let follower = Follower { client, request, list: list.clone(), report, confirm, former };
-        let task = AbortOnDropHandle::new(tokio::spawn(follower.run()));
+        let removed = Vec::new();
+        let updater =
+            CacheUpdater { client, request, list: list.clone(), report, confirm, removed };
+        let task = AbortOnDropHandle::new(tokio::spawn(updater.run()));
         let first = state.wait_for(Option::is_some).await.ok().and_then(|it| it.clone());
         first.unwrap_or_else(|| Err(Error::Background("the cache's task failed".into())))?;
         Ok(InstanceCache { client: self.clone(), id, list, confirmed, state, task })
@@ -96,21 +128,24 @@ impl Client {
 }
 
 impl InstanceCache {
-    /// Returns the instances in the order of their ids. To call one, use [`Self::choose`].
+    /// Returns the instances, sorted by id. To pick one for a call, use [`Self::choose`].
     pub fn instances(&self) -> Vec<Instance> {
         self.list.load().members.values().map(|member| member.instance.clone()).collect()
     }
 
-    /// Chooses an instance at random by its weight, which rises during the app's `warm_up`, and in
-    /// the own zone by its `own_zone_first`. Makes no request and takes no lock. Returns `None` if there is
-    /// no instance.
+    /// Picks an instance by weighted random choice, or returns `None` if there is none. Sends no
+    /// request and takes no lock.
+    ///
+    /// A new instance's weight ramps up during the app's `warm_up`. If the app sets
+    /// `own_zone_first`, only instances in the client's zone are picked while enough of them are
+    /// up.
     pub fn choose(&self) -> Option<Chosen> {
         let list = self.list.load();
         let now = Instant::now();
         let weight = |member: &Member| {
             let age = now.saturating_duration_since(member.seen.0) + member.seen.1;
             let warmth = if age < list.warm_up { age.div_duration_f64(list.warm_up) } else { 1.0 };
-            f64::from(member.instance.weight) * warmth.max(COLD)
+            f64::from(member.instance.weight) * warmth.max(INITIAL_WEIGHT_FRACTION)
         };
         let zone = self.client.options.zone.as_str();
         let near =
@@ -123,24 +158,32 @@ impl InstanceCache {
         chosen.or_else(|| near().next_back()).cloned().map(Chosen)
     }
 
-    /// Returns whether no node has confirmed the list for 5 s, so that drains may have passed this cache
-    /// over. It keeps trying.
+    /// Returns whether 5 s have passed since a node last confirmed that the instance list is up to
+    /// date. The cache keeps trying to reconnect.
+    ///
+    /// The cluster may take instances out of service without waiting for a stale cache to see the
+    /// change.
     pub fn is_stale(&self) -> bool {
         self.confirmed.borrow().elapsed() > LEASE
     }
 
-    /// Returns the rejection, such as that of a revoked token, because of which the list may be
-    /// outdated. The cache keeps trying.
+    /// Returns the error if the cluster is currently rejecting the cache's watch, for example
+    /// because the token was revoked. The instance list may then be outdated. The cache keeps
+    /// retrying.
     pub fn rejection(&self) -> Option<Error> {
         self.state.borrow().clone()?.err()
     }
 
-    /// Waits until the list has changed, or the cluster rejects the cache.
+    /// Waits until the list changes or the cluster rejects the cache's watch.
     pub async fn changed(&mut self) {
         drop(self.state.changed().await);
     }
 
-    /// Ends the subscription. Drains wait 5 s for a cache that is only dropped.
+    /// Unsubscribes from the app.
+    ///
+    /// When an instance is drained (taken out of service), the cluster waits until subscribed
+    /// caches have seen the change. If you drop the cache without calling this method, the cluster
+    /// still treats it as subscribed for another 5 s.
     ///
     /// # Errors
     /// See [`Client::send`].
@@ -150,27 +193,28 @@ impl InstanceCache {
     }
 }
 
-struct Follower {
+/// The background task that applies watch events to an [`InstanceCache`]. When an instance is
+/// drained (taken out of service), the task also confirms to the cluster that it has seen the
+/// change.
+struct CacheUpdater {
     client: Client,
     request: WatchRequest,
     list: Arc<ArcSwap<List>>,
     report: watch::Sender<Option<Result<(), Error>>>,
     confirm: watch::Sender<Instant>,
-    /// Members that are no longer in the list, with the time until which their calls count. Each is alive
-    /// while somebody has chosen it.
-    former: Vec<(Weak<Member>, Instant)>,
+    removed: Vec<RemovedMember>,
 }
 
-impl Follower {
+impl CacheUpdater {
     async fn run(mut self) {
         loop {
-            let Err(rejection) = self.follow().await;
+            let Err(rejection) = self.run_watch().await;
             self.report.send_replace(Some(Err(rejection)));
             sleep(self.client.options.backoff_max).await;
         }
     }
 
-    async fn follow(&mut self) -> Result<std::convert::Infallible, Error> {
+    async fn run_watch(&mut self) -> Result<std::convert::Infallible, Error> {
         let mut watch = self.client.watch(self.request.clone());
         let mut events = Vec::new();
         let mut acks = JoinSet::new();
@@ -193,10 +237,10 @@ impl Follower {
                 Item::AckRequested { subscriber, revision } => {
                     while acks.try_join_next().is_some() {}
                     let client = self.client.clone();
-                    let former = self.former.clone();
+                    let removed = self.removed.clone();
                     acks.spawn(async move {
-                        calls_ended(&former).await;
-                        // The node asks again if this fails.
+                        wait_for_calls(&removed).await;
+                        // If the acknowledgement fails, the node requests it again.
                         drop(client.acknowledge(&subscriber, revision).await);
                     });
                 }
@@ -205,7 +249,7 @@ impl Follower {
         }
     }
 
-    /// Applies the events of one revision, or replaces the list by those of an initial state.
+    /// Applies the events of one revision to the list, or rebuilds the list from an initial state.
     fn publish(&mut self, events: Vec<Event>, is_initial: bool) {
         let before = self.list.load_full();
         let mut list = if is_initial { List::default() } else { List::clone(&before) };
@@ -224,9 +268,9 @@ impl Follower {
                 list.members.remove(&event.id);
                 continue;
             };
-            let known = before.members.get(&event.id);
-            let seen = match known.filter(|it| it.instance.incarnation == instance.incarnation) {
-                Some(known) => known.seen,
+            let existing = before.members.get(&event.id);
+            let seen = match existing.filter(|it| it.instance.incarnation == instance.incarnation) {
+                Some(existing) => existing.seen,
                 None if is_initial => {
                     let age =
                         roster_world::wall_time().duration_since(instance.registered_at.time());
@@ -234,15 +278,18 @@ impl Follower {
                 }
                 None => (Instant::now(), Duration::ZERO),
             };
-            list.members.insert(event.id.clone(), Arc::new(Member { instance, seen }));
+            let member = Member { instance, seen, released: CancellationToken::new() };
+            list.members.insert(event.id.clone(), Arc::new(member));
         }
         let up = list.members.values().map(|it| &it.instance).filter(|it| it.state == "up");
         let zones = up.map(|it| it.zone.as_str());
         list.stays_in_zone = stays_in(&self.client.options.zone, list.own_zone_first, zones);
-        self.former.retain(is_called);
+        self.removed.retain(RemovedMember::delays_drains);
         for (id, member) in &before.members {
             if list.members.get(id).is_none_or(|now| !Arc::ptr_eq(now, member)) {
-                self.former.push((Arc::downgrade(member), Instant::now() + CALLS_END_WITHIN));
+                let released = member.released.clone();
+                let deadline = Instant::now() + CALLS_END_WITHIN;
+                self.removed.push(RemovedMember { released, deadline });
             }
         }
         self.list.store(Arc::new(list));
@@ -250,12 +297,10 @@ impl Follower {
     }
 }
 
-fn is_called((member, until): &(Weak<Member>, Instant)) -> bool {
-    member.strong_count() > 0 && Instant::now() < *until
-}
-
-async fn calls_ended(former: &[(Weak<Member>, Instant)]) {
-    while former.iter().any(is_called) {
-        sleep(CALLS_CHECKED_EVERY).await;
+/// Waits for the in-flight calls to the removed instances to finish. Waits for each instance only
+/// until its deadline.
+async fn wait_for_calls(removed: &[RemovedMember]) {
+    for member in removed {
+        let _ = timeout_at(member.deadline, member.released.cancelled()).await;
     }
 }

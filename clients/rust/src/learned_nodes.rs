@@ -1,6 +1,6 @@
-//! Addresses of other nodes, which the client learns from the cluster and uses while no configured
-//! one answers. This keeps a client working after all nodes that it was configured with have been
-//! replaced.
+//! Fallback addresses of other nodes, which the client learns from the cluster and uses while no
+//! configured address responds. This keeps a client working after all the nodes that it was
+//! configured with have been replaced.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -16,11 +16,11 @@ use crate::timeouts::Timeouts;
 use crate::{Call, Client, Code, Error};
 
 /// Delay between the creation of a client and its first read of the cluster's member list. The
-/// delay saves short-lived programs the extra requests.
+/// delay saves short-lived processes the extra requests.
 const FIRST_REFRESH_DELAY: Duration = Duration::from_secs(2);
 
-/// Interval between reads of the member list. Up to a fifth is added at random, so that clients
-/// that started together do not read together.
+/// Interval between reads of the member list. Each interval is randomly extended by up to 20%, so
+/// that clients that started together do not all read the list at the same time.
 const REFRESH_INTERVAL_MS: u64 = 300_000;
 
 /// Timeout of each request that reads the member list or checks an address.
@@ -42,7 +42,8 @@ impl MemberRefreshTimer {
         Self { created: Instant::now(), at_ms: AtomicU64::new(at_ms) }
     }
 
-    /// Makes the next read of the member list start as soon as any endpoint answers a call.
+    /// Expires the timer, so that the member list is refreshed as soon as any endpoint responds to
+    /// a call.
     fn make_due(&self) {
         self.at_ms.store(0, Ordering::Relaxed);
     }
@@ -69,14 +70,15 @@ impl Client {
     /// [`Error::Invalid`] if `api` is not exactly one `HOST:PORT`, or if the token would go
     /// unencrypted to an address that is not one of this client's endpoints.
     pub fn member_endpoint(&self, api: &str) -> Result<String, Error> {
-        let rejected = |why: &str| Error::Invalid(format!("the node at {api} is not asked: {why}"));
+        let rejected = |why: &str| Error::Invalid(format!("cannot query the node at {api}: {why}"));
         let Some(endpoint) = self.endpoints.parse_reported(api) else {
-            return Err(rejected("this is not HOST:PORT; check its --advertise-api"));
+            return Err(rejected("the address is not HOST:PORT; check the node's --advertise-api"));
         };
         let is_configured = self.endpoints.configured().contains(&endpoint);
         if !is_configured && self.options.exposes_token(&self.endpoints) {
             return Err(rejected(
-                "it would get the token unencrypted; use https://, or add it to the endpoints",
+                "the token would be sent unencrypted to an address that is not a configured \
+                 endpoint; use https://, or add this address to the endpoints",
             ));
         }
         if self.endpoints.uses_tls() || self.options.token.is_some() {
@@ -86,10 +88,10 @@ impl Client {
         }
     }
 
-    /// Records that an endpoint has answered. If a read of the member list is due, spawns a task
+    /// Records that an endpoint responded. If a read of the member list is due, spawns a task
     /// that reads the list from the preferred endpoint.
-    pub(super) fn responded(&self) {
-        self.endpoints.responded();
+    pub(super) fn record_response(&self) {
+        self.endpoints.record_response();
         if self.member_refresh.claim_if_due() {
             let client = self.clone();
             tokio::spawn(async move {
@@ -99,11 +101,12 @@ impl Client {
         }
     }
 
-    /// Records a failure. A node without a leader may be cut off, and counts like one that is silent.
+    /// Records a failed attempt. A node without a leader may be partitioned from the cluster, so it
+    /// is treated like a node that did not respond.
     pub(super) fn failed(&self, at: usize, error: &Error, is_subscriber: bool) {
         let is_lost = matches!(error, Error::NoResponse { .. })
             || matches!(error.code(), Some(Code::NoLeader | Code::NotReady | Code::Timeout));
-        if is_lost && self.endpoints.unanswered(at, is_subscriber) {
+        if is_lost && self.endpoints.record_no_response(at, is_subscriber) {
             // The client has just fallen back to addresses that it learned from the cluster.
             // Refresh the member list soon, because the refresh also checks whether a configured
             // endpoint is back.
@@ -112,8 +115,8 @@ impl Client {
     }
 
     async fn read_members(&self, source: Endpoint) {
-        // The endpoints that were learned earlier are kept if the list cannot be read or yields no
-        // reachable member.
+        // Keep the previously learned endpoints if the list cannot be read or has no reachable
+        // member.
         if let Ok(cluster) = self.read::<ClusterView>(&source, "/v1/cluster").await {
             let found = cluster.nodes.iter().map(|member| self.reach(&cluster, member));
             let mut found: Vec<_> = join_all(found).await.into_iter().flatten().collect();
@@ -124,7 +127,7 @@ impl Client {
                 self.endpoints.learn(found);
             }
         }
-        if self.endpoints.asks_learned() {
+        if self.endpoints.uses_learned() {
             let configured = self.endpoints.configured().iter();
             let responses = configured.map(|one| self.read::<NodeView>(one, "/v1/node"));
             let is_back =
@@ -135,9 +138,10 @@ impl Client {
         }
     }
 
-    /// Returns the endpoint of a member after checking that this member answers there. Returns
-    /// `None` if it does not, or if the endpoint is already configured. The check matters behind a
-    /// proxy, where the addresses of members may be unreachable or lead to another cluster.
+    /// Returns a member's endpoint, after checking that the member really responds at its
+    /// advertised address. Returns `None` if the check fails, or if the endpoint is already
+    /// configured. The check is needed because, if this client connects through a proxy, the
+    /// advertised address may be unreachable or lead to another cluster.
     async fn reach(&self, cluster: &ClusterView, member: &MemberView) -> Option<Endpoint> {
         let endpoint = self.endpoints.parse_reported(&member.api)?;
         if self.endpoints.configured().contains(&endpoint) {
@@ -147,7 +151,7 @@ impl Client {
         (node.cluster_id == cluster.cluster_id && node.id == member.id).then_some(endpoint)
     }
 
-    /// Reads an object from one endpoint only.
+    /// Reads an object from the given endpoint, without failing over to other endpoints.
     async fn read<T: DeserializeOwned>(&self, endpoint: &Endpoint, path: &str) -> Result<T, Error> {
         let only = Self {
             endpoints: Arc::new(Endpoints::new(vec![endpoint.clone()])),

@@ -1,12 +1,12 @@
-//! Leases. A lease says for how long this process can be sure that its instance or session still
-//! exists.
+//! Leases. A lease is the time for which this process can be sure that its instance or session
+//! still exists.
 //!
-//! The cluster evicts an instance after a whole TTL without a heartbeat, counted from the arrival
-//! of the last one. This process does not know the time of arrival, only that it cannot be before
-//! the heartbeat was sent. So the lease starts when the last acknowledged heartbeat was sent. The
-//! lease is a fifth shorter than the TTL: this margin allows for clocks that run at different
-//! rates, and for the time that it takes to stop work. At the end of the lease, the process must
-//! stop all work that it does for the instance.
+//! The cluster evicts an instance one TTL after its last heartbeat arrived. This process does not
+//! know when the heartbeat arrived, only that it cannot have arrived before it was sent. So the
+//! lease starts when the last acknowledged heartbeat was sent. The lease is a fifth shorter than
+//! the TTL. This margin allows for clocks that run at different rates, and for the time that it
+//! takes to stop work. At the end of the lease, the process must stop all work that it does for the
+//! instance.
 //!
 //! The cluster's clock keeps running while this machine is suspended, but the clock of the Tokio
 //! runtime stops. So leases use [`BootTime`] instead.
@@ -17,12 +17,12 @@ use roster_types::names::Incarnation;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-/// The client's lease ends before the earliest possible eviction, by a safety margin of the TTL
-/// divided by this number.
+/// The lease's safety margin is the TTL divided by this number. The client's lease ends that long
+/// before the cluster could evict the instance.
 const MARGIN_PARTS: u32 = 5;
 
-/// Interval for polling whether the lease has ended. One timer for its end could fire late, since
-/// Tokio's timers stand still while the machine is suspended.
+/// Interval for polling whether the lease has ended. A single timer set to the end of the lease
+/// could fire late, because Tokio's timers stop while the machine is suspended.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A reading of a monotonic clock that keeps running while this machine is suspended.
@@ -66,7 +66,7 @@ impl LeaseState {
 }
 
 /// The lease of a registration or session: the time for which this process can be sure that the
-/// registration or session still exists. Clones follow the same registration.
+/// registration or session still exists. Clones track the same registration.
 #[derive(Clone, Debug)]
 pub struct Lease {
     state: watch::Receiver<LeaseState>,
@@ -78,16 +78,17 @@ impl Lease {
         Self { state, now: BootTime::now }
     }
 
-    /// Returns whether the lease has time left, in which case the instance is certainly registered.
-    /// That does not prove that the instance still has its earlier shards: it may
-    /// have been evicted and registered anew in between.
+    /// Returns whether the lease is valid, which guarantees that the instance is registered.
+    ///
+    /// A valid lease does not prove that the instance still holds its shards. The instance may have
+    /// lost them in an eviction and then registered again.
     pub fn is_safe(&self) -> bool {
         !self.left().is_zero()
     }
 
-    /// Returns how long the lease lasts without another acknowledged heartbeat. It ends four fifths
-    /// of the TTL after the last acknowledged heartbeat was sent. Time during which the machine is
-    /// suspended counts.
+    /// Returns how long the lease lasts without another acknowledged heartbeat. The lease ends four
+    /// fifths of the TTL after the last acknowledged heartbeat was sent. It keeps running down
+    /// while the machine is suspended.
     pub fn left(&self) -> Duration {
         self.left_of(&self.state())
     }
@@ -96,8 +97,9 @@ impl Lease {
         state.safe_until.0.saturating_sub((self.now)().0)
     }
 
-    /// Returns whether the lease has time left and `incarnation` still identifies the instance's
-    /// current registration. If so, no eviction has taken away its shards.
+    /// Returns true if the lease has not expired and the instance still has the given incarnation
+    /// (registration number). In that case, the instance cannot have been evicted, so no eviction
+    /// has taken away its shards.
     pub(super) fn is_safe_in(&self, incarnation: Incarnation) -> bool {
         let state = self.state();
         state.incarnation == incarnation && !self.left_of(&state).is_zero()
@@ -107,14 +109,15 @@ impl Lease {
         *self.state.borrow()
     }
 
-    /// Waits until the lease is renewed or cut short. Never returns once heartbeats have ended.
+    /// Waits until the lease is renewed, or until the cluster ends the lease early. Never returns
+    /// if the heartbeat task has stopped.
     pub(super) async fn changed(&mut self) {
         if self.state.changed().await.is_err() {
             std::future::pending::<()>().await;
         }
     }
 
-    /// Waits until the lease has time left, and returns the incarnation, which identifies the
+    /// Waits until this process holds a valid lease. Returns the incarnation, which identifies the
     /// instance's current registration.
     pub(super) async fn safe(&mut self) -> Incarnation {
         loop {

@@ -2,11 +2,11 @@
 //! history, key rings, shards, locks and elections.
 //!
 //! A [`Client`] knows the nodes of one cluster and fails over to the next one when a node does not
-//! answer or cannot serve. With a single address, which may be that of a load balancer, the client
-//! asks that address again. While no configured address answers or has a leader, it asks other
-//! nodes, whose addresses it has learned from the cluster. A call whose outcome is unknown is retried
-//! only if it is idempotent ([`Call`] says which calls are). Every [`Error`] says whether the call
-//! may have taken effect.
+//! respond or cannot serve. With a single address, which may be that of a load balancer, the client
+//! retries that address. While no configured address responds or has a leader, it falls back to
+//! other nodes, whose addresses it has learned from the cluster. A call whose outcome is unknown is
+//! retried only if it is idempotent ([`Call`] says which calls are). Every [`Error`] says whether
+//! the call may have taken effect.
 //!
 //! ```no_run
 //! use roster_client::{Client, Item, Registration, WatchRequest};
@@ -26,25 +26,26 @@
 //! Nodes that run with `--certs` need a CA and a token in the [`Options`]. With either of them, an
 //! endpoint without a scheme means `https://`.
 //!
-//! To call a service, [`Client::follow_instances`] keeps its instances in memory, and
-//! [`InstanceCache::choose`] picks one. Before a service stops, [`KeepAlive::drain`] waits until no
-//! such cache chooses it any more.
+//! To call a service, use [`Client::watch_instances`] to cache its instances in memory, and
+//! [`InstanceCache::choose`] to pick one. Before an instance stops, [`KeepAlive::drain`] waits
+//! until all such caches have stopped choosing it.
 //!
-//! Work is distributed in two ways. A ring maps any key to a worker: a [`RingWatcher`] computes
-//! the owner of a key. A shard set assigns shards, static ones or one for each registered instance,
-//! to workers: a [`ShardWorker`] starts and stops work as shards are assigned and revoked. It stops
-//! all work when its [`Lease`] runs out, which is before the cluster reassigns that work.
+//! Work is distributed in two ways. A ring maps any key to a worker, and a [`RingWatcher`] computes
+//! the owner of a key. A shard set assigns shards to workers. Its shards are either static, or
+//! there is one per registered instance. A [`ShardWorker`] starts and stops work as shards are
+//! assigned and revoked. It stops all work when its [`Lease`] runs out, which happens before the
+//! cluster reassigns that work.
 //!
 //! Exclusive access comes in two forms: [`Client::lock`] acquires a lock, and
-//! [`Client::lead_unless`] runs for election. Both return a [`HeldLock`], which has a fencing token
-//! that grows with each holder, and reports when it is lost.
+//! [`Client::lead_unless`] campaigns in an election. Both return a [`HeldLock`], which reports when
+//! the lock is lost. It also provides a fencing token, which increases with each new holder.
 //!
 //! The messages of the API are in [`wire`]. For an operation that has no method here, pass a
 //! [`Call`] to [`Client::send`], and read the response with [`ApiResponse::json`].
 //!
-//! Two modules contain only logic, without sockets or clocks: `watch_state` orders the events of
-//! a watch and keeps its position, `shard_assignment` says which shards a worker starts, stops
-//! and releases.
+//! Two modules contain only logic, without sockets or clocks: `watch_state` orders the events of a
+//! watch and tracks its position, and `shard_assignment` decides which shards a worker starts,
+//! stops and releases.
 
 mod admin_socket;
 mod backoff;
@@ -131,30 +132,33 @@ pub struct Options {
     pub ca_file: Option<PathBuf>,
     /// The token with which the client authenticates itself.
     pub token: Option<Token>,
-    /// The app that this process belongs to. The apps that it watches show it as a subscriber.
+    /// The name of the app that this process belongs to. When this process watches another app, it
+    /// is listed under this name among that app's subscribers.
     pub app: Option<String>,
-    /// The zone of this process, to which [`InstanceCache::choose`] keeps if an app's policy says so; may be
-    /// empty.
+    /// The zone of this process; may be empty. [`InstanceCache::choose`] prefers instances in this
+    /// zone if the app's policy sets `own_zone_first`.
     pub zone: String,
-    /// Maximum time for one node to answer a call. The default is longer than the node's own
+    /// Maximum time for one node to respond to a call. The default is longer than the node's own
     /// timeout.
     ///
-    /// An idempotent call tries the next node sooner, if there is time for another attempt: when no
-    /// answer has begun within `retry_timeout` divided by the number of nodes (at least 2 s).
+    /// An idempotent call fails over sooner if there is time for another attempt. It tries the next
+    /// node if no response has started within this node's share of `retry_timeout`. That share is
+    /// `retry_timeout` divided by the number of nodes, but at least 2 s.
     pub call_timeout: Duration,
-    /// Time for which a call, or the start of a watch, is retried on one node after the other
-    /// before it fails. Each node is asked at least once, and the last attempt may take the whole
-    /// `call_timeout`. The limit does not apply to resuming a watch.
+    /// How long a call, or the start of a watch, is retried across the nodes before it fails. Each
+    /// node is tried at least once, and the last attempt may take the whole `call_timeout`. This
+    /// timeout does not apply to resuming a watch.
     ///
-    /// If this is zero, the client asks only the configured endpoints and learns no others.
+    /// If this is zero, the client uses only the configured endpoints and learns no others.
     pub retry_timeout: Duration,
-    /// Minimum timeout of a heartbeat request to one node. Above this minimum, the timeout is half
-    /// of the heartbeat interval, at most 5 s.
+    /// Minimum timeout of a heartbeat request to one node. The timeout is normally half of the
+    /// heartbeat interval, capped at 5 s.
     pub heartbeat_timeout_min: Duration,
     /// Time without any data after which a watch reconnects. Even without changes, nodes send a
-    /// progress message (bookmark) every 10 s. A subscriber gets one every second, and waits 2 s.
+    /// progress message (bookmark) every 10 s. A subscriber's watch receives one every second and
+    /// reconnects after 2 s of silence.
     pub idle_timeout: Duration,
-    /// Initial maximum of the random pause between attempts. The maximum doubles each time all
+    /// Initial upper bound of the random pause between attempts. The bound doubles each time all
     /// nodes have been tried.
     pub backoff_min: Duration,
     /// Maximum backoff, unless a node asks for more with `Retry-After`.
@@ -189,8 +193,9 @@ impl Options {
         }
     }
 
-    /// Returns true if the token is sent unencrypted. It must then go only to the configured
-    /// endpoints, never to an address that was learned from the cluster.
+    /// Returns true if the token is sent unencrypted. In that case, the client must send the token
+    /// only to the configured endpoints, and never to addresses that it discovered from the
+    /// cluster.
     fn exposes_token(&self, endpoints: &Endpoints) -> bool {
         self.token.is_some() && !endpoints.uses_tls()
     }
@@ -211,7 +216,7 @@ pub struct Client {
 
 impl Client {
     /// Creates a client. `endpoints` are the API addresses of the nodes, separated by commas:
-    /// `HOST:PORT`, or `https://HOST:PORT` for nodes with TLS. The first one is asked first.
+    /// `HOST:PORT`, or `https://HOST:PORT` for nodes with TLS. The first one is tried first.
     /// `unix:///PATH` names the admin socket of a node. Opens no connection yet.
     ///
     /// # Errors
@@ -220,11 +225,12 @@ impl Client {
         Self::with(endpoints, Options::default())
     }
 
-    /// Like [`Client::new`], with credentials or other timeouts. With a token or a CA file,
-    /// `HOST:PORT` means `https://HOST:PORT`; a connection without TLS needs `http://HOST:PORT`.
+    /// Like [`Client::new`], but with options such as credentials and timeouts. If a token or a CA
+    /// file is set, `HOST:PORT` means `https://HOST:PORT`. To connect without TLS in that case,
+    /// write `http://HOST:PORT`.
     ///
     /// # Errors
-    /// As [`Client::new`], and if the CA file or the token file cannot be used.
+    /// Fails like [`Client::new`]. Also fails if the CA file or the token file cannot be used.
     pub fn with(endpoints: &str, options: Options) -> Result<Self, Error> {
         let endpoints = Arc::new(Endpoints::parse(&options.with_schemes(endpoints))?);
         let connections = match (endpoints.uses_tls(), options.ca_file.as_deref()) {
@@ -250,22 +256,22 @@ impl Client {
         })
     }
 
-    /// Returns a client for reads and watches that a node answers from its own memory, even without
-    /// a leader. The responses may be old, and lack the times of heartbeats, which only the leader
-    /// knows. Nodes reject writes from this client.
+    /// Returns a client for stale reads and watches, which a node serves from its own memory, even
+    /// without a leader. The responses may be outdated, and omit heartbeat times, which only the
+    /// leader knows. Nodes reject writes from this client.
     #[must_use]
     pub fn stale(&self) -> Self {
         Self { is_stale: true, ..self.clone() }
     }
 
-    /// Returns a client with another [`Options::retry_timeout`], which shares all else with this one.
+    /// Returns a clone of this client with a different [`Options::retry_timeout`].
     #[must_use]
     pub fn retrying_for(&self, retry_timeout: Duration) -> Self {
         let options = Options { retry_timeout, ..Options::clone(&self.options) };
         Self { options: Arc::new(options), ..self.clone() }
     }
 
-    /// Returns a client with another token, which shares the connections of this one.
+    /// Returns a client that uses a different token but shares this client's connections.
     ///
     /// # Errors
     /// [`Error::Invalid`] if the token cannot be used.
@@ -282,16 +288,17 @@ impl Client {
         Ok(client)
     }
 
-    /// Names the secrets that its token has during a rotation. When a node rejects the one in use, this
-    /// client and its clones change to the last of the others.
+    /// Sets fallback secrets for the client's token, for use during a token rotation. When a node
+    /// rejects the current secret, this client and its clones switch to the last entry in `secrets`
+    /// that differs from the rejected secret.
     ///
     /// # Errors
-    /// [`Error::Invalid`] if the client has no token, or one of these cannot be used.
+    /// [`Error::Invalid`] if the client has no token, or one of the secrets cannot be used.
     pub fn set_secrets(&self, secrets: &[Token]) -> Result<(), Error> {
         self.authorization.set_spares(secrets)
     }
 
-    /// Returns the time limits of a call that may be retried on other nodes.
+    /// Returns the timeouts of a call that may be retried on other nodes.
     fn timeouts(&self) -> Timeouts {
         let Options { call_timeout, retry_timeout, .. } = *self.options;
         Timeouts::divided_among(self.endpoints.node_count(), call_timeout, retry_timeout)

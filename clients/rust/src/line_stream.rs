@@ -14,19 +14,19 @@ use crate::error::broken_connection;
 /// with 10,000 workers.
 const LINE_BYTES_MAX: usize = 64 * 1024 * 1024;
 
-/// The reason why a stream has no further line.
+/// The reason why no more lines can be read from a stream.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum StreamEnd {
     #[error("the node ended the stream")]
     Closed,
     #[error("the node sent nothing for {}", humantime::format_duration(*.0))]
     Silent(Duration),
-    #[error("nothing was read for {} s, so what follows is old", .0.as_secs())]
+    #[error("the stream was not read for {} s, so its buffered data is stale", .0.as_secs())]
     Unread(Duration),
     #[error("{}", broken_connection(.0))]
     Broken(hyper::Error),
     #[error("invalid UTF-8 in a line")]
-    NoText,
+    InvalidUtf8,
     #[error("a line exceeds the limit of {LINE_BYTES_MAX} bytes")]
     TooLong,
 }
@@ -36,10 +36,10 @@ pub(super) enum StreamEnd {
 pub(super) struct LineStream {
     response: Response,
     buffer: BytesMut,
-    /// Length of the part of the buffer that is known to have no line break.
+    /// Length of the buffer prefix that is known to contain no line break.
     searched: usize,
     pub idle_timeout: Duration,
-    /// For a subscriber, the time of the last line.
+    /// When the last line was read. Only set for a subscriber's watch.
     pub read_at: Option<Instant>,
 }
 
@@ -82,7 +82,7 @@ impl LineStream {
             self.searched = 0;
             if !line.trim_ascii().is_empty() {
                 let line = String::from_utf8(line.trim_ascii().to_vec());
-                return line.map(Some).map_err(|_| StreamEnd::NoText);
+                return line.map(Some).map_err(|_| StreamEnd::InvalidUtf8);
             }
         }
         self.searched = self.buffer.len();

@@ -1,4 +1,4 @@
-//! The calls that queue for a lock or an election.
+//! API calls for acquiring a lock and campaigning in an election.
 
 use std::time::Duration;
 
@@ -13,20 +13,21 @@ use crate::watch::wait_millis;
 use crate::{AcquiredLock, Client};
 
 impl Client {
-    /// Acquires a lock for a session, and waits up to `wait` for it, at most 10 minutes. Waiters
-    /// get the lock in the order of their requests. `owner` distinguishes several holders within
-    /// one session. Closing the session releases the lock.
+    /// Acquires a lock for a session, waiting up to `wait` (at most 10 minutes) for the lock to
+    /// become free. Waiters get the lock in the order of their requests. `owner` distinguishes
+    /// several holders within one session. Closing the session releases the lock.
     ///
-    /// A repeated call with the same session and owner keeps its place in the queue. If that owner
-    /// already holds the lock, the call returns the same fencing token. The client relies on this
-    /// to repeat the call when a connection breaks.
+    /// Calling this again with the same session and owner keeps the place in the queue. If that
+    /// owner already holds the lock, the call returns the same fencing token. The client relies on
+    /// this to retry the call when a connection breaks.
     ///
-    /// If you drop the future, the request soon leaves the queue. A lock that is granted before that
-    /// may stay held: close the session to release it.
+    /// If you drop the future, the request is removed from the lock's queue shortly afterwards. If
+    /// the lock is granted in the meantime, the session may keep holding it. Close the session to
+    /// release it.
     ///
     /// # Errors
-    /// See [`Client::send`]. `lock-held` if the lock was not free in time; `unknown-session`, also
-    /// if the session ended during the wait; [`Error::Invalid`] if `wait` is too long. If the
+    /// See [`Client::send`]. `lock-held` if the lock was not free in time; `unknown-session` if the
+    /// session ended before or during the wait; [`Error::Invalid`] if `wait` is too long. If the
     /// outcome is unknown, the lock may be held: close the session to release it.
     pub async fn acquire_lock(
         &self,
@@ -48,13 +49,15 @@ impl Client {
         self.send_waiting(checked_wait(wait)?, true, &call).await?.json()
     }
 
-    /// Makes a session a candidate in an election and waits up to `wait`, but at most about 10 s,
-    /// until it leads. Returns its fencing token, or `None` if it does not lead yet; then it stays
-    /// in the queue until it resigns or its session ends. Repeating the call with another value
-    /// changes the value.
+    /// Makes a session a candidate in an election, and waits for it to become the leader. The wait
+    /// lasts up to `wait`, but no longer than about 10 s.
+    ///
+    /// Returns the fencing token, or `None` if the session is not the leader yet. In that case the
+    /// candidate stays in the queue until it resigns or its session ends. Calling this again with
+    /// another `value` updates the published value.
     ///
     /// # Errors
-    /// See [`Client::send`]. The session may have become a candidate nevertheless.
+    /// See [`Client::send`]. The session may have become a candidate despite the error.
     pub(super) async fn campaign(
         &self,
         name: &str,
@@ -82,8 +85,8 @@ pub(super) fn checked_wait(wait: Duration) -> Result<Duration, Error> {
     if wait <= WAIT_MAX.duration() {
         return Ok(wait);
     }
-    let [asked, most] = [wait, WAIT_MAX.duration()].map(humantime::format_duration);
+    let [requested, max] = [wait, WAIT_MAX.duration()].map(humantime::format_duration);
     Err(Error::Invalid(format!(
-        "invalid-wait: {asked} exceeds the longest wait for a lock, {most}"
+        "invalid-wait: {requested} exceeds the longest wait for a lock, {max}"
     )))
 }

@@ -24,17 +24,18 @@ use crate::{Client, DrainView, Options, Registered};
 /// evicted together do not all return at once. The delay is also capped at the heartbeat interval.
 const REREGISTRATION_DELAY_MAX: Duration = Duration::from_secs(1);
 
-/// Longest time that one node gets to answer a heartbeat.
+/// Maximum time for one node to respond to a heartbeat.
 const HEARTBEAT_TIMEOUT_MAX: Duration = Duration::from_secs(5);
 
-/// An instance without heartbeats is evicted within this many TTLs plus [`ELECTION_TIME_MAX`]:
-/// after one TTL normally, and after a second one if the leader changes in the meantime.
+/// Maximum time until an instance without heartbeats is evicted, as a multiple of its TTL. Eviction
+/// normally takes one TTL, but can take two if the leader changes in the meantime. The time for the
+/// election ([`ELECTION_TIME_MAX`]) is not included.
 const TTLS_UNTIL_EVICTED: u32 = 2;
 
 /// Maximum time for the election of a new leader.
 const ELECTION_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// The state of a registration that is kept alive.
+/// The status of a registration managed by a [`KeepAlive`].
 #[derive(Clone, Debug)]
 pub enum Status {
     /// The last heartbeat was acknowledged.
@@ -44,7 +45,7 @@ pub enum Status {
     Unacknowledged {
         /// The last response to a registration.
         registered: Registered,
-        /// The last failure.
+        /// The error from the most recent failed attempt to keep the instance registered.
         why: Error,
     },
     /// Heartbeats have ended.
@@ -60,9 +61,11 @@ pub enum Ended {
     /// register again, because the two processes would replace each other again and again. Give
     /// each its own id, or stop one of them.
     Replaced {
-        /// The incarnation (registration number) of the other process, if the node reported it.
+        /// The incarnation (registration number) of the process that took over this instance id, if
+        /// the node reported it.
         by: Option<Incarnation>,
-        /// The node's explanation, which has the address of the other process.
+        /// The node's error message. It includes the address of the process that took over the
+        /// instance id.
         detail: String,
     },
     /// The cluster rejected a heartbeat or a new registration with an error that retries cannot fix.
@@ -82,21 +85,22 @@ pub struct KeepAlive {
 }
 
 impl Client {
-    /// Registers an instance and keeps it alive with heartbeats at the interval that the cluster
-    /// asks for. A heartbeat that one node does not acknowledge goes to the next node. Needs a
-    /// Tokio runtime, like the rest of this client.
+    /// Registers an instance and keeps it alive by sending heartbeats. The cluster chooses the
+    /// heartbeat interval. If a node does not acknowledge a heartbeat, the client retries on the
+    /// next node. This method requires a Tokio runtime, like the rest of this client.
     ///
-    /// Each process gets its own incarnation, a number that tells its registration from others of
-    /// the same id. If another process has the id, this process replaces it immediately, so a
-    /// restarted process need not wait until its predecessor has expired. With
-    /// [`Registration::only_if_absent`], the registration fails instead. A replaced process gets
-    /// [`Ended::Replaced`] with its next heartbeat at the latest.
+    /// Each process gets its own incarnation, a number that distinguishes its registration from
+    /// others with the same id. If another process is registered with the id, the new registration
+    /// replaces it immediately, so a restarted process need not wait until its predecessor has
+    /// expired. With [`Registration::only_if_absent`], the registration fails instead. The replaced
+    /// process sees [`Ended::Replaced`] no later than its next heartbeat.
     ///
-    /// If the instance expires, it is registered again with its latest data, including changes that
-    /// other clients have made, unless another process has registered the id by then.
+    /// If the instance expires, the client registers it again, unless another process has
+    /// registered the id by then. The new registration uses the instance's latest data, including
+    /// changes that other clients have made.
     ///
     /// # Errors
-    /// Errors of the first registration, see [`Client::register`].
+    /// Fails if the initial registration fails. See [`Client::register`].
     pub async fn keep_alive(
         &self,
         app: &str,
@@ -122,7 +126,7 @@ impl Client {
         let has_drained = Arc::<AtomicBool>::default();
         let heartbeat_task = HeartbeatTask {
             client: self.clone(),
-            again: Registration { takeover: false, only_if_absent: true, ..registration },
+            reregistration: Registration { takeover: false, only_if_absent: true, ..registration },
             record_revision: registered.revision,
             unknown_outcome_until: None,
             status_sender,
@@ -145,7 +149,7 @@ impl KeepAlive {
         self.status.borrow().clone()
     }
 
-    /// Returns the lease, which says for how long this process may act for the instance.
+    /// Returns the lease: the time for which this process may act as the instance.
     pub fn lease(&self) -> Lease {
         self.lease.clone()
     }
@@ -171,8 +175,8 @@ impl KeepAlive {
         }
     }
 
-    /// Takes the instance out of service, and waits until every subscriber of its app has that
-    /// change, but at most for `wait`. Then stop serving, and [`leave`](Self::leave).
+    /// Takes the instance out of service, and waits up to `wait` until every subscriber of its app
+    /// has seen the change. Afterwards, stop serving and call [`leave`](Self::leave).
     ///
     /// # Errors
     /// See [`Client::drain`].
@@ -187,20 +191,22 @@ impl KeepAlive {
         self.client.drain(&it.app, &it.id, Some(it.incarnation), wait).await
     }
 
-    /// Stops the heartbeats and deregisters the instance, but never a newer registration of the
-    /// same id. Succeeds if the instance no longer exists. If a recent attempt to register again
-    /// had an unknown outcome, the instance that it may have created remains until it expires.
+    /// Stops the heartbeats and deregisters the instance. Never removes a newer registration of the
+    /// same id. Succeeds if the instance no longer exists.
+    ///
+    /// If the client recently tried to register again and got no response, that attempt may still
+    /// have created an instance. This method does not deregister such an instance, so it remains
+    /// until it expires.
     ///
     /// # Errors
-    /// See [`Client::send`]. The instance may still be registered then, until it expires.
+    /// See [`Client::send`]. After an error, the instance may stay registered until it expires.
     pub async fn leave(self) -> Result<(), Error> {
         self.stop.cancel();
-        // Wait for a registration that is still on its way: it must not arrive after the
-        // deregistration.
+        // Wait for any registration still in flight: it must not arrive after the deregistration.
         let registered = self
             .task
             .await
-            .map_err(|e| Error::Background(format!("the heartbeats' task failed: {e}")))?;
+            .map_err(|e| Error::Background(format!("the heartbeat task failed: {e}")))?;
         if let Status::Ended(Ended::Replaced { .. }) = &*self.status.borrow() {
             return Ok(());
         }
@@ -212,14 +218,14 @@ impl KeepAlive {
     }
 }
 
-/// Returns the time limits of a heartbeat. One node gets half of the interval, which leaves time
-/// for another node before the TTL is over.
+/// Returns the timeouts for a heartbeat. Each node gets half of the heartbeat interval to respond,
+/// which leaves time to try another node before the TTL expires.
 pub(super) fn heartbeat_timeouts(interval: Duration, options: &Options) -> Timeouts {
     let attempt = (interval / 2).min(HEARTBEAT_TIMEOUT_MAX).max(options.heartbeat_timeout_min);
     Timeouts { failover: attempt, attempt, total: interval }
 }
 
-/// Returns whether the cluster does not know the instance or session.
+/// Returns whether the error means that the instance or session does not exist.
 fn is_gone(error: &Error) -> bool {
     matches!(error.code(), Some(Code::UnknownInstance | Code::UnknownApp | Code::UnknownSession))
 }
@@ -227,28 +233,30 @@ fn is_gone(error: &Error) -> bool {
 /// The background task that sends the heartbeats.
 struct HeartbeatTask {
     client: Client,
-    /// The registration to send again if the instance expires. It has the instance's data as of
-    /// `record_revision`.
-    again: Registration,
+    /// The registration to send again if the instance expires. It contains the instance's data as
+    /// of `record_revision`.
+    reregistration: Registration,
     record_revision: Revision,
     registered: Registered,
-    /// Set after an attempt to register again had an unknown outcome. The attempt may have created
-    /// an instance that gets no heartbeats, and this is the time by which that instance will have
-    /// expired. If the id is still taken then, another process has it.
+    /// The deadline for an orphaned instance to expire. Set when an attempt to re-register has an
+    /// unknown outcome. Such an attempt may have created an orphan: an instance that gets no
+    /// heartbeats. If the instance id is still in use after the deadline, another process owns the
+    /// id.
     unknown_outcome_until: Option<Instant>,
     status_sender: watch::Sender<Status>,
     lease_sender: watch::Sender<LeaseState>,
     schedule: HeartbeatSchedule,
     /// True if the cluster has reported that it does not know the instance.
     unregistered: bool,
-    /// True after a drain that `again` lacks.
+    /// Set when the instance is drained (taken out of service). The flag tells this task to change
+    /// the health in `reregistration` to `draining`, and is cleared when the task does so.
     has_drained: Arc<AtomicBool>,
     stop: CancellationToken,
 }
 
 impl HeartbeatTask {
     /// Sends heartbeats until the caller stops this task, another process registers the id, or the
-    /// cluster rejects the instance. Returns the last registration.
+    /// cluster rejects the instance. Returns the response to the last registration.
     async fn run(mut self) -> Registered {
         let why = loop {
             let heartbeat_at = Instant::now() + self.pause();
@@ -279,7 +287,7 @@ impl HeartbeatTask {
     /// Sends one heartbeat, or registers again, and handles the response.
     async fn heartbeat(&mut self) -> Result<(), Ended> {
         if self.has_drained.swap(false, Ordering::Relaxed) {
-            self.again.health = draining();
+            self.reregistration.health = draining();
         }
         if self.unregistered || self.unknown_outcome_until.is_some() {
             return self.register_again().await;
@@ -308,21 +316,22 @@ impl HeartbeatTask {
         self.lease_sender.send_replace(LeaseState::new(incarnation, sent, renewed.ttl.duration()));
         self.registered.ttl = renewed.ttl;
         self.registered.heartbeat_interval = renewed.heartbeat_interval;
-        self.schedule.responded(renewed.heartbeat_interval.duration(), sent.elapsed());
+        self.schedule.succeeded(renewed.heartbeat_interval.duration(), sent.elapsed());
         self.report_alive();
     }
 
-    /// Reads the instance's record after somebody has changed it, so that registering again after
-    /// an expiry keeps that change. A failed read is retried after the next heartbeat.
+    /// Updates the local copy of the instance's record after the record has changed in the cluster.
+    /// If the instance expires, the client registers it again from this copy, so the change is not
+    /// lost. A failed read is retried after the next heartbeat.
     async fn read_record(&mut self) {
         let Registered { app, id, incarnation, .. } = &self.registered;
-        // Use short time limits, since the next heartbeat has to wait for this call.
+        // Use short timeouts, since the next heartbeat has to wait for this call.
         let timeouts = heartbeat_timeouts(self.schedule.interval() / 2, &self.client.options);
         if let Ok(record) = self.client.record(app, id, timeouts).await
             && record.incarnation == *incarnation
         {
             self.record_revision = record.revision;
-            self.again.update(record);
+            self.reregistration.update(record);
         }
     }
 
@@ -335,7 +344,7 @@ impl HeartbeatTask {
     async fn register_again(&mut self) -> Result<(), Ended> {
         let Registered { app, id, .. } = &self.registered;
         let sent = BootTime::now();
-        match self.client.register(app, id, &self.again).await {
+        match self.client.register(app, id, &self.reregistration).await {
             Ok(registered) => {
                 self.lease_sender.send_replace(LeaseState::new(
                     registered.incarnation,
@@ -362,9 +371,9 @@ impl HeartbeatTask {
         }
     }
 
-    /// Handles `instance-exists` in response to registering again. If an earlier attempt of this
-    /// process may have created that instance, keeps retrying until the instance has expired.
-    /// Otherwise another process has replaced this one.
+    /// Handles an `instance-exists` error from an attempt to register again. If the existing
+    /// instance may have been created by this process's own earlier attempt, keeps retrying until
+    /// that instance has expired. Otherwise another process has taken over the id.
     fn handle_existing_instance(&mut self, error: Error) -> Result<(), Ended> {
         match self.unknown_outcome_until {
             Some(until) if Instant::now() < until => {
@@ -379,7 +388,7 @@ impl HeartbeatTask {
         if error.is(Code::StaleIncarnation) {
             return Err(replaced(&error));
         }
-        if !error.is_retryable() && !error.is_about_access() {
+        if !error.is_retryable() && !error.is_access_denied() {
             return Err(Ended::Rejected(error));
         }
         self.report_unacknowledged(error);
@@ -395,7 +404,7 @@ impl HeartbeatTask {
     /// Reports that the instance is alive. Receivers are only woken if the status has changed.
     fn report_alive(&self) {
         self.status_sender.send_if_modified(|status| {
-            let same = matches!(status, Status::Alive(known) if *known == self.registered);
+            let same = matches!(status, Status::Alive(current) if *current == self.registered);
             if !same {
                 *status = Status::Alive(self.registered.clone());
             }

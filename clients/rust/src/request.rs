@@ -39,29 +39,32 @@ const PROBLEM_BYTES_MAX: usize = 64 * 1024;
 
 pub(super) const MSGPACK: &str = "application/msgpack";
 
-/// Minimum wait that a retried lock request asks for. A wait of 0 would make the session leave the
-/// lock's queue.
+/// Minimum wait time to send when a lock request is retried. A wait time of 0 would remove the
+/// session from the lock's queue.
 const WAIT_MIN: Duration = Duration::from_millis(1);
 
 /// Interval at which the client checks that a node is alive while that node holds a long poll open.
 const LIVENESS_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// By the index of a node, the check that all its long polls share. It ends with the last of them.
+/// The running liveness checks, by node index. All long polls to a node share one check. The check
+/// stops when no long poll to that node is left.
 pub(super) type LivenessChecks = Mutex<BTreeMap<usize, WeakShared<BoxFuture<'static, Error>>>>;
 
 /// Time that a connection must last to count as healthy. When a healthy connection breaks, the
-/// client resets its backoff and its time limit for retries.
+/// client resets its backoff and its retry timeout.
 pub(super) const HEALTHY_CONNECTION_MIN: Duration = Duration::from_secs(1);
 
-/// Characters that are not escaped in a path segment: unreserved ones of RFC 3986.
+/// Characters that are not escaped in a path segment. These are the unreserved characters defined
+/// by RFC 3986.
 const IN_SEGMENTS: &AsciiSet =
     &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 
-/// Builds a path from segments and percent-encodes each: `path(&["v1", "apps", "a/b"])` is
-/// `/v1/apps/a%2Fb`.
+/// Builds a URL path from segments, percent-encoding each segment. For example,
+/// `path(&["v1", "apps", "a/b"])` returns `/v1/apps/a%2Fb`.
 ///
 /// # Errors
-/// [`Error::Invalid`] for a segment that is empty, `.` or `..`, which URLs cannot carry.
+/// Returns [`Error::Invalid`] if a segment is empty, `.` or `..`. Such segments cannot be
+/// represented in a URL path.
 pub fn path(segments: &[&str]) -> Result<String, Error> {
     let mut path = String::new();
     for segment in segments {
@@ -79,12 +82,13 @@ pub(super) fn name<N: FromStr<Err = InvalidName>>(parameter: &str, text: &str) -
     text.parse().map_err(|why| Error::Invalid(format!("invalid-{parameter}: {parameter} {why}")))
 }
 
-/// Joins words with commas to a single value of a query parameter; none if there are no words.
+/// Joins `words` with commas into a single query parameter value. Returns no value if `words` is
+/// empty.
 pub(super) fn joined(words: &[String]) -> Vec<String> {
     if words.is_empty() { Vec::new() } else { vec![words.join(",")] }
 }
 
-/// Returns the parameters that select the events of a watch or of the history.
+/// Builds the query parameters that filter events in a watch or a history query.
 pub(super) fn event_filter(
     apps: &[String],
     kinds: &[String],
@@ -99,9 +103,9 @@ pub(super) fn event_filter(
     })
 }
 
-/// An API request. If an attempt may have taken effect, only an idempotent request is retried. GET
-/// is idempotent. So are PUT, PATCH and DELETE without a precondition, and POST with an idempotency
-/// key.
+/// An API request. If an attempt may have taken effect, the request is retried only if it is
+/// idempotent. These requests are idempotent: any GET; a PUT, PATCH or DELETE without a
+/// precondition; and a POST with an idempotency key.
 #[derive(Clone, Debug)]
 pub struct Call {
     method: Method,
@@ -113,11 +117,12 @@ pub struct Call {
     /// True if the call must not use an idle connection, which may have died silently. Calls that
     /// are not idempotent always open a new connection.
     new_connection: bool,
-    /// True if the node may take long, and is left when it no longer answers `/livez`.
+    /// True if the node may hold the call open for a long time. The client then probes the node's
+    /// `/livez` endpoint, and fails over if the node stops responding.
     checks_node: bool,
     timeouts: Option<Timeouts>,
-    /// A rejection that ends the call although it may pass.
-    ends_at: Option<Code>,
+    /// An error code that is never retried, even if the node marks it as retryable.
+    no_retry_code: Option<Code>,
 }
 
 impl Call {
@@ -132,7 +137,7 @@ impl Call {
             new_connection: false,
             checks_node: false,
             timeouts: None,
-            ends_at: None,
+            no_retry_code: None,
         }
     }
 
@@ -192,9 +197,9 @@ impl Call {
         Ok(self)
     }
 
-    /// Adds the precondition that the object was last changed at this revision (`If-Match`). Such a
-    /// call is not retried after an unknown outcome: the first attempt may have changed the
-    /// revision.
+    /// Adds the precondition that the object was last changed at this revision (`If-Match`). The
+    /// call is not retried if an attempt may have taken effect, because that attempt may have
+    /// changed the object's revision.
     #[must_use]
     pub fn if_unchanged_since(mut self, revision: Revision) -> Self {
         let tag = HeaderValue::try_from(format!("\"r{revision}\""));
@@ -211,8 +216,8 @@ impl Call {
         self.not_idempotent()
     }
 
-    /// Adds an idempotency key: nodes run a POST at most once per key within 10 minutes, so that it
-    /// can be retried.
+    /// Adds an idempotency key, which makes a POST safe to retry. Within 10 minutes, the cluster
+    /// executes at most one request with the same key.
     ///
     /// # Errors
     /// [`Error::Invalid`] if the key is not a valid header value.
@@ -237,14 +242,14 @@ impl Call {
         self
     }
 
-    /// Ends the call at a rejection with this code, for a caller that has its own way to try again.
+    /// Disables retries for rejections with this code, for callers that have their own retry logic.
     #[must_use]
     pub fn not_retried_after(mut self, code: Code) -> Self {
-        self.ends_at = Some(code);
+        self.no_retry_code = Some(code);
         self
     }
 
-    /// Lets the node answer from its own memory.
+    /// Makes this a stale read, which the node serves from its own memory.
     pub(super) fn stale(self) -> Result<Self, Error> {
         self.params(&ReadParams { consistency: Consistency::Stale, min_revision: None })
     }
@@ -280,7 +285,9 @@ impl Call {
 
     fn may_retry_after(&self, error: &Error) -> bool {
         match error.outcome() {
-            _ if self.ends_at.is_some() && error.code() == self.ends_at.as_ref() => false,
+            _ if self.no_retry_code.is_some() && error.code() == self.no_retry_code.as_ref() => {
+                false
+            }
             Outcome::Nothing => error.is_retryable(),
             Outcome::Unknown => error.is_retryable() && self.idempotent,
         }
@@ -329,17 +336,22 @@ impl ApiResponse {
 }
 
 impl Client {
-    /// Sends a call to each node in turn until one answers it or rejects it with an error that is
-    /// not retryable. Gives up once every node has been asked and `Options::retry_timeout` has
-    /// passed.
+    /// Sends a call, trying one node after another until the call succeeds or fails with an error
+    /// that is not retryable. Gives up once every node has been tried and `Options::retry_timeout`
+    /// has passed.
     ///
     /// # Errors
-    /// Returns a rejection immediately if no other node would answer differently. If the call fails
-    /// at every node, returns the most informative failure with a summary of the others; a node's
-    /// rejection ranks above a failed connection. [`Error::outcome`] covers all attempts.
+    /// If a node returns an error that all other nodes would also return, the call fails
+    /// immediately with that error.
+    ///
+    /// If the call fails on every node, returns the most informative error, with a summary of the
+    /// other errors. For example, an error response from a node is preferred over a connection
+    /// error.
+    ///
+    /// Use [`Error::outcome`] to check whether any attempt may have taken effect.
     pub fn send(&self, call: Call) -> BoxFuture<'_, Result<ApiResponse, Error>> {
-        // Without the box, this future would be compiled again in every crate that awaits it, and
-        // be a part of every future that does.
+        // Box the future. Otherwise it would be compiled again in every crate that awaits it, and
+        // embedded in every future that awaits it.
         Box::pin(self.send_with_failover(call))
     }
 
@@ -356,7 +368,7 @@ impl Client {
                 biased;
                 result = self.send_to(failover.at, &call, begin, timeouts.attempt) => match result {
                     Ok(response) => {
-                        self.responded();
+                        self.record_response();
                         return Ok(response);
                     }
                     Err(error) => error,
@@ -370,9 +382,9 @@ impl Client {
         }
     }
 
-    /// Sends a deletion. `unknown` is the error code for a missing object, such as
-    /// `unknown-session`. That error counts as success if an earlier attempt may have deleted the
-    /// object.
+    /// Sends a DELETE call. The argument `unknown` is the error code that means the object does not
+    /// exist, such as `unknown-session`. That error counts as success if an earlier attempt may
+    /// have deleted the object.
     pub(super) async fn delete(&self, call: Call, unknown: Code) -> Result<(), Error> {
         match self.send(call).await {
             Err(error) if error.code() == Some(&unknown) && error.outcome() == Outcome::Unknown => {
@@ -382,8 +394,9 @@ impl Client {
         }
     }
 
-    /// Sends a read that a node may leave unanswered for up to `wait`, such as a long poll. After
-    /// `wait`, it gets the time of any other call. A node that hangs meanwhile is left.
+    /// Sends a long poll, or another read that a node may hold open for up to `wait`. The usual
+    /// timeouts are extended by `wait`. If the node hangs during the wait, the client fails over to
+    /// another node.
     ///
     /// # Errors
     /// See [`Client::send`].
@@ -391,8 +404,9 @@ impl Client {
         self.poll_patiently(Call { checks_node: true, ..call }, wait).await
     }
 
-    /// Like [`Client::poll`], but stays with a node that hangs until the time is over. That spares the
-    /// node a connection every 2 s.
+    /// Like [`Client::poll`], but without liveness checks, so a node that hangs is noticed only
+    /// when the call times out. This reduces the load on the node, because the checks would open a
+    /// new connection every 2 s.
     ///
     /// # Errors
     /// See [`Client::send`].
@@ -402,14 +416,14 @@ impl Client {
         self.send(call.within(timeouts)).await
     }
 
-    /// Sends a long poll: a call that a node may leave unanswered for up to `wait`.
+    /// Sends a long poll: a call that a node may hold open for up to `wait`.
     ///
     /// The closure `call` builds the request for each attempt. Its argument is the time left to
-    /// wait, which is 0 only if `wait` is 0. The request must be idempotent: it is sent again when
-    /// the connection breaks, and at the latest after [`LONG_POLL_WAIT`].
+    /// wait, which is 0 only if `wait` is 0. The request must be idempotent, because it is sent
+    /// again whenever the connection breaks or [`LONG_POLL_WAIT`] has elapsed.
     ///
-    /// With `checks_node`, the client polls the node's `/livez` during the wait, and stays with
-    /// that node for as long as it responds.
+    /// If `checks_node` is true, the client probes the node's `/livez` endpoint during the wait,
+    /// and keeps using that node for as long as it responds.
     ///
     /// # Errors
     /// See [`Client::send`].
@@ -435,19 +449,18 @@ impl Client {
         // even if this thread is delayed.
         let mut first = Some(begun);
         loop {
-            let asked = first.take().unwrap_or_else(Instant::now);
-            let left = until.saturating_duration_since(asked).max(wait.min(WAIT_MIN));
+            let sent_at = first.take().unwrap_or_else(Instant::now);
+            let left = until.saturating_duration_since(sent_at).max(wait.min(WAIT_MIN));
             let begin = left.min(LONG_POLL_WAIT) + failover.begin_attempt();
             let call = Call { checks_node, ..call(left)?.idempotent().on_new_connection() };
-            let responded =
-                self.send_to(failover.at, &call, begin, left + self.options.call_timeout);
+            let attempt = self.send_to(failover.at, &call, begin, left + self.options.call_timeout);
             let (error, was_healthy) = tokio::select! {
-                result = responded => match result {
+                result = attempt => match result {
                     Ok(response) => {
-                        self.responded();
+                        self.record_response();
                         return Ok(response);
                     }
-                    Err(error) => (error, asked.elapsed() > HEALTHY_CONNECTION_MIN),
+                    Err(error) => (error, sent_at.elapsed() > HEALTHY_CONNECTION_MIN),
                 },
                 silence = self.wait_until_unresponsive(failover.at), if checks_node => {
                     (silence, false)
@@ -463,7 +476,7 @@ impl Client {
                 failover.unknown = false;
                 continue;
             }
-            if was_healthy && asked < until {
+            if was_healthy && sent_at < until {
                 failover.reset();
                 let was_sent = matches!(error, Error::NoResponse { outcome: Outcome::Unknown, .. });
                 if checks_node && was_sent {
@@ -477,7 +490,7 @@ impl Client {
         }
     }
 
-    /// Waits until the node no longer answers `/livez`, and returns the error.
+    /// Waits until the node stops responding to `/livez`, and returns the error.
     async fn wait_until_unresponsive(&self, at: usize) -> Error {
         let check = {
             let mut checks = self.liveness_checks.lock();
@@ -496,7 +509,7 @@ impl Client {
         let limit = self.timeouts().failover.min(LIVENESS_CHECK_INTERVAL);
         loop {
             sleep(LIVENESS_CHECK_INTERVAL).await;
-            // Any response, even an error, shows that the process runs.
+            // Any response, even an error, shows that the process is running.
             if let Err(error @ Error::NoResponse { .. }) = self.open_within(limit, at, &live).await
             {
                 return error.with_outcome(Outcome::Unknown);
@@ -504,8 +517,8 @@ impl Client {
         }
     }
 
-    /// Returns the timeouts of a call. A call that is not idempotent cannot fail over once it was
-    /// sent, so the shorter failover timeout does not apply to it.
+    /// Returns the timeouts for a call. The shorter failover timeout applies only to idempotent
+    /// calls, because other calls cannot be retried on another node after they have been sent.
     fn timeouts_of(&self, call: &Call) -> Timeouts {
         let timeouts = call.timeouts.unwrap_or_else(|| self.timeouts());
         if call.idempotent { timeouts } else { Timeouts { failover: timeouts.attempt, ..timeouts } }
@@ -521,7 +534,7 @@ impl Client {
         limit: Duration,
     ) -> Result<ApiResponse, Error> {
         let endpoint = &self.endpoints.get(at);
-        let responded = async {
+        let exchange = async {
             let mut response = self.open_within(begin, at, call).await?;
             let status = response.status().as_u16();
             let revision = number(response.headers(), REVISION.as_str()).map(Revision);
@@ -538,14 +551,14 @@ impl Client {
                 endpoint: endpoint.to_string(),
             })
         };
-        match timeout(limit, responded).await {
+        match timeout(limit, exchange).await {
             Ok(result) => result,
             Err(_) => Err(no_response_within(endpoint, limit)),
         }
     }
 
     /// Sends a call to one node and waits up to `limit` for the headers of a successful response.
-    /// If the node rejects the token and the token file now contains a different one, repeats the
+    /// If the node rejects the token and the token file now contains a different one, retries the
     /// call with the new token.
     pub(super) async fn open_within(
         &self,
@@ -572,7 +585,7 @@ impl Client {
         Err(rejection(endpoint, response).await)
     }
 
-    /// Sends a call. If the node's certificate is not trusted and the CA file has changed, repeats
+    /// Sends a call. If the node's certificate is not trusted and the CA file has changed, retries
     /// the call with the new CAs. That is safe, since the failed handshake sent no request.
     async fn send_trusted(
         &self,
@@ -606,18 +619,19 @@ impl Client {
     }
 }
 
-/// The failover of one call from node to node.
+/// The state of one call as it fails over from node to node.
 struct Failover<'a> {
     client: &'a Client,
     timeouts: Timeouts,
-    /// The node to ask next.
+    /// Index of the node to try next.
     at: usize,
     retry_timeout: RetryTimeout,
     backoff: Backoff,
     failures: Failures,
     /// True if an earlier attempt may have taken effect.
     unknown: bool,
-    /// The nodes whose latest attempt had only a share of the time.
+    /// The nodes that were given only the short failover timeout, instead of the full call timeout,
+    /// when the client last tried them.
     hurried: Vec<usize>,
 }
 
@@ -636,16 +650,16 @@ impl<'a> Failover<'a> {
         }
     }
 
-    /// Resets the time limit for retries and the backoff, after a node has held a long poll open
-    /// and so has shown that it works.
+    /// Resets the retry timeout and the backoff. Called after a node has held a long poll open,
+    /// because this shows that the node is working.
     fn reset(&mut self) {
         let count = self.client.endpoints.count();
         self.retry_timeout = RetryTimeout::new(count, self.timeouts, Instant::now());
         self.backoff.reset();
-        self.client.endpoints.responded();
+        self.client.endpoints.record_response();
     }
 
-    /// Starts an attempt, and returns its timeout for the response headers.
+    /// Starts an attempt, and returns how long to wait for the response headers.
     fn begin_attempt(&mut self) -> Duration {
         let is_alone = self.failures.is_alone(self.at);
         let limit = self.retry_timeout.begin_attempt(Instant::now(), is_alone);
@@ -654,15 +668,18 @@ impl<'a> Failover<'a> {
         limit
     }
 
-    /// Returns the only reachable node, if it was silent for its share of the time. It is asked once
-    /// more before the call gives up, since it may need its whole time to say why it fails.
+    /// Returns the index of a node to try once more before the call gives up.
+    ///
+    /// To fail over quickly, an attempt may use a shortened timeout. That timeout can expire before
+    /// the node is able to report why it cannot serve the call. Such a node is therefore tried
+    /// again if all other nodes are unreachable.
     fn last_chance(&self) -> Option<usize> {
         let is_owed = |at: &usize| self.failures.is_silent(*at) && self.failures.is_alone(*at);
         self.hurried.iter().copied().find(is_owed)
     }
 
-    /// Handles a failed attempt: moves to the next node after a pause, or gives up and returns an
-    /// error that covers all attempts.
+    /// Handles a failed attempt. Either moves on to the next node after a pause, or gives up and
+    /// returns an error that summarizes all attempts.
     async fn failed(&mut self, call: &Call, error: Error) -> Result<(), Error> {
         let endpoints = &self.client.endpoints;
         let may_retry = call.may_retry_after(&error);

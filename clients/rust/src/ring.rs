@@ -1,4 +1,4 @@
-//! Consistent hash rings: read once, or kept up to date.
+//! Reading and watching consistent hash rings.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,7 +21,8 @@ use crate::watch::wait_millis;
 /// so that the client soon notices a node that hangs or a connection that has died silently.
 pub(super) const LONG_POLL_WAIT: Duration = Duration::from_secs(10);
 
-/// Returns the parameters of a long poll for a change after the revision `index`.
+/// Builds the query parameters for a long poll. The poll waits for a change that is newer than
+/// `index`.
 pub(super) fn poll(index: Revision, wait: Duration) -> PollParams {
     PollParams { index: Some(index), wait: Some(wait_millis(wait)) }
 }
@@ -30,14 +31,15 @@ impl Client {
     /// Reads the ring of an app. Looking up keys in the returned ring sends no requests.
     ///
     /// # Errors
-    /// See [`Client::send`]. `no-ring` if the app has none; [`Error::NotRoster`] if the returned
-    /// ring is malformed or uses an algorithm that this client does not know.
+    /// Fails with `no-ring` if the app has no ring. Fails with [`Error::NotRoster`] if the returned
+    /// ring is malformed or uses an algorithm that this client does not know. See [`Client::send`]
+    /// for other errors.
     pub async fn ring(&self, app: &str) -> Result<View, Error> {
         parse_ring(&self.send(ring_request(app)?).await?, app)
     }
 
-    /// Waits up to [`LONG_POLL_WAIT`] for the ring to differ from the version `epoch`, and returns
-    /// the current ring.
+    /// Waits up to [`LONG_POLL_WAIT`] for the ring to change, and returns the current ring. `epoch`
+    /// identifies the version of the ring that the caller already has.
     async fn next_ring(&self, app: &str, epoch: Revision) -> Result<View, Error> {
         let read = ring_request(app)?;
         let call = |left| read.clone().params(&poll(epoch, left));
@@ -48,15 +50,15 @@ impl Client {
     ///
     /// # Errors
     /// Errors of the first read, see [`Client::ring`].
-    pub async fn follow_ring(&self, app: &str) -> Result<RingWatcher, Error> {
+    pub async fn watch_ring(&self, app: &str) -> Result<RingWatcher, Error> {
         let shared = Arc::new(Shared {
             view: ArcSwap::from_pointee(self.ring(app).await?),
             newest_epoch: watch::Sender::new(Revision(0)),
             error: watch::Sender::new(None),
         });
         shared.newest_epoch.send_replace(shared.view.load().epoch());
-        let following = follow(self.clone(), app.to_owned(), shared.clone());
-        let task = Arc::new(AbortOnDropHandle::new(tokio::spawn(following)));
+        let polling = poll_ring(self.clone(), app.to_owned(), shared.clone());
+        let task = Arc::new(AbortOnDropHandle::new(tokio::spawn(polling)));
         let seen = shared.newest_epoch.subscribe();
         Ok(RingWatcher { shared, seen, _task: task })
     }
@@ -99,7 +101,8 @@ impl RingWatcher {
         self.shared.view.load_full()
     }
 
-    /// Waits for a ring that is newer than the last one returned here, and returns it.
+    /// Waits for a ring that is newer than the one that this method last returned, and returns the
+    /// new ring.
     pub async fn changed(&mut self) -> Arc<View> {
         // Waiting cannot fail, since `self` keeps the sender alive.
         let _ = self.seen.changed().await;
@@ -107,8 +110,8 @@ impl RingWatcher {
         self.view()
     }
 
-    /// Returns the error of the last attempt to read the ring, `None` if it succeeded. While there
-    /// is an error, the ring may be outdated.
+    /// Returns the error from the last attempt to read the ring, or `None` if that attempt
+    /// succeeded. While there is an error, the ring may be outdated.
     pub fn error(&self) -> Option<Error> {
         self.shared.error.borrow().clone()
     }
@@ -138,7 +141,7 @@ impl Shared {
     }
 }
 
-async fn follow(client: Client, app: String, shared: Arc<Shared>) {
+async fn poll_ring(client: Client, app: String, shared: Arc<Shared>) {
     let mut backoff = Backoff::new(client.endpoints.count(), &client.options);
     loop {
         let newest = shared.view.load().epoch();
@@ -176,11 +179,11 @@ mod tests {
     use super::*;
 
     fn view(epoch: u64) -> View {
-        let text = format!(
+        let json = format!(
             r#"{{"v":1,"kind":"jump-probe-1","group":"a","epoch":{epoch},"seed":0,"replicas":1,
                 "workers":[],"slots":[]}}"#
         );
-        let description: Description = serde_json::from_str(&text).expect("a description");
+        let description: Description = serde_json::from_str(&json).expect("a description");
         View::try_from(description).expect("a ring")
     }
 

@@ -22,26 +22,28 @@ use crate::registration::heartbeat_timeouts;
 use crate::request::{Call, path};
 use crate::{Client, OpenedSession};
 
-/// Maximum time for closing a session when the caller must stop. If the cluster does not answer in
-/// time, the session is left to expire.
+/// Timeout for a best-effort attempt to close a session. If the cluster does not respond in time,
+/// the session is left to expire.
 const CLOSING_MAX: Duration = Duration::from_secs(2);
 
 /// Parameters of a new session.
 #[derive(Clone, Debug, Default)]
 pub struct SessionSettings {
-    /// A description for people, at most 1,024 bytes.
+    /// A human-readable description, at most 1,024 bytes.
     pub name: String,
     /// Time without a heartbeat after which the session expires, 1 s to 24 h in whole milliseconds;
     /// default 15 s.
     pub ttl: Option<Duration>,
-    /// Makes it the session of an agent on this host.
+    /// If set, marks the session as belonging to the Roster agent on the named host.
     pub host: Option<HostBody>,
-    /// With `host`: the whole id of the agent's earlier session, which goes on if it still exists.
+    /// The id of a session to resume after an agent restarts, including the id's secret part. The
+    /// session is resumed if it still exists. This field is ignored unless `host` is set.
     pub resumes: Option<String>,
 }
 
-/// Returns the number of a session, as lists and events show it. The whole id of a session also has
-/// a secret, as in `17.9f3c2a81b04d5e6f`. Anybody who knows the whole id can use the session.
+/// Returns the public part of a session id, which is the number that API listings and events show.
+/// The full id also contains a secret, as in `17.9f3c2a81b04d5e6f`. Anyone who knows the full id
+/// can use the session.
 pub fn session_number(id: &str) -> &str {
     id.split_once('.').map_or(id, |(number, _)| number)
 }
@@ -52,7 +54,8 @@ pub fn new_idempotency_key() -> String {
 }
 
 impl Client {
-    /// Opens a session. It expires without heartbeats; [`Client::keep_session`] also sends them.
+    /// Opens a session. The session expires unless it receives heartbeats. To have the client send
+    /// them, use [`Client::keep_session`] instead.
     ///
     /// # Errors
     /// See [`Client::send`].
@@ -67,19 +70,19 @@ impl Client {
         self.send(call).await?.json()
     }
 
-    /// Closes a session. Its locks, candidacies and instances end, and the next waiters get the
-    /// locks, all in one revision.
+    /// Closes a session. In a single revision, the cluster removes the session's candidacies and
+    /// instances, and passes its locks to the next waiters.
     ///
     /// # Errors
-    /// See [`Client::send`]. `unknown-session` if the session does not exist, unless an earlier
-    /// attempt of this call may have closed it, which counts as success.
+    /// See [`Client::send`]. Returns `unknown-session` if the session does not exist. However, if
+    /// this call was retried and an earlier attempt may have closed the session, the call succeeds.
     pub async fn close_session(&self, session: &str) -> Result<(), Error> {
         self.delete(Call::delete(path(&["v1", "sessions", session])?), Code::UnknownSession).await
     }
 
     /// Opens a session and keeps it alive with heartbeats at the interval that the cluster asks
-    /// for. An expired session is not opened again, since others may hold its locks by then. Needs
-    /// a Tokio runtime.
+    /// for. An expired session is not reopened, because other processes may hold its locks by then.
+    /// Needs a Tokio runtime.
     ///
     /// # Errors
     /// See [`Client::open_session`].
@@ -107,13 +110,15 @@ impl Client {
         Ok(SessionHandle { client: self.clone(), id, incarnation, lease, ended, task })
     }
 
-    /// Opens a session, keeps it alive, and calls `request` with the session's id. The future
-    /// `stop` cancels the call: if it completes first, its output is returned as the error. On any
-    /// error, closes the session, or leaves it to expire if closing takes more than 2 s.
+    /// Opens a session, keeps it alive, and calls `request` with the session's id.
+    ///
+    /// On any error, the session is closed. If closing takes more than 2 s, the session is left to
+    /// expire.
     ///
     /// # Errors
-    /// See [`Client::open_session`], and those of `request`. [`Error::Unacknowledged`] if the
-    /// cluster became unreachable during the request.
+    /// - Any error from [`Client::open_session`] or from `request`.
+    /// - [`Error::Unacknowledged`] if the cluster became unreachable during the request.
+    /// - The output of the `stop` future, if `stop` completes first. This cancels the call.
     pub async fn keep_session_for<T, E: From<Error>>(
         &self,
         settings: &SessionSettings,
@@ -136,7 +141,7 @@ impl Client {
         let end = tokio::select! {
             response = request(session.id()) => match response {
                 Ok(response) if session.lease.is_safe() => return Ok((session, response)),
-                // The response has waited while this process stood still.
+                // The lease ran out before the response was read, because this process was paused.
                 Ok(_) => session.why_lost().into(),
                 Err(error) => error.into(),
             },
@@ -148,13 +153,13 @@ impl Client {
     }
 }
 
-/// The state of a session's heartbeats, which [`SessionHandle::wait_until_ended`] reports when it
-/// changes.
+/// A change in the state of a session's heartbeats, as reported by
+/// [`SessionHandle::wait_until_ended`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HeartbeatStatus {
     /// No heartbeat was acknowledged for most of the TTL. The session may have expired.
     Unacknowledged,
-    /// A heartbeat was acknowledged again. The session has not expired.
+    /// Heartbeats are being acknowledged again after an interruption. The session has not expired.
     Acknowledged,
 }
 
@@ -177,19 +182,20 @@ impl SessionHandle {
         &self.id
     }
 
-    /// Returns the lease, which says for how long this process may use the session's locks.
+    /// Returns the lease: the time for which this process may rely on the session's locks.
     pub fn lease(&self) -> &Lease {
         &self.lease
     }
 
-    /// Waits until the session may have ended. If heartbeats are not acknowledged, the wait ends
-    /// when only a fifth of the TTL is left. Cancel safe.
+    /// Waits until this process can no longer be sure that the session exists. If heartbeats are
+    /// not acknowledged, returns when only a fifth of the TTL is left. Cancel safe.
     pub async fn lease_lost(&self) {
         self.lease.clone().ended(self.incarnation).await;
     }
 
-    /// Waits like [`SessionHandle::lease_lost`] and returns the reason: the cluster's rejection, or
-    /// that no heartbeat was acknowledged in time.
+    /// Waits until the session's lease is lost, like [`SessionHandle::lease_lost`], and returns the
+    /// reason. The lease is lost if the cluster rejects a heartbeat, or if no heartbeat is
+    /// acknowledged in time.
     pub async fn loss_reason(&self) -> Error {
         self.lease_lost().await;
         self.why_lost()
@@ -200,9 +206,13 @@ impl SessionHandle {
         self.ended.get().cloned().unwrap_or_else(unacknowledged)
     }
 
-    /// Waits until the cluster reports that the session has ended, or rejects it, and returns that
-    /// error. Unacknowledged heartbeats do not end the wait. They are reported to `on_status`, and
-    /// so is the next acknowledgement. Cancel safe.
+    /// Waits until the cluster either rejects the session or reports that it has ended. Returns the
+    /// cluster's error.
+    ///
+    /// Unacknowledged heartbeats do not end the wait. Instead, the callback `on_status` is called
+    /// when the cluster stops acknowledging heartbeats, and again when acknowledgements resume.
+    ///
+    /// This method is cancel safe.
     pub async fn wait_until_ended(&self, mut on_status: impl FnMut(HeartbeatStatus)) -> Error {
         loop {
             self.lease_lost().await;
@@ -217,8 +227,8 @@ impl SessionHandle {
         }
     }
 
-    /// Waits until a heartbeat is acknowledged again, or returns the reason why the session has
-    /// ended.
+    /// Waits until a heartbeat is acknowledged again, and returns `None`. If the session ends
+    /// first, returns the reason.
     async fn wait_for_ack_or_end(&self) -> Option<Error> {
         let mut lease = self.lease.clone();
         loop {
@@ -242,7 +252,7 @@ impl SessionHandle {
     /// ended.
     ///
     /// # Errors
-    /// See [`Client::send`]. The session may still exist then, until it expires.
+    /// See [`Client::send`]. After an error, the session may stay open until it expires.
     pub async fn close(self) -> Result<(), Error> {
         // Stop the heartbeats first, since they would fail with `unknown-session`.
         drop(self.task);
@@ -271,14 +281,14 @@ impl HeartbeatTask {
             let sent = BootTime::now();
             match self.heartbeat().await {
                 Ok(RenewedView { ttl, heartbeat_interval, .. }) => {
-                    self.schedule.responded(heartbeat_interval.duration(), sent.elapsed());
+                    self.schedule.succeeded(heartbeat_interval.duration(), sent.elapsed());
                     self.lease_sender.send_replace(LeaseState::new(
                         self.incarnation,
                         sent,
                         ttl.duration(),
                     ));
                 }
-                Err(error) if error.is_retryable() || error.is_about_access() => {
+                Err(error) if error.is_retryable() || error.is_access_denied() => {
                     self.schedule.failed(error.retry_after());
                 }
                 // The session has ended, or the cluster rejects it.

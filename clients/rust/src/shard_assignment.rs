@@ -1,5 +1,5 @@
-//! Decides on which shards a worker starts and stops work, and which it releases. Pure logic,
-//! without sockets and clocks.
+//! Decides which shards a worker must start, stop and release. Pure logic, without sockets or
+//! clocks.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,21 +8,23 @@ use roster_wire::assignment::WorkerView;
 
 use crate::shards::ShardToken;
 
-/// Shards that this worker is busy with, and those that it has released.
+/// The shards that this worker is processing or has released.
 #[derive(Debug, Default)]
 pub(super) struct AssignmentState {
-    /// Shards in progress, with the fencing token under which each was started.
+    /// The shards that this worker is processing. The value is the fencing token that the shard had
+    /// when the worker started processing it.
     running: BTreeMap<String, Revision>,
-    /// Shards in progress that were told to stop and have not stopped yet.
+    /// Shards that the application has been told to stop working on, but has not stopped yet.
     stopping: BTreeSet<String>,
-    /// Shards whose release was sent. The value is true once the cluster has confirmed the release.
-    /// This worker must not start them again with the same fencing token, even if the cluster still
-    /// lists them as assigned, because the release may still take effect.
+    /// Shards for which a release request was sent. The value is true once the cluster has
+    /// confirmed the release. This worker must not start these shards again with the same fencing
+    /// token, even if the cluster still reports them as assigned, because the release may still
+    /// take effect.
     released_shards: BTreeMap<ShardToken, bool>,
 }
 
-/// Actions to take, in any order. An action that has to wait until work has stopped is returned by
-/// a later call of [`AssignmentState::steps`].
+/// The shards that a worker should stop, start or release now, in any order. If a shard must be
+/// stopped first, its next action is returned by a later call to [`AssignmentState::steps`].
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Steps {
     pub stop: Vec<ShardToken>,
@@ -34,11 +36,12 @@ impl AssignmentState {
     /// Returns the actions that bring the running work in line with `view`, the shards that the
     /// cluster assigns to this worker.
     ///
-    /// A running shard that is being revoked, or has a new fencing token, is only stopped. Once it
-    /// has stopped, a later call releases it if it is being revoked, or else starts it again.
+    /// If a running shard is being revoked or has a new fencing token, the only action returned for
+    /// it is to stop it. After the shard has stopped, a later call returns the next action: release
+    /// the shard if it is being revoked, or else start it again.
     pub fn steps(&self, view: &WorkerView) -> Steps {
         let mut steps = Steps::default();
-        let mut kept = BTreeSet::new();
+        let mut unchanged = BTreeSet::new();
         for shard in &view.shards {
             let held = ShardToken::of(shard);
             match (self.released_shards.get(&held), self.running.get(&held.shard)) {
@@ -47,19 +50,21 @@ impl AssignmentState {
                 (None, Some(fencing_token))
                     if *fencing_token == held.fencing_token && !shard.revoking =>
                 {
-                    kept.insert(&shard.shard);
+                    unchanged.insert(&shard.shard);
                 }
                 (None, Some(_)) => {}
                 (None, None) if shard.revoking => steps.release.push(held),
                 (None, None) => steps.start.push(held),
             }
         }
-        steps.stop =
-            self.not_stopping().filter(|shard_token| !kept.contains(&shard_token.shard)).collect();
+        steps.stop = self
+            .not_stopping()
+            .filter(|shard_token| !unchanged.contains(&shard_token.shard))
+            .collect();
         steps
     }
 
-    /// Returns all shards in progress, in the order of their names.
+    /// Returns all shards that this worker is processing, sorted by name.
     pub fn running(&self) -> impl Iterator<Item = ShardToken> {
         self.running.iter().map(|(shard, fencing_token)| ShardToken {
             shard: shard.clone(),
@@ -67,7 +72,7 @@ impl AssignmentState {
         })
     }
 
-    /// Returns the shards in progress that were not told to stop.
+    /// Returns the shards that this worker is processing, except those that are being stopped.
     pub fn not_stopping(&self) -> impl Iterator<Item = ShardToken> {
         self.running().filter(|shard_token| !self.stopping.contains(&shard_token.shard))
     }
@@ -77,8 +82,8 @@ impl AssignmentState {
         self.running.insert(shard_token.shard.clone(), shard_token.fencing_token);
     }
 
-    /// Records that work on a shard was told to stop. The shard is neither started nor released
-    /// before it has stopped.
+    /// Records that the work on a shard is being stopped. Until the work has stopped, the shard is
+    /// not restarted or released.
     pub fn stopping(&mut self, shard_token: &ShardToken) {
         self.stopping.insert(shard_token.shard.clone());
     }
@@ -89,7 +94,7 @@ impl AssignmentState {
         self.running.remove(&shard_token.shard);
     }
 
-    /// Records that a release was sent.
+    /// Records that this worker has sent a request to release the given shards.
     pub fn release_sent(&mut self, shard_tokens: &[ShardToken]) {
         self.released_shards
             .extend(shard_tokens.iter().map(|shard_token| (shard_token.clone(), false)));
@@ -142,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_shard_is_started_and_a_kept_one_left_alone() {
+    fn a_new_shard_is_started_and_an_unchanged_one_left_alone() {
         let steps = working_on(&[("a/1", 5)]).steps(&view(&[("a/1", 5), ("a/2", 6)]));
         assert_eq!(steps, Steps { start: vec![shard_token("a/2", 6)], ..Steps::default() });
     }
@@ -150,17 +155,17 @@ mod tests {
     #[test]
     fn a_revoked_shard_is_stopped_before_it_is_released() {
         let mut work = working_on(&[("a/1", 5)]);
-        let asked = view(&[("a/1!", 5)]);
+        let assignment = view(&[("a/1!", 5)]);
         assert_eq!(
-            work.steps(&asked),
+            work.steps(&assignment),
             Steps { stop: vec![shard_token("a/1", 5)], ..Steps::default() }
         );
         work.stopped(&shard_token("a/1", 5));
         let release = Steps { release: vec![shard_token("a/1", 5)], ..Steps::default() };
-        assert_eq!(work.steps(&asked), release);
+        assert_eq!(work.steps(&assignment), release);
         work.release_sent(&[shard_token("a/1", 5)]);
         work.release_confirmed([shard_token("a/1", 5)]);
-        assert_eq!(work.steps(&asked), Steps::default(), "released once");
+        assert_eq!(work.steps(&assignment), Steps::default(), "released once");
     }
 
     #[test]
@@ -182,13 +187,13 @@ mod tests {
     fn a_stopping_shard_is_left_alone_and_delays_no_other() {
         let mut work = working_on(&[("a/1", 5), ("a/2", 6)]);
         work.stopping(&shard_token("a/1", 5));
-        let asked = view(&[("a/1!", 5), ("a/2!", 6), ("a/3", 7)]);
+        let assignment = view(&[("a/1!", 5), ("a/2!", 6), ("a/3", 7)]);
         let stop = vec![shard_token("a/2", 6)];
         let start = vec![shard_token("a/3", 7)];
-        assert_eq!(work.steps(&asked), Steps { stop, start, ..Steps::default() });
+        assert_eq!(work.steps(&assignment), Steps { stop, start, ..Steps::default() });
         for (name, token) in [("a/1!", 5), ("a/1", 5), ("a/1", 9), ("a/1!", 9)] {
-            let asked = view(&[(name, token), ("a/2", 6)]);
-            assert_eq!(work.steps(&asked), Steps::default(), "{name} {token}");
+            let assignment = view(&[(name, token), ("a/2", 6)]);
+            assert_eq!(work.steps(&assignment), Steps::default(), "{name} {token}");
         }
         work.stopped(&shard_token("a/1", 5));
         let cancelled = view(&[("a/1", 5), ("a/2", 6)]);
@@ -221,9 +226,9 @@ mod tests {
     fn a_release_of_unknown_outcome_is_retried_and_never_taken_back() {
         let mut work = working_on(&[]);
         work.release_sent(&[shard_token("a/1", 5)]);
-        for asked in [view(&[("a/1!", 5)]), view(&[("a/1", 5)])] {
+        for assignment in [view(&[("a/1!", 5)]), view(&[("a/1", 5)])] {
             let release = Steps { release: vec![shard_token("a/1", 5)], ..Steps::default() };
-            assert_eq!(work.steps(&asked), release);
+            assert_eq!(work.steps(&assignment), release);
         }
     }
 }

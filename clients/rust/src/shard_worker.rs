@@ -27,27 +27,29 @@ use crate::registration::{KeepAlive, Status};
 use crate::shard_assignment::AssignmentState;
 use crate::shards::{ShardToken, is_done};
 
-/// Time for which the worker, after work on one shard has stopped, waits for more shards to stop
-/// before it releases them. One release of many shards is cheaper for the cluster than many
-/// separate releases.
+/// After one shard has stopped, the worker waits this long for more shards to stop, and then
+/// releases them together. One request that releases many shards is cheaper for the cluster than
+/// many separate requests.
 const RELEASE_BATCH_DELAY: Duration = Duration::from_millis(50);
 
-/// Pause before a callback that has panicked is called again.
-const REPEAT_AFTER: Duration = Duration::from_millis(500);
+/// Delay before retrying a callback that panicked.
+const PANIC_RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// Callbacks that start and stop the work on a shard. A call that panics counts as having changed
-/// nothing, and is repeated.
+/// Callbacks that start and stop the work on a shard. A call that panics is assumed to have changed
+/// nothing and is retried.
 #[async_trait]
 pub trait ShardWork: Send + Sync + 'static {
     /// Starts the work on a shard in a task or thread of its own. Must not block.
     fn start(&self, shard: &ShardToken);
 
-    /// Stops the work on a shard and returns when it has stopped. Called once for each start, for
-    /// many shards concurrently.
+    /// Stops the work on a shard and returns when the work has stopped. This method is called once
+    /// for each call to `start`. Calls for different shards can run concurrently.
     ///
-    /// Must take less than a fifth of the TTL: if heartbeats fail, only that much time remains
-    /// before the cluster may evict the worker and reassign the shard. While heartbeats succeed, a
-    /// slow stop delays only its own shard, which stays with this worker until the stop returns.
+    /// This method must return within a fifth of the TTL. If heartbeats are failing and the call
+    /// takes longer, the cluster may evict the worker and reassign the shard.
+    ///
+    /// As long as heartbeats succeed, the shard stays with this worker until the call returns. A
+    /// slow call does not delay other shards.
     async fn stop(&self, shard: &ShardToken);
 }
 
@@ -122,14 +124,14 @@ impl Client {
 }
 
 impl ShardWorker {
-    /// Returns the shards in progress, ordered by name. A shard is listed until its
-    /// [`ShardWork::stop`] has returned.
+    /// Returns the shards that this worker is processing, sorted by name. A shard stays in the list
+    /// until [`ShardWork::stop`] has returned for that shard.
     pub fn running(&self) -> Vec<ShardToken> {
         self.running.borrow().clone()
     }
 
-    /// Returns whether this worker's shards are certainly still its own. If not, stop the work on
-    /// all shards at once, without waiting for the calls of [`ShardWork::stop`].
+    /// Returns true if this worker is guaranteed to still own its shards. If this returns false,
+    /// stop working on all shards immediately. Do not wait for [`ShardWork::stop`] to be called.
     pub fn is_safe(&self) -> bool {
         self.served.borrow().is_some_and(|incarnation| self.lease.is_safe_in(incarnation))
     }
@@ -139,9 +141,9 @@ impl ShardWorker {
         self.keep.status()
     }
 
-    /// Returns the reason why the shards in progress may differ from those assigned:
-    /// [`ShardWork::stop`] takes longer than a fifth of the TTL, or the last call to the cluster
-    /// failed. `None` if neither is the case.
+    /// Returns an error if the running shards may differ from the assigned shards. That is the case
+    /// if a call of [`ShardWork::stop`] is taking longer than a fifth of the TTL, or if the last
+    /// request to the cluster failed.
     pub fn error(&self) -> Option<Error> {
         let late = not_stopped(&self.late.borrow());
         late.or_else(|| self.error.borrow().clone())
@@ -169,7 +171,7 @@ struct ShardSetClient {
 impl ShardSetClient {
     /// Long-polls the shards that are assigned to this worker, and sends changes to `views`.
     /// `incarnation` identifies the worker's current registration.
-    async fn follow(
+    async fn watch_assignment(
         self: Arc<Self>,
         incarnation: Incarnation,
         views: watch::Sender<Option<WorkerView>>,
@@ -205,9 +207,9 @@ impl ShardSetClient {
         }
     }
 
-    /// Releases the shards in one call and returns those whose release the cluster has confirmed.
-    /// Does not retry: the next call of [`AssignmentState::steps`] lists the unconfirmed shards for
-    /// release again.
+    /// Releases the shards in one request, and returns the shards that the cluster confirmed as
+    /// released. This method does not retry. The next call to [`AssignmentState::steps`] returns
+    /// any shards that still need to be released.
     async fn release(self: Arc<Self>, shard_tokens: Vec<ShardToken>) -> Vec<ShardToken> {
         match self.client.release_shards(&self.set, &self.id, &shard_tokens).await {
             Ok(results) => {
@@ -238,10 +240,10 @@ impl ShardSetClient {
 
 /// Stores `view` in the channel, but wakes the receivers only if its shards have changed.
 fn publish_if_changed(views: &watch::Sender<Option<WorkerView>>, view: WorkerView) {
-    views.send_if_modified(|known| {
-        let other = known.as_ref().is_none_or(|known| known.shards != view.shards);
-        *known = Some(view);
-        other
+    views.send_if_modified(|current| {
+        let has_changed = current.as_ref().is_none_or(|current| current.shards != view.shards);
+        *current = Some(view);
+        has_changed
     });
 }
 
@@ -272,13 +274,14 @@ fn not_stopped(late: &BTreeSet<ShardToken>) -> Option<Error> {
         others => format!(" (and {others} others)"),
     };
     Some(Error::Background(format!(
-        "work on shard {shard} with fencing token {fencing_token}{others} has not stopped within a fifth of the \
-         TTL: the shard stays with this worker, and if the worker's lease ends, two workers may \
-         process the shard at the same time"
+        "work on shard {shard} with fencing token {fencing_token}{others} has not stopped within \
+         the timeout (20 % of the TTL). The shard stays assigned to this worker. If the worker's \
+         lease expires, two workers may process the shard at the same time"
     )))
 }
 
-/// The background task that starts and stops work.
+/// The background task that starts and stops the processing of shards as the worker's assignment
+/// changes.
 struct WorkerTask {
     shard_set: Arc<ShardSetClient>,
     lease: Lease,
@@ -287,11 +290,12 @@ struct WorkerTask {
     /// Calls of [`ShardWork::stop`] in progress. They continue even after the lease has ended.
     stops: FuturesUnordered<BoxFuture<'static, ShardToken>>,
     running_sender: watch::Sender<Vec<ShardToken>>,
-    /// Shards whose stop has taken longer than the lease's margin, a fifth of the TTL.
+    /// Shards for which [`ShardWork::stop`] has taken longer than a fifth of the TTL, which is the
+    /// safety margin of the lease.
     late: watch::Sender<BTreeSet<ShardToken>>,
-    /// The incarnation (one registration of this worker) whose shards are being processed. A worker
-    /// that registers again gets a new one. All work for earlier incarnations has been told to
-    /// stop.
+    /// This worker's current incarnation, which is the number that identifies its registration. The
+    /// number changes when the worker registers again. Any work that started under an earlier
+    /// registration has already been asked to stop.
     served: watch::Sender<Option<Incarnation>>,
 }
 
@@ -313,8 +317,8 @@ impl WorkerTask {
             // Start without known shards: while the worker had no valid lease, the cluster may have
             // reassigned them.
             let (views, view) = watch::channel(None);
-            let following = self.shard_set.clone().follow(incarnation, views);
-            let _following = AbortOnDropHandle::new(tokio::spawn(following));
+            let watching = self.shard_set.clone().watch_assignment(incarnation, views);
+            let _watching = AbortOnDropHandle::new(tokio::spawn(watching));
             tokio::select! {
                 biased;
                 () = stop.cancelled() => {}
@@ -342,7 +346,7 @@ impl WorkerTask {
             let view = views.borrow_and_update().clone();
             let is_applied = view.is_none_or(|view| self.apply(incarnation, &view, &mut releasing));
             tokio::select! {
-                () = sleep(REPEAT_AFTER), if !is_applied => {}
+                () = sleep(PANIC_RETRY_DELAY), if !is_applied => {}
                 () = self.wait_for_stops() => {}
                 Ok(()) = views.changed() => {}
                 done = finished(&mut releasing) => {
@@ -353,7 +357,8 @@ impl WorkerTask {
         }
     }
 
-    /// Returns false if a start has to be repeated.
+    /// Starts, stops and releases shards to match `view`. Returns false if a call of
+    /// [`ShardWork::start`] panicked and must be retried.
     fn apply(
         &mut self,
         incarnation: Incarnation,
@@ -393,7 +398,8 @@ impl WorkerTask {
         are_started
     }
 
-    /// Calls [`ShardWork::stop`] for all these shards. Returns whether some have stopped already.
+    /// Calls [`ShardWork::stop`] for each of the given shards, and polls each future once instead
+    /// of awaiting it. Returns true if any future completed on that first poll.
     fn begin_stops(&mut self, shard_tokens: &[ShardToken]) -> bool {
         let before = self.stops.len();
         let margin = self.lease.state().margin;
@@ -430,7 +436,8 @@ impl WorkerTask {
         self.publish();
     }
 
-    /// Waits until one call of [`ShardWork::stop`] returns; forever if none is in progress.
+    /// Waits until one call of [`ShardWork::stop`] returns. Waits forever if no call is in
+    /// progress.
     async fn wait_for_stop(&mut self) {
         match self.stops.next().await {
             Some(stopped) => self.state.stopped(&stopped),
@@ -438,7 +445,7 @@ impl WorkerTask {
         }
     }
 
-    /// Polls the calls of [`ShardWork::stop`] in progress and records those that complete, until
+    /// Polls the pending [`ShardWork::stop`] calls and records each call that completes. Runs until
     /// this future is dropped.
     async fn drive_stops(&mut self) -> Infallible {
         loop {
@@ -451,8 +458,8 @@ impl WorkerTask {
     }
 }
 
-/// Stops the work on a shard. If stopping takes longer than `margin`, the shard is listed in `late`
-/// until it has stopped.
+/// Stops the work on a shard. If stopping takes longer than `margin`, adds the shard to the set
+/// `late` until the work has stopped.
 async fn stop(
     work: Arc<dyn ShardWork>,
     shard: ShardToken,
@@ -463,7 +470,7 @@ async fn stop(
         let mut stopped = Box::pin(async {
             while AssertUnwindSafe(async { work.stop(&shard).await }).catch_unwind().await.is_err()
             {
-                sleep(REPEAT_AFTER).await;
+                sleep(PANIC_RETRY_DELAY).await;
             }
         });
         if timeout(margin, &mut stopped).await.is_err() {

@@ -1,4 +1,4 @@
-//! Shards that are assigned to a worker of a shard set, and their release.
+//! Reading and releasing the shards that are assigned to a worker.
 
 use roster_types::limits::RELEASES_MAX;
 use roster_types::names::{Incarnation, Revision};
@@ -14,11 +14,12 @@ use crate::error::Error;
 use crate::request::{Call, path};
 use crate::ring::{LONG_POLL_WAIT, poll};
 
-/// The assignment of a shard to a worker. The fencing token grows with each assignment, so shard
-/// and token together identify one holder. Send the token along with every external side effect.
+/// The assignment of a shard to a worker. The fencing token increases with each assignment, so the
+/// shard and the token together identify one holder. Send the token with every write to an external
+/// system.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ShardToken {
-    /// The shard: `<app>/<instance>`, or the name of a static one.
+    /// The shard's name: `<app>/<instance>`, or the name of a static shard.
     pub shard: String,
     /// The fencing token: the revision of the assignment.
     pub fencing_token: Revision,
@@ -36,7 +37,8 @@ impl ShardToken {
     }
 }
 
-/// Returns whether the worker no longer holds the shard under the fencing token that it released.
+/// Returns whether a request to release a shard is complete. That is the case if the shard was
+/// released, or if the request's fencing token was already outdated.
 pub(super) fn is_done(released: &ReleasedView) -> bool {
     matches!(released.code, None | Some(Code::StaleToken))
 }
@@ -48,7 +50,7 @@ fn worker_path(set: &str, worker: &str, more: &[&str]) -> Result<String, Error> 
 
 impl Client {
     /// Reads the shards that are assigned to a worker. To wait up to 10 s for a change, pass the
-    /// [`WorkerView::epoch`] of the previous answer as `index`.
+    /// [`WorkerView::epoch`] of the previous response as `index`.
     ///
     /// # Errors
     /// Fails like [`Client::send`], for example with `unknown-shard-set`, `unknown-instance` (no
@@ -67,8 +69,9 @@ impl Client {
         self.send_waiting(LONG_POLL_WAIT, false, &call).await?.json()
     }
 
-    /// Releases shards on which work has stopped, at most 10,000. The call is idempotent: a shard
-    /// that is assigned again gets a new fencing token, so a repeated release does not affect it.
+    /// Releases up to 10,000 shards that the worker has stopped processing. The call is idempotent:
+    /// a shard that is assigned again gets a new fencing token, so a retried release does not
+    /// affect it.
     ///
     /// # Errors
     /// See [`Client::send`].

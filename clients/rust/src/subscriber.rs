@@ -1,4 +1,5 @@
-//! Drains, and the acknowledgements that they wait for.
+//! Client calls for draining an instance (taking it out of service). A drain waits until the
+//! clients that watch the instance's app have acknowledged the change.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,33 +16,36 @@ use crate::request::no_response_within;
 use crate::watch::wait_millis;
 use crate::{ApiResponse, Call, Client, Error, path};
 
-/// Time that a node gets to answer after the wait of a drain.
+/// Extra time that a node is given to respond to a drain request, in addition to the time that the
+/// request asks the node to wait.
 const RESPONSE_TIME: Duration = Duration::from_secs(2);
 
 pub(super) fn draining() -> Health {
     Health::new(HealthStatus::Draining, "asked to stop")
 }
 
-/// Returns a name for [`WatchRequest::subscriber`](crate::WatchRequest::subscriber) that no other
-/// watch has. It begins with the name of this host, by which operators find a stalled subscriber.
+/// Returns a unique id for [`WatchRequest::subscriber`](crate::WatchRequest::subscriber). It starts
+/// with this machine's host name, so that operators can locate a stalled subscriber.
 pub fn new_subscriber_id() -> String {
     new_subscriber_id_on(&hostname::get().unwrap_or_default().to_string_lossy())
 }
 
-/// Like [`new_subscriber_id`], for a host that has another name than the system's.
+/// Like [`new_subscriber_id`], but uses `host` instead of the system's host name.
 pub fn new_subscriber_id_on(host: &str) -> String {
     let host = host.replace(char::is_control, "");
     format!("{host:.100}-{:012x}", fastrand::u64(..1 << 48))
 }
 
 impl Client {
-    /// Gives an instance the health `draining`, and waits until every subscriber of its app has that
-    /// change, but at most for `wait`. Stop the instance afterwards, whatever the result is.
+    /// Sets an instance's health to `draining`. Then waits up to `wait` until every subscriber (a
+    /// client that watches the app) has seen the change. Stop the instance afterwards, regardless
+    /// of the result.
     ///
     /// # Errors
-    /// See [`Client::send`]. `unknown-instance` if the instance does not exist. While no node answers,
-    /// it fails 2 s after `wait` or [`Options::retry_timeout`](crate::Options::retry_timeout), whichever
-    /// is longer.
+    /// Fails with `unknown-instance` if the instance does not exist. If no node responds, the call
+    /// times out. The timeout is 2 s plus the longer of `wait` and
+    /// [`Options::retry_timeout`](crate::Options::retry_timeout). See [`Client::send`] for other
+    /// errors.
     pub async fn drain(
         &self,
         app: &str,
@@ -59,8 +63,11 @@ impl Client {
         drain.ok_or_else(|| response.invalid_response("the field `drain` is missing".into()))
     }
 
-    /// Waits until every subscriber of an app has all changes so far, but at most for `wait`: the drain
-    /// of an instance that is no longer registered.
+    /// Waits until every subscriber (a client that watches the app) has seen all changes so far.
+    /// `wait` is the maximum time to wait.
+    ///
+    /// Use this after an instance has been deregistered, to wait until clients know that they must
+    /// stop calling it.
     ///
     /// # Errors
     /// See [`Client::send_drain`].
@@ -75,8 +82,9 @@ impl Client {
         drain.ok_or_else(|| response.invalid_response("the field `drain` is missing".into()))
     }
 
-    /// Sends a change of an instance's health or override, and has the node wait for the subscribers.
-    /// Each attempt asks for what is left of `wait`. A node that hangs meanwhile is left.
+    /// Sends `call`, which changes an instance's health or override, and asks the node to wait up
+    /// to `wait` for the app's subscribers to see the change. Each retry asks for the remainder of
+    /// `wait`. If the node hangs during the wait, the client fails over to another node.
     ///
     /// # Errors
     /// See [`Client::send`]. Failures are retried for at least `wait`.
@@ -86,17 +94,26 @@ impl Client {
         client.send_waiting(wait, true, &call).await
     }
 
-    /// Answers an [`Item::AckRequested`](crate::Item::AckRequested): the subscriber has stopped using
-    /// the instances that were out of service at `revision`.
+    /// Confirms that a subscriber (a client that watches an app) has stopped using all instances
+    /// that are out of service as of `revision`. Call this in response to an
+    /// [`Item::AckRequested`](crate::Item::AckRequested).
     ///
     /// # Errors
-    /// See [`Client::send`]. The node asks again while a drain waits.
+    /// See [`Client::send`]. If the call fails, the node repeats its request for as long as a drain
+    /// is waiting for the acknowledgement.
     pub async fn acknowledge(&self, subscriber: &str, revision: Revision) -> Result<(), Error> {
         self.acknowledge_for_others(subscriber, revision, BTreeMap::new(), Vec::new()).await
     }
 
-    /// Like [`Client::acknowledge`], for a subscriber that passes changes on. Drains of an app then wait
-    /// until its `callers` have the change, and for its time in `settling`.
+    /// Like [`Client::acknowledge`], but for a subscriber that relays changes to its own downstream
+    /// clients.
+    ///
+    /// A drain (taking an instance out of service) also waits for these downstream clients:
+    ///
+    /// - `callers` lists the clients that acknowledge changes. The drain waits for their
+    ///   acknowledgements.
+    /// - `settling` covers the clients that cannot acknowledge changes. It maps each app to the
+    ///   time that they need to act on a change, and the drain waits for that long.
     ///
     /// # Errors
     /// See [`Client::send`].
@@ -115,7 +132,9 @@ impl Client {
         self.send(call.json(&body)?).await.map(drop)
     }
 
-    /// Says that a subscriber has ended for good, so that no drain waits for its return.
+    /// Tells the cluster that a subscriber (a client that watches an app) will not reconnect. The
+    /// cluster then no longer waits for that subscriber when an instance is drained (taken out of
+    /// service).
     ///
     /// # Errors
     /// See [`Client::send`].

@@ -1,5 +1,5 @@
-//! Time limits of a call that may go to several nodes: how long each node gets, and when to give
-//! up. Pure logic, without sockets; the time is an argument.
+//! Timeouts for a call that may try several nodes: how long to wait for each node, and when to give
+//! up. This module does no I/O, and the caller passes in the current time.
 
 use std::time::Duration;
 
@@ -7,51 +7,59 @@ use tokio::time::Instant;
 
 use crate::connections::CONNECT_TIMEOUT;
 
-/// Minimum time for a node to begin its response, regardless of the number of nodes. This is longer
-/// than [`CONNECT_TIMEOUT`], so that a connection that cannot be opened is reported as such, and
-/// not as a call with an unknown outcome.
+/// Lower bound for the failover timeout, which otherwise shrinks as the number of nodes grows. The
+/// failover timeout is how long the client waits for a response to begin before it tries the next
+/// node.
+///
+/// The bound is longer than [`CONNECT_TIMEOUT`], so that a failure to connect is reported as a
+/// connection error. With a shorter timeout, the failure would be reported as a call with an
+/// unknown outcome.
 const FAILOVER_TIMEOUT_MIN: Duration = CONNECT_TIMEOUT.saturating_add(Duration::from_millis(500));
 
-/// Time limits of a call or of the start of a watch.
+/// Timeouts for making a call or starting a watch.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Timeouts {
-    /// Time for a node to begin its response, while there are other nodes to ask.
+    /// How long to wait for a node to start responding before trying the next node.
     pub failover: Duration,
-    /// Time for a node to answer when no other node will be asked.
+    /// How long to wait for one node's response. Unlike `failover`, this timeout also applies when
+    /// there is no other node to try.
     pub attempt: Duration,
-    /// Time for all attempts together. Every node is asked at least once, even if that takes
-    /// longer.
+    /// Overall timeout across all attempts. Every node is tried at least once, even if this timeout
+    /// is exceeded.
     pub total: Duration,
 }
 
 impl Timeouts {
-    /// Divides `total` among the nodes, so that there is time for the others if one node hangs.
+    /// Divides the `total` timeout among the nodes, so that there is time to try the other nodes if
+    /// one hangs.
     pub fn divided_among(nodes: usize, attempt: Duration, total: Duration) -> Self {
         let failover = total / u32::try_from(nodes).unwrap_or(u32::MAX).max(1);
         Self { failover: failover.max(FAILOVER_TIMEOUT_MIN).min(attempt), attempt, total }
     }
 }
 
-/// The remaining time of one call as it fails over from node to node.
+/// Tracks how much time a call has left while it is retried on different nodes.
 #[derive(Debug)]
 pub(super) struct RetryTimeout {
     timeouts: Timeouts,
     until: Instant,
-    /// Number of nodes that have not been asked yet. The call does not give up before this is 0.
-    unasked: usize,
+    /// Number of nodes that have not been tried yet. The call does not give up before this is 0.
+    untried: usize,
 }
 
 impl RetryTimeout {
     pub fn new(nodes: usize, timeouts: Timeouts, now: Instant) -> Self {
-        Self { timeouts, until: now + timeouts.total, unasked: nodes }
+        Self { timeouts, until: now + timeouts.total, untried: nodes }
     }
 
-    /// Returns how long the next node gets to begin its response. That is normally
-    /// `timeouts.failover`. The node gets the longer `timeouts.attempt` if this is the last
-    /// attempt, or if no other node could be reached (`is_alone`). The longer time lets a node
-    /// without a leader run into its own timeout and answer with the reason.
+    /// Starts an attempt and returns how long to wait for the node to start responding.
+    ///
+    /// Normally returns `timeouts.failover`. Returns `timeouts.attempt`, which is longer, if this
+    /// is the last attempt or if no other node could be reached (`is_alone`). If the node has no
+    /// leader, the longer wait gives the node enough time to respond with an error that explains
+    /// the problem.
     pub fn begin_attempt(&mut self, now: Instant, is_alone: bool) -> Duration {
-        self.unasked = self.unasked.saturating_sub(1);
+        self.untried = self.untried.saturating_sub(1);
         if is_alone || self.is_over(now + self.timeouts.failover) {
             self.timeouts.attempt
         } else {
@@ -59,9 +67,9 @@ impl RetryTimeout {
         }
     }
 
-    /// Returns whether to give up: every node was asked and the time is over.
+    /// Returns whether to give up: every node was tried and the deadline has passed.
     pub fn is_over(&self, at: Instant) -> bool {
-        self.unasked == 0 && at >= self.until
+        self.untried == 0 && at >= self.until
     }
 }
 
@@ -101,8 +109,8 @@ mod tests {
     fn after_quick_rejections_a_hanging_node_leaves_time_for_a_second_round() {
         let start = Instant::now();
         let mut retry_timeout = walk(3, start);
-        let asked = [0; 3].map(|_| retry_timeout.begin_attempt(start, false));
-        assert_eq!(asked, [TOTAL / 3; 3]);
+        let limits = [0; 3].map(|_| retry_timeout.begin_attempt(start, false));
+        assert_eq!(limits, [TOTAL / 3; 3]);
         assert!(!retry_timeout.is_over(start + TOTAL / 3));
     }
 
@@ -112,9 +120,9 @@ mod tests {
         let timeouts = Timeouts::divided_among(3, ATTEMPT, TOTAL);
         let mut retry_timeout = RetryTimeout::new(1, timeouts, start);
         let failover = TOTAL / 3;
-        let asked =
+        let limits =
             [0, 1, 2].map(|attempt| retry_timeout.begin_attempt(start + attempt * failover, false));
-        assert_eq!(asked, [failover, failover, ATTEMPT]);
+        assert_eq!(limits, [failover, failover, ATTEMPT]);
     }
 
     #[test]

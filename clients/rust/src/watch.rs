@@ -25,101 +25,120 @@ use crate::{Client, Options};
 
 const NDJSON: &str = "application/x-ndjson";
 
-/// Default time that a lagging node gets to catch up with the revision that a watch resumes from.
+/// How long a resumed watch waits by default for a lagging node to catch up with the watch's
+/// revision.
 const WAIT: Duration = Duration::from_secs(5);
 
-/// Maximum number of [`Item::Interrupted`] items per outage. Each pair of endpoint and reason is
-/// reported once; beyond this limit, the watch keeps retrying silently.
+/// Maximum number of [`Item::Interrupted`] items per outage. Each combination of endpoint and
+/// reason is reported once. Beyond this limit, the watch keeps retrying silently.
 const REASONS_REPORTED_MAX: usize = 16;
 
-/// Selects the objects to watch. The default is everything: the initial state, then every change.
+/// Selects the objects to watch. By default, a watch covers all objects. It delivers their initial
+/// state first, and then every change.
 #[derive(Clone, Debug, Default)]
 pub struct WatchRequest {
-    /// Only these apps; all if empty.
+    /// The apps to watch. If the list is empty, the watch is not filtered by app.
     pub apps: Vec<String>,
-    /// Only these locks.
+    /// The names of the locks to watch.
     ///
-    /// If `locks` or `elections` is set, the watch gets only the named locks and elections, plus
-    /// the other kinds of objects that `apps` or `kinds` asks for.
+    /// If you set `locks` or `elections`, the watch reports only the locks and elections that you
+    /// list. To watch other kinds of objects as well, also set `apps` or `kinds`.
     ///
-    /// If both are empty, `apps` also filters locks and elections, by their names.
+    /// If you leave both fields empty, the names in `apps` are also used to filter locks and
+    /// elections.
     pub locks: Vec<String>,
-    /// Only these elections; see `locks`.
+    /// The elections to watch. See the `locks` field for how the two filters work together.
     pub elections: Vec<String>,
-    /// Only these kinds (`app`, `instance`, `shard`, `document`, `ring`, `worker`, `lock`,
-    /// `election`); all if empty.
+    /// The kinds of objects to watch: `app`, `instance`, `shard`, `document`, `ring`, `worker`,
+    /// `lock` or `election`. If the list is empty, all kinds are watched.
     pub kinds: Vec<String>,
     /// Only instances that match this label selector, such as `zone=a,!canary`.
     pub filter: Option<String>,
     /// The revision after which the watch starts. With `None`, the initial state comes first.
     pub from: Option<Revision>,
-    /// Time that a lagging node gets to catch up with the revision to start from; default 5 s.
+    /// How long to wait for a lagging node to reach the watch's start revision. Defaults to 5 s.
     pub wait: Option<Duration>,
-    /// Start over with the initial state if the next changes have been compacted, or if one
-    /// revision has more than 64 MiB of changes. Without this option, the watch ends with an error
-    /// in these cases, unless it is still reading its initial state.
+    /// Whether to restart from the initial state when the watch cannot continue. That happens if
+    /// the changes it needs have been compacted, or if one revision has more than 64 MiB of
+    /// changes.
+    ///
+    /// If this is false, the watch ends with an error instead. A watch that is still reading its
+    /// initial state always restarts.
     pub restart: bool,
     /// Take the initial state from the node's own memory, which may be stale, without asking the
     /// leader.
     pub stale: bool,
-    /// Makes drains of the watched instances wait until the caller answers [`Item::AckRequested`]. The
-    /// name comes from [`new_subscriber_id`](crate::new_subscriber_id). Such a watch leaves a node
-    /// that is silent for 2 s, and reconnects if it was not read for 5 s.
+    /// Registers this watch as a subscriber, which is a client that acknowledges changes. Create
+    /// the id with [`new_subscriber_id`](crate::new_subscriber_id).
+    ///
+    /// When a watched instance is drained (taken out of service), the drain waits until the caller
+    /// responds to [`Item::AckRequested`].
+    ///
+    /// If the connected node sends nothing for 2 s, the watch switches to another node. The watch
+    /// also reconnects if the caller stops reading for 5 s.
     pub subscriber: Option<String>,
-    /// The app that the subscriber belongs to, if not [`Options::app`].
+    /// The app that the subscriber belongs to. Defaults to [`Options::app`].
     pub subscriber_app: Option<String>,
 }
 
-/// An item that [`Watch::next`] returns: an object, a change, or news about the watch itself.
+/// An item that [`Watch::next`] returns: an object, a change, or a status update of the watch
+/// itself.
 #[derive(Clone, Debug)]
 pub enum Item {
-    /// The initial state follows, as [`Item::Listed`]. Drop everything known from before, including
-    /// an initial state that was not completed.
+    /// Marks the start of the initial state, whose objects follow as [`Item::Listed`] items. The
+    /// caller must discard all previously received data, including any partially received initial
+    /// state.
     InitialStateBegin {
         /// The revision of the initial state.
         revision: Revision,
-        /// The line as the node sent it.
+        /// The raw line of the watch stream from which this item was parsed.
         line: Box<str>,
     },
-    /// An object of the initial state.
+    /// An object that is part of the watch's initial state.
     Listed(Event),
     /// The initial state is complete.
     InitialStateEnd {
-        /// Changes after this revision follow.
+        /// The revision of the initial state. The watch continues with the changes after this
+        /// revision.
         revision: Revision,
-        /// The line as the node sent it.
+        /// The raw line of the watch stream from which this item was parsed.
         line: Box<str>,
     },
-    /// A change. Each one is delivered once, by ascending revision.
+    /// A change. Changes are delivered in revision order, and each change is delivered once.
     Changed(Event),
     /// Everything up to this revision has been delivered.
     Bookmark {
         /// The revision up to which all changes have been delivered.
         revision: Revision,
-        /// The line as the node sent it.
+        /// The raw line of the watch stream from which this item was parsed.
         line: Box<str>,
     },
-    /// The next changes are compacted or too large to buffer, so the initial state follows. Happens
-    /// only with [`WatchRequest::restart`], or during an initial state.
+    /// The watch starts over and sends the initial state again, because the changes that it needs
+    /// have been compacted or are too large to buffer. This happens only if
+    /// [`WatchRequest::restart`] is set, or if the watch was still receiving the initial state.
     Compacted {
-        /// The initial state will have this revision or a later one.
+        /// The lowest revision that the new initial state can have.
         restart_from: Revision,
-        /// The reason why the changes are unavailable, as text for people.
+        /// A human-readable explanation of why the changes are unavailable.
         detail: String,
-        /// The event's JSON text as the node sent it. `None` if there was no such event: the node
-        /// answered with an HTTP error, or a revision was too large for this client.
+        /// The `compacted` event as the node sent it. This is `None` if the node responded with an
+        /// HTTP error instead. It is also `None` if the events of one revision were too large for
+        /// this client to buffer.
         line: Option<Box<str>>,
     },
-    /// The stream ended, and the watch reconnects by itself. Each node and reason is reported once
-    /// per outage.
+    /// The stream was interrupted. The watch will reconnect automatically. If the same node fails
+    /// repeatedly for the same reason during one outage, only the first failure is reported.
     Interrupted {
         /// The node that ended the stream or cannot be reached.
         endpoint: String,
-        /// The reason for the interruption, as text for people.
+        /// A human-readable reason for the interruption.
         why: String,
     },
-    /// Follows an interruption because the token was replaced or its grants have changed. A watch that
-    /// names no apps may be of other ones from now on; only a new watch has their initial state.
+    /// The access token was replaced, or its permissions have changed. This item is delivered after
+    /// an [`Item::Interrupted`].
+    ///
+    /// If the watch has no app filter, the set of apps that it can see may have changed. Start a
+    /// new watch to get the initial state of the apps that are now visible.
     AccessChanged,
     /// The watch has reconnected.
     Resumed {
@@ -128,18 +147,20 @@ pub enum Item {
         /// The revision after which the watch continues; `None` if the initial state comes first.
         from: Option<Revision>,
     },
-    /// A drain waits for [`Client::acknowledge`]. Happens only with [`WatchRequest::subscriber`].
+    /// A drain is waiting for the caller to call [`Client::acknowledge`]. Only delivered if
+    /// [`WatchRequest::subscriber`] is set.
     AckRequested {
-        /// The name of this watch.
+        /// The subscriber id of this watch.
         subscriber: String,
         /// The revision up to which all changes have been delivered.
         revision: Revision,
     },
 }
 
-/// A watch: every change once and in order. It reconnects and resumes by itself, and ends when it
-/// is dropped. The stream is read only while [`Watch::next`] is awaited. If the caller is too slow,
-/// the node closes the stream, and the watch resumes it as after any other interruption.
+/// A stream of changes, each delivered once and in order. It reconnects and resumes automatically,
+/// and stops when it is dropped. The stream is read only while [`Watch::next`] is awaited. If the
+/// caller is too slow, the node closes the stream, and the watch resumes it as after any other
+/// interruption.
 pub struct Watch {
     items: BoxStream<'static, Result<Item, Error>>,
     position: Option<Revision>,
@@ -152,7 +173,8 @@ impl Client {
         self.watch_as(request, false)
     }
 
-    /// A watch that counts as `started` never gives up for lack of a response.
+    /// Creates a watch. If `started` is true, the watch acts as if it had already connected once,
+    /// so it keeps retrying instead of failing when no node responds.
     pub(super) fn watch_as(&self, request: WatchRequest, started: bool) -> Watch {
         let position = request.from;
         let mut connection = WatchConnection::new(self.clone(), request);
@@ -168,7 +190,7 @@ impl Client {
 }
 
 impl Watch {
-    /// Creates a watch that delivers these items.
+    /// Creates a watch that yields the items of the given stream.
     #[cfg(test)]
     pub(super) fn of(
         items: impl futures::Stream<Item = Result<Item, Error>> + Send + 'static,
@@ -176,13 +198,19 @@ impl Watch {
         Self { items: items.boxed(), position: None, ended: None }
     }
 
-    /// Waits for the next item and returns it. Cancel safe, as in `select!`.
+    /// Waits for the next item and returns it. This method is cancel safe, so it can be used in
+    /// `select!`.
     ///
     /// # Errors
-    /// Errors that the watch cannot recover from: [`Error::Compacted`] after every node was asked,
-    /// [`Error::TooLarge`], a rejection such as an unknown kind, or the last failure if the watch
-    /// could not start within [`Options::retry_timeout`](super::Options::retry_timeout). An error
-    /// ends the watch, and later calls return the same error.
+    /// Returns the errors that the watch cannot recover from:
+    ///
+    /// - [`Error::Compacted`], if none of the nodes still has the requested changes.
+    /// - [`Error::TooLarge`].
+    /// - A rejection of the request, for example because of an unknown event kind.
+    /// - The error of the last attempt, if the watch could not start within
+    ///   [`Options::retry_timeout`](super::Options::retry_timeout).
+    ///
+    /// An error ends the watch, and later calls return the same error.
     pub async fn next(&mut self) -> Result<Item, Error> {
         if let Some(ended) = &self.ended {
             return Err(ended.clone());
@@ -190,19 +218,20 @@ impl Watch {
         let over = || Err(Error::Background("the watch has ended".into()));
         let item = self.items.next().await.unwrap_or_else(over);
         match &item {
-            Ok(item) => self.follow(item),
+            Ok(item) => self.advance(item),
             Err(error) => self.ended = Some(error.clone()),
         }
         item
     }
 
-    /// Returns the revision up to which everything has been delivered. A new watch `from` this
-    /// revision misses nothing and repeats nothing. `None` before the initial state is complete.
+    /// Returns the revision up to which everything has been delivered, or `None` until the initial
+    /// state is complete. A new watch that starts from this revision continues without gaps or
+    /// duplicates.
     pub fn position(&self) -> Option<Revision> {
         self.position
     }
 
-    fn follow(&mut self, item: &Item) {
+    fn advance(&mut self, item: &Item) {
         match item {
             Item::InitialStateBegin { .. } | Item::Compacted { .. } => self.position = None,
             Item::InitialStateEnd { revision, .. } | Item::Bookmark { revision, .. } => {
@@ -220,8 +249,8 @@ impl fmt::Debug for Watch {
     }
 }
 
-/// Converts a time to wait for the API. Rounds up to whole milliseconds, since 0 would mean no wait
-/// at all.
+/// Converts a wait duration to the API's format. Rounds up to whole milliseconds, because 0 would
+/// mean not waiting at all.
 pub(super) fn wait_millis(wait: Duration) -> Millis {
     Millis(u64::try_from(wait.as_micros().div_ceil(1_000)).unwrap_or(u64::MAX))
 }
@@ -230,7 +259,8 @@ pub(super) fn wait_millis(wait: Duration) -> Millis {
 struct WatchConnection {
     client: Client,
     request: WatchRequest,
-    /// Index of the node that is connected or tried next.
+    /// The index of the node that the watch is connected to. While the watch is disconnected, this
+    /// is the node to try next.
     at: usize,
     stream: Option<LineStream>,
     /// The time at which the last stream began.
@@ -238,28 +268,31 @@ struct WatchConnection {
     state: WatchState,
     ready: VecDeque<Item>,
     backoff: Backoff,
-    /// The silence after which a stream is given up.
+    /// How long a stream may be silent before the watch reconnects.
     idle_timeout: Duration,
-    /// True once the present stream has completed a revision, or sent a bookmark.
+    /// True once the current stream has delivered the whole initial state, all events of a
+    /// revision, or a bookmark.
     has_advanced: bool,
     /// Pause before the next attempt.
     pause: Duration,
-    /// True once any node has answered with a stream.
+    /// True once any node has responded with a stream.
     started: bool,
-    /// Time left to start the watch, set at the first attempt.
+    /// The timeout for starting the watch. It begins with the first connection attempt.
     start_timeout: Option<RetryTimeout>,
-    /// Failures since the first attempt.
+    /// The errors from all attempts to connect this watch to a node.
     failures: Failures,
     compaction: Option<Compaction>,
     /// True if a node ended the last stream because the caller's token was revoked or lost its
     /// grant.
     is_forbidden: bool,
-    /// Reasons already reported as [`Item::Interrupted`] since the stream ended; `None` while
-    /// connected.
+    /// The failure reasons that have already been reported to the caller in an
+    /// [`Item::Interrupted`]. Covers only the current interruption, and is `None` while the watch
+    /// is connected.
     reported: Option<BTreeSet<String>>,
 }
 
-/// The search for a node that still has the next changes, after one node has compacted them.
+/// Tracks the attempts to resume a watch after a node reports that it has compacted the required
+/// changes. The client tries the other nodes, since they may still have those changes.
 struct Compaction {
     restart_from: Revision,
     detail: String,
@@ -282,7 +315,8 @@ impl WatchConnection {
     fn new(client: Client, request: WatchRequest) -> Self {
         let mut options = Options::clone(&client.options);
         if request.subscriber.is_some() {
-            // Drains expect it back within its lease, also if it has to try several nodes.
+            // Drains expect a subscriber to reconnect within its lease, even if it has to try
+            // several nodes.
             options.backoff_max = options.backoff_max.min(BOOKMARK_EVERY).max(options.backoff_min);
         }
         Self {
@@ -316,7 +350,8 @@ impl WatchConnection {
                 Some(lines) => match lines.next().await {
                     Ok(line) => self.take(line)?,
                     Err(why) => {
-                        // A busy node must get the time to send one initial state or large revision.
+                        // Raise the timeout: a busy node may need longer to send an initial state
+                        // or a large revision.
                         if matches!(why, StreamEnd::Silent(_) | StreamEnd::Unread(_))
                             && !self.has_advanced
                         {
@@ -338,7 +373,7 @@ impl WatchConnection {
                 (self.stream, self.has_advanced) = (Some(lines), false);
                 self.connected = Some(Instant::now());
                 self.started = true;
-                self.client.responded();
+                self.client.record_response();
                 if self.reported.take().is_some() {
                     let endpoint = self.endpoint();
                     let from = self.state.position();
@@ -359,14 +394,16 @@ impl WatchConnection {
         }
     }
 
-    /// Returns the timeout for the next node to begin its stream.
+    /// Returns how long the next connection attempt waits for the node to start streaming.
     ///
-    /// When a watch resumes, the timeout includes `wait`, the time for a lagging node to catch up. A
-    /// subscriber has no time for that.
+    /// A lagging node may need up to the request's `wait` time to catch up. Whether the timeout
+    /// includes this extra time depends on the watch:
     ///
-    /// When a watch first starts, trying another node is better than waiting for a lagging one. The
-    /// timeout then includes `wait` only if the request sets `wait` explicitly, or if no other node
-    /// will be asked.
+    /// - A resuming watch normally gets the extra time.
+    /// - A resuming watch that is registered as a subscriber does not. A subscriber holds a lease,
+    ///   and must reconnect before the lease expires.
+    /// - A new watch should try another node instead of waiting. It gets the extra time only if the
+    ///   request sets `wait` explicitly, or if no other node will be tried.
     fn limit(&mut self) -> Duration {
         let wait = self.wait();
         let nodes = self.client.endpoints.count();
@@ -400,7 +437,10 @@ impl WatchConnection {
         if !kind.is_some_and(|kind| kind.starts_with(NDJSON)) {
             return Err(Error::NotRoster {
                 endpoint: endpoint.to_string(),
-                detail: format!("unexpected content type {} of a watch", kind.unwrap_or("unknown")),
+                detail: format!(
+                    "unexpected content type {} in the watch response",
+                    kind.unwrap_or("unknown")
+                ),
                 outcome: Outcome::Nothing,
             });
         }
@@ -481,23 +521,28 @@ impl WatchConnection {
         }
     }
 
-    /// Handles a node's message that the token was revoked or lost its grant. The watch reconnects
-    /// once, since the token file may contain a new token by now. A second such message in a row
-    /// ends the watch.
+    /// Handles a message from the node saying that the access token was revoked or no longer has
+    /// the required permission. The watch reconnects once, because the token file may contain a new
+    /// token by now. If the same message arrives twice in a row, the watch ends.
     fn forbidden(&mut self, detail: &str) -> Result<(), Error> {
         if std::mem::replace(&mut self.is_forbidden, true) {
             return Err(Error::forbidden(detail));
         }
         let authorization = &self.client.authorization;
         authorization.read_again(authorization.header().as_ref());
-        self.interrupted(self.endpoint(), "the token has lost its access".into());
+        self.interrupted(
+            self.endpoint(),
+            "the token was revoked or no longer permits this watch".into(),
+        );
         self.ready.push_back(Item::AccessChanged);
         Ok(())
     }
 
-    /// Handles a node's report that it no longer has the next changes. If the request sets
-    /// `restart`, or the initial state is not complete yet, the watch starts over with the initial
-    /// state. Otherwise it asks the other nodes, which may still have the changes.
+    /// Handles a node's report that it has compacted the changes that the watch needs next.
+    ///
+    /// If the request sets `restart`, or the initial state is not complete yet, the watch starts
+    /// over with the initial state. Otherwise, the watch tries the other nodes, which may still
+    /// have the changes.
     fn compacted(
         &mut self,
         restart_from: Revision,
@@ -526,7 +571,7 @@ impl WatchConnection {
             // The connection worked for a while, so its end does not count as a repeated failure.
             // Proxies routinely close idle connections.
             self.backoff.reset();
-            self.client.endpoints.responded();
+            self.client.endpoints.record_response();
         }
         let endpoint = self.endpoint();
         let outcome = Outcome::Nothing;
@@ -538,7 +583,8 @@ impl WatchConnection {
         })
     }
 
-    /// Moves on to the next node after a pause, unless the error is final.
+    /// Handles a failed request. If the error is retryable, switches to the next node and sets a
+    /// backoff delay. Otherwise, returns the error.
     fn failed(&mut self, error: Error) -> Result<(), Error> {
         if !error.is_retryable() {
             return Err(error);
@@ -555,12 +601,13 @@ impl WatchConnection {
         self.client.failed(self.at, &error, self.request.subscriber.is_some());
         self.client.endpoints.fail_over_from(self.at);
         self.at = self.client.endpoints.after(self.at);
-        let asked = error.retry_after().filter(|_| self.request.subscriber.is_none());
-        self.pause = self.backoff.next(asked);
+        let retry_after = error.retry_after().filter(|_| self.request.subscriber.is_none());
+        self.pause = self.backoff.next(retry_after);
         Ok(())
     }
 
-    /// Fails with [`Error::Compacted`] once every node was asked for the compacted changes.
+    /// Records that another node has failed to provide the compacted changes that the watch needs.
+    /// Fails with [`Error::Compacted`] if there are no more nodes to ask.
     fn ask_next_for_compacted(&mut self) -> Result<(), Error> {
         let Some(compaction) = &mut self.compaction else { return Ok(()) };
         compaction.others = compaction.others.saturating_sub(1);
@@ -570,7 +617,8 @@ impl WatchConnection {
         Err(compaction.to_error())
     }
 
-    /// Drops the stream, and reports the reason if it is a new one.
+    /// Drops the stream. Reports the reason to the caller, unless it has already been reported
+    /// during this outage.
     fn interrupted(&mut self, endpoint: String, why: String) {
         self.stream = None;
         self.state.broken();

@@ -1,9 +1,10 @@
-//! Order and position of a watch's events. Pure logic, without sockets and clocks.
+//! Tracks the order of a watch's events and the position of the watch. This module does no I/O and
+//! does not read the clock.
 //!
-//! The position is the last revision that was delivered completely. Events of the next revision are
-//! buffered until its last one has arrived, then delivered together. So after a broken connection
-//! the watch resumes from its position without losing an event, repeating one, or delivering part
-//! of a revision.
+//! The position is the last revision that was delivered completely. The events of the next revision
+//! are buffered until all of them have arrived, and are then delivered together. After a broken
+//! connection, the watch can therefore resume from its position without losing an event,
+//! duplicating an event, or delivering only part of a revision.
 
 use std::collections::VecDeque;
 
@@ -22,18 +23,20 @@ const BUFFERED_BYTES_MAX: usize = 64 * 1024 * 1024;
 pub(super) enum Next {
     /// Keep reading.
     Continue,
-    /// Keep reading. The message completed a revision or the initial state, or was a bookmark, so
-    /// the stream is making progress.
+    /// Keep reading. The stream is making progress: it has just delivered the last event of a
+    /// revision, the end of the initial state, or a bookmark.
     Complete,
-    /// Keep reading. A drain waits until this revision, which is delivered, is acknowledged.
+    /// Keep reading. The node has delivered all changes up to this revision, and asks the client to
+    /// acknowledge them. A request to drain an instance (take it out of service) is waiting for the
+    /// acknowledgement.
     AckRequest(Revision),
-    /// The node closes the stream because this client reads too slowly.
+    /// The node is closing the stream because this client reads too slowly.
     Lagging(String),
-    /// The node closes the stream because it shuts down.
+    /// The node is closing the stream because it is shutting down.
     Bye(String),
     /// The node has compacted the changes that the watch needs next.
     Compacted { restart_from: Revision, detail: String, line: Box<str> },
-    /// The node closes the stream because the token was revoked or lost its grant.
+    /// The node is closing the stream because the token was revoked or lost its grant.
     Forbidden(String),
 }
 
@@ -42,8 +45,8 @@ pub(super) enum Next {
 pub(super) enum Rejected {
     /// The message is out of order, so the stream cannot be trusted any more.
     OutOfOrder(String),
-    /// The events of one revision are too large to buffer. Every node would send them again, so the
-    /// watch can only continue by starting over with the initial state.
+    /// The events of one revision are too large to buffer. Any other node would send the same
+    /// events, so the watch can continue only by starting over with the initial state.
     TooLarge { revision: Revision, bytes_max: usize },
 }
 
@@ -58,17 +61,19 @@ pub(super) struct WatchState {
 }
 
 impl WatchState {
-    /// Starts after revision `from`, or with the initial state if that is `None`.
+    /// Creates the state for a watch that starts after revision `from`. If `from` is `None`, the
+    /// watch first receives the initial state.
     pub fn new(from: Option<Revision>) -> Self {
         Self { position: from, in_initial_state: false, buffered: Vec::new(), buffered_bytes: 0 }
     }
 
-    /// Returns the revision to resume after; `None` to resume with the initial state.
+    /// Returns the revision after which the watch should resume. Returns `None` if the watch must
+    /// first receive the initial state.
     pub fn position(&self) -> Option<Revision> {
         self.position
     }
 
-    /// Drops buffered events after the stream broke. The next stream repeats them.
+    /// Drops buffered events after the stream broke. The next stream sends them again.
     pub fn broken(&mut self) {
         self.in_initial_state = false;
         self.clear_buffer();
@@ -96,7 +101,7 @@ impl WatchState {
                 Ok(Next::Complete)
             }
             Message::InitialStateEnd { revision, .. } => Err(Rejected::OutOfOrder(format!(
-                "end of an initial state at revision {revision} that never began"
+                "received the end of the initial state (revision {revision}) without its start"
             ))),
             Message::Change(event) if self.in_initial_state => {
                 out.push_back(Item::Listed(*event));
@@ -129,7 +134,7 @@ impl WatchState {
         match self.position {
             None => {
                 return Err(Rejected::OutOfOrder(format!(
-                    "revision {revision} before the initial state"
+                    "received a change at revision {revision} before the initial state"
                 )));
             }
             // Delivered already.
@@ -190,7 +195,7 @@ impl WatchState {
     ) -> Result<Next, Rejected> {
         let Some(position) = self.position else {
             return Err(Rejected::OutOfOrder(format!(
-                "bookmark {revision} before the end of the initial state"
+                "received a bookmark at revision {revision} before the end of the initial state"
             )));
         };
         if revision < position {
@@ -206,9 +211,9 @@ impl WatchState {
         Ok(Next::Complete)
     }
 
-    /// Handles a message with which the node closes the stream. The watch will resume after the
-    /// `revision` in that message, unless it has received only part of a revision or of the initial
-    /// state. In that case it keeps its old resume point, since a later one could skip changes.
+    /// Handles a node's message that it is closing the stream. Normally, the watch's position
+    /// advances to the `revision` in that message. The position stays unchanged if the watch is
+    /// partway through a revision or the initial state, because advancing it could skip changes.
     fn stop(&mut self, revision: Revision) {
         if self.buffered.is_empty() && !self.in_initial_state {
             self.position = self.position.map(|position| position.max(revision));
@@ -232,7 +237,7 @@ mod tests {
         Message::parse(line.into()).expect("a message")
     }
 
-    /// Processes the messages and returns the delivered items as text.
+    /// Processes the messages and returns the delivered items as strings.
     fn play(state: &mut WatchState, messages: Vec<Message>) -> Vec<String> {
         let mut out = VecDeque::new();
         for message in messages {
@@ -253,7 +258,7 @@ mod tests {
             | Item::AccessChanged
             | Item::Resumed { .. }
             | Item::AckRequested { .. } => {
-                unreachable!("the connection's")
+                unreachable!("only a connection produces these items")
             }
         }
     }
@@ -279,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn delivered_events_are_not_repeated() {
+    fn delivered_events_are_not_delivered_again() {
         let mut state = WatchState::new(Some(Revision(4)));
         let twice = vec![change(5, "x", false), change(5, "x", false), change(6, "y", false)];
         assert_eq!(play(&mut state, twice), ["5 x false", "6 y false"]);

@@ -1,5 +1,6 @@
-//! A fake node that plays a script: each request gets the next action. For the tests of the Rust
-//! client, most of which run in a simulation, and of the command line.
+//! A fake node for testing the CLI and the Rust client. A test supplies a list of actions, and the
+//! node handles each request by performing the next action in the list. Most of the Rust client's
+//! tests run in a simulation.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -22,20 +23,20 @@ use tokio::net::TcpSocket;
 use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 
-/// Limit for any single wait. A test that exceeds it fails and names what it waited for.
+/// Timeout for any single wait. A test that exceeds it fails and names what it waited for.
 pub const LIMIT: Duration = Duration::from_secs(20);
 
-/// The reaction to a request.
+/// What the fake node does in response to a request.
 pub enum Action {
     /// A response with this status and JSON body.
     ApiResponse(u16, serde_json::Value),
     /// A response that is sent exactly as given.
     Raw(Response),
-    /// A watch stream that sends this text and then ends as given.
+    /// A watch stream that sends this body and then ends as [`Then`] specifies.
     Stream(String, Then),
     /// A response that breaks off in the middle.
     Broken,
-    /// No response on a connection that stays open.
+    /// Sends no response and leaves the connection open.
     Silence,
     /// The inner action, delayed until the test signals the `Notify`.
     After(Arc<Notify>, Box<Action>),
@@ -52,7 +53,8 @@ pub enum Then {
     Stay,
 }
 
-/// Builds a watch stream of these lines.
+/// Builds a watch response that streams `lines`. The `then` argument says what happens to the
+/// stream after the last line.
 pub fn stream(lines: &[&str], then: Then) -> Action {
     Action::Stream(lines.iter().map(|line| format!("{line}\n")).collect(), then)
 }
@@ -79,9 +81,9 @@ pub struct Received {
 
 struct NodeState {
     script: Mutex<VecDeque<Action>>,
-    /// Scripts by topic. A topic is a text, such as a path; its script answers the requests whose
-    /// method, path and query contain that text. If a topic's script is used up, its requests wait
-    /// until the test adds an action.
+    /// Scripts for specific requests. Each script is paired with a search string, such as a path. A
+    /// script handles a request if the request line (method, path and query) contains that string.
+    /// If the script has no actions left, the request waits until the test adds one.
     topics: Mutex<Vec<(&'static str, VecDeque<Action>)>>,
     received: Mutex<Vec<Received>>,
     arrival: Notify,
@@ -93,9 +95,9 @@ impl NodeState {
         self.topics.lock().iter().any(|(topic, _)| line.contains(topic))
     }
 
-    /// Finds the first topic (a search text, such as a path) that the request line contains, and
-    /// returns the next action of its script. Waits if that script is used up. Returns `None` if no
-    /// topic matches.
+    /// Returns the next scripted action for a request. Actions are queued by topic, which is a
+    /// string to look for in the request line, such as a path. This method uses the first topic
+    /// that matches, and waits if that topic's queue is empty. Returns `None` if no topic matches.
     async fn of_topic(&self, line: &str) -> Option<Action> {
         loop {
             let more = self.more.notified();
@@ -113,7 +115,7 @@ impl NodeState {
     }
 }
 
-/// Opens a free port, in the simulation or for real.
+/// Listens on a free port. In a simulation test, the listener uses the simulated network.
 pub fn listen() -> (Box<dyn Listener>, SocketAddr) {
     let listener = roster_world::listen(([127, 0, 0, 1], 0).into()).expect("a port");
     let address = listener.local_addr().expect("its address");
@@ -135,7 +137,7 @@ impl axum::serve::Listener for Port {
     }
 }
 
-/// A fake node that plays its script, and answers 503 once the script is used up.
+/// A fake node that plays its script, and responds with 503 once the script is used up.
 pub struct Scripted {
     pub address: SocketAddr,
     state: Arc<NodeState>,
@@ -146,9 +148,12 @@ impl Scripted {
         Self::with_topics(script, []).await
     }
 
-    /// Starts a node with a script for each topic. A topic is a text, such as a path. A request
-    /// gets the next action of the first topic that occurs in its method, path and query. If that
-    /// script is used up, the request waits.
+    /// Starts a node that responds to different requests with different scripts (lists of actions).
+    ///
+    /// Each entry in `topics` pairs a substring, such as a path, with a script. For each request,
+    /// the node finds the first substring that occurs in the request's method, path and query. The
+    /// node then performs the next action of that script. If the script has no actions left, the
+    /// request waits.
     pub async fn on(topics: impl IntoIterator<Item = (&'static str, Vec<Action>)>) -> Self {
         Self::with_topics([], topics).await
     }
@@ -175,7 +180,8 @@ impl Scripted {
         Self { address, state }
     }
 
-    /// Adds an action to the script for the requests that contain `topic`; see [`Self::on`].
+    /// Queues an action for the node to perform when it receives a request that contains the
+    /// substring `topic`. See [`Self::on`].
     pub fn then(&self, topic: &'static str, action: Action) {
         let mut topics = self.state.topics.lock();
         let known = topics.iter_mut().find(|(known, _)| *known == topic);
@@ -183,23 +189,30 @@ impl Scripted {
         self.state.more.notify_waiters();
     }
 
-    /// Returns the requests so far whose line contains this text.
-    pub fn received_with(&self, text: &str) -> Vec<Received> {
-        self.received().into_iter().filter(|received| received.line.contains(text)).collect()
+    /// Returns all received requests whose request line contains `pattern`.
+    pub fn received_with(&self, pattern: &str) -> Vec<Received> {
+        self.received().into_iter().filter(|received| received.line.contains(pattern)).collect()
     }
 
-    /// Waits for a total of `count` requests whose line contains this text.
-    pub async fn wait_for_requests_with(&self, text: &str, count: usize) {
+    /// Waits for a total of `count` requests whose request line contains `pattern`.
+    pub async fn wait_for_requests_with(&self, pattern: &str, count: usize) {
         let enough = async {
             loop {
                 let arrival = self.state.arrival.notified();
-                if self.received_with(text).len() >= count {
+                if self.received_with(pattern).len() >= count {
                     return;
                 }
                 arrival.await;
             }
         };
-        within(&format!("{count} requests with {text:?}, of {:?}", self.lines()), enough).await;
+        within(
+            &format!(
+                "{count} requests matching {pattern:?}; received before the wait: {:?}",
+                self.lines()
+            ),
+            enough,
+        )
+        .await;
     }
 
     /// Returns all requests so far.
@@ -285,27 +298,28 @@ fn streamed(text: String, then: Then) -> Body {
     }
 }
 
-/// Builds a body that sends the text and then breaks the connection.
+/// Builds a body that sends `text` and then breaks the connection.
 fn broken(text: String) -> Body {
     let end = stream::once(async {
         tokio::task::yield_now().await;
-        Err(io::Error::other("the test breaks the connection"))
+        Err(io::Error::other("simulated connection failure"))
     });
     let text = stream::iter((!text.is_empty()).then(|| Ok(Bytes::from(text))));
     Body::from_stream(text.chain(end))
 }
 
-/// Joins the addresses of these nodes.
+/// Returns the addresses of `nodes` as a comma-separated list.
 pub fn endpoints(nodes: &[&Scripted]) -> String {
     nodes.iter().map(|node| node.address.to_string()).collect::<Vec<_>>().join(",")
 }
 
-/// Creates a client of these nodes.
+/// Creates a client that connects to these nodes.
 pub fn client(nodes: &[&Scripted]) -> Client {
     Client::with(&endpoints(nodes), fast_options()).expect("a client")
 }
 
-/// Returns options with short pauses, and with heartbeat timeouts that no slow machine exceeds.
+/// Returns client options for tests. Retry delays are short, and heartbeat timeouts are long enough
+/// that they do not expire on a slow machine.
 pub fn fast_options() -> Options {
     Options {
         heartbeat_timeout_min: LIMIT,
@@ -325,7 +339,7 @@ pub fn unused_address() -> SocketAddr {
     address
 }
 
-/// A node that hangs like a stopped process: it accepts connections and answers nothing.
+/// A node that hangs like a stopped process: it accepts connections but never responds.
 pub struct HungServer {
     pub address: SocketAddr,
     accepting: JoinHandle<()>,

@@ -24,7 +24,7 @@ _METADATA = "Metadata-Version: 2.1\nName: roster-ceilometer-example\nVersion: 1.
 
 
 class Agents:
-    """A directory with the configuration of agents, and the agents that use it."""
+    """Manages a group of ceilometer agents and the directory that holds their configuration."""
 
     def __init__(
         self,
@@ -43,7 +43,7 @@ class Agents:
         self._write_configuration(interval, static)
 
     def set_resources(self, resources: Sequence[str]) -> None:
-        """Sets the resources that the agents discover, and then share among them for polling."""
+        """Sets the resources that the agents discover. Each agent polls its share of them."""
         new = self.directory / "resources.new"
         new.write_text("".join(f"{resource}\n" for resource in resources))
         new.replace(self.directory / "resources")
@@ -162,7 +162,7 @@ class Agent:
         return self.process.wait(timeout)
 
     def kill(self) -> None:
-        """Kills the agent, like a crash."""
+        """Kills the agent, to simulate a crash."""
         if self.process.poll() is None:
             self.process.kill()
         self.process.wait()

@@ -1,5 +1,5 @@
-"""The session and the group memberships of a started tooz coordinator. If the session is lost,
-this module opens another one and joins the groups again."""
+"""The session and group memberships of a started tooz coordinator. If the session is lost, this
+module opens a new one and rejoins the groups."""
 
 from __future__ import annotations
 
@@ -23,18 +23,19 @@ LOG = logging.getLogger(__name__)
 
 @dataclass(frozen=True)
 class Membership:
-    """The data for joining a group again after a loss of the session."""
+    """The data needed to rejoin a group after the session is lost."""
 
     payload: bytes
     """The member's serialized capabilities: tooz's term for the data that a member publishes."""
     creates_group: bool = False
-    """True if the group must be created again if it is missing when the coordinator rejoins it."""
+    """True if the coordinator must recreate the group if it no longer exists when the coordinator
+    rejoins."""
 
 
 class CoordinatorState:
-    """The session of a coordinator between its start and stop, the groups that it has joined, and
-    the locks whose acquisition had an unknown outcome. Threads may share it. It belongs to one
-    process, and opens its session when that is first needed.
+    """The state of a running coordinator: its session, the groups that it has joined, and the locks
+    whose acquisition had an unknown outcome. It is thread-safe, belongs to one process, and opens
+    its session on first use.
 
     Methods raise both tooz's errors and :class:`RosterError`."""
 
@@ -71,8 +72,8 @@ class CoordinatorState:
         self._is_stopped = True
 
     def close(self, timeout: float) -> None:
-        """Closes the session, and with it everything that belongs to it, within ``timeout``
-        seconds."""
+        """Closes the session, which ends all of its memberships and releases its locks. Takes at
+        most ``timeout`` seconds."""
         with self._lock:
             session, self._memberships, self._uncertain_locks = self._session, {}, set()
         if session is not None:
@@ -85,9 +86,10 @@ class CoordinatorState:
         return self._session or self._first_session()
 
     def _first_session(self) -> Session:
-        # Threads do not queue up behind one that waits for an unavailable cluster.
+        # Use a timeout, so that threads do not pile up behind one that is waiting for an
+        # unavailable cluster.
         if not self._lock.acquire(timeout=CALL_SECONDS):
-            raise Unavailable("no node has opened a session in time", code="timeout")
+            raise Unavailable("timed out waiting for a session to be opened", code="timeout")
         try:
             if self._is_stopped:
                 raise not_started()
@@ -97,8 +99,8 @@ class CoordinatorState:
             self._lock.release()
 
     def heartbeat(self) -> Session:
-        """Renews the session and returns it. If it was lost, opens another one and joins the groups
-        again."""
+        """Renews the session and returns it. If it was lost, opens a new one and rejoins the
+        groups."""
         session = self.session()
         try:
             session.renew()
@@ -113,8 +115,8 @@ class CoordinatorState:
         return session
 
     def replace_session(self, lost: Session) -> Session:
-        """Replaces a lost session, joins all groups again, and returns the new session. Groups that
-        cannot be joined are tried again with each heartbeat."""
+        """Replaces a lost session, rejoins all groups, and returns the new session. Groups that
+        cannot be joined are retried with each heartbeat."""
         with self._lock:
             session = self._replace_session(lost)
             try:
@@ -122,7 +124,7 @@ class CoordinatorState:
             except Unavailable:
                 raise
             except RosterError as error:
-                LOG.warning("Could not join a group again, will retry: %s", error)
+                LOG.warning("Could not rejoin a group, will retry: %s", error)
             return session
 
     def _replace_session(self, lost: Session) -> Session:
@@ -133,7 +135,7 @@ class CoordinatorState:
                 return current
             LOG.warning(
                 "Session %s of this coordinator has expired, or its token was revoked: opening "
-                "another one, and joining %d groups again",
+                "a new session and rejoining %d groups",
                 lost.number,
                 len(self._memberships),
             )
@@ -142,8 +144,8 @@ class CoordinatorState:
             return current
 
     def _replaced_lost_session(self) -> bool:
-        """Renews the session to find out whether it was lost. If it was, replaces it and returns
-        true."""
+        """Renews the session to find out whether it was lost. If so, replaces the session and
+        returns true."""
         session = self.session()
         try:
             session.renew()
@@ -180,8 +182,8 @@ class CoordinatorState:
             self._not_rejoined.discard(group)
 
     def create_when_rejoining(self, group: bytes) -> None:
-        """Marks a joined group to be recreated if it no longer exists when this coordinator rejoins
-        it after losing its session."""
+        """Marks a joined group for automatic re-creation. After losing its session, the coordinator
+        rejoins its groups. If a marked group no longer exists, the coordinator creates it again."""
         with self._lock:
             if group in self._memberships:
                 self._memberships[group] = replace(self._memberships[group], creates_group=True)
@@ -217,7 +219,7 @@ class CoordinatorState:
     def is_still_member(self, group: bytes) -> bool:
         """Finds out why this coordinator is missing from a group that it has joined. If the session
         was lost, joins the group again and returns true. Otherwise another process has removed this
-        member: forgets the group and returns false."""
+        member, so this method forgets the group and returns false."""
         with self._lock:
             if group in self._memberships:
                 session = self.heartbeat()
@@ -227,8 +229,8 @@ class CoordinatorState:
             return False
 
     def _join_after_loss(self, group: bytes, payload: bytes, lost: Session) -> None:
-        """Replaces the lost session and joins a group with the new one. If this coordinator was a
-        member before, ``payload`` replaces its earlier capabilities."""
+        """Replaces the lost session, and joins a group using the new session. ``payload`` is the
+        data that this coordinator publishes in the group. It replaces any data published before."""
         if group in self._memberships:
             self._remember(group, payload)
         session = self.replace_session(lost)
@@ -244,8 +246,8 @@ class CoordinatorState:
                 self._incarnations[group] = joined
                 return
             except coordination.MemberAlreadyExist:
-                known = group in self._memberships and group not in self._not_rejoined
-                if known or not self._is_registered(group, session):
+                already_joined = group in self._memberships and group not in self._not_rejoined
+                if already_joined or not self._is_registered(group, session):
                     raise
                 if not outcome_unknown:
                     # An earlier call, whose outcome was unknown, created the member on this
@@ -259,8 +261,9 @@ class CoordinatorState:
                 outcome_unknown = True
 
     def _is_registered(self, group: bytes, session: Session) -> bool:
-        """Returns whether the group has this coordinator's member id, registered under ``session``.
-        If so, records the incarnation, the number that identifies this registration."""
+        """Returns whether this coordinator's member id is registered in the group under
+        ``session``. If so, records the incarnation, the number that identifies this
+        registration."""
         try:
             found = self._groups.get_member(group, self._member)
         except (coordination.GroupNotCreated, coordination.MemberNotJoined):
@@ -271,16 +274,16 @@ class CoordinatorState:
         return True
 
     def _remember(self, group: bytes, payload: bytes) -> None:
-        known = self._memberships.get(group, Membership(payload))
-        self._memberships[group] = replace(known, payload=payload)
+        membership = self._memberships.get(group, Membership(payload))
+        self._memberships[group] = replace(membership, payload=payload)
 
     def _forget(self, group: bytes) -> None:
         self._memberships.pop(group, None)
         self._not_rejoined.discard(group)
 
     def _rejoin(self) -> None:
-        """Joins groups again after a loss of the session. If one group fails, the others are still
-        joined within the time limit. Raises the first error at the end."""
+        """Rejoins the groups after the session was lost. If rejoining one group fails, continues
+        with the remaining groups until the timeout, and then raises the first error."""
         if not self._not_rejoined:
             return
         until = time.monotonic() + CALL_SECONDS
@@ -312,9 +315,9 @@ class CoordinatorState:
                 self._register(group, membership.payload, self.session())
         except (coordination.GroupNotCreated, coordination.MemberAlreadyExist) as error:
             LOG.warning(
-                "Cannot join a group again after a loss of the session, so this coordinator is no "
-                "longer a member: %s. If another process has joined with the same member id, give "
-                "each one its own",
+                "Cannot rejoin a group after losing the session, so this coordinator is no longer "
+                "a member: %s. If another process has joined with the same member id, give each "
+                "process its own id",
                 error,
             )
             self._forget(group)
@@ -322,12 +325,14 @@ class CoordinatorState:
     # Locks
 
     def release_later(self, lock: str, session: Session, owner: str) -> None:
-        """Releases a lock, or leaves its queue, with the next heartbeat."""
+        """Schedules a lock to be released with the next heartbeat. If ``owner`` is still waiting
+        for the lock, the heartbeat removes ``owner`` from the lock's queue instead."""
         self._uncertain_locks.add((lock, session, owner))
 
     def _release_uncertain_locks(self) -> None:
-        """Releases the locks that were passed to :meth:`release_later`. If a release fails, the
-        next heartbeat tries it again. Raises the first error at the end."""
+        """Releases the locks that were passed to :meth:`release_later`. If a release fails,
+        continues with the other locks and then raises the first error. The next heartbeat retries
+        the locks that were not released."""
         if not self._uncertain_locks:
             return
         until = time.monotonic() + CALL_SECONDS

@@ -19,15 +19,16 @@ class Candidacy:
 
     session: Session
     fencing_token: Optional[int]
-    """The fencing token of the leadership; ``None`` while the coordinator waits."""
+    """The fencing token if this coordinator is the leader; ``None`` while it waits."""
     notified: bool = False
-    """True if the application's election callbacks have been told of this leadership."""
+    """True if the application's election callbacks have been told that this coordinator was
+    elected."""
 
 
 class Elections:
-    """The elections in which this coordinator is a candidate. The coordinator waits in the queue of
-    each election and becomes the leader when its turn comes. It learns of its leadership in the
-    next ``run_watchers`` call."""
+    """The elections in which this coordinator is a candidate. The coordinator waits in each
+    election's queue and becomes the leader when it reaches the front. It learns that it is the
+    leader in the next ``run_watchers`` call."""
 
     def __init__(self, client: Client, ids: Ids, member: bytes) -> None:
         self._client = client
@@ -43,8 +44,9 @@ class Elections:
         self, group: bytes, session: Session, watched: WatchedGroups, timeout: Optional[float]
     ) -> Optional[int]:
         """Makes this coordinator a candidate in a group's election, unless it is one already.
-        Returns the fencing token if it leads and the application's election callbacks have not been
-        told yet, otherwise ``None``. ``timeout`` limits each HTTP call, in seconds."""
+        Returns the fencing token if this coordinator is the leader and the application's election
+        callbacks have not been notified yet. Otherwise returns ``None``. ``timeout`` limits each
+        HTTP call, in seconds."""
         candidacy = self._candidacies.get(group)
         if candidacy is not None and candidacy.session is not session:
             candidacy = None
@@ -56,14 +58,15 @@ class Elections:
         return None if candidacy.notified else candidacy.fencing_token
 
     def mark_notified(self, group: bytes, fencing_token: int) -> None:
-        """Records that the application's election callbacks have been told of a leadership."""
+        """Records that the application has been notified of winning the group's election.
+        ``fencing_token`` identifies the leadership term that the notification was for."""
         candidacy = self._candidacies.get(group)
         if candidacy is not None and candidacy.fencing_token == fencing_token:
             candidacy.notified = True
 
     def stand_down(self, group: bytes, session: Session) -> bool:
-        """Gives up the leadership of a group. Returns false if this coordinator does not lead
-        it."""
+        """Resigns as the leader of a group. Returns false if this coordinator is not the group's
+        leader."""
         view = self._view(group)
         if view is None or view.leader != session.number or view.fencing_token is None:
             return False
@@ -78,8 +81,8 @@ class Elections:
         return resigned
 
     def withdraw(self, group: bytes) -> None:
-        """Leaves the queue of an election, unless this coordinator leads by now. Can be repeated
-        after a failure."""
+        """Leaves the queue of an election, unless this coordinator has become the leader in the
+        meantime. Safe to retry after a failure."""
         candidacy = self._candidacies.get(group)
         if candidacy is None:
             return
@@ -119,26 +122,27 @@ class Elections:
     def _refresh(
         self, group: bytes, candidacy: Candidacy, timeout: Optional[float]
     ) -> Optional[Candidacy]:
-        """Updates a candidacy after a change of its election. Returns ``None`` if it has ended."""
+        """Updates a candidacy after its election has changed. Returns ``None`` if the candidacy has
+        ended."""
         view = self._view(group, timeout)
         if view is None:
             return None
-        own = candidacy.session.number
-        if view.leader == own:
+        own_session = candidacy.session.number
+        if view.leader == own_session:
             if view.fencing_token != candidacy.fencing_token:
                 candidacy.fencing_token, candidacy.notified = view.fencing_token, False
             return candidacy
-        listed = any(candidate.session == own for candidate in view.candidates)
+        listed = any(candidate.session == own_session for candidate in view.candidates)
         if candidacy.fencing_token is None and (listed or view.waiting > len(view.candidates)):
             return candidacy
         return None
 
     def _view(self, group: bytes, timeout: Optional[float] = None) -> Optional[ElectionView]:
         try:
-            answer = self._client.send(Call("GET", self._target(group), timeout=timeout))
+            response = self._client.send(Call("GET", self._target(group), timeout=timeout))
         except NotFound:
             return None
-        return models.parse(answer, models.parse_election)
+        return models.parse(response, models.parse_election)
 
     def _target(self, group: bytes) -> str:
         return path("v1", "elections", self._name(group))

@@ -25,7 +25,8 @@ _DOTS = (".", "..")
 def to_bytes(id: Union[str, bytes]) -> bytes:
     """Converts an id from a caller to bytes. Strings are encoded as UTF-8.
 
-    Raises :class:`ToozError` for a string without UTF-8 encoding (half a surrogate pair)."""
+    Raises :class:`ToozError` for a string that cannot be encoded as UTF-8 (it has a lone
+    surrogate)."""
     if isinstance(id, bytes):
         return id
     if isinstance(id, str):
@@ -37,13 +38,14 @@ def to_bytes(id: Union[str, bytes]) -> bytes:
 
 
 def printable(id: bytes) -> str:
-    """Returns an id as text for messages and for tooz's errors, which do not accept all bytes."""
+    """Converts an id to a string, escaping any bytes that are not valid UTF-8. Use it in messages
+    and in tooz's exceptions, which cannot handle arbitrary bytes."""
     return id.decode("utf-8", "backslashreplace")
 
 
 class Ids:
-    """Converts tooz's ids to names in Roster. Names of groups and locks get the prefix
-    ``namespace``, so that several OpenStack deployments can share one cluster."""
+    """Converts tooz ids to Roster names. The ``namespace`` argument is prepended to group and lock
+    names, so that several OpenStack deployments can share one cluster."""
 
     def __init__(self, namespace: str = "") -> None:
         self._namespace = namespace
@@ -54,7 +56,8 @@ class Ids:
         return _checked(self._namespace + encode(id), id)
 
     def group_of(self, name: str) -> Union[bytes, None]:
-        """Returns the tooz group id for an app's name; ``None`` if it is outside this namespace."""
+        """Returns the tooz group id for the name of a Roster app. Returns ``None`` if the name does
+        not start with the ``namespace`` prefix."""
         if not name.startswith(self._namespace):
             return None
         return decode(name[len(self._namespace) :])

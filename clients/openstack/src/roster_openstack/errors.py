@@ -1,4 +1,4 @@
-"""Converts errors of the client to those of tooz."""
+"""Converts errors of the Roster client to tooz errors."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import tooz
 from tooz import coordination
 from urllib3.exceptions import ReadTimeoutError
 
-from roster_client import RosterError, Unavailable, UnexpectedAnswer
+from roster_client import RosterError, Unavailable, UnexpectedResponse
 
 from .encoding import printable
 
@@ -35,13 +35,14 @@ def callback_named(group: bytes, callback: Any) -> Iterator[None]:
 
 
 def tooz_error(error: RosterError) -> tooz.ToozError:
-    """Returns the error of tooz that corresponds to an error of the client."""
-    text = f"Roster: {error}"
+    """Returns the tooz error that corresponds to an error of the Roster client."""
+    message = f"Roster: {error}"
     if error.code == "needs-https":
-        text = "Roster: the nodes require TLS; add ca_file= or tls=true to the coordination URL"
+        message = "Roster: the nodes require TLS; add ca_file= or tls=true to the coordination URL"
     if isinstance(error, Unavailable):
         slow = error.code == "timeout" or isinstance(error.__cause__, ReadTimeoutError)
-        return (coordination.OperationTimedOut if slow else coordination.ToozConnectionError)(text)
-    if isinstance(error, UnexpectedAnswer):
-        return coordination.ToozConnectionError(text)
-    return tooz.ToozError(text)
+        kind = coordination.OperationTimedOut if slow else coordination.ToozConnectionError
+        return kind(message)
+    if isinstance(error, UnexpectedResponse):
+        return coordination.ToozConnectionError(message)
+    return tooz.ToozError(message)

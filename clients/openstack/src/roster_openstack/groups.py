@@ -27,11 +27,11 @@ from .encoding import Ids, decode, printable
 
 _JSON = {"Content-Type": "application/json"}
 
-# The maximum page size of lists.
+# The maximum page size of list requests.
 _PAGE = 10_000
 
-# Maximum number of attempts to read a paged list. An attempt fails if the revision of its first
-# page is no longer available for a later page.
+# Maximum number of attempts to read a paged list. All pages must come from the same revision, so an
+# attempt fails if that revision is no longer available when a later page is requested.
 _LIST_ATTEMPTS = 3
 
 
@@ -50,7 +50,7 @@ def pack(capabilities: Optional[coordination.Capabilities]) -> bytes:
 
 def unpack(payload: bytes) -> Optional[coordination.Capabilities]:
     """Deserializes a member's capabilities. Raises :class:`SerializationError` if ``payload`` is
-    not in tooz's format, for example because another program registered the instance."""
+    not in tooz's format, for example because another application registered the instance."""
     return utils.loads(payload) if payload else None
 
 
@@ -58,8 +58,8 @@ class Groups:
     """API calls for tooz's groups and members. They raise tooz's errors if a group or member is
     missing or already exists, and the Roster client's errors otherwise.
 
-    ``node_timeout`` is the timeout of :meth:`join` in seconds. It is only the time that one node
-    has to answer, so that the caller can still retry if that node hangs."""
+    ``node_timeout`` is the timeout of :meth:`join` in seconds. It is only long enough to try one
+    node, so that the caller has time to retry if that node hangs."""
 
     def __init__(self, client: Client, ids: Ids, node_timeout: float) -> None:
         self._client = client
@@ -69,8 +69,9 @@ class Groups:
 
     def create(self, group: bytes) -> None:
         """Creates a group. Raises :class:`GroupAlreadyExist`."""
-        # Members share work, and nobody takes over a dead member's part while it is listed. So it
-        # must expire on time, however many others die with it.
+        # Disable self-preservation. Members share work, and no one takes over a dead member's share
+        # while that member is still listed. So a dead member must expire on time, even if many
+        # others die with it.
         policy = b'{"self_preservation":false}'
         call = Call("PUT", self._app(group), body=policy, headers={**_JSON, "If-None-Match": "*"})
         try:
@@ -104,8 +105,9 @@ class Groups:
         return [name for name in names if name is not None]
 
     def join(self, group: bytes, member: bytes, payload: bytes, session: str) -> int:
-        """Adds a member that belongs to this session, and returns its incarnation. Raises
-        :class:`MemberAlreadyExist` if the member exists, in any session."""
+        """Adds a member to a group and attaches the member to ``session``. Returns the number that
+        identifies this registration (its incarnation). Raises :class:`MemberAlreadyExist` if the
+        member is already in the group, regardless of which session added it."""
         body = Registration(
             ip="", port=0, hostname=self._hostname, payload=payload, session=session
         ).body()
@@ -115,7 +117,7 @@ class Groups:
             query=[("create_app", "false")],
             body=json.dumps(body).encode("utf-8"),
             headers={**_JSON, "If-None-Match": "*"},
-            repeatable=False,
+            idempotent=False,
             timeout=self._node_timeout,
         )
         try:
@@ -126,8 +128,8 @@ class Groups:
             raise self._not_found(error, group, member) from error
 
     def leave(self, group: bytes, member: bytes, incarnation: Optional[int] = None) -> None:
-        """Removes a member. With ``incarnation``, removes only that incarnation, and not one that
-        another process has added since with the same id."""
+        """Removes a member. If ``incarnation`` is given, removes only the registration with that
+        incarnation. A newer registration of the same id by another process is not affected."""
         call = Call("DELETE", self._member(group, member), query=_only(incarnation))
         try:
             self._client.send(call)
@@ -138,8 +140,9 @@ class Groups:
     def update(
         self, group: bytes, member: bytes, payload: bytes, incarnation: Optional[int] = None
     ) -> None:
-        """Changes the capabilities of a member. With ``incarnation``, changes only that
-        registration of the member's id."""
+        """Replaces a member's tooz capabilities with ``payload``. If ``incarnation`` is given, the
+        update applies only to the member for which :meth:`join` returned that number. A member that
+        joined later with the same id is left unchanged."""
         body = {"payload": base64.b64encode(payload).decode("ascii")}
         call = Call(
             "PATCH",
@@ -156,7 +159,7 @@ class Groups:
     def get_member(
         self, group: bytes, member: bytes, timeout: Optional[float] = None
     ) -> Dict[str, Any]:
-        """Returns the instance of a member, as the JSON object of the API."""
+        """Returns the Roster instance that represents a member, as the API's JSON object."""
         call = Call("GET", self._member(group, member), timeout=timeout)
         try:
             return self._client.send(call).json()
@@ -164,7 +167,8 @@ class Groups:
             raise self._not_found(error, group, member) from error
 
     def list_members(self, group: bytes, timeout: Optional[float] = None) -> GroupMembers:
-        """Lists all members at one revision. Raises :class:`GroupNotCreated`."""
+        """Returns a consistent snapshot of the group's members. Raises :class:`GroupNotCreated` if
+        the group does not exist."""
         target = self._app(group) + "/instances"
         try:
             pages = _all_pages(self._client, target, "instances", timeout)
@@ -189,7 +193,8 @@ class Groups:
 
 
 def payload_of(instance: Dict[str, Any]) -> bytes:
-    """Returns the serialized capabilities of a member's instance."""
+    """Returns a group member's serialized tooz capabilities, which are stored in the payload of
+    the member's Roster instance."""
     return base64.b64decode(instance.get("payload") or "")
 
 
@@ -199,7 +204,8 @@ class _Page(NamedTuple):
 
 
 def _all_pages(client: Client, target: str, name: str, timeout: Optional[float]) -> List[_Page]:
-    """Reads all pages of a list, each with its revision, which the client's list methods omit."""
+    """Reads all pages of a list, each with its revision. The client's own list methods do not
+    return the revision."""
     for _ in range(_LIST_ATTEMPTS - 1):
         try:
             return list(_pages(client, target, name, timeout))

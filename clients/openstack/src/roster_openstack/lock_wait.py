@@ -1,9 +1,9 @@
-"""Waiting for a lock, with checks of the session meanwhile.
+"""Waits for a lock while periodically checking the session.
 
-A node does not answer a lock request until the lock is acquired or the wait is over. So the client
-cannot distinguish a lock that someone else holds from a node that hangs or from a cluster without a
-quorum. Therefore the request runs in a thread of its own, and the waiting thread regularly reads
-the session from any node that answers.
+A node does not respond to a lock request until the lock is acquired or the wait times out. So the
+client cannot distinguish a lock that someone else holds from a hung node or a cluster without a
+quorum. The request therefore runs in its own thread, while the waiting thread periodically reads
+the session from any node that responds.
 """
 
 from __future__ import annotations
@@ -27,8 +27,9 @@ from roster_client import (
 
 from .session import Session
 
-# Longest wait of one request, which nodes limit to 10 minutes. A longer wait takes several
-# requests, each sent before the previous one ends, so that the place in the queue is kept.
+# Maximum wait of a single request; nodes limit it to 10 minutes. A longer wait uses several
+# requests, each sent before the previous one times out, so that the owner keeps its place in the
+# queue.
 REQUEST_SECONDS_MAX = 600.0
 
 # During a long wait, the next request is sent this long before the previous one ends.
@@ -42,14 +43,14 @@ _CHECK_INTERVAL_SECONDS_MAX = 1.0
 # cluster has become unavailable.
 _CHECK_SECONDS_MAX = 3.8
 
-# Minimum time that a check of the session gives one node to answer before it tries the next node.
+# Minimum time that a check of the session gives one node to respond before it tries the next node.
 _NODE_SECONDS_MIN = 0.25
 
-# Extra time for the response to a lock request to arrive: after the caller's deadline, or after a
-# check of the session has shown that this owner holds the lock.
+# Extra time to wait for the response to a lock request. It applies after the caller's deadline has
+# passed, and after a session check has shown that this owner holds the lock.
 _GRACE_SECONDS = 0.5
 
-# Pause before a failed request is repeated.
+# Pause before a failed request is retried.
 _RETRY_PAUSE_SECONDS = 0.2
 
 
@@ -127,7 +128,7 @@ class WaitingRequest:
             self._done.set()
 
     def ends_within(self, seconds: float) -> bool:
-        """Waits up to this time for the response and returns whether it has arrived."""
+        """Waits up to ``seconds`` for the response and returns whether it has arrived."""
         return self._done.wait(max(seconds, 0.0))
 
     @property
@@ -140,8 +141,8 @@ class WaitingRequest:
         return self._started_at + self._wait
 
     def result(self) -> Optional[AcquiredLock]:
-        """Returns the acquired lock of a completed request; ``None`` if it failed with an error
-        that is worth retrying. Raises other errors."""
+        """Returns the result of the completed request: the acquired lock, or ``None`` if the
+        request failed with a retryable error. Raises other errors."""
         error = self._error
         if error is None:
             return self._acquired
@@ -156,14 +157,14 @@ class WaitingRequest:
         return self._error
 
     def cancel(self) -> None:
-        """Ends the request and its thread. This gives up the lock or the place in its queue, unless
-        the owner has sent a newer request."""
+        """Cancels the request and ends its thread. This gives up the lock or the place in its
+        queue, unless the owner has sent a newer request."""
         self._cancellation.cancel()
 
 
 class LockWait:
-    """One owner's wait for a lock. ``until`` is the deadline in monotonic time, or ``None`` for no
-    limit."""
+    """Waits for a lock on behalf of one contender. ``until`` is the deadline in monotonic time, or
+    ``None`` to wait indefinitely."""
 
     def __init__(self, owner: LockOwner, until: Optional[float]) -> None:
         self._owner = owner
@@ -175,10 +176,10 @@ class LockWait:
         self._requests: List[WaitingRequest] = []
 
     def run(self) -> Optional[AcquiredLock]:
-        """Waits for the lock. Returns ``None`` if it was not free in time.
+        """Waits for the lock. Returns ``None`` if the wait times out.
 
-        Raises the client's errors. The owner may hold the lock even then, so the caller must
-        release it."""
+        Errors from the Roster client are propagated. The lock may have been acquired despite such
+        an error, so the caller must release the lock."""
         try:
             self._send_request()
             while not self._is_over(_GRACE_SECONDS):
@@ -187,9 +188,9 @@ class LockWait:
                 except LockHeld:
                     if self._is_over():
                         return None
-                    # The node answered `lock-held` before the deadline. Either an older request
-                    # ended and removed this owner from the queue, or the node can no longer watch
-                    # the lock. Ask again.
+                    # The node responded with `lock-held` before the deadline. Either an older
+                    # request ended and removed this owner from the queue, or the node can no longer
+                    # watch the lock. Send a new request.
                     time.sleep(_RETRY_PAUSE_SECONDS)
                     self._send_request()
                     continue
@@ -205,7 +206,8 @@ class LockWait:
                 request.cancel()
 
     def _send_request(self) -> None:
-        """Sends a lock request that waits. If the owner is already queued, it keeps its place."""
+        """Sends a request to wait for the lock. An owner that is already in the lock's queue does
+        not lose its position."""
         left = REQUEST_SECONDS_MAX if self._until is None else max(self._until - _now(), 0.0)
         self._requests.append(WaitingRequest(self._owner, min(left, REQUEST_SECONDS_MAX)))
 
@@ -225,8 +227,9 @@ class LockWait:
         return min(at, self._requests[-1].ends_at - OVERLAP_SECONDS)
 
     def _check(self) -> Optional[AcquiredLock]:
-        """Returns the lock if the cluster says that the owner holds it. Otherwise sends a new
-        request if the newest one has failed or is about to end."""
+        """Checks the session, and returns the lock if the cluster reports that the owner holds it.
+        Otherwise, sends a new lock request if the most recent request has failed or is about to
+        time out."""
         status = self._owner.status()
         newest = self._requests[-1]
         if status is QueueStatus.HOLDING:
@@ -242,21 +245,24 @@ class LockWait:
         return None
 
     def _retry(self, failed: WaitingRequest) -> None:
-        """Sends another lock request after a short pause. Called when the newest request has
-        failed, or when its node hangs and has not put the owner into the queue."""
+        """Sends another lock request after a short pause. Called when the most recent request has
+        failed. Also called when the node that received the request hangs before adding the owner to
+        the lock's queue."""
         now = _now()
         if self._failing_since is None:
             self._failing_since = now
         elif now - self._failing_since > _CHECK_SECONDS_MAX:
-            raise failed.error or Unavailable("nodes answer reads, but no lock requests")
+            raise failed.error or Unavailable("the nodes respond to reads but not to lock requests")
         time.sleep(_RETRY_PAUSE_SECONDS)
         if not self._is_over():
             self._send_request()
 
     def _confirm(self) -> AcquiredLock:
-        """Repeats the lock request, without waiting, once the owner holds the lock. This makes it
-        safe to cancel the earlier requests: cancelling an owner's newest request would release the
-        lock."""
+        """Sends one more lock request, which returns immediately. Called when the owner already
+        holds the lock.
+
+        Cancelling an owner's most recent request releases the lock. The extra request becomes the
+        most recent one, so the earlier requests can then be cancelled safely."""
         return self._owner.acquire()
 
     def _leave_queue(self) -> None:
@@ -274,8 +280,8 @@ class LockWait:
 
 
 def acquire(owner: LockOwner, until: Optional[float]) -> Optional[AcquiredLock]:
-    """Acquires a lock, or waits for it until a monotonic time (``None`` for no limit). Returns
-    ``None`` if it was not free in time."""
+    """Acquires a lock, waiting for it if necessary. ``until`` is the deadline in monotonic time, or
+    ``None`` for no limit. Returns ``None`` if the lock was not free in time."""
     try:
         # The first request does not wait, so a free lock takes a single request and no other
         # thread.

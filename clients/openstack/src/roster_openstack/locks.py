@@ -42,7 +42,7 @@ class Acquisition:
 
 @dataclass
 class _Acquisitions:
-    """The acquisitions of a lock object in one process, the oldest first."""
+    """Records each time that one process has acquired a lock object, oldest first."""
 
     all: List[Acquisition] = field(default_factory=list)
     mutex: threading.Lock = field(default_factory=lambda: threading.Lock())
@@ -60,15 +60,16 @@ class RosterLock(locking.Lock):
 
     @property
     def fencing_token(self) -> Optional[int]:
-        """The fencing token, which is larger for each holder. Send it along with every external
-        side effect. ``None`` if this object does not hold the lock."""
+        """The fencing token, which increases with each new holder. Send it with every write to an
+        external system. ``None`` if this object does not hold the lock."""
         newest = self._newest()
         return None if newest is None else newest.fencing_token
 
     @property
     def acquired(self) -> bool:
-        """True if this object holds the lock, as far as this process knows. False once the session
-        may have expired; still true after an operator has broken the lock."""
+        """True if this object holds the lock, as far as this process knows. The property becomes
+        false as soon as the session may have expired. The property does not change if an operator
+        forcibly releases the lock."""
         return self._newest() is not None
 
     def acquire(
@@ -81,7 +82,7 @@ class RosterLock(locking.Lock):
         of seconds to wait (``1`` is one second). If it is ``True``, ``timeout`` can limit the wait,
         in seconds.
 
-        Raises an error of tooz if the cluster becomes unavailable during the wait."""
+        Raises a tooz error if the cluster becomes unavailable during the wait."""
         seconds = _seconds_to_wait(blocking, timeout)
         owner = uuid.uuid4().hex
         until = None if seconds is None else _now() + seconds
@@ -139,12 +140,15 @@ class RosterLock(locking.Lock):
         return self
 
     def release(self) -> bool:
-        """Releases the calling thread's newest acquisition of the lock. If this thread has none,
-        releases the oldest acquisition of another thread. Returns false, and changes nothing, if
-        this object does not hold the lock or has lost it.
+        """Releases the lock. Returns false, and changes nothing, if this object does not hold the
+        lock or has lost it.
 
-        If the request to the cluster fails or is interrupted, raises the error, and retries the
-        release with the next successful heartbeat."""
+        If the lock was acquired several times, each call undoes one acquisition. It picks the most
+        recent one made by the calling thread. If there is none, it picks the oldest one made by any
+        other thread.
+
+        If the request to the cluster fails or is interrupted, the error is raised. The release is
+        then retried in the background after the next successful heartbeat."""
         acquisition = self._to_release()
         if acquisition is None:
             return False
@@ -170,7 +174,7 @@ class RosterLock(locking.Lock):
         return released
 
     def break_(self) -> bool:
-        """Takes the lock from its holders. Returns false if it has none."""
+        """Forcibly releases the lock, whoever holds it. Returns false if it has no holders."""
         try:
             with translated():
                 self._driver.client.break_lock(self._lock_name)
@@ -181,8 +185,8 @@ class RosterLock(locking.Lock):
         return True
 
     def is_still_owner(self) -> bool:
-        """Asks the cluster whether this object holds the lock. Forgets acquisitions that have
-        ended."""
+        """Asks the cluster whether this object still holds the lock. If this object acquired the
+        lock but has since lost it, the local state is updated to reflect the loss."""
         while True:
             newest = self._newest(safe=False)
             if newest is None:
@@ -199,8 +203,8 @@ class RosterLock(locking.Lock):
             self._forget(newest)
 
     def heartbeat(self) -> bool:
-        """Renews the coordinator's session, which keeps all of its locks. Returns whether this
-        object holds the lock."""
+        """Renews the coordinator's session, which keeps all of its locks alive. Returns whether
+        this object holds the lock."""
         if self._newest(safe=False) is None:
             return False
         self._driver.heartbeat()
@@ -232,12 +236,14 @@ class RosterLock(locking.Lock):
 
 def _seconds_to_wait(blocking: Union[bool, float], timeout: Optional[float]) -> Optional[float]:
     """Returns the number of seconds to wait; ``None`` for no limit."""
-    given = timeout if blocking is True else blocking
-    if given is None:
+    requested = timeout if blocking is True else blocking
+    if requested is None:
         return None
-    seconds = float(given)
+    seconds = float(requested)
     if not math.isfinite(seconds):
-        raise ValueError(f"cannot wait {given!r} seconds; use blocking=True to wait without limit")
+        raise ValueError(
+            f"cannot wait {requested!r} seconds; use blocking=True to wait without limit"
+        )
     return max(seconds, 0.0)
 
 

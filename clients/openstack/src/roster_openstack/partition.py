@@ -1,11 +1,11 @@
 """A partitioner whose hash ring always matches the members that the coordinator knows, with their
-present weights.
+current weights.
 
-tooz's own partitioner lists the members and then registers its watches. A member that joins in
-between is never added to its ring, and makes every later run of the watchers fail when it leaves.
-That partitioner also does not notice when a member changes its weight. Then the members have
-different rings, and some objects have no owner. In addition, it changes its ring in place while
-other threads use it.
+This replaces tooz's own partitioner, which has three problems. First, it lists the members before
+it registers its watches. A member that joins in between is never added to the ring, and once that
+member leaves, every ``run_watchers`` call fails. Second, it does not notice when a member changes
+its weight, so the members end up with different rings and some objects have no owner. Third, it
+modifies its ring in place while other threads use it.
 """
 
 from __future__ import annotations
@@ -33,8 +33,8 @@ class _KnownRing(NamedTuple):
 
 
 class RosterPartitioner(partitioner.Partitioner):
-    """Distributes objects among the members of a group. Threads may use it while the members
-    change."""
+    """Distributes objects among the members of a group. It is thread-safe, even while members join
+    or leave."""
 
     def __init__(
         self, driver: RosterDriver, group_id: bytes, partitions: int = DEFAULT_PARTITION_NUMBER
@@ -63,8 +63,10 @@ class RosterPartitioner(partitioner.Partitioner):
         return known.ring
 
     def belongs_to_self(self, *args: Any, **kwargs: Any) -> bool:
-        """Like tooz's method, but false if this coordinator is not a member. Its member id may
-        still be on the ring, because another process can take the id once the session is lost."""
+        """Like tooz's method, but returns false if this coordinator is not a member of the group.
+
+        Checking the ring is not enough. After this coordinator loses its session, another process
+        can join with the same member id, so the id may still be on the ring."""
         joined = self._coord.has_joined(to_bytes(self.group_id))
         return joined and bool(super().belongs_to_self(*args, **kwargs))
 
@@ -77,7 +79,7 @@ class RosterPartitioner(partitioner.Partitioner):
     def _build(self, weights: Dict[bytes, int]) -> hashring.HashRing:
         ring = hashring.HashRing([], partitions=self.partitions)
         for weight in sorted(set(weights.values())):
-            ring.add_nodes(sorted(m for m, own in weights.items() if own == weight), weight)
+            ring.add_nodes(sorted(m for m, w in weights.items() if w == weight), weight)
         return ring
 
 

@@ -23,13 +23,13 @@ the tooz driver promises to return."""
 _RENEW_NODE_SECONDS_MIN = 0.25
 _CLOSE_NODE_SECONDS_MIN = 0.1
 
-# Longest pause before a failed heartbeat for a lock is repeated.
+# Maximum pause before a failed heartbeat is retried by the thread that keeps locks alive.
 _RETRY_SECONDS_MAX = 1.0
 
 
 class Session:
-    """An open session, and the time until which it certainly exists. A lost session is never
-    reopened; the tooz driver creates a new one."""
+    """An open session. Tracks the earliest time at which the session could expire. A lost session
+    is never reopened; the tooz driver creates a new one."""
 
     def __init__(self, client: Client, ttl: float, name: str) -> None:
         self._client = client
@@ -44,9 +44,9 @@ class Session:
         self._renewed_at = sent_at
         self._ended = threading.Event()
         self._process = Process()
-        # Keeps the thread from ending while an owner is added.
+        # Prevents the renewal thread from exiting while a lock owner is being added.
         self._mutex = threading.Lock()
-        # The owners that hold a lock or wait for one, or may do so, and the thread that sends
+        # The owners that hold or wait for a lock (or may do so), and the thread that sends
         # heartbeats for them.
         self._lock_owners: Set[str] = set()
         self._renewer: Optional[threading.Thread] = None
@@ -60,7 +60,7 @@ class Session:
         """Sends a heartbeat. Raises :class:`NotFound` (``unknown-session``) if the session has
         ended."""
         if not self._process.is_current:
-            raise NotFound("the session is that of the parent process", code="unknown-session")
+            raise NotFound("the session belongs to the parent process", code="unknown-session")
         sent_at = lease_now()
         # The client divides the timeout among the nodes that it tries. Use the session's remaining
         # time as the timeout, so that the other nodes are tried before the session expires even if
@@ -74,8 +74,9 @@ class Session:
         self._renewed_at = sent_at
 
     def keep_for(self, owner: str, heartbeat: Callable[[], object]) -> None:
-        """Makes a thread call ``heartbeat`` whenever one is due, until :meth:`forget` was called
-        for every lock owner or the session has ended."""
+        """Keeps the session alive for a lock owner. A background thread calls ``heartbeat``
+        whenever one is due, until :meth:`forget` has been called for every owner or the session has
+        ended."""
         with self._mutex:
             self._lock_owners.add(owner)
             if self._renewer is None or not self._renewer.is_alive():
@@ -104,11 +105,12 @@ class Session:
             pause = self._until_due() or retry
 
     def _until_due(self) -> float:
-        """Returns the seconds until the next heartbeat is due; 0 if it is."""
+        """Returns the seconds until the next heartbeat is due; 0 if it is already due."""
         return max(self._renewed_at + self._heartbeat_interval - lease_now(), 0.0)
 
     def is_safe(self) -> bool:
-        """Returns whether the session certainly exists, because it cannot have expired yet."""
+        """Returns true if the session is guaranteed to exist, because it cannot have expired
+        yet."""
         usable = self._process.is_current and not self._ended.is_set()
         return usable and lease_now() < self._safe_until
 

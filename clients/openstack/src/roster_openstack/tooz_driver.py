@@ -1,5 +1,5 @@
 """A tooz coordination driver for Roster. Groups are stored as apps and members as instances.
-Everything of one coordinator (memberships, locks, candidacies) belongs to one session.
+A coordinator's memberships, locks and candidacies all belong to one session.
 
 - :meth:`RosterDriver.run_watchers` sends a single small request if nothing has changed, for any
   number of groups.
@@ -7,8 +7,9 @@ Everything of one coordinator (memberships, locks, candidacies) belongs to one s
   capabilities, and becomes a candidate again. Its locks are lost, which ``acquired`` and
   ``is_still_owner()`` of each lock report.
 - Threads may share a coordinator, and so may green threads.
-- A forked child gets its own connections, session and heart when it first uses the coordinator. The
-  parent keeps its memberships, locks and leaderships.
+- A forked child gets its own connections, session and heartbeat thread when it first uses the
+  coordinator. The parent keeps its memberships and locks, and remains the leader of the groups that
+  it leads.
 """
 
 from __future__ import annotations
@@ -44,8 +45,8 @@ LOG = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-# Lower limit of the time that one node gets to answer a call. A call's time is divided among the
-# nodes, which would leave each too little in a large cluster.
+# Minimum time that one node gets to respond to a call. A call's timeout is divided among the nodes,
+# which in a large cluster would leave each of them too little time.
 _NODE_SECONDS_MIN = 0.5
 
 # tooz waits only half of the time that :meth:`RosterDriver.heartbeat` returns, so that method
@@ -55,7 +56,7 @@ _TOOZ_INTERVAL_PARTS = 2
 # Maximum jitter of the time between heartbeats, as a fraction of the interval.
 _JITTER = 0.1
 
-# Minimum time for closing the session, even if `stop` has used up its time limit waiting for a
+# Minimum time for closing the session, even if `stop` has used up its timeout waiting for a
 # heartbeat in flight.
 _CLOSE_SECONDS_MIN = 0.3
 
@@ -68,16 +69,17 @@ class _ProcessState:
     """Guards the known state of groups and elections: ``_watched``, ``_elections``, and tooz's
     ``_group_members`` and hooks. Held while callbacks run."""
     state: Optional[CoordinatorState] = None
-    """The client, session and memberships. ``None`` until the first start; kept after a stop."""
+    """The client, session and memberships. ``None`` until the coordinator is first started. The
+    state is retained after the coordinator stops."""
 
 
 class RosterDriver(
     coordination.CoordinationDriverCachedRunWatchers,
     coordination.CoordinationDriverWithExecutor,
 ):
-    """A coordinator.
+    """A tooz coordinator backed by a Roster cluster.
 
-    The URL contains the addresses of all nodes. If one does not answer, the next one is asked::
+    The URL contains the addresses of all nodes. If one does not respond, the next is tried::
 
         roster://host1:7400,host2:7400,host3:7400/?timeout=15
 
@@ -87,14 +89,14 @@ class RosterDriver(
     Name        Default  Meaning
     ==========  =======  ===================================================================
     timeout     15       time in seconds without a heartbeat after which a member expires,
-                         with its locks and leaderships; 1 to 86400
+                         with its locks and leader roles; 1 to 86400
     namespace            prefix of the names of groups and locks in Roster, which separates
                          deployments that share a cluster
     tls                  ``true`` uses TLS and trusts the system's CAs; the default is
                          ``true`` with a token, otherwise ``false``
-    ca_file              file with the trusted CA certificates; turns TLS on
+    ca_file              file with the trusted CA certificates; enables TLS
     token_file           file with the token of a secured cluster. It is read again when a
-                         node rejects the token. Turns TLS on, unless ``tls=false``
+                         node rejects the token. Enables TLS, unless ``tls=false``
     ==========  =======  ===================================================================
     """
 
@@ -119,8 +121,8 @@ class RosterDriver(
     # Forks
 
     def _begin_in_process(self) -> _ProcessState:
-        """Runs at the first use in each process. In a child of a process that had started the
-        coordinator, replaces the threads and the session."""
+        """Initializes the per-process state on first use. If the coordinator was started before a
+        fork, this method creates new threads and a new session for the child process."""
         process = _ProcessState(threading.RLock())
         if self._started:
             self._executor = utils.ProxyExecutor.build(type(self).__name__, self._options)
@@ -171,7 +173,8 @@ class RosterDriver(
         self._process.get().state = state
 
     def _new_state(self) -> CoordinatorState:
-        """Returns a state without a session, memberships or candidacies. Sends no request."""
+        """Creates a coordinator state that has no session, memberships or candidacies yet. Sends no
+        request."""
         client = self._client
         self._groups = groups = Groups(client, self.ids, _node_timeout(self._settings))
         # After a stop and a new start, keep watching the same groups. Marking them as changed makes
@@ -196,7 +199,7 @@ class RosterDriver(
 
     def _stop_heart(self) -> None:
         """Stops tooz's heartbeat thread. Waits at most ``CALL_SECONDS`` for a heartbeat in flight.
-        If the heartbeat takes longer, the thread ends by itself afterwards."""
+        If the heartbeat takes longer, the thread exits on its own afterwards."""
         if self.heart.is_alive():
             self.heart.stop()
             if self.heart.wait(CALL_SECONDS):
@@ -253,7 +256,7 @@ class RosterDriver(
     # Session
 
     def session(self) -> Session:
-        """Returns the present session. Raises :class:`ToozError` if the coordinator is not
+        """Returns the current session. Raises :class:`ToozError` if the coordinator is not
         started."""
         with translated():
             return self._started_state().session()
@@ -277,8 +280,8 @@ class RosterDriver(
         return self._started_state().replace_session(lost)
 
     def _with_session(self, action: Callable[[Session], T]) -> T:
-        """Runs an action that needs a session. If the session was lost, runs it again with another
-        one."""
+        """Runs an action that needs a session. If the session was lost, runs the action again with
+        a new session."""
         session = self.session()
         try:
             return action(session)
@@ -288,8 +291,8 @@ class RosterDriver(
             return action(self.replace_session(session))
 
     def keep_alive_for(self, session: Session, owner: str) -> None:
-        """Sends heartbeats while an owner waits for a lock or holds it, unless tooz's heartbeat
-        thread does so."""
+        """Keeps the session alive with heartbeats while ``owner`` holds a lock or waits for one.
+        Does nothing if tooz's own heartbeat thread is running."""
         if not self.heart.is_alive():
             session.keep_for(owner, self.heartbeat)
 
@@ -349,8 +352,8 @@ class RosterDriver(
         return self._submit(self._started_state().update, group, pack(capabilities))
 
     def _is_partitioned(self, group: bytes) -> bool:
-        """Returns whether this coordinator has a partitioner for the group. Only then must the
-        capability "weight" be a positive integer; in other groups it may have any value."""
+        """Returns whether this coordinator has a partitioner for the group. In such a group, the
+        capability "weight" must be a positive integer. In other groups it can have any value."""
         hooks = _hooks_of(self._hooks_join_group, group)
         return any(isinstance(getattr(hook, "__self__", None), RosterPartitioner) for hook in hooks)
 
@@ -385,8 +388,8 @@ class RosterDriver(
     def get_member_info(
         self, group_id: Union[str, bytes], member_id: Union[str, bytes]
     ) -> coordination.CoordinatorResult[Dict[str, Any]]:
-        """Reads a member. ``created_at`` is the time at which it joined, ``updated_at`` that of its
-        last heartbeat, both in UTC."""
+        """Reads a member. ``created_at`` is the time at which it joined and ``updated_at`` is the
+        time of its last heartbeat, both in UTC."""
         groups = self._started_groups()
 
         def read() -> Dict[str, Any]:
@@ -450,8 +453,8 @@ class RosterDriver(
     @contextlib.contextmanager
     def watching(self, group: bytes) -> Iterator[Dict[bytes, bytes]]:
         """Yields the members of a group, with their capabilities, as of the last call of
-        :meth:`run_watchers`. No callbacks run during the ``with`` block, so callbacks that are
-        registered in it miss no later change."""
+        :meth:`run_watchers`. No callbacks run during the ``with`` block, so a callback that is
+        registered inside the block sees every later change."""
         with self._watch_lock:
             try:
                 self._init_watch_group(group)
@@ -466,9 +469,9 @@ class RosterDriver(
         return self._watched.members.get(group)
 
     def run_watchers(self, timeout: Optional[float] = None) -> List[Any]:
-        """Runs the callbacks for all changes since the previous call, including every change that
-        the cluster has acknowledged to any client so far. Sends a single small request if nothing
-        has changed."""
+        """Runs the callbacks for all changes since the previous call. If any client completed a
+        write before this call, that change is included. Sends a single small request if nothing has
+        changed."""
         until = None if timeout is None else time.monotonic() + timeout
         with self._exclusive_run(until):
             self.session()
@@ -519,7 +522,7 @@ class RosterDriver(
             left = coordination.MemberLeftGroup(group, member)
             results.extend(_hooks_of(self._hooks_leave_group, group).run(left))
         # Mark the changes as reported only after the callbacks have run. If a callback raises, the
-        # next `run_watchers` repeats the events.
+        # next `run_watchers` redelivers the events.
         self._watched.changed.pop(group, None)
         if group in self._group_members:
             self._group_members[group] = set(members)
@@ -529,9 +532,10 @@ class RosterDriver(
     def _members_after_own_absence(
         self, group: bytes, members: Dict[bytes, bytes], until: Optional[float]
     ) -> Dict[bytes, bytes]:
-        """Handles the case that this coordinator has joined the group but is missing from
-        ``members``. If its session was lost, joins again and returns a fresh member list. If
-        another process removed it, returns ``members``."""
+        """Handles the case where ``members`` unexpectedly does not include this coordinator.
+
+        If this coordinator lost its session, rejoins the group and returns a fresh member list. If
+        another process removed this coordinator from the group, returns ``members`` unchanged."""
         if not self._started_state().is_still_member(group):
             return members
         self._watched.changed[group] = None
@@ -588,8 +592,8 @@ class RosterDriver(
             return []
         elected = coordination.LeaderElected(group, self._member_id)
         results = _hooks_of(self._hooks_elected_leader, group).run(elected)
-        # Mark the leadership as reported only after the callbacks have run. If a callback raises,
-        # the next `run_watchers` repeats the event.
+        # Mark the election win as reported only after the callbacks have run. If a callback raises,
+        # the next `run_watchers` redelivers the event.
         self._elections.mark_notified(group, fencing_token)
         return results
 
@@ -599,14 +603,14 @@ class RosterDriver(
         return RosterLock(self, name)  # type: ignore[arg-type]
 
     def release_later(self, lock: str, session: Session, owner: str) -> None:
-        """Releases a lock with the next heartbeat, after its acquisition had an unknown outcome or
-        its release failed. Trying immediately would only delay the caller's error, since the
-        cluster has just failed to answer."""
+        """Schedules a lock to be released with the next heartbeat. Called when acquiring the lock
+        had an unknown outcome, or when releasing it failed. An immediate attempt would only delay
+        the caller's error, because the cluster has just failed to respond."""
         self._started_state().release_later(lock, session, owner)
 
 
 def _node_timeout(settings: Settings) -> float:
-    """Returns how many seconds one node has to answer a call."""
+    """Returns how many seconds one node has to respond to a call."""
     return max(CALL_SECONDS / node_count(len(settings.endpoints)), _NODE_SECONDS_MIN)
 
 

@@ -27,32 +27,34 @@ _NAMESPACE_BYTES_MAX = 256
 
 _OPTIONS = frozenset(("ca_file", "executor", "namespace", "timeout", "tls", "token_file"))
 
-# Matches option names that suggest TLS, such as ``ssl`` and ``ca_cert`` of other drivers. Such an
-# option is an error if it would be ignored and the client would use plain HTTP by default.
+# Matches option names that suggest TLS, such as the options ``ssl`` and ``ca_cert`` of other
+# drivers. This driver does not know these options. It rejects them if ignoring them would silently
+# leave the client on plain HTTP.
 _LIKE_TLS = re.compile(r"ssl|tls|https|cert|secure|verify|^ca($|[_-]|file|path)", re.IGNORECASE)
 
 
 @dataclass(frozen=True)
 class Settings:
-    """The validated settings of a URL and its options."""
+    """The validated settings from a coordination URL, including its query options."""
 
     endpoints: Tuple[str, ...]
-    """``host:port`` of each node, with ``https://`` for TLS, or ``http://`` to send a token without
-    TLS."""
+    """The ``host:port`` of each node. The prefix ``https://`` selects TLS, and the prefix
+    ``http://`` allows a token to be sent without TLS."""
     timeout: float
     """Time in seconds without a heartbeat after which a member expires, with its locks."""
     namespace: str
     """The prefix of the names of apps, elections and locks."""
     ca_file: Optional[str]
-    """The file with the trusted CA certificates; ``None`` for those of the system."""
+    """The file with the trusted CA certificates; ``None`` for the system's CAs."""
     token_file: Optional[str]
     """The file with the API token; ``None`` if requests are sent without a token."""
 
 
 def parse_url(url: Any, options: Mapping[str, Any]) -> Settings:
-    """Validates a split URL and its options, which have one value each.
+    """Validates a coordination URL and returns its settings. ``url`` is the URL split into its
+    components. ``options`` maps each option name to a single value.
 
-    Raises :class:`ToozConnectionError` if something is invalid."""
+    Raises :class:`ToozConnectionError` if the URL or an option is invalid."""
     if "token" in options:
         raise invalid_url(
             "token= is not allowed, because services log their URLs; write the token to a file and "
@@ -101,8 +103,8 @@ def invalid_url(why: str) -> coordination.ToozConnectionError:
 
 
 def _scheme(options: Mapping[str, Any]) -> str:
-    """Returns the scheme to put before each endpoint; empty for the client's default. A token turns
-    TLS on, unless the URL has the option ``tls=false``."""
+    """Returns the URL scheme for the endpoints, or an empty string to use the client's default.
+    If a token file is configured, TLS is used unless the URL has the option ``tls=false``."""
     if _flag("tls", options) or options.get("ca_file"):
         return "https://"
     if options.get("token_file"):
@@ -110,7 +112,7 @@ def _scheme(options: Mapping[str, Any]) -> str:
     for name in options:
         if "tls" not in options and name not in _OPTIONS and _LIKE_TLS.search(name):
             raise invalid_url(
-                f"{name}= is unknown and does not turn TLS on; use tls=true or ca_file=, or "
+                f"{name}= is unknown and does not enable TLS; use tls=true or ca_file=, or "
                 "tls=false to connect without TLS"
             )
     return ""

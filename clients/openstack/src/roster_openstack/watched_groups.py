@@ -11,8 +11,8 @@ from roster_client import Call, Client, Compacted, RosterError
 from .encoding import Ids, decode
 from .groups import GroupMembers, Groups, payload_of
 
-# Maximum number of changed members of a group that are read one by one. With more, the whole group
-# is listed.
+# If at most this many members of a group have changed, they are read individually. If more have
+# changed, the whole group is listed.
 _SINGLE_READS_MAX = 4
 
 # Limits on the size and number of the app and election names in one poll. Above either limit, the
@@ -24,8 +24,9 @@ Query = List[Tuple[str, Union[str, bytes, int]]]
 
 
 class WatchedGroups:
-    """Tracks which watched groups and elections may have changed since tooz's callbacks last ran,
-    and the members that those callbacks saw. The caller must hold the coordinator's lock."""
+    """Tracks which watched groups and elections may have changed since tooz's callbacks last ran.
+    Also stores the members that were last reported to the callbacks. The caller must hold the
+    coordinator's lock."""
 
     def __init__(self, client: Client, groups: Groups, ids: Ids) -> None:
         self._client = client
@@ -55,7 +56,7 @@ class WatchedGroups:
             return
         query = _query_of(names, candidacies) + [("index", self._index)]
         try:
-            answer = self._client.send(Call("GET", "/v1/changes", query=query, timeout=timeout))
+            response = self._client.send(Call("GET", "/v1/changes", query=query, timeout=timeout))
         except Compacted as error:
             # The node no longer has all changes since the last poll, so all groups and elections
             # are read again. Those reads include all changes up to the node's current revision, so
@@ -64,7 +65,7 @@ class WatchedGroups:
             self.changed_elections |= set(candidacies.values())
             self._index = error.revision or error.restart_from or self._index
             return
-        body = answer.json()
+        body = response.json()
         for changed in body["changed"]:
             if changed["kind"] == "election":
                 if changed["id"] in candidacies:
@@ -81,8 +82,8 @@ class WatchedGroups:
     def current_members(
         self, group: bytes, left: Callable[[], Optional[float]]
     ) -> Dict[bytes, bytes]:
-        """Reads the members of a changed group. A missing group has none. ``left`` returns the
-        remaining time in seconds and is called before each request."""
+        """Reads the members of a changed group. A missing group has no members. The callback
+        ``left`` is called before each request, and returns the remaining time in seconds."""
         changed = self.changed.get(group)
         known = self.members.get(group, {})
         if changed is None or len(changed) > _SINGLE_READS_MAX:
@@ -106,15 +107,16 @@ class WatchedGroups:
         return listed
 
     def start(self, group: bytes) -> GroupMembers:
-        """Reads a group that will be watched from now on. Raises :class:`GroupNotCreated`."""
+        """Returns a group's current members, and ensures that polling does not skip later changes.
+        Raises :class:`GroupNotCreated` if the group does not exist."""
         listed = self._groups.list_members(group)
         self.include_changes_after(listed.revision)
         return listed
 
 
 def _revision_of(error: coordination.GroupNotCreated) -> int:
-    """Returns the revision at which the node found the group missing, taken from the error. If the
-    error has none, returns 0, so that a poll for the changes after it misses nothing."""
+    """Extracts the revision from a "group not found" error. Returns 0 if the error has no revision,
+    so that the next poll does not skip any changes."""
     cause = error.__cause__
     return cause.revision or 0 if isinstance(cause, RosterError) else 0
 

@@ -1,5 +1,5 @@
 """Three agents with ceilometer's real polling manager. In each cycle, exactly one of them polls
-each resource, also after failures of agents and nodes."""
+each resource, even after failures of agents and nodes."""
 
 from __future__ import annotations
 

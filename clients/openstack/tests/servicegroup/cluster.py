@@ -9,7 +9,7 @@ from typing import Any, Callable, Optional, Set
 
 from .. import cluster as dev
 
-PROGRAM = dev.ROSTER
+BINARY = dev.ROSTER
 
 
 def wait_until(condition: Callable[[], Any], what: str) -> None:

@@ -23,7 +23,7 @@ if importlib.util.find_spec("nova") is None:
         *("test_local_copy.py", "test_options.py", "test_registrar.py", "test_heartbeat_times.py")
     ]
 
-PROGRAM = Path(__file__).parent / "program" / "service_process.py"
+SERVICE_SCRIPT = Path(__file__).parent / "program" / "service_process.py"
 
 
 class Timers:
@@ -43,7 +43,7 @@ class Timers:
 
 
 def service(topic: str = "compute", report_interval: float = 1) -> Any:
-    """Returns a stand-in for a nova service, whose timers do not run by themselves."""
+    """Returns a stand-in for a nova service, whose timers do not run automatically."""
     return SimpleNamespace(
         binary=f"nova-{topic}",
         topic=topic,
@@ -102,7 +102,7 @@ class Nova:
         with open(self._directory / f"{host}-{len(self._processes)}.log", "wb") as log:
             process = subprocess.Popen(
                 [
-                    *(sys.executable, str(PROGRAM), str(self.config_file)),
+                    *(sys.executable, str(SERVICE_SCRIPT), str(self.config_file)),
                     *(host, topic, str(workers)),
                 ],
                 stdout=log,
@@ -137,7 +137,7 @@ class Nova:
 @pytest.fixture(scope="session")
 def shared_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """A cluster for tests that do not stop nodes."""
-    if not clusters.PROGRAM:
+    if not clusters.BINARY:
         pytest.skip("ROSTER_BINARY is not set")
     pytest.importorskip("nova", reason="nova is not installed")
     with Cluster(tmp_path_factory.mktemp("cluster")) as cluster:
@@ -162,7 +162,7 @@ def nova_with_long_ttl(shared_cluster: Cluster, tmp_path: Path) -> Iterator[Nova
 @pytest.fixture
 def nova_on_own_cluster(tmp_path: Path) -> Iterator[Nova]:
     """Nova on a cluster whose nodes the test may stop."""
-    if not clusters.PROGRAM:
+    if not clusters.BINARY:
         pytest.skip("ROSTER_BINARY is not set")
     pytest.importorskip("nova", reason="nova is not installed")
     with Cluster(tmp_path) as cluster:

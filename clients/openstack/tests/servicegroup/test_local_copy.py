@@ -81,7 +81,7 @@ def test_an_incomplete_revision_is_dropped_with_its_stream() -> None:
         ("a/12", {"metadata": {"host": "a"}}, "a"),
         ("rack/a/12", {"metadata": {"host": "rack/a"}}, "rack/a"),
         ("rack/a/12/0a1b2c3d", {"metadata": {"host": "rack/a"}}, "rack/a"),
-        # Registrations of other programs.
+        # Registrations by other applications.
         ("rack/a/12", {"metadata": {}}, "rack/a"),
         ("rack/a/12", {"metadata": {"host": 7}}, "rack/a"),
         ("rack/a/12", None, "rack/a"),
@@ -118,7 +118,7 @@ def test_a_copy_that_lags_is_confirmed_when_it_reaches_the_revision() -> None:
     assert copy.age(112.0) == 2.0
 
 
-def test_a_copy_that_has_reached_the_revision_is_confirmed_at_once() -> None:
+def test_a_copy_that_has_reached_the_revision_is_confirmed_immediately() -> None:
     copy = copy_of(put(7, "a/1", "a"))
     copy.confirm_at_revision(5, 110.0)
     assert copy.age(112.0) == 2.0

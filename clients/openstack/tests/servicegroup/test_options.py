@@ -39,7 +39,7 @@ def test_an_address_without_a_port_gets_the_default_port(given: str, expected: s
         ({}, ("a:7400", "b:1")),
     ],
 )
-def test_tls_a_ca_file_or_a_token_turns_tls_on(given: Any, expected: Tuple[str, ...]) -> None:
+def test_tls_a_ca_file_or_a_token_enables_tls(given: Any, expected: Tuple[str, ...]) -> None:
     conf = cfg.ConfigOpts()
     conf.register_opts([cfg.IntOpt("service_down_time", default=60), cfg.IntOpt("report_interval")])
     options.register(conf)

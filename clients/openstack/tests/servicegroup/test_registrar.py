@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Any, Dict, List, Optional, Tuple
 
 import pytest
-from roster_client import Answer, Conflict, NotFound, Registration, Renewed, Unavailable
+from roster_client import ApiResponse, Conflict, NotFound, Registration, Renewed, Unavailable
 from roster_client.transport import json_body
 
 from roster_openstack.servicegroup.registrar import Member, Registrar
@@ -73,14 +73,14 @@ class FakeCluster:
             raise Conflict("replaced", code="stale-incarnation")
         return Renewed(60.0, 10.0, self.revision, record_revision=self.records[(app, id)][1])
 
-    def send(self, call: Any) -> Optional[Answer]:
+    def send(self, call: Any) -> Optional[ApiResponse]:
         self._check_available()
         if call.method == "GET":
             _, _, _, app, _, id = map(urllib.parse.unquote, call.path.split("/"))
             registration, revision = self.records[(app, id)]
             incarnation = self.instances[(app, id)][1]
             record = {**registration.body(), "incarnation": incarnation, "revision": revision}
-            return Answer(200, None, json_body(record), "node")
+            return ApiResponse(200, None, json_body(record), "node")
         assert call.method == "DELETE"
         *_, kind, name = call.path.split("/")
         if kind == "sessions":

@@ -39,7 +39,7 @@ def test_services_stay_up_with_the_next_token(tmp_path: Path) -> None:
                 except ServiceGroupUnavailable:
                     return "unknown"
 
-            wait_until(lambda: state("b") == "unknown", "the end of the copy's time")
+            wait_until(lambda: state("b") == "unknown", "the local copy to become stale")
             # The revocation has ended both instances. A service joins again with its next report.
             node.write_token(file, "nova", "join nova.*")
             second.tg.run()

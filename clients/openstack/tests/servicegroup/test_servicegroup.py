@@ -31,7 +31,7 @@ def a_host() -> str:
 
 
 class Sampling:
-    """Asks repeatedly whether a host is up, in a thread of its own."""
+    """Repeatedly queries whether a host is up, in a background thread."""
 
     def __init__(self, nova: Nova, host: str, topic: str = "compute") -> None:
         self._nova = nova
@@ -39,26 +39,26 @@ class Sampling:
         self._topic = topic
         self._stopped = threading.Event()
         self.queries = 0
-        self.answers: List[Any] = []
-        self._thread = threading.Thread(target=self._ask, daemon=True)
+        self.results: List[Any] = []
+        self._thread = threading.Thread(target=self._sample, daemon=True)
         self._thread.start()
 
-    def _ask(self) -> None:
+    def _sample(self) -> None:
         while not self._stopped.is_set() and not self._nova.closed:
             try:
-                answer: Any = self._nova.is_up(self._host, self._topic)
+                result: Any = self._nova.is_up(self._host, self._topic)
             except Exception as error:
-                answer = error
+                result = error
             self.queries += 1
-            if not self.answers or self.answers[-1] is not answer:
-                self.answers.append(answer)
+            if not self.results or self.results[-1] is not result:
+                self.results.append(result)
             time.sleep(0.001)
 
     def stop(self) -> List[Any]:
-        """Stops asking and returns the responses, without consecutive duplicates."""
+        """Stops querying and returns the results, without consecutive duplicates."""
         self._stopped.set()
         self._thread.join()
-        return self.answers
+        return self.results
 
 
 def instances(nova: Nova, topic: str = "compute") -> List[Any]:
@@ -152,7 +152,7 @@ def test_a_quick_restart_does_not_show_the_host_as_down(nova: Nova) -> None:
 
 
 @pytest.mark.parametrize("eventlet", [False, True], ids=["threads", "eventlet"])
-def test_a_stopped_service_is_down_at_once(nova_with_long_ttl: Nova, eventlet: bool) -> None:
+def test_a_stopped_service_is_down_immediately(nova_with_long_ttl: Nova, eventlet: bool) -> None:
     host = a_host()
     running = nova_with_long_ttl.start(host, eventlet=eventlet)
     wait_until(lambda: nova_with_long_ttl.is_up(host), "up")
@@ -190,7 +190,7 @@ def test_a_forced_down_service_is_down_despite_its_heartbeats(nova: Nova) -> Non
     nova.driver.leave(host, "compute")
 
 
-def test_a_service_that_leaves_is_down_at_once_and_does_not_return(
+def test_a_service_that_leaves_is_down_immediately_and_does_not_return(
     nova_with_long_ttl: Nova,
 ) -> None:
     host, running = a_host(), service()
@@ -211,19 +211,19 @@ def start_two_processes(nova: Nova, host: str) -> Any:
 
     old, old_api = service(), nova.driver
     old_api.join(host, "compute", old)
-    kept = process_state.shared(old_api._settings)
+    old_state = process_state.shared(old_api._settings)
     process_state._states.get().clear()
     new = service()
     nova.driver.join(host, "compute", new)
-    return old, new, kept
+    return old, new, old_state
 
 
 def test_a_restarted_process_with_the_same_id_replaces_the_old_instance(
     nova_with_long_ttl: Nova,
 ) -> None:
     nova, host = nova_with_long_ttl, a_host()
-    old, _, kept = start_two_processes(nova, host)
-    # The old instance was replaced at once, although its session would live for ten minutes.
+    old, _, old_state = start_two_processes(nova, host)
+    # The old instance was replaced immediately, although its session would live for ten minutes.
     assert ids_of(nova, host) == [f"{host}/{os.getpid()}"]
     wait_until(lambda: nova.is_up(host), "up")
     samples = Sampling(nova, host)
@@ -234,12 +234,12 @@ def test_a_restarted_process_with_the_same_id_replaces_the_old_instance(
     nova.driver.join(other, "compute", other_service)
     wait_until(lambda: nova.is_up(other), "a later event")
     assert samples.stop() == [True]
-    kept.close()
+    old_state.close()
 
 
 def test_two_live_processes_with_the_same_id_are_both_registered(nova_with_long_ttl: Nova) -> None:
     nova, host = nova_with_long_ttl, a_host()
-    old, new, kept = start_two_processes(nova, host)
+    old, new, old_state = start_two_processes(nova, host)
     # The older process finds its instance id taken, and registers under another id.
     old.tg.run()
     ids = ids_of(nova, host)
@@ -257,7 +257,7 @@ def test_two_live_processes_with_the_same_id_are_both_registered(nova_with_long_
     assert samples.stop() == [True]
     old.stop()
     wait_until(lambda: not nova.is_up(host), "down")
-    kept.close()
+    old_state.close()
 
 
 def test_without_a_quorum_no_service_counts_as_down(nova_on_own_cluster: Nova) -> None:
@@ -273,11 +273,11 @@ def test_without_a_quorum_no_service_counts_as_down(nova_on_own_cluster: Nova) -
     nova.cluster.freeze(0)
     nova.cluster.freeze(1)
     wait_until(
-        lambda: isinstance(samples.answers[-1], Exception), "the end of the time limit of the copy"
+        lambda: isinstance(samples.results[-1], Exception), "the local copy to become stale"
     )
-    answers = samples.stop()
-    assert answers[0] is True and False not in answers
-    assert all(isinstance(answer, ServiceGroupUnavailable) for answer in answers[1:])
+    results = samples.stop()
+    assert results[0] is True and False not in results
+    assert all(isinstance(result, ServiceGroupUnavailable) for result in results[1:])
     with pytest.raises(ServiceGroupUnavailable) as raised:
         nova.is_up("another-host")
     assert raised.value.code == 503
@@ -312,7 +312,7 @@ def scheduler_filter_passes(host: str) -> bool:
     return bool(compute_filter.ComputeFilter().host_passes(state, None))
 
 
-def test_the_first_question_without_a_quorum_fails_with_a_reason(
+def test_the_first_query_without_a_quorum_fails_with_a_reason(
     nova_on_own_cluster: Nova, caplog: pytest.LogCaptureFixture
 ) -> None:
     from roster_openstack.servicegroup.driver import ServiceGroupUnavailable
@@ -431,7 +431,7 @@ def test_the_updated_time_is_the_later_of_the_last_heartbeat_and_the_row(nova: N
     )
 
 
-def test_questions_send_no_requests_and_a_listing_sends_one(
+def test_queries_send_no_requests_and_a_listing_sends_one(
     nova_with_long_ttl: Nova, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     import urllib3
@@ -459,7 +459,7 @@ def test_questions_send_no_requests_and_a_listing_sends_one(
     for number in range(1_000):
         nova.api.get_updated_time(row(f"host-{number}"))
     assert own_calls == ["GET /v1/apps/nova.compute/instances?limit=10000&heartbeats=true"]
-    print(f"\none question: {each * 1e6:.1f} us")
+    print(f"\none query: {each * 1e6:.1f} us")
     nova.driver.leave(host, "compute")
 
 
@@ -553,13 +553,13 @@ nova.conf.CONF(["--config-file", sys.argv[1]], project="nova", default_config_fi
 from nova import servicegroup
 api = servicegroup.API()
 rows = [{"host": host, "topic": "compute", "updated_at": None} for host in sys.argv[2:]]
-answers = [api.service_is_up(row) for row in rows], api.get_updated_time(rows[0]) is not None
-print(monkey_patch.MONKEY_PATCHED, *answers)
+results = [api.service_is_up(row) for row in rows], api.get_updated_time(rows[0]) is not None
+print(monkey_patch.MONKEY_PATCHED, *results)
 """
 
 
 @pytest.mark.parametrize("eventlet", [False, True], ids=["threads", "eventlet"])
-def test_the_first_question_of_a_process_waits_for_the_list(
+def test_the_first_query_of_a_process_waits_for_the_list(
     nova_with_long_ttl: Nova, eventlet: bool
 ) -> None:
     nova, host = nova_with_long_ttl, a_host()
@@ -577,10 +577,10 @@ def test_the_first_question_of_a_process_waits_for_the_list(
     nova.driver.leave(host, "compute")
 
 
-def run_with(directory: Path, config: str, program: str) -> subprocess.CompletedProcess[str]:
+def run_with(directory: Path, config: str, script: str) -> subprocess.CompletedProcess[str]:
     file = directory / "nova.conf"
     file.write_text(config)
-    run = f"FILE = {str(file)!r}\n{program}"
+    run = f"FILE = {str(file)!r}\n{script}"
     return subprocess.run(
         [sys.executable, "-c", run], capture_output=True, text=True, timeout=120, check=False
     )
@@ -616,8 +616,8 @@ def test_nova_uses_its_own_driver_by_default(tmp_path: Path) -> None:
     assert result.stdout == "DbDriver\n", result.stderr
 
 
-def test_programs_without_a_nova_conf_can_enable_the_driver(tmp_path: Path) -> None:
-    program = """
+def test_applications_without_a_nova_conf_can_enable_the_driver(tmp_path: Path) -> None:
+    script = """
 import nova.conf
 from roster_openstack.servicegroup import enable
 enable()
@@ -628,16 +628,16 @@ CONF.set_override("endpoints", ["127.0.0.1:1"], group="roster")
 from nova import servicegroup
 print(type(servicegroup.API()._driver).__name__)
 """
-    result = run_with(tmp_path, "", program)
+    result = run_with(tmp_path, "", script)
     assert result.stdout == "RosterDriver\n", result.stderr
 
 
 def test_reading_nova_conf_does_not_import_nova(tmp_path: Path) -> None:
-    program = """
+    script = """
 import sys
 from oslo_config import cfg
 cfg.ConfigOpts()(["--config-file", FILE], default_config_files=[])
 print([name for name in ("nova", "roster_client", "eventlet") if name in sys.modules])
 """
-    result = run_with(tmp_path, f"{ON}endpoints = 127.0.0.1:1\n", program)
+    result = run_with(tmp_path, f"{ON}endpoints = 127.0.0.1:1\n", script)
     assert result.stdout == "[]\n", result.stderr

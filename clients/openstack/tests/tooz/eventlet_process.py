@@ -1,4 +1,4 @@
-"""A program that uses coordinators under eventlet's monkey patching, in green threads of one
+"""A script that uses coordinators under eventlet's monkey patching, in green threads of one
 process.
 
 ``test_eventlet.py`` runs it with the endpoints as its argument. It prints one line of JSON."""

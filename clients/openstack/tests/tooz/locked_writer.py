@@ -1,4 +1,4 @@
-"""A program that writes to a file under a lock. ``test_failures.py`` runs several of them at once.
+"""A script that writes to a file under a lock. ``test_failures.py`` runs several of them at once.
 
 Arguments: endpoints, name of the lock, file, number of writes. Under the lock it reads the file
 twice with a pause in between, fails if the file has changed, and appends its fencing token."""

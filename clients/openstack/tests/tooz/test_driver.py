@@ -12,7 +12,7 @@ import urllib3
 from tooz import coordination
 from tooz.coordination import LeaderElected, MemberJoinedGroup, MemberLeftGroup
 
-from roster_client import Call, Client, Compacted, Outcome, Unavailable, UnexpectedAnswer
+from roster_client import Call, Client, Compacted, Outcome, Unavailable, UnexpectedResponse
 from roster_openstack import tooz_driver
 from roster_openstack.groups import Groups
 from roster_openstack.partition import RosterPartitioner
@@ -158,7 +158,7 @@ def test_joins_are_reported_before_leaves(coordinators: Coordinators) -> None:
     assert set(recorder.members(MemberLeftGroup)) == {other._member_id for other in others[:4]}
 
 
-def test_events_are_repeated_after_an_exception_in_a_callback(coordinators: Coordinators) -> None:
+def test_events_are_redelivered_after_a_callback_raises(coordinators: Coordinators) -> None:
     driver, other, group = coordinators(), coordinators(), fresh("group")
     driver.create_group(group).get()
     recorder = Recorder()
@@ -398,7 +398,7 @@ def test_a_weight_that_is_not_a_positive_integer_is_rejected(
     partitioner = driver.join_partitioned_group(group, weight=2)
     with pytest.raises(ValueError, match="weight"):
         driver.update_capabilities(group, {"weight": weight})
-    # Another program may join with such an invalid weight. The partitioner then uses weight 1.
+    # Another application may join with such an invalid weight. The partitioner then uses weight 1.
     other = coordinators()
     other.join_group(group, {"weight": weight}).get()
     driver.run_watchers()
@@ -425,7 +425,7 @@ def test_a_coordinator_joins_its_groups_again_after_a_loss_of_its_session(
     assert result == [{member: {"number": 7}}, {member: {"number": 1}}, {}]
 
 
-def test_the_own_loss_of_a_session_is_not_reported_as_a_departure(
+def test_losing_its_own_session_is_not_reported_as_a_departure(
     coordinators: Coordinators,
 ) -> None:
     driver, group = coordinators(), fresh("group")
@@ -554,7 +554,7 @@ def test_a_group_that_cannot_be_joined_again_does_not_affect_others(
 
     def rejected(groups: Groups, group: bytes, *arguments: Any) -> int:
         if group == failing:
-            raise UnexpectedAnswer("no")
+            raise UnexpectedResponse("no")
         return join(groups, group, *arguments)
 
     with monkeypatch.context() as patched:
@@ -644,7 +644,7 @@ def fail(*_: Any, **__: Any) -> None:
     raise broken()
 
 
-def test_a_failed_unwatch_can_be_repeated_and_ends_the_candidacy(
+def test_a_failed_unwatch_can_be_retried_and_ends_the_candidacy(
     coordinators: Coordinators, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     leader, driver, group, recorder = coordinators(), coordinators(), fresh("group"), Recorder()

@@ -19,7 +19,7 @@ from .coordinators import Coordinators, Recorder, fresh
 
 pytestmark = needs_binary
 
-# Limit for operations that should end within seconds, with a reserve for busy machines.
+# Timeout for operations that should finish within seconds, with a margin for busy machines.
 GUARD_SECONDS = 30.0
 
 
@@ -98,7 +98,7 @@ def test_without_a_quorum_every_call_raises_an_error_of_tooz(
         lambda _, held: held.is_still_owner(),
         lambda *_: coordinators(),
     ]
-    # Each call waits until its time limit, so the calls run in parallel, each with its own
+    # Each call waits until its timeout, so the calls run in parallel, each with its own
     # coordinator.
     drivers = [coordinators() for _ in calls]
     locks = [driver.get_lock(fresh("held")) for driver in drivers]
@@ -114,7 +114,7 @@ def test_without_a_quorum_every_call_raises_an_error_of_tooz(
         for called in [pool.submit(*each) for each in zip(calls, drivers, locks)]:
             with pytest.raises(errors):
                 called.result()
-        # A stop does not hang if the cluster does not answer.
+        # A stop does not hang if the cluster does not respond.
         list(pool.map(RosterDriver.stop, drivers))
 
 
@@ -154,7 +154,7 @@ def test_a_waiter_at_a_hanging_node_gets_the_lock_and_keeps_it_when_the_node_res
         nodes.signal(hanging, signal.SIGCONT)
         # The waiter has sent a newer lock request to another node and cancelled the old one. When
         # the frozen node resumes and sees that cancellation, it must not release the lock.
-        wait_for(lambda: answers(nodes, hanging), "the resumed node")
+        wait_for(lambda: serves_reads(nodes, hanging), "the resumed node")
         assert wanted.is_still_owner()
         assert wanted.release()
     finally:
@@ -167,13 +167,13 @@ def waiting(coordinators: Coordinators, lock: Any) -> int:
 
 def endpoint_from(nodes: Cluster, first: str) -> str:
     """Returns the addresses of all nodes, beginning with ``first``. Calls go to the first one while
-    it answers."""
+    it responds."""
     addresses = nodes.endpoint.split(",")
     index = nodes.nodes().index(first)
     return ",".join(addresses[index:] + addresses[:index])
 
 
-def answers(nodes: Cluster, node: str) -> bool:
+def serves_reads(nodes: Cluster, node: str) -> bool:
     """Returns whether a node serves linearizable reads."""
     try:
         call(endpoint_from(nodes, node), "GET", "/v1/locks")

@@ -17,7 +17,7 @@ __all__ = ["coordinators"]
 pytestmark = needs_cluster
 
 
-def test_workers_that_ask_at_the_same_time_get_their_own_answers(
+def test_workers_that_send_concurrent_requests_get_their_own_responses(
     coordinators: Coordinators,
 ) -> None:
     driver, held = coordinators(start_heart=True), fresh("held")

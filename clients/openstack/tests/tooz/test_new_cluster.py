@@ -1,5 +1,5 @@
 """The disks of a cluster are emptied, and a new cluster begins at the same addresses. The clients
-of the earlier cluster go on without a restart."""
+of the earlier cluster continue without a restart."""
 
 from __future__ import annotations
 
@@ -71,9 +71,9 @@ def test_agents_rejoin_and_one_of_them_gets_the_lock_with_a_larger_token(
     assert holders[0].fencing_token is not None and holders[0].fencing_token > token
 
     watcher.run_watchers()
-    coordinators(b"newcomer").join_group(group).get()
+    coordinators(b"new-member").join_group(group).get()
     watcher.run_watchers()
-    assert seen.members(coordination.MemberJoinedGroup)[-1:] == [b"newcomer"]
+    assert seen.members(coordination.MemberJoinedGroup)[-1:] == [b"new-member"]
 
 
 def succeeds(call: Callable[[], object]) -> bool:

@@ -36,7 +36,7 @@ def test_all_bytes_are_decoded_unchanged() -> None:
             assert decode(encode(id)) == id
 
 
-def test_names_of_other_programs_are_decoded_as_utf8() -> None:
+def test_names_of_other_applications_are_decoded_as_utf8() -> None:
     for text in ("b64:!", "b64:YQ==", "b64:Y", "b64:YR", "b64:YWI"):
         assert decode(text) == text.encode()
 

@@ -46,7 +46,7 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
     clock = Clock()
     monkeypatch.setattr(lock_wait, "_now", clock)
     monkeypatch.setattr(locks, "_now", clock)
-    # Check the lock almost at once, so that the tests are fast.
+    # Check the lock almost immediately, so that the tests are fast.
     monkeypatch.setattr(lock_wait, "_CHECK_INTERVAL_SECONDS_MAX", 0.01)
     monkeypatch.setattr(lock_wait, "_GRACE_SECONDS", 0.01)
     monkeypatch.setattr(lock_wait, "_RETRY_PAUSE_SECONDS", 0.0)
@@ -200,7 +200,7 @@ def test_a_lock_found_by_a_check_is_confirmed_before_the_hanging_request_is_canc
     assert client.cancellations[0].is_cancelled and driver.uncertain_locks == 0
 
 
-def test_a_request_that_did_not_arrive_is_repeated(clock: Clock, hanging: HangingRequest) -> None:
+def test_a_request_that_did_not_arrive_is_retried(clock: Clock, hanging: HangingRequest) -> None:
     def request(wait: float) -> AcquiredLock:
         if len(client.waits) == 1:
             raise HELD
@@ -272,7 +272,7 @@ def test_repeated_failures_of_requests_end_the_wait_even_if_checks_succeed(clock
     assert driver.uncertain_locks == 1
 
 
-def test_a_full_queue_is_reported_at_once(clock: Clock) -> None:
+def test_a_full_queue_is_reported_immediately(clock: Clock) -> None:
     def request(wait: float) -> AcquiredLock:
         raise HELD if wait == 0 else FULL
 

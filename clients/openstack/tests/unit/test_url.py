@@ -36,12 +36,12 @@ def test_options_of_the_caller_override_those_of_the_url() -> None:
     assert settings("roster://a:1").timeout == 15
 
 
-def test_an_option_turns_tls_on() -> None:
+def test_an_option_enables_tls() -> None:
     assert settings("roster://a,b:1/?tls=true").endpoints == ("https://a:7400", "https://b:1")
     assert settings("roster://a/?tls=false").endpoints == ("a:7400",)
 
 
-def test_a_token_turns_tls_on_unless_the_url_turns_it_off(tmp_path: Path) -> None:
+def test_a_token_enables_tls_unless_the_url_disables_it(tmp_path: Path) -> None:
     file = tmp_path / "token"
     file.write_text("rst_ci_secret")
     assert settings(f"roster://a/?token_file={file}").endpoints == ("https://a:7400",)
@@ -79,8 +79,8 @@ def test_a_token_in_the_url_is_rejected_and_not_shown(tmp_path: Path) -> None:
         ("roster://a:1/?timeout=nan", "timeout=nan must be a number of seconds"),
         ("roster://a:1/?ca_file=/no/such/file", "ca_file '/no/such/file': .*No such file"),
         ("roster://a:1/?token_file=/no/such/file", "token_file '/no/such/file': .*No such file"),
-        ("roster://a:1/?ssl=true", "ssl= is unknown and does not turn TLS on"),
-        ("roster://a:1/?ca=/ca.crt", "ca= is unknown and does not turn TLS on"),
+        ("roster://a:1/?ssl=true", "ssl= is unknown and does not enable TLS"),
+        ("roster://a:1/?ca=/ca.crt", "ca= is unknown and does not enable TLS"),
         ("roster://a:1/?tls=maybe", "tls=maybe must be true or false"),
         ("roster://a:1/?token=rst_ci_x", "token= is not allowed, .* use token_file="),
     ],
@@ -97,7 +97,7 @@ def test_ignored_parts_of_a_url_are_logged(caplog: pytest.LogCaptureFixture) -> 
 
 
 @pytest.mark.parametrize("host", [None, "no-such-host.invalid:7401"])
-def test_a_start_without_a_cluster_fails_and_can_be_repeated(
+def test_a_start_without_a_cluster_fails_and_can_be_retried(
     host: Optional[str],
 ) -> None:
     # Nothing listens on this port, and no other process can take it.
@@ -122,7 +122,7 @@ def test_an_invalid_host_name_raises_a_connection_error(host: str) -> None:
 def test_a_server_that_is_not_a_node_raises_an_error_of_tooz(status: int) -> None:
     with another_server(status) as address:
         coordinator = coordination.get_coordinator(f"roster://{address}", b"m")
-        with pytest.raises(coordination.ToozConnectionError, match="not answer like a Roster"):
+        with pytest.raises(coordination.ToozConnectionError, match="not respond like a Roster"):
             coordinator.start()
 
 

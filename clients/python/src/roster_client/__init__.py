@@ -2,8 +2,8 @@
 
 - :class:`Client`: API calls that fail over from node to node, including locks and elections
 - :class:`KeepAlive`: a registration with heartbeats, and the state of its lease
-- :class:`InstanceCache`: the instances of an app to call, in memory
-- :class:`HeldLock`: a lock or a leadership that is kept until its release
+- :class:`InstanceCache`: an in-memory cache of an app's available instances
+- :class:`HeldLock`: a lock that this process holds, or an election that it has won
 - :class:`RingView`, :class:`RingWatcher`: the owners of keys, computed locally
 - :class:`ShardWorker`: starts and stops work on the shards that are assigned to this process
 - :class:`Watch`: every change, once and in order
@@ -27,7 +27,7 @@ from .errors import (
     StaleFencingToken,
     TooLarge,
     Unavailable,
-    UnexpectedAnswer,
+    UnexpectedResponse,
     Untrusted,
 )
 from .held_lock import HeldLock, SessionHandle
@@ -56,12 +56,12 @@ from .models import (
 from .ring import RingView
 from .ring_watcher import RingWatcher
 from .shard_worker import Lease, ShardWorker
-from .transport import Answer, Call, Cancellation, path
+from .transport import ApiResponse, Call, Cancellation, path
 from .watch import Event, Watch
 
 __all__ = [
     "AcquiredLock",
-    "Answer",
+    "ApiResponse",
     "Call",
     "Campaigned",
     "Cancellation",
@@ -103,7 +103,7 @@ __all__ = [
     "StaleFencingToken",
     "TooLarge",
     "Unavailable",
-    "UnexpectedAnswer",
+    "UnexpectedResponse",
     "Untrusted",
     "Watch",
     "WorkerShard",

@@ -31,12 +31,12 @@ from .models import (
     WorkerView,
 )
 from .ring import Key, RingView, checked_replicas, key_bytes
-from .transport import Answer, Call, Cancellation, Transport, json_body, path
+from .transport import ApiResponse, Call, Cancellation, Transport, json_body, path
 from .watch import Watch
 
 _JSON = {"Content-Type": "application/json"}
 
-# The maximum page size of lists.
+# The maximum page size of list requests.
 _PAGE = 10_000
 
 
@@ -46,13 +46,13 @@ class Client:
 
     - ``endpoints``: the API addresses of the nodes, as a list or separated by commas:
       ``"host1:7401,host2:7402"``, or ``"https://host1:7401,https://host2:7402"`` for TLS. If a node
-      does not answer or cannot serve, the next one is asked. With a single address, which may be
-      that of a load balancer, that address is asked again. If no configured address answers, calls
+      does not respond or cannot serve, the next one is tried. With a single address, which may be
+      that of a load balancer, that address is retried. If no configured address responds, calls
       go to other nodes, whose addresses the client has learned from the cluster. With a token or
       ``ca_file``, an address without a scheme uses TLS; only ``http://`` sends a token in the
       clear.
-    - ``timeout``: time for which a call is retried on one node after the other
-    - ``node_timeout_min``: minimum time that one node gets to answer
+    - ``timeout``: how long a call is retried across the nodes
+    - ``node_timeout_min``: minimum time that one node gets to respond
     - ``ca_file``: PEM file with the CA certificates that the client trusts; default: the system's.
       It is read again when a node has a certificate of another CA, so a CA can be replaced while
       the client runs. A CA that is removed from the file stays trusted until the client is
@@ -60,8 +60,10 @@ class Client:
     - ``token_file``: file with the client's token. It is read again when a node rejects the token,
       so a token can be replaced while the client runs.
     - ``token``: the token itself, instead of a file
-    - ``app``: the app that this process belongs to. The apps that it watches show it as a subscriber
-    - ``zone``: that of this process, to which an :class:`InstanceCache` keeps if an app's policy says so
+    - ``app``: the name of the app that this process belongs to. When this process watches another
+      app, it is listed under this name among that app's subscribers.
+    - ``zone``: the zone of this process, which an :class:`InstanceCache` prefers if an app's policy
+      says so
 
     The constructor raises :class:`InvalidRequest` for an invalid setting, such as a missing file.
     Every method that sends a call raises a :class:`RosterError`, whose ``outcome`` says whether the
@@ -88,7 +90,8 @@ class Client:
         )
 
     def close(self) -> None:
-        """Closes the idle connections. Stop watches and registrations of this client first."""
+        """Closes the idle connections. Before you call this, stop all watches and registrations
+        that use this client."""
         self._transport.close()
 
     def __enter__(self) -> Client:
@@ -114,11 +117,13 @@ class Client:
         if_absent: bool = False,
         create_app: bool = True,
     ) -> Registered:
-        """Registers an instance, or updates it if it is live. ``takeover`` replaces a live instance
-        of the same id immediately; ``if_absent`` fails with ``instance-exists``
-        (:class:`PreconditionFailed`) instead. With either, the call is not retried after an unknown
-        outcome. ``create_app=False`` fails with ``unknown-app`` (:class:`NotFound`) instead of
-        creating the app."""
+        """Registers an instance, or updates it if it is live.
+
+        With ``takeover``, a live instance with the same id is replaced immediately. With
+        ``if_absent``, the call fails with ``instance-exists`` (:class:`PreconditionFailed`) if
+        there is such an instance. With either option, the call is not retried after an unknown
+        outcome. With ``create_app=False``, the call fails with ``unknown-app`` (:class:`NotFound`)
+        instead of creating a missing app."""
         flags = [("takeover", takeover, False), ("create_app", create_app, True)]
         query = [(name, str(value).lower()) for name, value, usual in flags if value is not usual]
         headers = {**_JSON, "If-None-Match": "*"} if if_absent else _JSON
@@ -128,7 +133,7 @@ class Client:
             query=query,
             body=json_body(registration.body()),
             headers=headers,
-            repeatable=not (takeover or if_absent),
+            idempotent=not (takeover or if_absent),
         )
         return models.parse(self.send(call), models.parse_registered)
 
@@ -141,10 +146,12 @@ class Client:
         timeout: Optional[float] = None,
         node_timeout_min: float = 0.25,
     ) -> Renewed:
-        """Renews the session of an instance. Fails with ``unknown-instance`` (:class:`NotFound`) if
-        it must be registered again, and with ``stale-incarnation`` (:class:`Conflict`) if the id
-        was registered anew since ``incarnation``, the number that :meth:`register` returned.
-        ``timeout`` limits the whole call; each node gets at least ``node_timeout_min``."""
+        """Renews an instance's session. ``incarnation`` is the number that :meth:`register`
+        returned. ``timeout`` limits the whole call; each node gets at least ``node_timeout_min``.
+
+        Fails with ``unknown-instance`` (:class:`NotFound`) if the instance must be registered
+        again. Fails with ``stale-incarnation`` (:class:`Conflict`) if a newer registration has
+        replaced this one."""
         call = Call(
             "PUT",
             _instance_path(app, instance) + "/heartbeat",
@@ -155,23 +162,28 @@ class Client:
         return models.parse(self.send(call), models.parse_renewed)
 
     def set_health(self, app: str, instance: str, status: str, detail: str = "") -> None:
-        """Says whether an instance can serve: ``healthy``, ``starting``, ``unhealthy``,
-        ``draining`` or ``maintenance``, with a text of at most 256 bytes. Only a change is written.
-        This is no heartbeat. Fails with ``unknown-instance`` (:class:`NotFound`)."""
+        """Sets an instance's health: ``healthy``, ``starting``, ``unhealthy``, ``draining`` or
+        ``maintenance``, with a ``detail`` of at most 256 bytes. The cluster writes nothing if the
+        health is unchanged. This does not count as a heartbeat. Fails with ``unknown-instance``
+        (:class:`NotFound`) if the instance does not exist."""
         body = json_body({"status": status, "detail": detail})
         self.send(Call("PUT", _instance_path(app, instance) + "/health", body=body, headers=_JSON))
 
     def drain(
         self, app: str, instance: str, wait: float = 10.0, *, incarnation: Optional[int] = None
     ) -> Drain:
-        """Gives an instance the health ``draining``, and waits until every subscriber of its app has
-        that change, but at most for ``wait``. Stop the instance afterwards, whatever the result is.
-        While no node answers, it tries for ``wait``, and at most for the client's timeout longer."""
+        """Sets an instance's health to ``draining``, and waits up to ``wait`` seconds until every
+        subscriber (a client that watches the app) has seen the change. Stop the instance
+        afterwards, regardless of the result.
+
+        If no node responds, the call is retried for ``wait`` seconds. The last retry can exceed
+        that time by up to the client's timeout."""
         until = time.monotonic() + wait
         query = _query_of(incarnation=incarnation)
         target = _instance_path(app, instance) + "/health"
         call = Call("PUT", target, query=query, body=json_body(models.DRAINING), headers=_JSON)
-        # A node that hangs cannot be told from one that waits, so the first request does not wait.
+        # The first request does not wait, because a node that hangs would look just like one that
+        # is waiting.
         while True:
             try:
                 self.send(call)
@@ -184,14 +196,16 @@ class Client:
         call = replace(call, query=query, timeout=max(left, self._transport.timeout), wait=left)
         return models.parse(self.send(call), models.parse_drain)
 
-    def follow_instances(self, app: str) -> InstanceCache:
-        """Keeps the instances of an app in memory, see :class:`InstanceCache`."""
+    def watch_instances(self, app: str) -> InstanceCache:
+        """Returns a cache that watches the instances of an app, see :class:`InstanceCache`."""
         return InstanceCache(self, app)
 
     def deregister(self, app: str, instance: str, *, incarnation: Optional[int] = None) -> None:
-        """Deregisters an instance, which also deletes its shard. With ``incarnation``, the number
-        that :meth:`register` returned, ends only that registration and never a newer one of the
-        same id."""
+        """Deregisters an instance. If a shard set has a shard that represents this instance, the
+        shard is deleted too.
+
+        If ``incarnation`` (the number that :meth:`register` returned) is given, only that
+        registration is removed, and a newer registration of the same id is not affected."""
         query = _query_of(incarnation=incarnation)
         self.send(Call("DELETE", _instance_path(app, instance), query=query))
 
@@ -207,10 +221,11 @@ class Client:
         filter: Optional[str] = None,
         heartbeats: bool = False,
     ) -> List[Dict[str, Any]]:
-        """Returns all instances of an app at one revision, as JSON objects of the API. ``states``
+        """Returns all instances of an app at one revision, as the API's JSON objects. ``states``
         selects instances by state; pass ``("up", "suspect")`` to get those that should receive
-        traffic. ``filter`` is a label selector such as ``zone=a``; ``heartbeats`` adds
-        ``last_heartbeat``, the time at which the leader received the last heartbeat of each."""
+        traffic. ``filter`` is a label selector such as ``zone=a``. If ``heartbeats`` is true, each
+        instance includes ``last_heartbeat``, the time at which the leader received its last
+        heartbeat."""
         target = path("v1", "apps", app, "instances")
         flag = "true" if heartbeats else None
         state = ",".join(_strings("states", states)) or None
@@ -233,8 +248,9 @@ class Client:
     # Sessions
 
     def open_session(self, *, ttl: Optional[float] = None, name: str = "") -> OpenedSession:
-        """Opens a session, to which instances, locks and candidacies can belong. It expires without
-        heartbeats. An idempotency key keeps retries from opening a second session."""
+        """Opens a session, which can own instances, locks and election campaigns. The session
+        expires unless it receives heartbeats. The request includes an idempotency key, so a retry
+        cannot open a second session."""
         body: Dict[str, Any] = {"name": name}
         if ttl is not None:
             body["ttl"] = format_duration(ttl)
@@ -269,8 +285,9 @@ class Client:
         timeout: Optional[float] = None,
         node_timeout_min: Optional[float] = None,
     ) -> Dict[str, Any]:
-        """Returns a session with its instances, locks and candidacies, as the JSON object of the
-        API. ``timeout`` limits the whole call; each node gets at least ``node_timeout_min``."""
+        """Returns the API's JSON object for a session, including the session's instances, locks and
+        candidacies. ``timeout`` applies to the whole call, including retries. ``node_timeout_min``
+        is the minimum time that each node is given to respond."""
         target = path("v1", "sessions", session)
         return self.send(
             Call("GET", target, timeout=timeout, node_timeout_min=node_timeout_min)
@@ -283,7 +300,8 @@ class Client:
     # Rings
 
     def put_ring(self, app: str, *, seed: int = 0, replicas: int = 1) -> None:
-        """Creates the ring of an app's live instances, or changes its settings."""
+        """Creates a hash ring that maps keys to the app's live instances. If the ring already
+        exists, updates the ring's settings."""
         body = json_body({"seed": seed, "replicas": checked_replicas(replicas)})
         self.send(Call("PUT", _ring_path(app), body=body, headers=_JSON))
 
@@ -294,8 +312,8 @@ class Client:
     def ring(
         self, app: str, *, index: Optional[int] = None, wait: Optional[float] = None
     ) -> RingView:
-        """Reads the ring of an app. With ``index`` it is a long poll: it returns when the ring has
-        changed after that revision, or unchanged after ``wait``.
+        """Reads the ring of an app. With ``index``, the call is a long poll: it returns once the
+        ring has changed after that revision, or returns the unchanged ring after ``wait`` seconds.
 
         Raises :class:`RingError` if the node's description of the ring is malformed."""
         return RingView.from_description(self._long_poll(_ring_path(app), index, wait).json())
@@ -341,10 +359,15 @@ class Client:
         scaling: Optional[Mapping[str, Any]] = None,
         metadata: Optional[Mapping[str, Optional[str]]] = None,
     ) -> None:
-        """Creates or changes a shard set. Its workers are the instances of the app ``workers``. Its
-        shards are the instances of ``apps``; ``["*"]`` means all other apps. With ``metadata``,
-        only instances that have all these entries are shards; ``None`` matches any value.
-        ``shards`` gives it static shards instead: their number, or their names."""
+        """Creates or changes a shard set.
+
+        - ``workers``: the app whose instances are the set's workers
+        - ``apps``: the apps whose instances are the set's shards; ``["*"]`` means all apps except
+          the worker app
+        - ``metadata``: limits the shards to instances that have all of these metadata entries; a
+          value of ``None`` matches any value
+        - ``shards``: defines static shards instead, either as a count or as a list of names
+        """
         body: Dict[str, Any] = {
             "workers": workers,
             "apps": _strings("apps", apps),
@@ -359,11 +382,13 @@ class Client:
         self.send(Call("PUT", _set_path(name), body=json_body(body), headers=_JSON))
 
     def shard_set(self, name: str) -> Dict[str, Any]:
-        """Returns a shard set with its numbers of shards and workers, as the API's JSON object."""
+        """Returns a shard set as the API's JSON object, including the shard count and the worker
+        count."""
         return self.send(Call("GET", _set_path(name))).json()
 
     def delete_shard_set(self, name: str) -> None:
-        """Deletes a shard set. The instances that are its shards or workers stay registered."""
+        """Deletes a shard set. This does not deregister the set's workers, or any instances that
+        its shards represent."""
         self.send(Call("DELETE", _set_path(name)))
 
     def worker_view(
@@ -375,20 +400,28 @@ class Client:
         index: Optional[int] = None,
         wait: Optional[float] = None,
     ) -> WorkerView:
-        """Reads the shards that are assigned to a worker. With ``index``, the ``revision`` of an
-        earlier view, it is a long poll: it returns when the view has changed, or unchanged after
-        ``wait``. Fails with ``stale-incarnation`` (:class:`Conflict`) if another process has taken
-        over the worker's id since the registration that returned ``incarnation``."""
-        answer = self._long_poll(_worker_path(name, worker), index, wait, incarnation=incarnation)
-        return models.parse(answer, lambda body: models.parse_worker_view(body, answer.revision))
+        """Reads the shards that are assigned to a worker.
+
+        To long-poll, pass the ``revision`` of an earlier result as ``index``. The call then returns
+        when the assignments have changed, or after ``wait`` seconds.
+
+        ``incarnation`` identifies the worker's registration. The call fails with
+        ``stale-incarnation`` (:class:`Conflict`) if another process has since taken over the
+        worker's id."""
+        response = self._long_poll(_worker_path(name, worker), index, wait, incarnation=incarnation)
+        return models.parse(
+            response, lambda body: models.parse_worker_view(body, response.revision)
+        )
 
     def release_shards(
         self, name: str, worker: str, shards: Iterable[Tuple[str, int]]
     ) -> Tuple[Released, ...]:
-        """Releases shards on which work has stopped, each with its fencing token. More than 10,000
-        in one call are rejected (:class:`TooLarge`). The call is idempotent, because a shard that is
-        assigned again has another fencing token. A shard that is not held under its token gets the
-        code ``stale-fencing-token``."""
+        """Releases shards on which work has stopped. Each shard is given with its fencing token. If
+        the worker does not hold a shard under that token, the shard's result has the code
+        ``stale-fencing-token``. A call with more than 10,000 shards fails with :class:`TooLarge`.
+
+        The call is idempotent: a shard that is assigned again gets a new fencing token, so a retry
+        does not affect it."""
         listed = [
             {"shard": shard, "fencing_token": fencing_token} for shard, fencing_token in shards
         ]
@@ -410,16 +443,19 @@ class Client:
         shared: bool = False,
         ttl: Optional[float] = None,
     ) -> HeldLock:
-        """Waits for a lock and holds it until it is released, see :class:`HeldLock`::
+        """Acquires a lock, waiting if necessary, and returns a :class:`HeldLock`::
 
             with client.lock("migration") as lock:
                 ...
 
-        The lock has its own session, which a thread keeps alive. Raises :class:`LockHeld` if the
-        lock was not free within ``wait`` seconds; by default there is no limit. Raises
-        :class:`Unavailable` if the cluster became unreachable during the wait. After a crash of
-        this process, the next waiter gets the lock when ``ttl`` is over. After every 10 minutes of
-        waiting, the caller loses its place and moves to the back of the queue."""
+        The lock has its own session, which a background thread keeps alive. If this process
+        crashes, the next waiter gets the lock after ``ttl`` expires.
+
+        By default, the call waits indefinitely. Every 10 minutes, a waiting caller loses its place
+        and moves to the back of the queue.
+
+        Raises :class:`LockHeld` if the lock does not become free within ``wait`` seconds. Raises
+        :class:`Unavailable` if the cluster becomes unreachable during the wait."""
         return held_lock.lock(self, name, wait=wait, shared=shared, ttl=ttl)
 
     def acquire_lock(
@@ -436,8 +472,8 @@ class Client:
         minutes. Fails with :class:`LockHeld` if the lock was not free in time. The lock ends with
         its session. ``owner`` distinguishes several holders within one session.
 
-        Repeating the call with the same session and owner returns the same fencing token. So if a
-        connection breaks or a node fails, the call is repeated with the remaining wait.
+        Calling this again with the same session and owner returns the same fencing token. So if a
+        connection breaks or a node fails, the call is retried with the remaining wait.
         ``cancellation`` lets another thread end the wait. After a cancellation or an error of
         unknown outcome, the owner may hold the lock without knowing it: :meth:`leave_lock_queue`
         releases it."""
@@ -465,10 +501,10 @@ class Client:
         session: Optional[str] = None,
         owner: Optional[str] = None,
     ) -> None:
-        """Releases the lock that is held under this fencing token. Fails with
-        :class:`StaleFencingToken` if nobody holds it under that token; nothing has changed then.
-        ``session`` and ``owner`` are required only if several holders of a shared lock have the
-        same token. Retrying the call never releases the lock of a later holder."""
+        """Releases the lock that is held under this fencing token. If nobody holds the lock under
+        that token, the call changes nothing and fails with :class:`StaleFencingToken`. ``session``
+        and ``owner`` are required only if several holders of a shared lock have the same token.
+        Retrying the call never releases the lock of a later holder."""
         self._send_once(
             _lock_path(name) + "/release",
             _fields(fencing_token=fencing_token, session=session, owner=owner),
@@ -490,17 +526,17 @@ class Client:
     ) -> bool:
         """Returns whether the lock is held under this fencing token."""
         query = _query_of(fencing_token=fencing_token, session=session, owner=owner)
-        answer = self.send(Call("GET", _lock_path(name) + "/check", query=query))
-        return answer.json().get("holds") is True
+        response = self.send(Call("GET", _lock_path(name) + "/check", query=query))
+        return response.json().get("holds") is True
 
     def break_lock(self, name: str, *, fencing_token: Optional[int] = None) -> None:
-        """Takes a lock from its holders, or only from those with this fencing token. The next
-        waiter gets it. Fails with ``unknown-lock`` (:class:`NotFound`) if the lock has no holder.
-        Without ``fencing_token`` the call is not retried after an unknown outcome, since it would
-        take the lock from the next holder too."""
+        """Forcibly releases a lock, so that the next waiter gets it. If ``fencing_token`` is given,
+        only holders with that token lose the lock. Fails with ``unknown-lock`` (:class:`NotFound`)
+        if the lock has no holder. Without ``fencing_token``, the call is not retried after an
+        unknown outcome, because a retry could take the lock from the next holder too."""
         query = _query_of(fencing_token=fencing_token)
         self.send(
-            Call("DELETE", _lock_path(name), query=query, repeatable=fencing_token is not None)
+            Call("DELETE", _lock_path(name), query=query, idempotent=fencing_token is not None)
         )
 
     def get_lock(
@@ -512,7 +548,7 @@ class Client:
         return models.parse(self._long_poll(_lock_path(name), index, wait), models.parse_lock)
 
     def list_locks(self) -> List[LockView]:
-        """Lists all locks that have holders or waiters, at one revision."""
+        """Lists all locks that have holders or waiters. The list is a consistent snapshot."""
         return [models.parse_lock(lock) for lock in self._list_all("/v1/locks", "locks")]
 
     # Elections
@@ -525,17 +561,19 @@ class Client:
         wait: Optional[float] = None,
         ttl: Optional[float] = None,
     ) -> HeldLock:
-        """Waits until this process wins an election, and keeps the leadership until it is released.
-        Works like :meth:`lock`. The election publishes ``value``, such as the leader's address."""
+        """Waits until this process wins an election. The process remains the leader until the
+        returned :class:`HeldLock` is released. Works like :meth:`lock`. The election publishes
+        ``value``, such as the leader's address."""
         return held_lock.lead(self, name, value=value, wait=wait, ttl=ttl)
 
     def campaign(
         self, name: str, session: str, *, value: str = "", wait: float = 0.0
     ) -> Campaigned:
-        """Makes a session a candidate in an election and waits up to ``wait`` seconds until it
-        leads. A candidate that does not lead by then stays in the queue until it resigns or its
-        session ends. The election publishes the ``value`` of its leader. Repeating the call is
-        harmless; with another ``value`` it changes the published value, even that of a leader."""
+        """Makes a session a candidate in an election, and waits up to ``wait`` seconds for it to
+        become the leader. If the wait times out, the candidate stays in the queue until it resigns
+        or its session ends. The election publishes the ``value`` of its leader. Calling this again
+        is harmless. Calling it with a different ``value`` updates the value, even if the candidate
+        is already the leader."""
         body = {"session": session, "value": value, "wait": format_duration(wait)}
         target = _election_path(name) + "/campaign"
         call = Call("POST", target, body=json_body(body), headers=_JSON, wait=wait)
@@ -544,29 +582,29 @@ class Client:
     def resign(
         self, name: str, *, fencing_token: Optional[int] = None, session: Optional[str] = None
     ) -> None:
-        """Leaves an election. Pass the leader's ``fencing_token``, or the ``session`` of any
-        candidate or of the leader. Fails with :class:`StaleFencingToken` if there is no such leader
-        or candidate."""
+        """Leaves an election. To identify the leader, pass its ``fencing_token`` or its
+        ``session``. To identify a waiting candidate, pass its ``session``. Fails with
+        :class:`StaleFencingToken` if there is no such leader or candidate."""
         self._send_once(
             _election_path(name) + "/resign", _fields(fencing_token=fencing_token, session=session)
         )
 
     def check_election(self, name: str, fencing_token: int) -> bool:
         """Returns whether the election's current leader has this fencing token."""
-        answer = self.send(
+        response = self.send(
             Call(
                 "GET", _election_path(name) + "/check", query=_query_of(fencing_token=fencing_token)
             )
         )
-        return answer.json().get("holds") is True
+        return response.json().get("holds") is True
 
     def step_down(self, name: str, *, fencing_token: Optional[int] = None) -> None:
-        """Forces the leader of an election to step down. Meant for operators. The next candidate
-        leads. Without ``fencing_token`` the call is not retried after an unknown outcome, since the
-        next leader would have to step down too."""
+        """Forces the leader of an election to step down, so that the next candidate becomes the
+        leader. Meant for operators. Without ``fencing_token``, the call is not retried after an
+        unknown outcome, because a retry could remove the next leader too."""
         query = _query_of(fencing_token=fencing_token)
         self.send(
-            Call("DELETE", _election_path(name), query=query, repeatable=fencing_token is not None)
+            Call("DELETE", _election_path(name), query=query, idempotent=fencing_token is not None)
         )
 
     def get_election(
@@ -580,7 +618,8 @@ class Client:
         )
 
     def list_elections(self) -> List[ElectionView]:
-        """Lists all elections that have a leader or candidates, at one revision."""
+        """Lists all elections that have a leader or candidates. The list is a consistent
+        snapshot."""
         return [models.parse_election(one) for one in self._list_all("/v1/elections", "elections")]
 
     # Watches
@@ -597,14 +636,14 @@ class Client:
     ) -> Watch:
         """Watches changes, see :class:`Watch`. Sends nothing before the first event is requested.
 
-        - ``apps``, ``kinds``: only events of these; all if empty
+        - ``apps``, ``kinds``: only events for these apps and kinds of objects; all if empty
         - ``filter``: only instances that match this label selector
         - ``from_revision``: changes after this revision; without it, the initial state comes first
         - ``restart``: starts over with the initial state if the next changes have been compacted or
           are too large to buffer; otherwise the watch ends with :class:`Compacted` or
           :class:`TooLarge`
-        - ``subscriber``: a name that no other watch has. Drains then wait until each ``ack-request``
-          is answered, as :class:`InstanceCache` does
+        - ``subscriber``: a unique id for this watch. Drains then wait until the caller acknowledges
+          each ``ack-request``, as :class:`InstanceCache` does.
         """
         query: List[Tuple[str, Union[str, bytes, int]]] = [
             ("app", app) for app in _strings("apps", apps)
@@ -615,8 +654,9 @@ class Client:
 
     # Other calls
 
-    def send(self, call: Call) -> Answer:
-        """Sends a call for which this class has no method, with the same failover."""
+    def send(self, call: Call) -> ApiResponse:
+        """Sends an arbitrary API call. Use it for calls that have no dedicated method. Like the
+        other methods, it fails over between nodes."""
         return self._transport.send(call)
 
     def _send_once(self, target: str, body: Mapping[str, Any]) -> None:
@@ -634,11 +674,11 @@ class Client:
         return list(self._pages(target, name, query))
 
     def _pages(
-        self, target: str, name: str, asked: Mapping[str, Optional[str]]
+        self, target: str, name: str, params: Mapping[str, Optional[str]]
     ) -> Iterator[Dict[str, Any]]:
         cursor: Optional[str] = None
         while True:
-            query = _query_of(limit=_PAGE, cursor=cursor, **asked)
+            query = _query_of(limit=_PAGE, cursor=cursor, **params)
             page = self.send(Call("GET", target, query=query)).json()
             yield from page.get(name, ())
             cursor = page.get("next_cursor")
@@ -647,7 +687,7 @@ class Client:
 
     def _long_poll(
         self, target: str, index: Optional[int], wait: Optional[float], **more: Optional[int]
-    ) -> Answer:
+    ) -> ApiResponse:
         if index is None:
             return self.send(Call("GET", target, query=_query_of(**more)))
         seconds = 30.0 if wait is None else wait
@@ -665,10 +705,10 @@ def _fields(**fields: Union[None, str, int]) -> Dict[str, Union[str, int]]:
     return {name: value for name, value in fields.items() if value is not None}
 
 
-def _strings(name: str, texts: Iterable[str]) -> List[str]:
-    if isinstance(texts, (str, bytes)):
-        raise InvalidRequest(f"{name} must be a list of strings, not the string {texts!r}")
-    return list(texts)
+def _strings(name: str, values: Iterable[str]) -> List[str]:
+    if isinstance(values, (str, bytes)):
+        raise InvalidRequest(f"{name} must be a list of strings, not the string {values!r}")
+    return list(values)
 
 
 def _instance_path(app: str, instance: str) -> str:

@@ -21,10 +21,10 @@ _ADVICE = {
     # No trusted CA has issued the certificate.
     **dict.fromkeys((18, 19, 20, 21), "; set ca_file to the ca.crt of the cluster"),
     # The certificate is for other names or addresses.
-    **dict.fromkeys((62, 64), "; connect to a name that it has, or create one with this name"),
+    **dict.fromkeys((62, 64), "; connect to a name in the certificate, or add this name to it"),
 }
 
-# OpenSSL's error reasons when the server answers with something other than TLS.
+# OpenSSL's error reasons when the server responds with something other than TLS.
 _NOT_TLS = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE")
 
 # OpenSSL's flag that trusts an intermediate CA without its root. Python 3.9 has no name for it.
@@ -42,8 +42,9 @@ def tls_context(ca_file: Optional[str]) -> ssl.SSLContext:
             f"cannot read the CA certificates of ca_file {ca_file!r}: {error}"
         ) from error
     context.hostname_checks_common_name = False
-    # Accept what nodes accept. Python's defaults do not: before 3.13 they need a root CA, and since
-    # then extensions that certificates made with plain `openssl` commands lack.
+    # Accept the same certificates as the nodes do. Python's defaults are stricter: before 3.13 they
+    # require a root CA, and from 3.13 on they require extensions that are missing from certificates
+    # made with plain `openssl` commands.
     context.verify_flags = ssl.VerifyFlags(ssl.VERIFY_X509_TRUSTED_FIRST | _PARTIAL_CHAIN)
     return context
 
@@ -93,7 +94,7 @@ class Token:
 
     @property
     def headers(self) -> Mapping[str, str]:
-        """The headers that carry the token; empty without one."""
+        """The HTTP headers that carry the token. Empty if no token is configured."""
         return self._headers
 
     def read_again(self) -> Mapping[str, str]:
@@ -126,5 +127,7 @@ def _headers_from(file: str) -> Mapping[str, str]:
 def _headers_with(text: str, source: str) -> Mapping[str, str]:
     token = text.strip()
     if not _TOKEN.fullmatch(token):
-        raise InvalidRequest(f"{source} does not have a token, which is one word such as rst_…")
+        raise InvalidRequest(
+            f"{source} does not contain a token; expected a single word that begins with rst_"
+        )
     return {"Authorization": f"Bearer {token}"}

@@ -23,7 +23,7 @@ _PART = re.compile(r"(\d+)(ms|s|m|h|days|day|d)\s*")
 def parse_duration(text: str) -> float:
     """Parses a duration and returns it in seconds.
 
-    Raises :class:`ValueError` if the text is not a duration."""
+    Raises :class:`ValueError` if ``text`` is not a duration."""
     seconds, end = 0.0, 0
     for part in _PART.finditer(text):
         if part.start() != end:

@@ -1,4 +1,4 @@
-"""Errors, sorted by what the caller can do about them.
+"""Exceptions, grouped by how the caller can handle them.
 
 Every error is a :class:`RosterError`, whose ``outcome`` says whether the call may have taken
 effect.
@@ -17,8 +17,8 @@ _EXCERPT_CHARS_MAX = 200
 # HTTP statuses that mean a temporary failure, from a node as well as from a proxy.
 _TEMPORARY = (429, 502, 503, 504)
 
-# Statuses that may come from a proxy, and so may lack the API's JSON error body. Any other error
-# status without that body means that the server is not a Roster node.
+# Statuses that a proxy may return without the API's JSON error body. If a response has any other
+# error status and no such body, the server is not a Roster node.
 _PROXY_STATUSES = (*_TEMPORARY, 413)
 
 
@@ -34,7 +34,7 @@ class Outcome(enum.Enum):
 class RosterError(Exception):
     """The failure of a call or a watch.
 
-    - ``detail``: the explanation, for people
+    - ``detail``: a human-readable explanation
     - ``code``: the stable error code of the API, such as ``unknown-instance``; ``http-<status>`` if
       the response had none; empty without a response
     - ``outcome``: whether any attempt of the call may have taken effect
@@ -78,7 +78,8 @@ class RosterError(Exception):
 
 
 class InvalidRequest(RosterError, ValueError):
-    """The request is invalid: rejected by a node, or never sent (then ``status`` is ``None``)."""
+    """The request is invalid. Either a node rejected it, or the client did not send it. If it was
+    not sent, ``status`` is ``None``."""
 
 
 class RingError(RosterError, ValueError):
@@ -86,16 +87,18 @@ class RingError(RosterError, ValueError):
 
 
 class Forbidden(RosterError):
-    """The cluster does not know the client's token (``unauthenticated``, 401), or the token lacks
-    the grant for this call (``forbidden``, 403), which ``detail`` names."""
+    """The cluster does not know the client's token (``unauthenticated``, 401), or the token is
+    missing a grant that this call requires (``forbidden``, 403). ``detail`` names the missing
+    grant."""
 
 
 class NotFound(RosterError):
-    """The object of the call does not exist (404)."""
+    """The requested object does not exist (404)."""
 
 
 class Conflict(RosterError):
-    """The call conflicts with the state of the cluster (409), such as ``stale-incarnation``."""
+    """The call conflicts with the state of the cluster (409). One example is the error code
+    ``stale-incarnation``."""
 
 
 class LockHeld(Conflict):
@@ -113,7 +116,8 @@ class StaleFencingToken(Conflict):
 
 
 class Compacted(RosterError):
-    """The changes after the requested revision have been compacted (410). List again."""
+    """The changes after the requested revision have been compacted (410). List the objects again,
+    and watch from the revision of that list."""
 
 
 class PreconditionFailed(RosterError):
@@ -121,20 +125,22 @@ class PreconditionFailed(RosterError):
 
 
 class TooLarge(RosterError):
-    """A size limit was exceeded (413): by a request, a response or the changes of one revision."""
+    """A request, a response or the changes of one revision exceeded a size limit (413)."""
 
 
 class Unavailable(RosterError):
-    """No node served the call in time: no response, or only 429 and 5xx."""
+    """No node served the call in time: every attempt got either no response, or status 429 or
+    5xx."""
 
 
 class Untrusted(Unavailable):
-    """No node has a certificate that the client trusts, or their ports do not use TLS."""
+    """The TLS handshake failed at every node: either the client does not trust the node's
+    certificate, or the port does not use TLS."""
 
 
-class UnexpectedAnswer(RosterError):
-    """The response does not look like a Roster node's: another program listens on this address, or
-    the node has an incompatible version. A write may have taken effect."""
+class UnexpectedResponse(RosterError):
+    """The response does not look like a Roster node's: another application is listening on this
+    address, or the node has an incompatible version. A write may have taken effect."""
 
 
 _BY_STATUS: Dict[int, Type[RosterError]] = {
@@ -158,9 +164,10 @@ _BY_CODE: Dict[str, Type[RosterError]] = {
 def rejection(
     endpoint: str, status: int, body: bytes, retry_after: Optional[float] = None
 ) -> RosterError:
-    """Returns the exception for an error response. The HTTP status fills in missing fields."""
+    """Returns the exception for an error response. Fields that are missing from the response body,
+    such as ``code``, are derived from the HTTP status."""
     document = _document(body)
-    code = _text(document.get("code")) or f"http-{status}"
+    code = _string(document.get("code")) or f"http-{status}"
     by_status = _BY_STATUS.get(status, Unavailable if status >= 500 else InvalidRequest)
     kind = _BY_CODE.get(code, by_status)
     if "code" not in document and status not in _PROXY_STATUSES:
@@ -168,7 +175,7 @@ def rejection(
     reported = document.get("outcome")
     no_effect = reported == "none" if isinstance(reported, str) else status < 500
     retryable = document.get("retryable")
-    detail = _text(document.get("detail")) or _excerpt(body)
+    detail = _string(document.get("detail")) or _excerpt(body)
     if kind is Forbidden:
         detail = forbidden_detail(endpoint, detail)
     fields = document.get("errors")
@@ -188,13 +195,13 @@ def rejection(
 
 def forbidden_detail(endpoint: str, why: str) -> str:
     """Returns the ``detail`` of a :class:`Forbidden` error, with a hint on how to set a token."""
-    return f"{endpoint} rejected this client: {why} (token_file sets the token of a client)"
+    return f"{endpoint} rejected this client: {why} (token_file sets the client's token)"
 
 
-def _not_roster(endpoint: str, status: int, body: bytes) -> UnexpectedAnswer:
-    detail = f"{endpoint} does not answer like a Roster node: status {status}, {_excerpt(body)}"
+def _not_roster(endpoint: str, status: int, body: bytes) -> UnexpectedResponse:
+    detail = f"{endpoint} does not respond like a Roster node: status {status}, {_excerpt(body)}"
     # Retryable, because the next endpoint may be a real Roster node.
-    return UnexpectedAnswer(
+    return UnexpectedResponse(
         detail,
         code=f"http-{status}",
         status=status,
@@ -215,7 +222,7 @@ def _excerpt(body: bytes) -> str:
     return body.decode("utf-8", "replace")[:_EXCERPT_CHARS_MAX] or "response without a body"
 
 
-def _text(value: object) -> Optional[str]:
+def _string(value: object) -> Optional[str]:
     return value if isinstance(value, str) else None
 
 

@@ -1,8 +1,8 @@
 """Keeps a forked child from using the connections, sessions and mutexes of its parent.
 
-A fork is noticed by the process id, when an object is next used. Hooks of ``os.register_at_fork``
-would miss servers that fork in C, such as uwsgi, and would also run in children that only start
-another program.
+Each object detects a fork by comparing process ids when it is next used. This module does not use
+``os.register_at_fork``, because its hooks miss servers that fork in C, such as uwsgi. The hooks
+would also run in children that only start another command.
 
 Under eventlet, the parent's threads may go on running in the child. So the loop of each thread
 checks its :class:`Process`, too."""
@@ -17,7 +17,7 @@ T = TypeVar("T")
 
 
 class Process:
-    """The process that created this object."""
+    """Remembers the current process id, so that a later fork can be detected."""
 
     def __init__(self) -> None:
         self._id = os.getpid()
@@ -35,7 +35,7 @@ class _Slot(Generic[T]):
 
 
 class PerProcess(Generic[T]):
-    """A value of which each process has its own. Threads may share it."""
+    """A lazily created value of which each process has its own copy. It is thread-safe."""
 
     def __init__(self, create: Callable[[], T]) -> None:
         self._create = create
@@ -57,6 +57,7 @@ class PerProcess(Generic[T]):
             return slot.value
 
     def existing(self) -> Optional[T]:
-        """Returns the value of this process; ``None`` if it has not been created."""
+        """Returns the current process's copy of the value, or ``None`` if that copy has not been
+        created yet."""
         slot = self._slots.get(os.getpid())
         return None if slot is None else slot.value

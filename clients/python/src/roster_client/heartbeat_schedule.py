@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import Optional
 
 INTERVAL_SECONDS_MIN = 0.01
-"""Shortest pause between heartbeats, whatever interval a node asks for."""
+"""Shortest pause between heartbeats, even if a node requests a shorter interval."""
 
 INTERVAL_SECONDS_MAX = 24 * 60 * 60.0
 """Longest heartbeat interval, equal to the longest TTL. Caps the interval that a node asks for,
@@ -30,9 +30,9 @@ _FIRST_MIN = 0.1
 # their heartbeats out again.
 _LATE_PART = 0.1
 
-# The backoff after the first failed heartbeat is random, up to this fraction of the interval and at
-# most this number of seconds. It is short, so that the client soon notices the end of an outage.
-# The upper bound doubles with each further failure, up to the interval.
+# Limits of the random backoff after the first failed heartbeat: one as a fraction of the interval,
+# and one in seconds. The lower limit applies. It is short, so that the client soon notices the end
+# of an outage. The limit doubles with each further failure, up to the interval.
 _FIRST_RETRY_PART = 0.1
 _FIRST_RETRY_SECONDS_MAX = 1.0
 
@@ -65,16 +65,16 @@ class HeartbeatSchedule:
         """True if the last heartbeat failed."""
         return self._failures > 0
 
-    def answered(self, interval: float, took: float) -> None:
-        """Records a heartbeat that was acknowledged after ``took`` seconds, with the interval for
-        the next ones."""
+    def succeeded(self, interval: float, took: float) -> None:
+        """Records an acknowledged heartbeat. ``took`` is its response time in seconds, and
+        ``interval`` is the heartbeat interval that the response asks for."""
         self._fresh = self.is_failing or took > self._interval * _LATE_PART
         self._interval = _bounded(interval)
         self._failures, self._retry_after = 0, None
 
     def failed(self, retry_after: Optional[float] = None) -> None:
-        """Records a heartbeat that no node acknowledged, with the ``Retry-After`` of the last
-        node."""
+        """Records a heartbeat that no node acknowledged. ``retry_after`` is the ``Retry-After``
+        header from the last node that was tried."""
         self._failures += 1
         self._retry_after = retry_after
 
@@ -89,7 +89,8 @@ class HeartbeatSchedule:
         else:
             pause = self._interval * (1.0 - _JITTER + 2.0 * _JITTER * chance)
         if safe_for > 0:
-            # A request that has passed silent nodes has used up much of the lease.
+            # Cap the pause, because failing over from unresponsive nodes may have used up much of
+            # the lease.
             pause = min(pause, safe_for * _SAFE_PART)
         return max(pause, INTERVAL_SECONDS_MIN)
 

@@ -1,4 +1,4 @@
-"""Locks and leaderships. Each has its own session, which a thread keeps alive."""
+"""Holding a lock, or leading an election, with a dedicated session that a thread keeps alive."""
 
 from __future__ import annotations
 
@@ -40,23 +40,23 @@ _MARGIN = 0.2
 # lease, because the clock of `Event.wait` stops while the machine is suspended.
 _CHECK_INTERVAL_SECONDS = 0.1
 
-# Limits of the time that one node gets to answer a heartbeat.
+# Bounds of the timeout for one node to respond to a heartbeat.
 _NODE_TIMEOUT_SECONDS_MAX = 5.0
 _NODE_TIMEOUT_SECONDS_MIN = 0.25
 
 
 class SessionHandle:
-    """Opens a session and keeps it alive with heartbeats from a thread. Instances, locks and
-    candidacies can belong to it and end with it. In a ``with`` block, the session is closed at the
-    end.
+    """Opens a session and keeps it alive with heartbeats from a background thread. Instances, locks
+    and election candidacies can be attached to the session, and are removed when it ends. If the
+    handle is used in a ``with`` block, the session is closed when the block exits.
 
     The *lease* is the time during which this process can rely on the session. It starts when the
     last acknowledged heartbeat was *sent*, and lasts four fifths of the TTL, so that it ends before
-    the session can expire. Once the lease has run out, the thread stops sending heartbeats for
-    good.
+    the session can expire. Once the lease has run out, the thread permanently stops sending
+    heartbeats.
 
-    A forked child gets a session and a thread of its own when it first reads :attr:`id`. Until then
-    it has no lease, and nothing to close."""
+    A forked child gets its own session and thread when it first reads :attr:`id`. Until then, the
+    child has no lease, and :meth:`close` does nothing."""
 
     def __init__(self, client: Client, *, ttl: Optional[float] = None, name: str = "") -> None:
         self._own = PerProcess(lambda: _ProcessSession(client, ttl, name))
@@ -68,23 +68,23 @@ class SessionHandle:
         return self._own.get().id
 
     def is_safe(self) -> bool:
-        """Returns whether the session certainly exists."""
+        """Returns true if the session is known to be alive, and false if it may have ended."""
         return self.safe_for() > 0
 
     def safe_for(self) -> float:
-        """Returns how many seconds :meth:`is_safe` stays true without another acknowledged
-        heartbeat; 0 if it is already false."""
+        """Returns the number of seconds until :meth:`is_safe` becomes false, assuming that no
+        further heartbeat is acknowledged. Returns 0 if :meth:`is_safe` is already false."""
         own = self._own.existing()
         return 0.0 if own is None else own.safe_for()
 
     def wait_lost(self, timeout: Optional[float] = None) -> bool:
-        """Waits until the session may have ended or is closed, and returns true. Returns false if
-        ``timeout`` seconds pass first."""
+        """Blocks for as long as the session is known to be alive. Returns true when the session is
+        closed or may have been lost. Returns false if ``timeout`` seconds pass first."""
         own = self._own.existing()
         return own is None or own.wait_lost(timeout)
 
     def close(self) -> None:
-        """Closes the session. If no node answers, the session is left to expire."""
+        """Closes the session. If no node responds, the session is left to expire."""
         own = self._own.existing()
         if own is not None:
             own.close()
@@ -102,7 +102,7 @@ class SessionHandle:
 
 
 class _ProcessSession:
-    """The session and the thread that a :class:`SessionHandle` has in one process."""
+    """The per-process state of a :class:`SessionHandle`: a session and its heartbeat thread."""
 
     def __init__(self, client: Client, ttl: Optional[float], name: str) -> None:
         self._client = client
@@ -185,7 +185,7 @@ class _ProcessSession:
             self._schedule.failed(error.retry_after)
             return True
         self._safe_until = sent_at + renewed.ttl * (1 - _MARGIN)
-        self._schedule.answered(renewed.heartbeat_interval, lease_now() - sent_at)
+        self._schedule.succeeded(renewed.heartbeat_interval, lease_now() - sent_at)
         try:
             return self.check()
         except RosterError:
@@ -193,12 +193,13 @@ class _ProcessSession:
 
 
 class HeldLock:
-    """A lock that is held, or an election that is led. In a ``with`` block, it is released at the
-    end. Created by :meth:`Client.lock` and :meth:`Client.lead`.
+    """A lock that this process holds, or an election that it has won. Created by
+    :meth:`Client.lock` and :meth:`Client.lead`. If used in a ``with`` block, it is released when
+    the block ends.
 
-    **Stop the work** when :meth:`is_safe` returns false: the cluster may give the lock to the next
-    waiter soon. Send the ``fencing_token`` along with every external side effect, so that its
-    receiver can reject a former holder.
+    **Stop using the protected resource** when :meth:`is_safe` returns false, because the cluster
+    may soon give the lock to the next waiter. Include the ``fencing_token`` in every request that
+    changes an external system, so that the system can reject requests from a former holder.
 
     A forked child does not hold the lock, and cannot release it."""
 
@@ -222,18 +223,20 @@ class HeldLock:
         return self._holder.is_safe()
 
     def safe_for(self) -> float:
-        """Returns how many seconds :meth:`is_safe` stays true without another acknowledged
-        heartbeat."""
+        """Returns the number of seconds until :meth:`is_safe` becomes false, assuming that no
+        further heartbeat is acknowledged."""
         return self._holder.safe_for()
 
     def wait_lost(self, timeout: Optional[float] = None) -> bool:
-        """Waits until the lock may be lost or is released, and returns true. Returns false if
-        ``timeout`` seconds pass first. Meant for a thread that then stops the work."""
+        """Waits until the lock is released or may have been lost, and returns true. Returns false
+        if ``timeout`` seconds pass first. Call this from a thread that stops the work when the lock
+        is lost."""
         return self._holder.wait_lost(timeout)
 
     def release(self) -> None:
-        """Releases the lock and closes its session. Raises :class:`LockLost` if another process may
-        have held the lock meanwhile. Further calls do nothing."""
+        """Releases the lock and closes its session. Raises :class:`LockLost` if the lock may have
+        been lost before this call, in which case another process may have held it. Further calls do
+        nothing."""
         release, self._release = self._release, None
         if release is None or not self._holder.process.is_current:
             return
@@ -245,7 +248,7 @@ class HeldLock:
         except RosterError as error:
             lost = None if self.is_safe() else error
         finally:
-            # Also after an interruption, such as `eventlet.Timeout`: the heartbeats must end.
+            # Stop the heartbeats even after an interruption, such as `eventlet.Timeout`.
             self._holder.close()
         if lost is not None:
             raise LockLost(
@@ -341,8 +344,8 @@ def _acquired(
                 # The session has expired, or its lease ran out during the wait and its heartbeats
                 # have stopped for good. Even an acquired lock would soon pass to the next waiter.
                 raise Unavailable(
-                    "no heartbeat was answered in time during the wait, so the session may have "
-                    "expired, and the lock with it; retry when the cluster answers",
+                    "no heartbeat was acknowledged in time during the wait, so the session and "
+                    "its lock may have expired; retry when the cluster is reachable",
                     outcome=Outcome.UNKNOWN,
                     retryable=True,
                 )

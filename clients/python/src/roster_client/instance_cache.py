@@ -1,4 +1,4 @@
-"""The instances of an app that may be called, kept in memory by a watch."""
+"""An in-memory cache of an app's available instances, updated by a watch."""
 
 from __future__ import annotations
 
@@ -25,10 +25,10 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger(__name__)
 
-# The part of its weight with which an instance begins to warm up.
-_COLD = 0.1
+# The fraction of its weight that an instance gets at the start of its warm-up.
+_COLD_FRACTION = 0.1
 
-# Longest time for which a call to an instance that is out of service delays a drain.
+# Maximum time for which in-flight calls to an out-of-service instance delay a drain.
 _CALLS_END_SECONDS = 5.0
 
 # Pause after the cluster has rejected the watch.
@@ -37,15 +37,16 @@ _RETRY_SECONDS = 2.0
 
 @dataclass
 class _Calls:
-    """Those who have chosen one incarnation of an instance."""
+    """The in-flight calls to one incarnation of an instance."""
 
     incarnation: int
     since: float
-    """When it came into service, on the monotonic clock."""
+    """When the instance came into service, on the monotonic clock."""
     open: Set[object] = field(default_factory=set)
     is_former: bool = False
     count_until: float = 0.0
-    """Once it is former, the time until which its calls delay drains."""
+    """Set when the instance is removed from the list. Until this deadline, drains wait for its
+    in-flight calls."""
 
     @property
     def are_over(self) -> bool:
@@ -56,12 +57,16 @@ _Members = Dict[str, Tuple[Mapping[str, Any], _Calls]]
 
 
 class InstanceCache:
-    """The instances of an app that are ``up`` or ``suspect``. While no node answers, it keeps the
-    last ones that it knew. It is a subscriber of the app, which drains wait for, until it is closed.
-    Threads may share it. A forked child begins a subscription of its own when it first uses it.
+    """A cache of an app's instances that are ``up`` or ``suspect`` (expired but not evicted yet).
+    While the cluster is unreachable, the cache keeps the last known list.
 
-    The constructor returns once it has the instances, or raises the :class:`RosterError` of the
-    watch. The app need not exist yet."""
+    The cache watches the app until you close the cache. A request to drain an instance (take it out
+    of service) waits until the cache has stopped using that instance.
+
+    The cache is thread-safe. A forked child starts its own watch on first use.
+
+    The constructor returns once the initial list has arrived, or raises :class:`RosterError` if the
+    watch fails. The app does not have to exist yet."""
 
     def __init__(self, client: Client, app: str) -> None:
         self._subscription = PerProcess(lambda: _Subscription(client, app))
@@ -69,28 +74,30 @@ class InstanceCache:
 
     @property
     def instances(self) -> List[Mapping[str, Any]]:
-        """The instances in the order of their ids, as the API's JSON objects. To call one, use
+        """The instances, sorted by id, as the API's JSON objects. To pick one for a call, use
         :meth:`choose`."""
         members = self._subscription.get().members
         return [members[name][0] for name in sorted(members)]
 
     @property
     def is_stale(self) -> bool:
-        """True if no node has confirmed the list for 5 s, so that drains may have passed this cache
-        over. It keeps trying."""
+        """True if 5 s have passed since a node last confirmed that the instance list is up to date.
+        The cluster may then no longer wait for this cache when it drains an instance, so the list
+        may contain instances that are out of service. The cache keeps trying to reconnect."""
         return time.monotonic() > self._subscription.get().confirmed_at + LEASE_SECONDS
 
     @property
     def error(self) -> Optional[RosterError]:
-        """The rejection, such as that of a revoked token, because of which the list may be outdated.
-        The cache keeps trying."""
+        """The error, if the cluster is currently rejecting the cache's watch, for example because
+        the token was revoked. The instance list may then be outdated. The cache keeps retrying."""
         return self._subscription.get().error
 
     @contextlib.contextmanager
     def choose(self) -> Iterator[Mapping[str, Any]]:
-        """Chooses an instance at random by its weight, which rises during the app's ``warm_up``,
-        and in the client's zone by its ``own_zone_first``. Makes no request and takes no lock. A drain
-        of the instance waits until the block has ended, for up to 5 s::
+        """Picks an instance by weighted random choice. A new instance's weight ramps up during the
+        app's ``warm_up``, and instances in the client's zone are preferred if the app sets
+        ``own_zone_first``. Sends no request and takes no lock. A drain of the instance waits up to
+        5 s for the ``with`` block to finish::
 
             with cache.choose() as instance:
                 ...
@@ -101,8 +108,8 @@ class InstanceCache:
             instance, calls = subscription.pick()
             calls.open.add(call)
             try:
-                # Either the watch sees this call before it acknowledges, or this sees that it came
-                # too late.
+                # The call is counted before `is_former` is checked. Either the watch sees the call
+                # before it acknowledges a drain, or this thread sees that the instance was removed.
                 if not calls.is_former:
                     yield instance
                     return
@@ -110,7 +117,9 @@ class InstanceCache:
                 calls.open.discard(call)
 
     def close(self) -> None:
-        """Ends the subscription. After a :class:`RosterError`, drains wait for it for another 5 s."""
+        """Unsubscribes from the app. If this raises a :class:`RosterError`, the cluster treats the
+        cache as subscribed for another 5 s. During that time, a request to drain an instance (take
+        it out of service) still waits for this cache."""
         subscription = self._subscription.existing()
         if subscription is not None:
             subscription.close()
@@ -154,7 +163,8 @@ class _Subscription:
             if sum(instance["state"] == "up" for instance, _ in near) >= self._own_zone_first:
                 members = near
         weights = [
-            instance["weight"] * (min(max((now - calls.since) / warm_up, _COLD), 1) if warm_up else 1)
+            instance["weight"]
+            * (min(max((now - calls.since) / warm_up, _COLD_FRACTION), 1) if warm_up else 1)
             for instance, calls in members
         ]
         return random.choices(members, weights)[0]
@@ -198,7 +208,7 @@ class _Subscription:
             threading.Thread(target=self._acknowledge, args=arguments, daemon=True).start()
 
     def _publish(self, *, is_initial: bool) -> None:
-        """Applies the events of one revision, or replaces the list by those of an initial state."""
+        """Applies the events of one revision to the list, or rebuilds it from an initial state."""
         before, events, self._events = self.members, self._events, []
         members: _Members = {} if is_initial else dict(before)
         for event in events:
@@ -224,6 +234,6 @@ class _Subscription:
         while not all(calls.are_over for calls in former):
             time.sleep(0.005)
         target, body = path("v1", "subscribers", self._id), json_body({"revision": revision})
-        # The node asks again if this fails.
+        # If the acknowledgement fails, the node requests it again.
         with contextlib.suppress(RosterError):
             self._client.send(Call("PUT", target, body=body))

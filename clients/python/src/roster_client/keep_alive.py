@@ -1,5 +1,5 @@
-"""Registrations that are kept alive by heartbeats, and that tell their process for how long it is
-certainly still registered (its lease)."""
+"""Registrations that are kept alive by heartbeats. Each has a lease: the time for which the process
+can be sure that it is still registered."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger(__name__)
 
-# Limits of the time that one node gets to answer a heartbeat.
+# Bounds of the timeout for one node to respond to a heartbeat.
 _NODE_TIMEOUT_SECONDS_MAX = 5.0
 _NODE_TIMEOUT_SECONDS_MIN = 0.25
 
@@ -65,15 +65,17 @@ class Ended(enum.Enum):
     """Another process has registered the same id. This process must stop its work and should not
     register again, because the two would replace each other again and again. Give each its own id,
     or stop one of them. :attr:`KeepAlive.error` names the other process."""
-    REFUSED = "rejected"
+    REJECTED = "rejected"
     """The cluster rejects this instance; see :attr:`KeepAlive.error`."""
     FORKED = "forked"
-    """This process is a forked child, and the instance is its parent's. Register another id."""
+    """This process is a forked child, and the instance belongs to the parent process. The child
+    must register with another id."""
 
 
 class _Lease(NamedTuple):
-    """The time until which this process may do its work under one registration (``incarnation``) of
-    the instance. Replaced as a whole, so that readers need no lock."""
+    """The deadline until which this process can safely keep working. The deadline applies to one
+    registration of the instance, identified by ``incarnation``. The tuple is replaced atomically,
+    so readers need no lock."""
 
     incarnation: int
     safe_until: float
@@ -88,8 +90,8 @@ class KeepAlive:
       not wait until its predecessor has expired. With ``if_absent``, the constructor raises
       :class:`PreconditionFailed` (``instance-exists``) instead, which names the other process.
     - In a ``with`` block, the instance is deregistered at the end.
-    - If another process takes over the id, heartbeats end for good (:attr:`Ended.REPLACED`), and
-      the lease with them. This process learns of it with its next heartbeat at the latest.
+    - If another process takes over the id, heartbeats stop permanently (:attr:`Ended.REPLACED`),
+      and the lease ends. This process notices the takeover no later than its next heartbeat.
     - If the instance expires, it is registered again with its present data, including changes by
       others, unless another process has registered the id by then.
     - A forked child has no lease (:attr:`Ended.FORKED`), and cannot end the parent's registration.
@@ -143,7 +145,8 @@ class KeepAlive:
 
     @property
     def registered(self) -> Registered:
-        """The response to the last registration, with the present TTL and heartbeat interval."""
+        """The response to the last registration, updated with the current TTL and heartbeat
+        interval."""
         return self._registered
 
     @property
@@ -157,20 +160,21 @@ class KeepAlive:
         return self._ended if self._process.is_current else Ended.FORKED
 
     def is_safe(self) -> bool:
-        """Returns whether the instance is certainly registered. Becomes true again if an evicted
-        instance registers anew; :meth:`safe_incarnation` shows that."""
+        """Returns whether the instance is guaranteed to be registered right now. After an eviction,
+        the result becomes true again once the instance has registered again. Use
+        :meth:`safe_incarnation` to tell the new registration from the old one."""
         return self.safe_incarnation() is not None
 
     def safe_incarnation(self) -> Optional[int]:
-        """Returns the incarnation, the number that identifies the instance's current registration,
-        while :meth:`is_safe` is true; otherwise ``None``."""
+        """Returns the number that identifies the instance's current registration (its incarnation).
+        Returns ``None`` if :meth:`is_safe` is false."""
         lease = self._lease
         safe = self._process.is_current and lease_now() < lease.safe_until
         return lease.incarnation if safe else None
 
     def safe_for(self) -> float:
-        """Returns for how many more seconds :meth:`is_safe` stays true without another acknowledged
-        heartbeat; 0 if it is already false."""
+        """Returns how many seconds :meth:`is_safe` stays true without another acknowledged
+        heartbeat. Returns 0 if it is already false."""
         return max(0.0, self._lease.safe_until - lease_now()) if self._process.is_current else 0.0
 
     def wait_ended(self, timeout: Optional[float] = None) -> Optional[Ended]:
@@ -190,23 +194,30 @@ class KeepAlive:
             self._thread.join()
 
     def drain(self, wait: float = 10.0) -> Drain:
-        """Takes the instance out of service, and waits until every subscriber of its app has that
-        change, but at most for ``wait`` seconds. Then stop serving, and :meth:`leave`."""
-        known = self._registered
+        """Takes the instance out of service, and waits up to ``wait`` seconds until every
+        subscriber of its app has seen the change. Afterwards, stop serving and call
+        :meth:`leave`."""
+        registered = self._registered
         self._registration = replace(self._registration, health=models.DRAINING)
-        return self._client.drain(known.app, known.id, wait, incarnation=known.incarnation)
+        return self._client.drain(
+            registered.app, registered.id, wait, incarnation=registered.incarnation
+        )
 
     def leave(self) -> None:
-        """Stops the heartbeats and deregisters the instance, unless another process has registered
-        the id since. Succeeds if the instance no longer exists. Stop all work before you call this.
+        """Stops the heartbeats and deregisters the instance. If another process has taken over the
+        instance id, its registration is not affected. Succeeds if the instance no longer exists.
+        Stop all work before you call this.
 
-        Raises a :class:`RosterError` if the instance may still be registered; it expires then."""
+        Raises a :class:`RosterError` if the instance may still be registered. In that case, the
+        instance is left to expire."""
         self.stop()
         if self.ended in (Ended.REPLACED, Ended.FORKED):
             return
-        known = self._registered
+        registered = self._registered
         try:
-            self._client.deregister(known.app, known.id, incarnation=known.incarnation)
+            self._client.deregister(
+                registered.app, registered.id, incarnation=registered.incarnation
+            )
         except RosterError as error:
             if error.code not in _UNREGISTERED and error.code != "stale-incarnation":
                 raise
@@ -223,11 +234,11 @@ class KeepAlive:
         try:
             self.leave()
         except RosterError as problem:
-            known = self._registered
+            registered = self._registered
             _log.warning(
                 "instance %s of app %s stays registered until it expires: %s",
-                known.id,
-                known.app,
+                registered.id,
+                registered.app,
                 problem,
             )
 
@@ -255,7 +266,7 @@ class KeepAlive:
             )
 
     def _send_heartbeats(self) -> Ended:
-        """Sends heartbeats until they end, and returns the reason."""
+        """Runs the heartbeat loop, and returns the reason why the loop ended."""
         sent_at = lease_now()
         while True:
             # Wait for the minimum pause even if the last heartbeat took the whole interval.
@@ -269,8 +280,8 @@ class KeepAlive:
                 return ended
 
     def _pause(self, sent_at: float) -> float:
-        """Returns the pause from now to the next heartbeat or registration. The last one was sent
-        at ``sent_at``."""
+        """Returns the pause from now until the next heartbeat or registration. ``sent_at`` is the
+        time at which the previous request was sent."""
         schedule, chance = self._schedule, random.random()
         if schedule.is_failing:
             return schedule.pause(self.safe_for(), chance)
@@ -279,20 +290,20 @@ class KeepAlive:
         return sent_at + schedule.pause(self.safe_for(), chance) - lease_now()
 
     def _heartbeat(self, sent_at: float) -> Optional[Ended]:
-        """Sends one heartbeat, or registers again, and handles the response. After a heartbeat, the
-        TTL is counted from ``sent_at``, the time before the first node was tried, even if a later
-        node answered."""
+        """Sends one heartbeat, or registers again, and handles the response. ``sent_at`` is the
+        time just before the first node is tried. After a successful heartbeat, the TTL is counted
+        from that time, even if the response came from a node that was tried later."""
         if self._unregistered or self._unknown_outcome_until is not None:
             return self._register_again()
-        known, interval = self._registered, self._schedule.interval
-        # Each node gets half of the heartbeat interval to answer, which leaves time to try another
+        current, interval = self._registered, self._schedule.interval
+        # Each node gets half of the heartbeat interval to respond, which leaves time to try another
         # node before the TTL is over.
         node_timeout = max(min(interval / 2, _NODE_TIMEOUT_SECONDS_MAX), _NODE_TIMEOUT_SECONDS_MIN)
         try:
             renewed = self._client.heartbeat(
-                known.app,
-                known.id,
-                incarnation=known.incarnation,
+                current.app,
+                current.id,
+                incarnation=current.incarnation,
                 timeout=max(interval, node_timeout),
                 node_timeout_min=node_timeout,
             )
@@ -302,50 +313,51 @@ class KeepAlive:
             # The instance is no longer registered, so the cluster may have assigned its work to
             # others. End the lease, so that `is_safe` returns false.
             self._error = error
-            self._set_lease(_Lease(known.incarnation, 0.0))
+            self._set_lease(_Lease(current.incarnation, 0.0))
             self._unregistered = True
             return None
-        self._set_lease(_Lease(known.incarnation, self._safe_until(sent_at, renewed.ttl)))
+        self._set_lease(_Lease(current.incarnation, self._safe_until(sent_at, renewed.ttl)))
         self._registered = replace(
-            known, ttl=renewed.ttl, heartbeat_interval=renewed.heartbeat_interval
+            current, ttl=renewed.ttl, heartbeat_interval=renewed.heartbeat_interval
         )
-        self._schedule.answered(renewed.heartbeat_interval, lease_now() - sent_at)
+        self._schedule.succeeded(renewed.heartbeat_interval, lease_now() - sent_at)
         self._error = None
         if renewed.record_revision > self._record_revision:
             self._read_record()
         return None
 
     def _read_record(self) -> None:
-        """Reads the instance's record after somebody else has changed it, so that a later
-        registration keeps the change. If the read fails, it is tried again after the next
-        heartbeat."""
-        known = self._registered
+        """Fetches the instance's record after another client has changed it. Otherwise, this
+        process would overwrite the change if it had to register again. A failed read is retried
+        after the next heartbeat."""
+        current = self._registered
         seconds = min(self._schedule.interval / 2, _NODE_TIMEOUT_SECONDS_MAX)
         changed = read_record(
-            self._client, known.app, known.id, known.incarnation, self._registration, seconds
+            self._client, current.app, current.id, current.incarnation, self._registration, seconds
         )
         if changed is not None:
             self._registration, self._record_revision = changed
 
     def _set_lease(self, lease: _Lease) -> None:
-        """Sets the lease, the time until which this process may do its work. After :meth:`stop` the
-        lease stays ended, even if a heartbeat that was sent earlier is acknowledged."""
+        """Stores the lease, which determines how long this process may keep working. After
+        :meth:`stop` has been called, the lease is stored as expired, so that a late heartbeat
+        response cannot renew it."""
         with self._lock:
             over = self._stop.is_set()
             self._lease = lease._replace(safe_until=0.0) if over else lease
 
     def _register_again(self) -> Optional[Ended]:
-        known = self._registered
+        current = self._registered
         sent_at = lease_now()
         try:
             registered = self._client.register(
-                known.app, known.id, self._registration, if_absent=True
+                current.app, current.id, self._registration, if_absent=True
             )
         except RosterError as error:
             if error.code == "instance-exists":
                 return self._handle_existing_instance(error)
             if error.outcome is Outcome.UNKNOWN:
-                evicted_after = known.ttl * _TTLS_UNTIL_EVICTED + _ELECTION_SECONDS_MAX
+                evicted_after = current.ttl * _TTLS_UNTIL_EVICTED + _ELECTION_SECONDS_MAX
                 self._unknown_outcome_until = sent_at + evicted_after
             return self._not_renewed(error)
         self._unknown_outcome_until = None
@@ -358,9 +370,11 @@ class KeepAlive:
         return None
 
     def _handle_existing_instance(self, error: RosterError) -> Optional[Ended]:
-        """Handles ``instance-exists`` when registering again. If the instance may come from an
-        unanswered attempt of this process, it will expire, so this schedules a retry. Otherwise
-        another process has taken the id, and heartbeats end."""
+        """Handles an ``instance-exists`` error from an attempt to register again.
+
+        An earlier attempt by this process may have created the existing instance. Such an instance
+        will expire, so this method schedules a retry. If no earlier attempt can have created the
+        instance, another process has taken the id, and this process stops sending heartbeats."""
         self._error = error
         until = self._unknown_outcome_until
         if until is not None and lease_now() < until:
@@ -385,7 +399,7 @@ class KeepAlive:
         if error.retryable or forbidden or error.outcome is Outcome.UNKNOWN:
             self._schedule.failed(error.retry_after)
             return None
-        return Ended.REFUSED
+        return Ended.REJECTED
 
 
 def read_record(
@@ -396,24 +410,26 @@ def read_record(
     registration: Registration,
     timeout: float,
 ) -> Optional[Tuple[Registration, int]]:
-    """Reads an instance's record after somebody else has changed it, so that a later registration
-    keeps the change. Returns ``registration`` updated from the record, and the record's revision.
-    Returns ``None`` if the call fails, or if the id has been registered anew, so that the record no
-    longer has this ``incarnation``."""
+    """Fetches an instance's record after another client has changed it. This prevents the change
+    from being overwritten if this process has to register again.
+
+    Returns an updated copy of ``registration``, and the record's revision. Returns ``None`` if the
+    call fails. Also returns ``None`` if a newer registration has replaced the registration that
+    ``incarnation`` identifies."""
     target = path("v1", "apps", app, "instances", instance)
     seconds = max(timeout, _NODE_TIMEOUT_SECONDS_MIN)
     call = Call("GET", target, timeout=seconds, node_timeout_min=_NODE_TIMEOUT_SECONDS_MIN)
     try:
-        answer = client.send(call)
-        updated = models.parse(answer, registration.updated)
-        record = answer.json()
+        response = client.send(call)
+        updated = models.parse(response, registration.updated)
+        record = response.json()
     except RosterError:
         return None
     return (updated, record["revision"]) if record["incarnation"] == incarnation else None
 
 
 def _take_over(client: Client, app: str, instance: str, registration: Registration) -> Registered:
-    """Registers the instance anew, which immediately replaces a live instance with the same id.
+    """Registers a new incarnation, which immediately replaces a live instance with the same id.
 
     Each request is conditional: the id must be free, or its record must still have the expected
     revision. So a delayed request fails instead of replacing the instance that its own retry

@@ -1,4 +1,4 @@
-"""Requests and responses as plain values. No ``repr`` shows the secret id of a session."""
+"""Data classes for requests and responses. Their ``repr`` never shows a session's secret id."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Callable, Dict, Mapping, Optional, Sequence, Tuple, TypeVar
 
 from .durations import format_duration, parse_duration
-from .transport import Answer
+from .transport import ApiResponse
 
 T = TypeVar("T")
 
@@ -16,7 +16,8 @@ DRAINING = {"status": "draining", "detail": "asked to stop"}
 
 @dataclass(frozen=True)
 class Registration:
-    """The data of an instance. Nodes reject values over the API's limits."""
+    """The address and settings with which an instance is registered. The server rejects the
+    registration if a field exceeds the API's limits."""
 
     ip: str
     port: int
@@ -33,11 +34,11 @@ class Registration:
     session: Optional[str] = field(default=None, repr=False)
     """The session that keeps the instance alive; by default the instance gets one of its own."""
     persistent: bool = False
-    """The instance needs no heartbeats. Cannot be combined with ``ttl`` or ``session``."""
+    """If true, the instance needs no heartbeats. Cannot be combined with ``ttl`` or ``session``."""
     health: Optional[Mapping[str, str]] = None
     """``status`` and optionally ``detail``, as for :meth:`Client.set_health`; healthy by default."""
     tags: Sequence[str] = ()
-    """Labels without a value, at most 256 in 16 KiB. Their order is kept."""
+    """Labels without a value: at most 256 tags and 16 KiB in total. Their order is preserved."""
 
     def body(self) -> Dict[str, Any]:
         body: Dict[str, Any] = {
@@ -51,7 +52,8 @@ class Registration:
             "payload": base64.b64encode(self.payload).decode("ascii"),
         }
         if self.tags:
-            # A single text goes as it is, for the node to reject, and not as a list of its letters.
+            # Send a single string unchanged, so that the node rejects it, instead of splitting it
+            # into a list of characters.
             body["tags"] = self.tags if isinstance(self.tags, str) else list(self.tags)
         if self.ttl is not None:
             body["ttl"] = format_duration(self.ttl)
@@ -64,8 +66,8 @@ class Registration:
         return body
 
     def updated(self, instance: Mapping[str, Any]) -> Registration:
-        """Returns this registration with the data of an instance as read from the API. ``ttl`` and
-        ``session`` stay as they are."""
+        """Returns a copy of this registration, updated with the fields of ``instance``, a JSON
+        object from the API. ``ttl`` and ``session`` are unchanged."""
         names = ("ip", "port", "hostname", "version", "zone", "weight", "metadata")
         payload = base64.b64decode(instance["payload"])
         fields = {name: instance[name] for name in names}
@@ -103,12 +105,12 @@ class Renewed:
 
 @dataclass(frozen=True)
 class Drain:
-    """The end of the wait for the subscribers of an app."""
+    """The result of a drain: whether the app's subscribers saw the instance go out of service."""
 
     complete: bool
-    """True if every subscriber on every node has the change; false if the wait was over first."""
-    lacking: Tuple[Mapping[str, Any], ...]
-    """Up to 100 subscribers that lack it, as the API's JSON objects."""
+    """True if every subscriber on every node has seen the change; false if the wait timed out."""
+    lagging: Tuple[Mapping[str, Any], ...]
+    """Up to 100 subscribers that have not seen the change, as the API's JSON objects."""
     unresponsive_nodes: Tuple[str, ...]
 
 
@@ -155,8 +157,8 @@ class WorkerShard:
 
     shard: str
     fencing_token: int
-    """The fencing token: the revision of the assignment. Later holders have a larger one. Send it
-    along with every external side effect."""
+    """The fencing token: the revision of the assignment. Later holders have a larger token. Send it
+    with every write to an external system."""
     revoking: bool
     """True if the shard is being revoked: the worker must stop work on it and release it."""
     app: str = ""
@@ -180,7 +182,8 @@ class WorkerView:
 
 @dataclass(frozen=True)
 class Released:
-    """The result of releasing one shard. ``code`` is empty after a success."""
+    """The result of releasing one shard. ``code`` is the error code, or empty if the release
+    succeeded."""
 
     shard: str
     code: str = ""
@@ -194,7 +197,7 @@ class AcquiredLock:
     name: str
     fencing_token: int
     """The fencing token: the revision in which the lock was acquired. Later holders have a larger
-    one. Send it along with every external side effect."""
+    token. Send it with every write to an external system."""
     mode: str
     """``exclusive`` or ``shared``."""
     revision: int
@@ -202,7 +205,8 @@ class AcquiredLock:
 
 @dataclass(frozen=True)
 class LockHolder:
-    """A holder of a lock. ``owner`` tells apart the users of one session, such as threads."""
+    """A holder of a lock. ``owner`` distinguishes several holders within one session, such as
+    threads."""
 
     owner: str
     session: str
@@ -224,7 +228,8 @@ class LockView:
 
 @dataclass(frozen=True)
 class Campaigned:
-    """The response to a campaign. A candidate that does not lead keeps its place in the queue."""
+    """The response to campaigning in an election. If the candidate has not become the leader, it
+    keeps its place in the queue."""
 
     name: str
     leader: bool
@@ -235,7 +240,7 @@ class Campaigned:
 
 @dataclass(frozen=True)
 class Candidate:
-    """A candidate that does not lead."""
+    """A candidate in an election that is waiting to become the leader."""
 
     session: str
     """The candidate's session: the public part of its id, see :func:`session_number`."""
@@ -244,7 +249,7 @@ class Candidate:
 
 @dataclass(frozen=True)
 class ElectionView:
-    """An election with its leader and the next candidates."""
+    """An election, with its leader and the candidates at the front of its queue."""
 
     name: str
     leader: Optional[str]
@@ -259,21 +264,23 @@ class ElectionView:
 
 
 def session_number(session: str) -> str:
-    """Returns the number in the id of a session. Lists, events and views of instances, locks and
-    elections show only this number. The whole id is secret, since anybody who knows it can use the
-    session."""
+    """Returns the public part of a session id, which is a number. API listings, events, and
+    responses about instances, locks and elections show only this number. The full id is secret,
+    because anybody who knows it can use the session."""
     return session.partition(".")[0]
 
 
-def parse(answer: Answer, parser: Callable[[Dict[str, Any]], T]) -> T:
+def parse(response: ApiResponse, parser: Callable[[Dict[str, Any]], T]) -> T:
     """Parses the body of a response.
 
-    Raises :class:`UnexpectedAnswer` if fields are missing or have other types."""
-    body = answer.json()
+    Raises :class:`UnexpectedResponse` if fields are missing or have the wrong type."""
+    body = response.json()
     try:
         return parser(body)
     except (AttributeError, KeyError, TypeError, ValueError) as error:
-        raise answer.invalid_response(f"{type(error).__name__} {error} in {body!r:.200}") from error
+        raise response.invalid_response(
+            f"{type(error).__name__} {error} in {body!r:.200}"
+        ) from error
 
 
 def parse_drain(body: Dict[str, Any]) -> Drain:

@@ -1,4 +1,5 @@
-"""The owners of keys: a pure function of a ring's description and the key's bytes.
+"""Computes the owners of keys. The result depends only on the ring's description and the key's
+bytes.
 
 A :class:`RingView` is built from the response of ``GET /v1/apps/{app}/ring``. It is immutable, so
 threads share it without a lock. Clients in all languages compute exactly the same owners.
@@ -36,8 +37,8 @@ def mix64(z: int) -> int:
 
 
 def jump(h: int, buckets: int) -> int:
-    """Jump consistent hash: maps a 64-bit number to a bucket of 0 to ``buckets`` - 1. ``buckets``
-    must be at least 1."""
+    """Maps a 64-bit number to a bucket in ``range(buckets)``, using jump consistent hashing.
+    ``buckets`` must be at least 1."""
     bucket, following = -1, 0
     while following < buckets:
         bucket = following
@@ -50,7 +51,7 @@ def jump(h: int, buckets: int) -> int:
 
 
 def key_bytes(key: Key) -> bytes:
-    """Returns the bytes of a key to hash.
+    """Converts a key to bytes for hashing.
 
     Raises :class:`InvalidRequest` for a string that UTF-8 cannot encode (a lone surrogate)."""
     if isinstance(key, bytes):
@@ -139,8 +140,8 @@ class RingView:
         return [self.workers[index][0] for index in (owner, *copies)]
 
     def owns(self, worker_id: str, key: Key) -> bool:
-        """Returns whether this worker is the owner of a key, not only the holder of another
-        replica."""
+        """Returns whether the given worker is the primary owner of a key. Returns false for a
+        worker that holds only a secondary replica."""
         return self.owner(key) == worker_id
 
     def __repr__(self) -> str:
@@ -161,8 +162,9 @@ class RingView:
         return min(range(len(self.workers)), key=lambda index: self._rank(h, index))
 
     def _rank(self, h: int, index: int) -> Tuple[int, int]:
-        """Ranks ``workers[index]`` for the key hash ``h`` by weighted rendezvous hashing. The
-        results sort by descending score, then by ascending worker id."""
+        """Returns a sort key for ``workers[index]``. The worker's score for the key hash ``h`` is
+        computed by weighted rendezvous hashing. Workers with higher scores sort first, and ties are
+        broken by ascending worker id."""
         base = self._hashes[index]
         weight = self.workers[index][1]
         tokens = (mix64((base + _GAMMA * copy) & _MASK) for copy in range(weight))
@@ -189,7 +191,7 @@ def _is_number(value: object) -> bool:
 def _number(description: Mapping[str, Any], name: str) -> int:
     value = description.get(name)
     if not isinstance(value, int) or isinstance(value, bool) or not 0 <= value < _NUMBER_END:
-        raise _rejected(f"{name} is {value!r}, not an integer of 0 to 2^53-1")
+        raise _rejected(f"{name} is {value!r}, not an integer from 0 to 2^53-1")
     return value
 
 
@@ -209,7 +211,7 @@ def _worker(entry: object) -> Tuple[str, int]:
         raise _rejected(f"worker {entry!r} is not a pair of id and weight")
     worker, weight = entry
     if not isinstance(worker, str) or not worker or not _is_utf8(worker):
-        raise _rejected(f"worker id {worker!r} is not a string of at least one character")
+        raise _rejected(f"worker id {worker!r} must be a non-empty string")
     if not _is_number(weight) or not 1 <= weight <= WEIGHT_MAX:
         raise _rejected(f"the weight of worker {worker!r} is {weight!r}, not 1 to {WEIGHT_MAX}")
     return worker, weight

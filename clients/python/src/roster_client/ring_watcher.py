@@ -19,8 +19,8 @@ _log = logging.getLogger(__name__)
 
 OnChange = Callable[[Optional[RingView]], None]
 
-# Minimum interval between long polls that report no change. Prevents a busy loop: a node may answer
-# a long poll immediately if it does not know whether the ring has changed.
+# Minimum interval between long polls that report no change. Prevents a busy loop: a node may
+# respond to a long poll immediately if it does not know whether the ring has changed.
 _UNCHANGED_INTERVAL_SECONDS = 1.0
 
 # Errors that mean that the app has no ring.
@@ -28,17 +28,18 @@ _NO_RING = ("no-ring", "unknown-app")
 
 
 class RingWatcher:
-    """Follows the ring of an app with long polls, in a thread that the constructor starts.
+    """Watches the ring of an app with long polls, in a thread that the constructor starts.
 
-    :attr:`view` is replaced as a whole, never by an older version, so reading it needs no lock.
-    Read it once for a batch of keys, not once per key. ``view`` is ``None`` before the first response
-    and while the app has no ring.
+    :attr:`view` is replaced atomically, so reading it needs no lock. It never goes back to an older
+    version. Read it once for a batch of keys, not once per key. ``view`` is ``None`` before the
+    first response and while the app has no ring.
 
-    Each callback runs in a thread of its own, after ``view`` is replaced. Its exceptions are logged.
-    A slow callback skips to the newest view, and holds up nothing else.
+    Each callback runs in its own thread after ``view`` is replaced, so a slow callback does not
+    block anything else. If ``view`` changes several times while a callback runs, the next call
+    receives only the newest view. Exceptions raised by callbacks are logged.
 
-    A forked child gets a thread of its own when it first uses the follower. Until that thread has
-    a response, the view is the parent's last one.
+    After a fork, the child process starts its own thread when it first uses the watcher. Until that
+    thread receives a response, ``view`` keeps the value that it had in the parent process.
     """
 
     def __init__(
@@ -59,13 +60,14 @@ class RingWatcher:
         self._epoch = -1
         self._callbacks: List[OnChange] = [on_change] if on_change else []
         self._stopped = threading.Event()
-        self._following = PerProcess(self._follow)
-        self._following.get()
+        self._polling = PerProcess(self._start_polling)
+        self._polling.get()
 
-    def _follow(self) -> threading.Condition:
-        """Starts the thread of this process. Returns the condition that it notifies of changes."""
+    def _start_polling(self) -> threading.Condition:
+        """Starts the polling thread for this process. Returns the condition variable that the
+        thread notifies after each change."""
         for callback in self._callbacks:
-            self._start_telling(callback)
+            self._start_notifier(callback)
         name = f"roster-ring-{self._app}"
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
         self._thread.start()
@@ -73,19 +75,20 @@ class RingWatcher:
 
     @property
     def _changed(self) -> threading.Condition:
-        return self._following.get()
+        return self._polling.get()
 
     @property
     def view(self) -> Optional[RingView]:
         """The newest known ring."""
-        self._following.get()
+        self._polling.get()
         return self._view
 
     def on_change(self, callback: OnChange) -> None:
-        """Adds a callback for new views. It gets ``None`` if the ring was deleted."""
+        """Adds a callback that is called when the hash ring changes. The callback receives the new
+        ring, or ``None`` if the ring was deleted."""
         with self._changed:
             self._callbacks = [*self._callbacks, callback]
-            self._start_telling(callback)
+            self._start_notifier(callback)
 
     def wait_for(self, epoch: int = 0, timeout: Optional[float] = None) -> Optional[RingView]:
         """Waits for a view of the ring whose epoch (the revision of the ring's last change) is at
@@ -100,7 +103,7 @@ class RingWatcher:
         return view if view is not None and view.epoch >= epoch else None
 
     def stop(self) -> None:
-        """Stops following. No callback starts after this. A poll in flight ends by itself."""
+        """Stops watching. No callback starts after this. A poll in flight is left to finish."""
         with self._changed:
             self._stopped.set()
             self._changed.notify_all()
@@ -143,18 +146,20 @@ class RingWatcher:
             self._view = view
             self._changed.notify_all()
 
-    def _start_telling(self, callback: OnChange) -> None:
+    def _start_notifier(self, callback: OnChange) -> None:
         name, arguments = f"roster-ring-{self._app}-callback", (callback, self._view, Process())
-        threading.Thread(target=self._tell, args=arguments, name=name, daemon=True).start()
+        threading.Thread(target=self._notify, args=arguments, name=name, daemon=True).start()
 
-    def _tell(self, callback: OnChange, told: Optional[RingView], process: Process) -> None:
+    def _notify(self, callback: OnChange, delivered: Optional[RingView], process: Process) -> None:
         while process.is_current:
             with self._changed:
-                self._changed.wait_for(lambda: self._view is not told or self._stopped.is_set())
-                told = self._view
+                self._changed.wait_for(
+                    lambda: self._view is not delivered or self._stopped.is_set()
+                )
+                delivered = self._view
             if self._stopped.is_set() or not process.is_current:
                 return
             try:
-                callback(told)
+                callback(delivered)
             except BaseException:
                 _log.exception("callback for the ring of %s failed", self._app)

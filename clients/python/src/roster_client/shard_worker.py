@@ -37,14 +37,15 @@ _LEASE_CHECK_SECONDS_MIN = 0.02
 # Interval at which a worker whose lease has ended checks whether it has a valid lease again.
 _UNSAFE_CHECK_SECONDS = 0.1
 
-# Minimum interval between long polls that report no change. Prevents a busy loop: a node may answer
-# a long poll immediately if it does not know whether the worker's shards have changed.
+# Minimum interval between long polls that report no change. Prevents a busy loop: a node may
+# respond to a long poll immediately if it does not know whether the worker's shards have changed.
 _UNCHANGED_INTERVAL_SECONDS = 1.0
 
 # Maximum number of shards that nodes accept in one release.
 _RELEASES_MAX = 10_000
 
-# Time for which shards that have stopped wait for the others, to be released in one call.
+# How long the worker waits after one shard has stopped for more shards to stop, so that one call
+# can release them all.
 _RELEASE_DELAY_SECONDS = 0.5
 
 # Limits of the pause before a ``start`` or ``stop`` that has failed is called again. The pause
@@ -58,8 +59,8 @@ _HOLDS_NOTHING = ("unknown-shard-set", "unknown-instance", "unknown-app", "stale
 
 
 class Lease(Protocol):
-    """The lease during which this process may act as an instance. :class:`KeepAlive` implements
-    it."""
+    """A worker's lease: the time for which the worker is guaranteed to be registered.
+    :class:`KeepAlive` implements this protocol."""
 
     def safe_incarnation(self) -> Optional[int]:
         """Returns the number that identifies the instance's current registration (incarnation), or
@@ -72,18 +73,19 @@ class Lease(Protocol):
 
 @dataclass
 class _Work:
-    """The work on one assignment of a shard, until it has stopped."""
+    """The state of the work on one shard assignment. Exists until the work has stopped."""
 
     incarnation: int
     fencing_token: int
     is_started: bool = False
     is_revoked: bool = False
     is_due: bool = False
-    """Whether it is queued for a call of ``start`` or ``stop``, or a thread is making that call."""
+    """True while a call of ``start`` or ``stop`` for this shard is queued or in progress."""
     hurry: threading.Event = field(default_factory=threading.Event)
-    """Ends the pause after a failure."""
+    """Set to cut short the backoff after a failed call."""
     has_failed: bool = False
-    """Whether a call has failed that began after ``hurry`` was last set."""
+    """True if a call of ``start`` or ``stop`` has failed. Only calls that began after the ``hurry``
+    event was last set count."""
 
 
 class ShardWorker:
@@ -91,24 +93,24 @@ class ShardWorker:
     revoked.
 
     - ``worker``: the instance id of the worker, in the app that provides the set's workers
-    - ``lease``: the worker's registration
+    - ``lease``: the object that keeps the worker registered, usually a :class:`KeepAlive`
     - ``start(shard, fencing_token)``: starts the work on a shard. Send the fencing token along with
       every external side effect.
     - ``stop(shard)``: stops the work on a shard and returns when it has stopped
 
-    The calls for one shard come one after the other, those for different shards at the same time,
-    in different threads. So a call that hangs holds up only its shard. ``start`` should only
-    start a thread. ``stop`` must take less than the ``margin`` of the :class:`KeepAlive`, since the
-    cluster may reassign the shard after that.
+    Calls for one shard never overlap; calls for different shards run concurrently, in different
+    threads. So a call that hangs blocks only its own shard. ``start`` should launch a thread and
+    return. ``stop`` must finish within the ``margin`` of the :class:`KeepAlive`, since the cluster
+    may reassign the shard after that.
 
-    All work stops when the lease ends, when the worker is registered anew (as another incarnation),
-    and when another process takes over the id of the worker.
+    All work stops when the lease ends, when a new registration replaces the worker's current one,
+    and when another process takes over the worker's id.
 
-    If ``start`` raises, the shard counts as not started; if ``stop`` raises, it counts as running
-    and is not released. Both are retried, and each type of exception is logged once per shard until
-    a call succeeds.
+    If ``start`` raises, the shard counts as not started. If ``stop`` raises, the shard counts as
+    running and is not released. In both cases the call is retried. Each type of exception is logged
+    once per shard until a call succeeds.
 
-    The shards stay with the process that created the worker. In a forked child it runs none.
+    Only the process that created this object works on shards. A forked child does not.
     """
 
     def __init__(
@@ -135,7 +137,7 @@ class ShardWorker:
         # Guards the state of the shards. It is never held during `start` and `stop`.
         self._changed = threading.Condition()
         self._work: Dict[str, _Work] = {}
-        # The shards whose call no thread has taken yet.
+        # Queue of the shards whose ``start`` or ``stop`` call no thread has picked up yet.
         self._due: Deque[str] = deque()
         self._is_thread_coming = False
         self._callers: Set[threading.Thread] = set()
@@ -144,13 +146,14 @@ class ShardWorker:
         # Shards that are to be released, with their fencing tokens. They are not started again under
         # the same token, even if the cluster cancels the revocation: a release may yet take effect.
         self._spent: Dict[str, int] = {}
-        # Those of them whose release is not confirmed.
+        # The entries of `_spent` whose release the cluster has not confirmed yet.
         self._unreleased: Dict[str, int] = {}
-        # Identifies the newest list of assigned shards (view) that was applied: the worker's
-        # registration (incarnation), and the version of the assignments (epoch).
+        # Identifies the newest list of assigned shards that was applied. It consists of the
+        # worker's incarnation, which identifies its registration, and the list's epoch, which is
+        # its version.
         self._incarnation, self._epoch = 0, 0
         self._stopped = threading.Event()
-        roles = {"follow": self._follow, "lease": self._watch_lease, "release": self._release}
+        roles = {"watch": self._watch_shards, "lease": self._watch_lease, "release": self._release}
         self._threads = [
             threading.Thread(target=run, name=f"roster-shards-{role}-{name}", daemon=True)
             for role, run in roles.items()
@@ -160,7 +163,8 @@ class ShardWorker:
 
     @property
     def error(self) -> Optional[RosterError]:
-        """The failure of the last read or release of shards; ``None`` after their success."""
+        """The error from the last request that read or released shards; ``None`` if it
+        succeeded."""
         return self._read_error or self._release_error
 
     @property
@@ -175,7 +179,8 @@ class ShardWorker:
         """Stops the work on all shards. No work starts after this. The worker still holds the
         shards until it deregisters (:meth:`KeepAlive.leave`). Raises :class:`RuntimeError` if your
         callback for stopping a shard fails. That shard's work may still be running, so call this
-        method again before the worker deregisters. In a callback, it does not wait for the work."""
+        method again before the worker deregisters. If called from a callback, it returns without
+        waiting for the work to stop."""
         if not self._process.is_current:
             return
         with self._changed:
@@ -194,7 +199,8 @@ class ShardWorker:
         return self._process.is_current and not self._stopped.is_set()
 
     def _watch_lease(self) -> None:
-        """Stops all work when the lease ends, even while :meth:`_follow` waits for the cluster."""
+        """Stops all work when the lease ends, even while :meth:`_watch_shards` waits for the
+        cluster."""
         while self._is_active():
             with self._changed:
                 self._check_lease()
@@ -208,7 +214,7 @@ class ShardWorker:
             _log.warning("lease of worker %s has ended; stopping all shards", self._worker)
             self._want({})
 
-    def _follow(self) -> None:
+    def _watch_shards(self) -> None:
         """Long-polls the list of this worker's shards, and starts and stops work to match it."""
         backoff = Backoff(1)
         index: Optional[int] = None
@@ -247,16 +253,17 @@ class ShardWorker:
             index = view.revision
 
     def _poll(self, incarnation: int, index: Optional[int]) -> WorkerView:
-        """Reads the shards that are assigned to this registration (incarnation) of the worker. With
-        the revision ``index``, waits for a change after it."""
+        """Reads the shards that are assigned to this registration (incarnation) of the worker. If
+        ``index`` is given, first waits for a change after that revision."""
         wait = None if index is None else self._wait
         return self._client.worker_view(
             self._name, self._worker, incarnation=incarnation, index=index, wait=wait
         )
 
     def _apply(self, view: WorkerView, incarnation: int) -> bool:
-        """Begins to start, stop and release shards to match ``view``, the cluster's list of this
-        worker's shards. Returns false if the list is outdated: others may hold its shards by now."""
+        """Asynchronously starts, stops and releases shards to match ``view``, the cluster's list of
+        this worker's shards. Returns false if the list is outdated, in which case other workers may
+        hold those shards by now."""
         with self._changed:
             if not self._is_active() or self._lease.safe_incarnation() != incarnation:
                 return False
@@ -269,12 +276,12 @@ class ShardWorker:
                 if held.revoking or self._spent.get(held.shard) == held.fencing_token
             }
             self._unreleased = dict(self._spent)
-            kept = (held for held in view.shards if held.shard not in self._spent)
-            self._want({held.shard: held.fencing_token for held in kept})
+            retained = (held for held in view.shards if held.shard not in self._spent)
+            self._want({held.shard: held.fencing_token for held in retained})
             return True
 
     def _want(self, shards: Dict[str, int]) -> None:
-        """Begins to start these shards, and to stop all others."""
+        """Starts work on ``shards`` and stops work on all others, asynchronously."""
         self._wanted = shards
         for shard in {**self._work, **shards}:
             self._adjust(shard)
@@ -282,7 +289,8 @@ class ShardWorker:
         self._changed.notify_all()
 
     def _adjust(self, shard: str) -> None:
-        """Queues a shard if a call is due. New work waits until the earlier has stopped."""
+        """Queues a shard if ``start`` or ``stop`` must be called for it. A shard is not started
+        again until the previous work on that shard has stopped."""
         wanted = self._wanted.get(shard)
         if wanted is not None and shard not in self._work:
             self._work[shard] = _Work(self._incarnation, wanted)
@@ -298,14 +306,15 @@ class ShardWorker:
             self._due.append(shard)
 
     def _add_thread(self) -> None:
-        """Keeps one thread on its way to the queue, since all others may hang in their calls."""
+        """Starts a thread to run the queued callbacks, unless a thread is already starting. The
+        existing threads are not enough, because all of them may be blocked in callbacks."""
         if self._due and not self._is_thread_coming:
             name = f"roster-shards-call-{self._name}"
             try:
                 threading.Thread(target=self._call_due, name=name, daemon=True).start()
                 self._is_thread_coming = True
             except RuntimeError as error:
-                _log.error("worker %s needs another thread; retrying: %s", self._worker, error)
+                _log.error("worker %s cannot start a thread; retrying: %s", self._worker, error)
                 for shard in self._due:
                     self._work[shard].has_failed = True
 
@@ -323,12 +332,13 @@ class ShardWorker:
             self._call(shard)
 
     def _call(self, shard: str) -> None:
-        """Calls ``start`` and ``stop`` for a shard until neither is due."""
+        """Calls the ``start`` and ``stop`` callbacks for a shard as needed, until the shard is in
+        the desired state."""
         pause = _RETRY_SECONDS_MIN
         logged: Set[type] = set()
         while self._process.is_current:
             with self._changed:
-                # This process may have stood still since it read the assignment.
+                # This process may have been paused since it read the assignment.
                 self._check_lease()
                 work = self._work[shard]
                 if work.is_started != work.is_revoked:
@@ -362,7 +372,8 @@ class ShardWorker:
                 pause, logged = _RETRY_SECONDS_MIN, set()
 
     def _release(self) -> None:
-        """Releases the revoked shards that have stopped, in as few calls as possible."""
+        """Releases revoked shards once the work on them has stopped. Uses as few calls as
+        possible."""
         backoff = Backoff(1)
         while self._is_active():
             shards = self._await_stopped()
@@ -384,7 +395,7 @@ class ShardWorker:
                 self._stopped.wait(backoff.next(error.retry_after))
 
     def _await_stopped(self) -> List[Tuple[str, int]]:
-        """Waits for shards to release, or for the end of the worker."""
+        """Waits until there are shards to release or the worker is stopped."""
         with self._changed:
             if not self._unreleased:
                 self._release_error = None
@@ -397,10 +408,10 @@ class ShardWorker:
             return [it for it in self._unreleased.items() if it[0] not in self._work][:_RELEASES_MAX]
 
 
-def _check_released(kept: Sequence[str], results: Sequence[Released]) -> None:
+def _check_released(unreleased: Sequence[str], results: Sequence[Released]) -> None:
     """Raises :class:`Unavailable` if there are shards that the worker may still hold."""
-    if kept:
-        result = next((result for result in results if result.shard == kept[0]), None)
+    if unreleased:
+        result = next((result for result in results if result.shard == unreleased[0]), None)
         code, why = (result.code, result.detail) if result else ("", "no result")
-        detail = f"shard {kept[0]} was not released: {why}"
+        detail = f"shard {unreleased[0]} was not released: {why}"
         raise Unavailable(detail, code=code, outcome=Outcome.UNKNOWN, retryable=True)

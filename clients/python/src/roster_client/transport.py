@@ -2,7 +2,8 @@
 
 After an unknown outcome, only idempotent requests are retried. An address may be that of a node, or
 of a load balancer that connects each new connection to any node. The client also learns the
-addresses of other nodes from the cluster, and asks these nodes while no configured address answers.
+addresses of other nodes from the cluster, and falls back to them while no configured address
+responds.
 """
 
 from __future__ import annotations
@@ -38,37 +39,37 @@ from .errors import (
     Outcome,
     RosterError,
     Unavailable,
-    UnexpectedAnswer,
+    UnexpectedResponse,
     Untrusted,
     rejection,
 )
 from .forks import PerProcess, Process
 from .heartbeat_schedule import RETRY_AFTER_SECONDS_MAX
 
-# Maximum number of endpoints. A longer list is a mistake.
+# Maximum number of endpoints. A longer list is assumed to be a configuration error.
 ENDPOINTS_MAX = 64
 
 # Limit for establishing a connection. Nodes are expected to be on the same network.
 _CONNECT_SECONDS = 1.5
 
-# Default minimum time that one node gets to answer before the call moves on to the next node. This
-# is longer than `_CONNECT_SECONDS`, so that a connection that cannot be opened is reported as such,
-# and not as a call with an unknown outcome.
+# Default minimum time that one node gets to respond before the call moves on to the next node. It
+# is longer than `_CONNECT_SECONDS`, so that a failure to connect is reported as a connection error.
+# A shorter timeout would report it as a call with an unknown outcome.
 _NODE_TIMEOUT_SECONDS_MIN = 2.0
 
 # Minimum time for an attempt that starts shortly before the call's timeout.
 _LATE_ATTEMPT_SECONDS_MIN = 0.25
 
 # If only one address is configured, the first attempt gets this fraction of the call's timeout.
-# That leaves room for two retries, each with twice the time of the attempt before.
+# That leaves time for two retries, each with twice the time of the attempt before.
 _FIRST_PART = 1 / (1 + 2 + 4)
 
 # Maximum time without a response for a request that waits for a change or a lock. The request is
-# then repeated, since its connection or node may have died silently.
+# then sent again, since its connection or node may have died silently.
 _SILENCE_SECONDS_MAX = 10.0
 
 # If a long poll, lock wait or watch lasts longer than this before it breaks, the node was working.
-# The backoff and the time limit for retries then start over.
+# The backoff and the retry timeout then start over.
 SERVED_SECONDS = 1.0
 
 # Timeout of the `/livez` probe that decides whether an interrupted lock wait is resumed at the same
@@ -86,8 +87,9 @@ _BACKOFF_SECONDS_MAX = 5.0
 # connection that soon, so it is almost certainly alive.
 _RECENT_SECONDS = 1.0
 
-# Idle connections kept per node. Concurrent calls may open more, which are closed after use.
-_CONNECTIONS_KEPT = 16
+# Maximum number of idle connections per node. Concurrent calls may open more, which are closed
+# after use.
+_IDLE_CONNECTIONS_MAX = 16
 
 # Minimum time between two refreshes of the cluster's member list. Up to 20% of jitter is added, so
 # that clients that started together do not refresh together.
@@ -97,7 +99,7 @@ _MEMBERS_SECONDS = 300.0
 _MEMBERS_TIMEOUT_SECONDS = 5.0
 
 # Maximum size of a response, which is larger than any page that nodes return.
-_ANSWER_BYTES_MAX = 256 * 1024 * 1024
+_RESPONSE_BYTES_MAX = 256 * 1024 * 1024
 
 # Responses are read in parts of this size.
 _PART_BYTES = 64 * 1024
@@ -129,9 +131,10 @@ def path(*segments: str) -> str:
 
 
 class Cancellation:
-    """Lets another thread end a call that waits for its response. The call's connection is closed,
-    and the call fails with :class:`Unavailable` and an unknown outcome. Use each object for one
-    call only. If :meth:`cancel` comes before the call starts, nothing is sent."""
+    """Lets another thread cancel a call that is waiting for its response. Cancelling closes the
+    call's connection, and the call raises :class:`Unavailable`. The request may or may not have
+    taken effect. If the call is cancelled before it starts, nothing is sent. Use a new object for
+    each call."""
 
     def __init__(self) -> None:
         # No lock is needed: `cancel` and `connected` each set their field before they read the
@@ -180,18 +183,19 @@ class Call:
     query: Query = field(default=(), repr=False)
     body: Optional[bytes] = field(default=None, repr=False)
     headers: Mapping[str, str] = field(default_factory=dict)
-    repeatable: bool = True
+    idempotent: bool = True
     """True if the request is idempotent, so that it may be retried after an unknown outcome."""
     timeout: Optional[float] = None
     """Timeout in seconds for all attempts together; ``None`` for the client's default."""
     node_timeout_min: Optional[float] = None
-    """Minimum time in seconds that each node gets to answer; ``None`` for the client's default."""
+    """Minimum time in seconds that each node gets to respond; ``None`` for the client's default."""
     wait: float = 0.0
     """Time in seconds for which a node may delay its response, as in a long poll. Must equal the
     ``wait`` in the query or JSON body. Such a call must be idempotent, because it is resent after
     an interruption."""
     cancellation: Optional[Cancellation] = None
-    """Lets another thread end the call. Such a call uses connections of its own."""
+    """Lets another thread cancel the call. A cancellable call does not share its connections with
+    other calls."""
 
     @property
     def target(self) -> str:
@@ -203,11 +207,11 @@ class Call:
         return f"{self.path}?{query}" if query else self.path
 
     def with_wait(self, seconds: float) -> Call:
-        """Returns the same call with another ``wait``."""
-        text = format_duration(seconds)
-        query = [(name, text if name == "wait" else value) for name, value in self.query]
+        """Returns a copy of this call with ``wait`` set to ``seconds``."""
+        wait = format_duration(seconds)
+        query = [(name, wait if name == "wait" else value) for name, value in self.query]
         fields = json.loads(self.body or b"{}")
-        body = json_body({**fields, "wait": text}) if "wait" in fields else self.body
+        body = json_body({**fields, "wait": wait}) if "wait" in fields else self.body
         return replace(self, query=query, body=body, wait=seconds)
 
 
@@ -222,8 +226,9 @@ def json_body(value: object) -> bytes:
 
 
 @dataclass(frozen=True)
-class Answer:
-    """A successful response. ``revision`` is that of the ``Roster-Revision`` header, if any."""
+class ApiResponse:
+    """A successful response. ``revision`` is the value of the ``Roster-Revision`` header, if
+    any."""
 
     status: int
     revision: Optional[int]
@@ -233,7 +238,8 @@ class Answer:
     def json(self) -> Dict[str, Any]:
         """Parses the body, which must be a JSON object.
 
-        Raises :class:`UnexpectedAnswer` otherwise. A write may have taken effect even then."""
+        Raises :class:`UnexpectedResponse` if it is not. If the request was a write, the write may
+        have taken effect despite this error."""
         try:
             value = json.loads(self.body)
         except (ValueError, RecursionError) as error:
@@ -242,19 +248,19 @@ class Answer:
             raise self.invalid_response(f"expected an object, got a {type(value).__name__}")
         return value
 
-    def invalid_response(self, why: str) -> UnexpectedAnswer:
-        detail = f"{self.endpoint} does not answer like a Roster node: {why}"
-        return UnexpectedAnswer(detail, status=self.status, outcome=Outcome.UNKNOWN)
+    def invalid_response(self, why: str) -> UnexpectedResponse:
+        detail = f"{self.endpoint} does not respond like a Roster node: {why}"
+        return UnexpectedResponse(detail, status=self.status, outcome=Outcome.UNKNOWN)
 
 
 class Node:
     """The address of a node or load balancer, with its connection pools. Each process has its own
-    pools: two that shared a connection would read each other's answers."""
+    pools, because two processes that shared a connection would read each other's responses."""
 
     def __init__(
-        self, text: str, tls: Optional[ssl.SSLContext], ca_file: Optional[str], token: Token
+        self, address: str, tls: Optional[ssl.SSLContext], ca_file: Optional[str], token: Token
     ) -> None:
-        host, port = _address(text)
+        host, port = _address(address)
         self.name = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
         self._tls = tls
         self._ca_file = ca_file
@@ -264,12 +270,12 @@ class Node:
         try:
             self._pool.get()
         except LocationValueError as error:
-            raise InvalidRequest(f"endpoint {text!r} is not HOST:PORT ({error})") from error
+            raise InvalidRequest(f"endpoint {address!r} is not HOST:PORT ({error})") from error
 
     def open(self, call: Call, timeout: float) -> urllib3.BaseHTTPResponse:
         """Sends a call and returns a successful response once its headers have arrived. ``timeout``
         is the number of seconds that the node may stay silent, including while the body is read. If
-        the node rejects the token and the token file now has a different one, the call is repeated
+        the node rejects the token and the token file now has a different one, the call is retried
         once."""
         token = self._token.headers
         response = self._request(call, timeout, token)
@@ -284,9 +290,9 @@ class Node:
     def _request(
         self, call: Call, timeout: float, token: Mapping[str, str]
     ) -> urllib3.BaseHTTPResponse:
-        """Sends a call and returns any response. If the node's certificate is not trusted and the
-        CA file now has new CAs, retries the call. That is safe, because the failed handshake sent
-        no request."""
+        """Sends a call and returns the response, whatever its status. Retries the call if the
+        node's certificate is not trusted and new CAs have been added to the CA file. The retry is
+        safe, because no request is sent when the handshake fails."""
         limits = urllib3.Timeout(connect=min(_CONNECT_SECONDS, timeout), read=timeout)
         if call.cancellation is not None and call.cancellation.is_cancelled:
             raise Unavailable("the call was cancelled before it was sent")
@@ -312,13 +318,13 @@ class Node:
                 raise failure from error
         return self._request(call, timeout, token)
 
-    def send(self, call: Call, timeout: float) -> Answer:
+    def send(self, call: Call, timeout: float) -> ApiResponse:
         """Sends a call and returns a successful response with its body. See :meth:`open`."""
         response = self.open(call, timeout)
         body = self._read(call, response)
         revision = response.headers.get("roster-revision", "")
         number = int(revision) if revision.isascii() and revision.isdigit() else None
-        return Answer(response.status, number, body, self.name)
+        return ApiResponse(response.status, number, body, self.name)
 
     def no_response(self, call: Call, error: Exception) -> Unavailable:
         not_sent = isinstance(error, (NewConnectionError, ConnectTimeoutError))
@@ -328,7 +334,7 @@ class Node:
             return Unavailable(f"{self.name}: the call was cancelled", outcome=outcome)
         why = str(error)
         if isinstance(error, NewConnectionError):
-            # The text begins with a description of the connection object.
+            # The message begins with a description of the connection object.
             why = why.partition(": ")[2]
         kind = Untrusted if is_untrusted(error.__cause__) else Unavailable
         return kind(f"{self.name}: no response: {why}", outcome=outcome, retryable=True)
@@ -343,23 +349,31 @@ class Node:
         self._wait_pool = PerProcess(functools.partial(self._new_pool, _RecentConnection))
 
     def _pool_of(self, call: Call) -> urllib3.HTTPConnectionPool:
-        """Returns the connection pool for a call. An idle connection may have died silently, which
-        a call only notices by timing out. So only idempotent calls that do not wait may reuse any
-        idle connection. Long polls, which would notice late, only reuse a connection that has just
-        got a response. Calls that cannot be retried open a new connection."""
+        """Returns the connection pool for a call.
+
+        An idle connection may have died silently, and a call notices that only when it times out.
+        So the pool depends on the kind of call:
+
+        - An idempotent call other than a long poll can reuse any idle connection.
+        - A long poll has a long timeout, so it only reuses a connection that has just received a
+          response.
+        - A call that cannot be retried opens a new connection.
+        """
         if call.cancellation is not None:
             # The connections of other calls must not be closed by the cancellation.
             return self._new_pool(_cancellable(call.cancellation))
-        if not call.repeatable:
+        if not call.idempotent:
             return self._new_pool()
         return (self._wait_pool if call.wait > 0 else self._pool).get()
 
     def _rejection(self, call: Call, response: urllib3.BaseHTTPResponse) -> RosterError:
         if response.status < 400:
             response.close()
-            detail = f"{self.name} does not answer like a Roster node: status {response.status}"
+            detail = f"{self.name} does not respond like a Roster node: status {response.status}"
             outcome = Outcome.NONE if call.method == "GET" else Outcome.UNKNOWN
-            return UnexpectedAnswer(detail, status=response.status, outcome=outcome, retryable=True)
+            return UnexpectedResponse(
+                detail, status=response.status, outcome=outcome, retryable=True
+            )
         seconds = response.headers.get("retry-after", "")
         retry_after = float(seconds) if seconds.isascii() and seconds.isdigit() else None
         error = rejection(self.name, response.status, self._read(call, response), retry_after)
@@ -372,15 +386,15 @@ class Node:
         try:
             for part in response.stream(_PART_BYTES):
                 body += part
-                if len(body) > _ANSWER_BYTES_MAX:
+                if len(body) > _RESPONSE_BYTES_MAX:
                     break
         except (HTTPError, OSError) as error:
             response.close()
             raise self.no_response(call, error) from error
-        if len(body) > _ANSWER_BYTES_MAX:
+        if len(body) > _RESPONSE_BYTES_MAX:
             response.close()
-            detail = f"{self.name}: the response exceeds the limit of {_ANSWER_BYTES_MAX} bytes"
-            raise UnexpectedAnswer(detail, outcome=Outcome.UNKNOWN)
+            detail = f"{self.name}: the response exceeds the limit of {_RESPONSE_BYTES_MAX} bytes"
+            raise UnexpectedResponse(detail, outcome=Outcome.UNKNOWN)
         response.release_conn()
         return bytes(body)
 
@@ -405,16 +419,16 @@ class _Connection(HTTPConnection):
 class _RecentConnection(_Connection):
     """A connection that is reused only within ``_RECENT_SECONDS`` of its last response."""
 
-    _answered_at = -math.inf
+    _last_response_at = -math.inf
 
     def getresponse(self) -> urllib3.HTTPResponse:  # type: ignore[override]
         response = super().getresponse()
-        self._answered_at = time.monotonic()
+        self._last_response_at = time.monotonic()
         return response
 
     def request(self, *arguments: Any, **named: Any) -> None:
-        if time.monotonic() >= self._answered_at + _RECENT_SECONDS:
-            # The request opens a closed connection anew.
+        if time.monotonic() >= self._last_response_at + _RECENT_SECONDS:
+            # The request will reopen the closed connection.
             self.close()
         super().request(*arguments, **named)
 
@@ -433,7 +447,7 @@ def _cancellable(cancellation: Cancellation) -> Type[_Connection]:
 def _socket_options() -> List[Tuple[int, int, int]]:
     options = [*HTTPConnection.default_socket_options, (socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)]
     for name in ("TCP_KEEPIDLE", "TCP_KEEPINTVL"):
-        # Some platforms lack these per-socket options and use a system-wide setting.
+        # Some platforms do not have these per-socket options and use a system-wide setting.
         if hasattr(socket, name):
             options.append((socket.IPPROTO_TCP, getattr(socket, name), _TCP_KEEP_ALIVE_SECONDS))
     return options
@@ -448,7 +462,7 @@ def _pool(
     pool = urllib3.HTTPConnectionPool(
         host,
         port,
-        maxsize=_CONNECTIONS_KEPT,
+        maxsize=_IDLE_CONNECTIONS_MAX,
         block=False,
         retries=False,
         socket_options=_socket_options(),
@@ -464,7 +478,7 @@ def _address(text: str) -> Tuple[str, int]:
         )
 
     if "@" in text or "?" in text:
-        # The error does not show the text, which may contain a token.
+        # Do not include the input in the error: it may contain a token.
         raise InvalidRequest(
             "an endpoint has a user name or a query; pass only HOST:PORT, and the token with "
             "token_file"
@@ -484,9 +498,9 @@ def _address(text: str) -> Tuple[str, int]:
 
 def _use_tls(endpoints: Sequence[str], ca_file: Optional[str]) -> bool:
     """Returns whether the endpoints use TLS. Raises :class:`InvalidRequest` if only some do."""
-    secure = [text.startswith("https://") for text in endpoints]
+    secure = [endpoint.startswith("https://") for endpoint in endpoints]
     if any(secure) and not all(secure):
-        raise InvalidRequest("all endpoints must begin with https://, or none")
+        raise InvalidRequest("if one endpoint uses TLS, all endpoints must begin with https://")
     if ca_file and not any(secure):
         raise InvalidRequest("ca_file requires TLS; use endpoints that begin with https://")
     return any(secure)
@@ -505,15 +519,17 @@ class Transport:
         token: Optional[Token] = None,
     ) -> None:
         given = endpoints.split(",") if isinstance(endpoints, str) else endpoints
-        texts = [text.strip() for text in given if text.strip()]
+        addresses = [address.strip() for address in given if address.strip()]
         self.token = Token() if token is None else token
         if ca_file or self.token.headers:
             # With a token or CA file, addresses without a scheme use TLS, so that no token is sent
             # in the clear by mistake.
-            texts = [text if "://" in text else f"https://{text}" for text in texts]
-        tls = tls_context(ca_file) if _use_tls(texts, ca_file) else None
+            addresses = [
+                address if "://" in address else f"https://{address}" for address in addresses
+            ]
+        tls = tls_context(ca_file) if _use_tls(addresses, ca_file) else None
         self._new_node = functools.partial(Node, tls=tls, ca_file=ca_file, token=self.token)
-        self._configured = [self._new_node(text) for text in texts]
+        self._configured = [self._new_node(address) for address in addresses]
         if not 1 <= len(self._configured) <= ENDPOINTS_MAX:
             raise InvalidRequest(
                 f"{len(self._configured)} endpoints; the number must be 1 to {ENDPOINTS_MAX}"
@@ -522,9 +538,9 @@ class Transport:
             raise InvalidRequest(f"the timeout must be positive, not {timeout!r} seconds")
         self.timeout = timeout
         self.nodes = self._configured
-        """The nodes that are asked in turn, normally only the configured ones. While none of those
-        answers, the list also has the cluster's other members. This list is replaced, never changed
-        in place."""
+        """The nodes that calls rotate through, normally only the configured nodes. While no
+        configured node responds, the list also contains the cluster's other members. The list is
+        never modified in place; a change replaces it with a new list."""
         self._learned: List[Node] = []
         self._node_timeout_min = node_timeout_min
         self._current = self.nodes[0]
@@ -538,8 +554,8 @@ class Transport:
         return self._current
 
     def leave(self, failed: Node) -> Node:
-        """Returns the node after ``failed`` and makes it the preferred node, unless another call
-        has already moved the preference away from ``failed``."""
+        """Fails over from the node ``failed`` and returns the next node. That node becomes the
+        preferred node, unless another call has already failed over."""
         with self._lock.get():
             index = self.nodes.index(failed) + 1 if failed in self.nodes else 0
             following = self.nodes[index % len(self.nodes)]
@@ -549,8 +565,8 @@ class Transport:
 
     def add_learned(self, following: Node) -> Node:
         """Adds the nodes learned from the cluster's member list to ``nodes``. Called when no
-        configured address has answered. Returns the node to ask next: one that was added, or else
-        ``following``."""
+        configured address has responded. Returns one of the added nodes, which should be tried
+        next. If no node was added, returns the ``following`` argument."""
         with self._lock.get():
             if not self._learned or self.nodes is not self._configured:
                 return following
@@ -561,20 +577,20 @@ class Transport:
             self._next_reading = 0.0
             return self._current
 
-    def answered(self, node: Node) -> None:
-        """Records that a node has answered. If a refresh of the cluster's member list is due,
+    def record_response(self, node: Node) -> None:
+        """Records that a node responded. If a refresh of the cluster's member list is due,
         starts a thread that reads the list from this node."""
         now = time.monotonic()
         if now < self._next_reading:
             return
         self._next_reading = now + _MEMBERS_SECONDS * random.uniform(1.0, 1.2)
-        # Ignore the error that Python raises if a thread is started while the program exits.
+        # Ignore the error that Python raises if a thread is started while the process exits.
         with contextlib.suppress(RuntimeError):
             threading.Thread(target=self._read_members, args=(node,), daemon=True).start()
 
     def _read_members(self, source: Node) -> None:
         """Reads the cluster's member list from ``source``, and stores the reachable members as
-        fallback nodes. Switches back to the configured addresses if one of them answers again."""
+        fallback nodes. Switches back to the configured addresses if one of them responds again."""
         try:
             learned = self._reachable_members(_read(source, "/v1/cluster"))
         except (RosterError, LookupError, TypeError):
@@ -583,7 +599,7 @@ class Transport:
         if self.nodes is not self._configured:
             returns_to = next((node for node in self._configured if _is_back(node)), None)
         with self._lock.get():
-            # If no member has answered now, keep those that answered earlier.
+            # If no member responded this time, keep the ones that responded earlier.
             self._learned = learned or self._learned
             if returns_to:
                 self.nodes, self._current = self._configured, returns_to
@@ -593,8 +609,9 @@ class Transport:
                     self._current = self._learned[0]
 
     def _reachable_members(self, cluster: Mapping[str, Any]) -> List[Node]:
-        """Returns the members that answer at their advertised addresses. If the client uses a
-        proxy, such an address may be unreachable or lead to another cluster."""
+        """Returns the cluster members that respond at their advertised addresses. The check is
+        needed if the client connects through a proxy, because an advertised address may then be
+        unreachable or belong to another cluster."""
         known = {node.name: node for node in [*self._learned, *self._configured]}
         reachable = []
         for member in cluster["nodes"]:
@@ -609,26 +626,28 @@ class Transport:
             node.drop_idle_connections()
         return reachable
 
-    def send(self, call: Call) -> Answer:
-        """Sends a call to the nodes in turn, until one answers, an error cannot be retried, or the
-        timeout has passed. If a long poll or lock wait is interrupted, it is sent again with the
-        rest of its ``wait``, and the timeout starts anew.
+    def send(self, call: Call) -> ApiResponse:
+        """Sends a call, trying one node after another. Stops at the first successful response, at
+        an error that cannot be retried, or at the timeout. If a long poll or a wait for a lock is
+        interrupted, the call is sent again with the remaining ``wait`` time, and the timeout
+        restarts.
 
-        Raises the last error. Its ``outcome`` is unknown if any attempt may have taken effect."""
+        On failure, raises the last error. Its ``outcome`` is unknown if any attempt may have taken
+        effect."""
         timeout = self.timeout if call.timeout is None else call.timeout
         first_timeout = (
-            self.node_timeout(timeout, call.node_timeout_min) if call.repeatable else timeout
+            self.node_timeout(timeout, call.node_timeout_min) if call.idempotent else timeout
         )
-        asked_at = time.monotonic()
-        until, wait_until = asked_at + timeout, asked_at + call.wait
+        sent_at = time.monotonic()
+        until, wait_until = sent_at + timeout, sent_at + call.wait
         seconds = node_timeout = first_timeout
         backoff = Backoff(node_count(len(self.nodes)))
         node, unknown, untrusted = self.current(), False, True
         while True:
             try:
-                answer = node.send(call, seconds + min(call.wait, _SILENCE_SECONDS_MAX))
-                self.answered(node)
-                return answer
+                response = node.send(call, seconds + min(call.wait, _SILENCE_SECONDS_MAX))
+                self.record_response(node)
+                return response
             except LockHeld:
                 # `lock-held` normally means that the wait is over. But if an earlier attempt was
                 # interrupted, the cluster may notice its closed connection late and remove the
@@ -640,7 +659,7 @@ class Transport:
             except RosterError as error:
                 unknown = unknown or error.outcome is Outcome.UNKNOWN
                 untrusted = untrusted and isinstance(error, Untrusted)
-                served = call.wait > 0 and time.monotonic() > asked_at + SERVED_SECONDS
+                served = call.wait > 0 and time.monotonic() > sent_at + SERVED_SECONDS
                 if error.retryable:
                     if error.status is None:
                         self._drop_idle_connections()
@@ -652,10 +671,10 @@ class Transport:
                 if served:
                     until, node_timeout = time.monotonic() + timeout, first_timeout
                     backoff.reset()
-                may_repeat = error.outcome is Outcome.NONE or call.repeatable
+                may_retry = error.outcome is Outcome.NONE or call.idempotent
                 if unknown:
                     error.outcome = Outcome.UNKNOWN
-                if not (error.retryable and may_repeat):
+                if not (error.retryable and may_retry):
                     raise
                 pause = backoff.next(error.retry_after)
                 if untrusted and not backoff.in_first_round:
@@ -667,17 +686,18 @@ class Transport:
                 if time.monotonic() + pause >= until:
                     raise
             time.sleep(pause)
-            asked_at = time.monotonic()
+            sent_at = time.monotonic()
             # A late attempt must not extend the call much beyond its timeout.
-            seconds = min(node_timeout, max(until - asked_at, _LATE_ATTEMPT_SECONDS_MIN))
+            seconds = min(node_timeout, max(until - sent_at, _LATE_ATTEMPT_SECONDS_MIN))
             if call.wait > 0:
-                call = call.with_wait(max(wait_until - asked_at, 0.0))
+                call = call.with_wait(max(wait_until - sent_at, 0.0))
 
     def _keeps_waiter(self, node: Node, call: Call, error: RosterError) -> bool:
-        """Returns whether an interrupted wait for a lock should be resumed at the same node, which
-        is the case if that node is still up. A live node keeps the waiter's place in the queue for
-        only 2 s after the connection closed. Trying another node, which may hang, could take longer
-        and lose that place."""
+        """Returns whether an interrupted lock request should be retried on the same node. Returns
+        true if that node is still up.
+
+        After a connection closes, the node keeps the request's place in the lock queue for only
+        2 s. Trying another node first could lose that place, because the other node may hang."""
         if call.method != "POST" or error.status is not None or len(self.nodes) == 1:
             return False
         try:
@@ -687,14 +707,14 @@ class Transport:
         return True
 
     def _drop_idle_connections(self) -> None:
-        """Drops all idle connections after one broke or gave no response, since the others may be
-        dead, too."""
+        """Drops all idle connections. Called after one connection broke or timed out, because the
+        other connections may be dead, too."""
         for node in self.nodes:
             node.drop_idle_connections()
 
     def node_timeout(self, timeout: float, node_timeout_min: Optional[float] = None) -> float:
         """Returns how many seconds of the call's ``timeout`` the first attempt gets. The rest is
-        left for other nodes, in case this one does not answer."""
+        left for other nodes, in case this one does not respond."""
         least = self._node_timeout_min if node_timeout_min is None else node_timeout_min
         part = 1 / len(self.nodes) if len(self.nodes) > 1 else _FIRST_PART
         return min(max(timeout * part, least), timeout)
@@ -716,14 +736,15 @@ def _is_back(node: Node) -> bool:
 
 
 def is_lost(error: RosterError) -> bool:
-    """Returns whether the node is silent, or has no leader and so may be cut off."""
+    """Returns whether an error means that the node is unresponsive or has no leader. A node without
+    a leader may be partitioned from the cluster."""
     return error.status is None or error.code in ("no-leader", "not-ready", "timeout")
 
 
 class Backoff:
-    """Exponential backoff with jitter over consecutive failures. Because of the jitter, the clients
-    of a dead node do not all reach the next node at once. The limit of the pause doubles each time
-    all nodes were tried."""
+    """Computes retry delays using exponential backoff with jitter. The maximum delay doubles after
+    each round of failed attempts on all nodes. When a node dies, the jitter prevents its clients
+    from all connecting to the next node at the same time."""
 
     def __init__(self, nodes: int) -> None:
         self._nodes = nodes
@@ -739,9 +760,9 @@ class Backoff:
         return self._failures < self._nodes
 
     def next(self, retry_after: Optional[float] = None) -> float:
-        """Records a failure and returns the pause before the next attempt, in seconds.
-        ``retry_after`` is obeyed only once every node has been tried, since until then the next
-        node may be able to serve."""
+        """Records a failure and returns the pause before the next attempt, in seconds. The
+        ``retry_after`` delay is ignored until every node has been tried, because the next node may
+        be able to serve the call."""
         self._failures += 1
         rounds = min(self._failures // self._nodes, 16)
         limit = min(_BACKOFF_SECONDS_MIN * (1 << rounds), _BACKOFF_SECONDS_MAX)

@@ -3,7 +3,7 @@
 :class:`WatchState` decides, without sockets or clocks, which events to deliver and where to resume.
 Its position is the last revision that was delivered completely. Events of the next revision are
 buffered until its last one has arrived, then delivered together. So after a broken connection the
-watch resumes from its position without losing an event, repeating one, or delivering part of a
+watch resumes from its position without losing an event, duplicating one, or delivering part of a
 revision.
 """
 
@@ -26,7 +26,7 @@ from .errors import (
     RosterError,
     TooLarge,
     Unavailable,
-    UnexpectedAnswer,
+    UnexpectedResponse,
     Untrusted,
     forbidden_detail,
 )
@@ -48,11 +48,12 @@ _NDJSON = "application/x-ndjson"
 # message (`bookmark`) every 10 s.
 _IDLE_SECONDS_MAX = 20.0
 
-# The same for a subscriber, which gets one every second, and its longest pause between attempts.
+# For a subscriber, which receives a bookmark every second: the idle timeout, and the maximum
+# backoff between attempts.
 _SUBSCRIBER_IDLE_SECONDS = 2.0
 _SUBSCRIBER_PAUSE_SECONDS = 1.0
 
-# Drains pass over a subscriber that no node has served for this long.
+# If a subscriber has been disconnected from all nodes for this long, drains stop waiting for it.
 LEASE_SECONDS = 5.0
 
 # Longest time that a lagging node may take to reach the revision from which a watch resumes.
@@ -68,13 +69,15 @@ class Event:
 
     ``event`` is one of:
 
-    - ``put``, ``delete``: a change; with ``listed``, an object of the initial state
-    - ``initial-state-begin``: the initial state follows; drop everything known from before
+    - ``put``, ``delete``: an object has changed. If the ``listed`` field is true, the event is part
+      of the initial state, and describes an existing object rather than a change
+    - ``initial-state-begin``: the initial state follows. Discard any state received earlier
     - ``initial-state-end``: the initial state is complete, and changes follow
     - ``bookmark``: everything up to this revision has been delivered
-    - ``ack-request``: a drain waits until this subscriber acknowledges the revision
-    - ``compacted``: some changes have been compacted or are too large to buffer, and the initial
-      state follows
+    - ``ack-request``: this client should acknowledge the revision. A drain, which takes instances
+      out of service, is waiting for the acknowledgement
+    - ``compacted``: the watch restarts with a new initial state, because some changes have been
+      compacted or are too large to buffer
     """
 
     event: str
@@ -101,7 +104,8 @@ class OutOfOrder(Exception):
 
 
 class StreamEnded(Exception):
-    """The stream has ended: it broke off, or the node sent a ``bye`` or ``lagging`` message."""
+    """The stream has ended. Either the connection was lost, or the node sent a ``bye`` or
+    ``lagging`` message."""
 
 
 class CompactedByNode(Exception):
@@ -141,12 +145,13 @@ class WatchState:
         self._buffered_bytes = 0
 
     def broken(self) -> None:
-        """Drops buffered events after the stream broke. The next stream repeats them."""
+        """Drops buffered events after the stream broke. The next stream sends them again."""
         self._in_initial_state = False
         self._buffered, self._buffered_bytes = [], 0
 
     def start_over(self) -> None:
-        """Starts over with the initial state."""
+        """Discards the resume position, so that the next stream begins with the full current
+        state."""
         self.broken()
         self.position = None
 
@@ -183,14 +188,14 @@ class WatchState:
             # Do not advance the position to this message's revision: the node may not have sent all
             # changes up to it.
             self.broken()
-            raise ForbiddenByNode(str(message.get("detail") or "the token has lost its access"))
+            raise ForbiddenByNode(str(message.get("detail") or "the token was revoked or lost its grant"))
         # An unknown type of message, from a newer version of Roster. The protocol lets older
         # clients ignore it.
         return []
 
     def _change(self, event: Event, line: bytes) -> List[Event]:
         if self.position is None:
-            raise OutOfOrder(f"revision {event.revision} before the initial state")
+            raise OutOfOrder(f"received revision {event.revision} before the initial state")
         if event.revision <= self.position:
             # The event has been delivered already.
             return []
@@ -219,7 +224,7 @@ class WatchState:
     def _end_initial_state(self, event: Event) -> List[Event]:
         if not self._in_initial_state:
             raise OutOfOrder(
-                f"end of an initial state at revision {event.revision} that never began"
+                f"received the end of the initial state ({event.revision}) without its start"
             )
         self._in_initial_state = False
         self.position = event.revision
@@ -227,7 +232,7 @@ class WatchState:
 
     def _bookmark(self, event: Event) -> List[Event]:
         if self.position is None:
-            raise OutOfOrder(f"bookmark {event.revision} before the end of the initial state")
+            raise OutOfOrder(f"got bookmark {event.revision} before the initial state ended")
         if event.revision < self.position:
             return []
         if self._buffered and self._buffered[-1].revision > event.revision:
@@ -237,9 +242,9 @@ class WatchState:
         return [*ready, event]
 
     def _stop(self, revision: int) -> None:
-        """Handles a node's message that it ends the stream at ``revision``. The watch will resume
-        after that revision. If it has received only part of a revision or of the initial state, it
-        keeps its old position instead, so that no event is lost."""
+        """Handles a node's message that it is closing the stream at ``revision``. The watch will
+        resume after that revision. However, if the watch has received only part of a revision or of
+        the initial state, it keeps its old position, so that no event is lost."""
         if self.position is not None and not self._buffered and not self._in_initial_state:
             self.position = max(self.position, revision)
         self.broken()
@@ -275,15 +280,17 @@ def _event_of(message: Dict[str, Any]) -> Event:
 
 
 class Watch:
-    """Every change, once and in order: an iterator of :class:`Event`. After a broken connection it
-    resumes on the next node. One thread iterates. Any thread may :meth:`close` the watch, which
-    ends the iteration. A forked child continues on a connection of its own.
+    """An iterator that yields an :class:`Event` for every change, once and in order. If the
+    connection breaks, the watch resumes on the next node. Only one thread may iterate, but any
+    thread may :meth:`close` the watch to end the iteration. After a fork, the child process opens
+    its own connection and continues the watch.
 
     Iterating raises the errors that the watch cannot recover from:
 
     - a rejection of the request, such as for an unknown kind
-    - :class:`Forbidden` if the token has lost its access and ``token_file`` has no working one
-    - with ``restart=False``: :class:`Compacted` if every node has compacted the next changes, and
+    - :class:`Forbidden` if the token has lost its access and ``token_file`` contains no valid
+      replacement
+    - with ``restart=False``: :class:`Compacted` if no node has the missed changes any more, and
       :class:`TooLarge` for a revision with more than 64 MiB of changes
     - the last failure, if the watch could not start within the client's timeout
     """
@@ -299,7 +306,7 @@ class Watch:
         self._ready: Deque[Event] = deque()
         self._node = transport.current()
         self._backoff = Backoff(node_count(len(transport.nodes)))
-        # True once any node has answered with a stream.
+        # True once any node has responded with a stream.
         self._started = False
         self._start_until: Optional[float] = None
         # Number of nodes in a row that could not resume the watch, because they have compacted the
@@ -314,9 +321,10 @@ class Watch:
         self._connected_at = 0.0
         self._is_subscriber = any(name == "subscriber" and value for name, value in query)
         self._usual_idle = _SUBSCRIBER_IDLE_SECONDS if self._is_subscriber else _IDLE_SECONDS_MAX
-        # The silence after which the present or next stream is given up.
+        # How long the current or next stream may be silent before the watch reconnects.
         self._idle = self._usual_idle
-        # The time of the last line, and whether this stream has sent a bookmark or a whole state.
+        # When the last line arrived, and whether this stream has sent a bookmark or a complete
+        # initial state.
         self._heard_at = 0.0
         self._is_confirmed = False
         self._lines: Iterator[bytes] = iter(())
@@ -325,9 +333,9 @@ class Watch:
 
     @property
     def position(self) -> Optional[int]:
-        """The revision up to which everything has been delivered. A new watch with this
-        ``from_revision`` misses nothing and repeats nothing. ``None`` before the initial state is
-        complete."""
+        """The revision up to which everything has been delivered, or ``None`` until the initial
+        state is complete. A new watch with this value as ``from_revision`` continues without gaps
+        or duplicates."""
         return self._position
 
     def __iter__(self) -> Watch:
@@ -403,9 +411,9 @@ class Watch:
         if not kind.startswith(_NDJSON):
             response.close()
             detail = (
-                f"{node.name} does not answer like a Roster node: content type {kind!r} of a watch"
+                f"{node.name} does not respond like a Roster node: content type {kind!r} of a watch"
             )
-            raise UnexpectedAnswer(detail, retryable=True)
+            raise UnexpectedResponse(detail, retryable=True)
         return response
 
     def _current_query(self) -> Query:
@@ -420,10 +428,10 @@ class Watch:
         if line is None:
             raise StreamEnded("the connection ended")
         if self._is_subscriber and time.monotonic() > self._heard_at + max(self._idle, LEASE_SECONDS):
-            raise StreamEnded("nothing was read for a while, so what follows is old")
+            raise StreamEnded("the stream was not read in time, so its buffered data is stale")
         self._heard_at = time.monotonic()
         if line:
-            self._transport.answered(self._node)
+            self._transport.record_response(self._node)
             events = self._state.take(line)
             self._ready.extend(events)
             self._backoff.reset()
@@ -432,7 +440,8 @@ class Watch:
             if events and events[-1].event in ("bookmark", "initial-state-end"):
                 self._is_confirmed = True
                 if self._idle > self._usual_idle:
-                    # The limit of an open connection cannot be lowered.
+                    # Reconnect to restore the usual timeout, which cannot be lowered on an open
+                    # connection.
                     self._idle = self._usual_idle
                     self._disconnect()
 
@@ -440,7 +449,8 @@ class Watch:
         self._state.broken()
         self._disconnect()
         if not self._is_confirmed and time.monotonic() >= self._connected_at + self._idle:
-            # A busy node must get the time to send one initial state or large revision.
+            # Raise the timeout: a busy node may need longer to send an initial state or a large
+            # revision.
             self._idle = min(self._idle * 2, _IDLE_SECONDS_MAX)
         if time.monotonic() > self._connected_at + SERVED_SECONDS:
             # The connection worked for a while, so do not count this as a repeated failure: proxies
@@ -461,16 +471,17 @@ class Watch:
     def _try_next_node(self, error: RosterError) -> None:
         self._node = self._transport.leave(self._node)
         pause = self._backoff.next(error.retry_after)
-        # A subscriber has no time to try a single address several times.
+        # A subscriber must reconnect within its lease, so it cannot retry a single address several
+        # times.
         is_urgent = self._is_subscriber and len(self._transport.nodes) == 1
         if is_lost(error) and (is_urgent or not self._backoff.in_first_round):
             self._node = self._transport.add_learned(self._node)
         self._closed.wait(min(pause, _SUBSCRIBER_PAUSE_SECONDS) if self._is_subscriber else pause)
 
     def _handle_compaction(self, why: CompactedByNode) -> None:
-        """Tries the next node after one has compacted the changes that the watch needs. If all
-        nodes have, restarts from the initial state, or raises :class:`Compacted` if the watch may
-        not restart."""
+        """Handles a node's report that it has compacted the changes that the watch needs, by trying
+        the next node. If all nodes have compacted them, restarts from the initial state, or raises
+        :class:`Compacted` if restarts are disabled."""
         self._state.broken()
         self._disconnect()
         self._compacted_nodes += 1
@@ -487,8 +498,8 @@ class Watch:
         self._ready.append(Event("compacted", restart_from or 0, detail=why.detail))
 
     def _handle_large_revision(self, why: RevisionTooLarge) -> None:
-        """Restarts the watch from the initial state, or raises :class:`TooLarge` if it may not
-        restart."""
+        """Restarts the watch from the initial state, or raises :class:`TooLarge` if restarts are
+        disabled."""
         self._disconnect()
         if not self._restart:
             self.close()

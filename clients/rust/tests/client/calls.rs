@@ -43,7 +43,7 @@ async fn a_put_of_unknown_outcome_is_sent_to_the_next_node() {
 }
 
 #[apply(simulated)]
-async fn a_lock_request_leaves_a_host_that_does_not_answer_attempts_to_connect() {
+async fn a_lock_request_leaves_a_host_that_ignores_connection_attempts() {
     let dead = address(9, 7400);
     let _cut = impair(Impairment::Cut, |_, to| to == 9);
     let acquired = json!({"name": "db", "fencing_token": 5, "mode": "exclusive", "revision": 5});
@@ -116,7 +116,7 @@ async fn a_deregistration_succeeds_if_an_earlier_attempt_may_have_done_it() {
 }
 
 #[apply(simulated)]
-async fn a_call_fails_over_from_a_node_that_does_not_answer_in_time() {
+async fn a_call_fails_over_from_a_node_that_does_not_respond_in_time() {
     let first = Scripted::start([Action::Silence]).await;
     let second = Scripted::start([done(), done()]).await;
     let options = Options { call_timeout: Duration::from_secs(1), ..fast_options() };
@@ -149,7 +149,7 @@ async fn after_a_failure_that_cannot_be_retried_the_next_call_asks_another_node(
 }
 
 #[apply(simulated)]
-async fn an_unanswered_write_has_an_unknown_outcome_and_an_unanswered_read_none() {
+async fn without_a_response_a_write_has_an_unknown_outcome_and_a_read_has_no_effect() {
     let hung = HungServer::start().await;
     let rejections = [problem(503, "no-leader", "none"), problem(503, "no-leader", "none")];
     let second = Scripted::start(rejections).await;
@@ -188,8 +188,8 @@ async fn when_every_node_fails_a_rejection_is_reported_before_unreachable_nodes(
     assert_eq!(watched.to_string(), expected);
 }
 
-/// Starts a node that behaves as if it died during a request: it closes connections without an
-/// answer. If `reads` is false, it leaves the request unread, so the client gets a TCP reset.
+/// Starts a node that behaves as if it died during a request: it closes connections without a
+/// response. If `reads` is false, it leaves the request unread, so the client gets a TCP reset.
 fn dying_node(reads: bool) -> SocketAddr {
     let (listener, address) = listen();
     tokio::spawn(async move {
@@ -206,7 +206,7 @@ fn dying_node(reads: bool) -> SocketAddr {
 }
 
 #[apply(simulated)]
-async fn a_dead_node_is_not_reached_whether_it_rejects_or_closes_connections() {
+async fn a_dead_node_is_not_reached_whether_it_refuses_or_closes_connections() {
     let node = Scripted::start([]).await;
     let dead = [unused_address(), dying_node(false), dying_node(true)];
     let dead = dead.map(|address| address.to_string());
@@ -222,11 +222,11 @@ async fn a_dead_node_is_not_reached_whether_it_rejects_or_closes_connections() {
     assert_eq!(error.to_string(), expected);
 }
 
-/// A node without a leader says so only after its own timeout, which is longer than its share of a
-/// call's time.
+/// A node without a leader reports that only after its own timeout, which is longer than the
+/// client's failover timeout.
 #[apply(simulated)]
 async fn the_only_node_that_is_left_gets_the_time_to_say_why_it_fails() {
-    // With the shorter limit, the call's time is over before the other nodes were tried.
+    // With the shorter timeout, the call's deadline passes before the other nodes have been tried.
     for retry_timeout in [Options::default().retry_timeout, Duration::from_secs(1)] {
         let timed_out = Arc::new(Notify::new());
         let rejection =
@@ -257,7 +257,7 @@ async fn a_final_rejection_does_not_mention_unreachable_nodes() {
 }
 
 #[apply(simulated)]
-async fn an_answer_of_another_program_is_reported_as_such() {
+async fn a_response_from_another_application_is_reported_as_such() {
     let moved = Response::builder().status(302).header("location", "http://127.0.0.1:1/");
     let node = Scripted::start([Action::Raw(moved.body(Body::empty()).expect("a response"))]).await;
     let options = Options { retry_timeout: Duration::ZERO, ..fast_options() };

@@ -32,14 +32,14 @@ fn client(node: &Scripted, file: &Path) -> Client {
 /// Returns the tokens of all requests so far.
 fn tokens(node: &Scripted) -> Vec<String> {
     let token = |headers: &http::HeaderMap| {
-        let text = headers["authorization"].to_str().expect("text");
-        text.strip_prefix("Bearer ").expect("a token").to_owned()
+        let header = headers["authorization"].to_str().expect("text");
+        header.strip_prefix("Bearer ").expect("a token").to_owned()
     };
     node.received().iter().map(|received| token(&received.headers)).collect()
 }
 
 #[tokio::test]
-async fn a_call_is_repeated_once_if_the_file_has_another_token() {
+async fn a_call_is_retried_once_if_the_file_has_another_token() {
     let rejected = || problem(401, "unauthenticated", "none");
     let node = Scripted::start([rejected(), Action::ApiResponse(200, json!({})), rejected()]).await;
     let dir = tempfile::tempdir().expect("a directory");
@@ -87,7 +87,7 @@ fn certificate() -> CertifiedKey<KeyPair> {
     generate_simple_self_signed(["127.0.0.1".into()]).expect("a certificate")
 }
 
-/// Starts a node with TLS that answers each call with an empty object.
+/// Starts a node with TLS that responds to each call with an empty object.
 fn start_tls_node(CertifiedKey { cert, signing_key }: &CertifiedKey<KeyPair>) -> SocketAddr {
     let certificate = cert.der().clone();
     let key = PrivatePkcs8KeyDer::from(signing_key.serialize_der()).into();
@@ -117,7 +117,7 @@ fn start_tls_node(CertifiedKey { cert, signing_key }: &CertifiedKey<KeyPair>) ->
 }
 
 #[tokio::test]
-async fn a_call_is_repeated_if_the_ca_file_has_the_ca_of_the_node_by_now() {
+async fn a_call_is_retried_if_the_ca_file_has_the_ca_of_the_node_by_now() {
     let dir = tempfile::tempdir().expect("a directory");
     let file = dir.path().join("ca.crt");
     let node = certificate();

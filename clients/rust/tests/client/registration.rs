@@ -36,10 +36,10 @@ fn heartbeat(incarnation: u64) -> String {
 #[apply(simulated)]
 async fn heartbeats_name_the_incarnation_and_share_one_connection() {
     let node = Scripted::start([registered(7), renewed(), renewed(), renewed()]).await;
-    let kept = client(&[&node]).keep_alive("pay", "a", Registration::default()).await;
-    let kept = kept.expect("registered");
+    let alive = client(&[&node]).keep_alive("pay", "a", Registration::default()).await;
+    let alive = alive.expect("registered");
     node.wait_for_requests(4).await;
-    drop(kept);
+    drop(alive);
     let received = node.received();
     assert_eq!(node.lines()[..4], [REGISTER.to_owned(), heartbeat(7), heartbeat(7), heartbeat(7)]);
     assert!(received.iter().all(|one| one.from == received[0].from), "{received:?}");
@@ -50,11 +50,11 @@ async fn a_heartbeat_that_one_node_rejects_goes_to_the_next_one() {
     let first = [registered(7), renewed(), problem(503, "no-leader", "none")];
     let first = Scripted::start(first).await;
     let second = Scripted::start([renewed(), renewed()]).await;
-    let kept = client(&[&first, &second]).keep_alive("pay", "a", Registration::default()).await;
-    let kept = kept.expect("registered");
+    let alive = client(&[&first, &second]).keep_alive("pay", "a", Registration::default()).await;
+    let alive = alive.expect("registered");
     second.wait_for_requests(2).await;
     assert_eq!(second.lines()[..2], [heartbeat(7), heartbeat(7)]);
-    drop(kept);
+    drop(alive);
 }
 
 #[apply(simulated)]
@@ -73,8 +73,8 @@ async fn a_process_takes_over_from_the_one_that_has_its_id() {
     ];
     let node = Scripted::start(script).await;
     let registration = Registration { takeover: true, ..Registration::default() };
-    let kept = client(&[&node]).keep_alive("pay", "a", registration).await;
-    drop(kept.expect("registered"));
+    let alive = client(&[&node]).keep_alive("pay", "a", registration).await;
+    drop(alive.expect("registered"));
     let read = "GET /v1/apps/pay/instances/a";
     let takeover = "PUT /v1/apps/pay/instances/a?takeover=true";
     assert_eq!(node.lines()[..6], [REGISTER, read, takeover, read, takeover, takeover]);
@@ -89,8 +89,8 @@ async fn a_process_takes_over_from_the_one_that_has_its_id() {
 async fn a_process_does_not_take_over_if_that_is_not_wanted() {
     let node = Scripted::start([problem(412, "instance-exists", "none")]).await;
     let registration = Registration { only_if_absent: true, ..Registration::default() };
-    let kept = client(&[&node]).keep_alive("pay", "a", registration).await;
-    assert_eq!(kept.expect_err("the id is taken").code(), Some(&Code::InstanceExists));
+    let alive = client(&[&node]).keep_alive("pay", "a", registration).await;
+    assert_eq!(alive.expect_err("the id is taken").code(), Some(&Code::InstanceExists));
     assert_eq!(node.lines(), [REGISTER]);
 }
 
@@ -151,9 +151,9 @@ async fn changes_by_others_survive_an_expiry() {
     ];
     let node = Scripted::start(script).await;
     let registration = Registration { port: 8719, ..Registration::default() };
-    let kept = client(&[&node]).keep_alive("pay", "a", registration).await.expect("registered");
+    let alive = client(&[&node]).keep_alive("pay", "a", registration).await.expect("registered");
     node.wait_for_requests(8).await;
-    drop(kept);
+    drop(alive);
     let again: serde_json::Value =
         serde_json::from_str(&node.received()[7].body).expect("a registration");
     let expected = json!({
@@ -168,14 +168,14 @@ async fn an_expired_instance_is_registered_again() {
     for code in ["unknown-instance", "unknown-app", "unknown-session"] {
         let node = Scripted::start([registered(7), gone(code), registered(8), renewed()]).await;
         let registration = Registration { port: 8719, ..Registration::default() };
-        let kept = client(&[&node]).keep_alive("pay", "a", registration).await;
-        let mut kept = kept.expect("registered");
+        let alive = client(&[&node]).keep_alive("pay", "a", registration).await;
+        let mut alive = alive.expect("registered");
         node.wait_for_requests(4).await;
         let again = || REGISTER.to_owned();
         assert_eq!(node.lines()[..4], [again(), heartbeat(7), again(), heartbeat(8)], "{code}");
         assert_eq!(node.received()[0].body, node.received()[2].body, "{code}");
-        let Status::Alive(now) = within("the new life", kept.changed()).await else {
-            panic!("{:?}", kept.status())
+        let Status::Alive(now) = within("the new life", alive.changed()).await else {
+            panic!("{:?}", alive.status())
         };
         assert_eq!(now.incarnation, Incarnation(8), "{code}");
     }
@@ -185,17 +185,17 @@ async fn an_expired_instance_is_registered_again() {
 async fn an_expired_instance_does_not_replace_a_newer_registration() {
     let taken = problem(412, "instance-exists", "none");
     let node = Scripted::start([registered(7), gone("unknown-instance"), taken]).await;
-    let kept = client(&[&node]).keep_alive("pay", "a", Registration::default()).await;
-    let mut kept = kept.expect("registered");
-    let ended = within("the end", kept.ended()).await;
+    let alive = client(&[&node]).keep_alive("pay", "a", Registration::default()).await;
+    let mut alive = alive.expect("registered");
+    let ended = within("the end", alive.ended()).await;
     assert!(matches!(ended, Ended::Replaced { by: None, .. }), "{ended:?}");
     assert_eq!(node.received()[2].headers["if-none-match"], "*");
-    kept.leave().await.expect("there is nothing to leave");
+    alive.leave().await.expect("there is nothing to leave");
     assert_eq!(node.lines(), [REGISTER.to_owned(), heartbeat(7), REGISTER.to_owned()]);
 }
 
 #[apply(simulated)]
-async fn a_registration_of_unknown_outcome_is_left_to_expire_and_then_repeated() {
+async fn a_registration_of_unknown_outcome_is_left_to_expire_and_then_retried() {
     let taken = || problem(412, "instance-exists", "none");
     let script = [
         registered(7),
@@ -207,21 +207,21 @@ async fn a_registration_of_unknown_outcome_is_left_to_expire_and_then_repeated()
         renewed(),
     ];
     let node = Scripted::start(script).await;
-    let kept = client(&[&node]).keep_alive("pay", "a", Registration::default()).await;
-    let kept = kept.expect("registered");
+    let alive = client(&[&node]).keep_alive("pay", "a", Registration::default()).await;
+    let alive = alive.expect("registered");
     node.wait_for_requests(7).await;
     let again = || REGISTER.to_owned();
     let expected = [again(), heartbeat(7), again(), again(), again(), again(), heartbeat(9)];
     assert_eq!(node.lines()[..7], expected, "no heartbeat for a life that is not surely its own");
-    drop(kept);
+    drop(alive);
 }
 
 #[apply(simulated)]
 async fn a_rejected_instance_stops_and_reports_the_error() {
     let rejected = problem(400, "invalid-ttl", "none");
     let node = Scripted::start([registered(7), gone("unknown-instance"), rejected]).await;
-    let kept = client(&[&node]).keep_alive("pay", "a", Registration::default()).await;
-    let ended = within("the end", kept.expect("registered").ended()).await;
+    let alive = client(&[&node]).keep_alive("pay", "a", Registration::default()).await;
+    let ended = within("the end", alive.expect("registered").ended()).await;
     assert!(
         matches!(&ended, Ended::Rejected(error) if error.is(Code::invalid("ttl"))),
         "{ended:?}"
@@ -231,9 +231,9 @@ async fn a_rejected_instance_stops_and_reports_the_error() {
 #[apply(simulated)]
 async fn unacknowledged_heartbeats_are_reported_and_continue() {
     let node = Scripted::start([registered(7), problem(503, "no-leader", "none")]).await;
-    let kept = client(&[&node]).keep_alive("pay", "a", Registration::default()).await;
-    let mut kept = kept.expect("registered");
-    let status = within("another status", kept.changed()).await;
+    let alive = client(&[&node]).keep_alive("pay", "a", Registration::default()).await;
+    let mut alive = alive.expect("registered");
+    let status = within("another status", alive.changed()).await;
     assert!(matches!(&status, Status::Unacknowledged { .. }), "{status:?}");
     node.wait_for_requests(node.lines().len() + 2).await;
 }
@@ -246,8 +246,8 @@ async fn leaving_deregisters_only_this_incarnation() {
             "heartbeat_interval": "1h", "revision": 7}),
     );
     let node = Scripted::start([quiet, Action::ApiResponse(200, json!({}))]).await;
-    let kept = client(&[&node]).keep_alive("pay", "a", Registration::default()).await;
-    within("the departure", kept.expect("registered").leave()).await.expect("left");
+    let alive = client(&[&node]).keep_alive("pay", "a", Registration::default()).await;
+    within("the departure", alive.expect("registered").leave()).await.expect("left");
     let leave = "DELETE /v1/apps/pay/instances/a?incarnation=7".to_owned();
     assert_eq!(node.lines(), [REGISTER.to_owned(), leave]);
 }
@@ -258,12 +258,12 @@ async fn leaving_waits_for_a_registration_in_flight() {
     let late = Action::After(gate.clone(), Box::new(registered(8)));
     let left = Action::ApiResponse(200, json!({}));
     let node = Scripted::start([registered(7), gone("unknown-instance"), late, left]).await;
-    let kept = client(&[&node]).keep_alive("pay", "a", Registration::default()).await;
-    let kept = kept.expect("registered");
+    let alive = client(&[&node]).keep_alive("pay", "a", Registration::default()).await;
+    let alive = alive.expect("registered");
     node.wait_for_requests(3).await;
     let leaving = async {
-        // Let the node answer the pending re-registration only once `leave` is waiting for it.
-        let (left, ()) = tokio::join!(kept.leave(), async { gate.notify_one() });
+        // Let the node respond to the pending re-registration only once `leave` is waiting for it.
+        let (left, ()) = tokio::join!(alive.leave(), async { gate.notify_one() });
         left
     };
     within("the departure", leaving).await.expect("left");

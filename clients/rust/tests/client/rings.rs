@@ -13,7 +13,7 @@ use tokio::time::sleep;
 
 use scripted_node::{Action, Scripted, client, endpoints, fast_options, within};
 
-/// Text by which the fake node recognizes long polls for a ring. List it before [`READS`] in
+/// Pattern by which the fake node recognizes long polls for a ring. List it before [`READS`] in
 /// `Scripted::on`: the first match wins, and `READS` matches long polls too.
 const POLLS: &str = "ring?index=";
 const READS: &str = "GET /v1/apps/pay/ring";
@@ -74,29 +74,25 @@ async fn a_malformed_ring_is_rejected() {
 }
 
 #[apply(simulated)]
-async fn a_follower_takes_newer_rings_and_never_goes_back() {
+async fn a_watcher_takes_newer_rings_and_never_goes_back() {
     let gates = [(); 2].map(|()| Arc::new(Notify::new()));
     let later = |gate: usize, action: Action| Action::After(gates[gate].clone(), Box::new(action));
     let malformed = later(0, respond(json!({"v": 9})));
     let polls = vec![respond(ring(3, [1, 0])), malformed, later(1, respond(ring(9, [0, 1])))];
     let node = Scripted::on([(POLLS, polls), (READS, vec![respond(ring(5, [0, 1]))])]).await;
-    let mut follower = client(&[&node]).follow_ring("pay").await.expect("a ring");
-    let error = |follower: &RingWatcher| follower.error().expect("an error").to_string();
+    let mut watcher = client(&[&node]).watch_ring("pay").await.expect("a ring");
+    let error = |watcher: &RingWatcher| watcher.error().expect("an error").to_string();
     node.wait_for_requests_with(POLLS, 2).await;
-    assert_eq!(follower.view().epoch(), Revision(5));
-    assert!(
-        error(&follower).contains("ring epoch 3 is older than epoch 5"),
-        "{}",
-        error(&follower)
-    );
+    assert_eq!(watcher.view().epoch(), Revision(5));
+    assert!(error(&watcher).contains("ring epoch 3 is older than epoch 5"), "{}", error(&watcher));
     gates[0].notify_one();
     node.wait_for_requests_with(POLLS, 3).await;
-    assert_eq!(follower.view().epoch(), Revision(5));
-    assert!(error(&follower).contains("missing field"), "{}", error(&follower));
+    assert_eq!(watcher.view().epoch(), Revision(5));
+    assert!(error(&watcher).contains("missing field"), "{}", error(&watcher));
     gates[1].notify_one();
-    assert_eq!(within("a newer ring", follower.changed()).await.epoch(), Revision(9));
+    assert_eq!(within("a newer ring", watcher.changed()).await.epoch(), Revision(9));
     node.wait_for_requests_with(POLLS, 4).await;
-    assert!(follower.error().is_none(), "{:?}", follower.error());
+    assert!(watcher.error().is_none(), "{:?}", watcher.error());
     let received =
         node.received_with(POLLS).into_iter().map(|received| received.line).collect::<Vec<_>>();
     let poll = |epoch| format!("{READS}?index={epoch}&wait=10s");
@@ -104,7 +100,7 @@ async fn a_follower_takes_newer_rings_and_never_goes_back() {
 }
 
 #[apply(simulated)]
-async fn a_lease_starts_when_the_heartbeat_was_sent_not_when_it_was_answered() {
+async fn a_lease_starts_when_the_heartbeat_was_sent_not_when_it_was_acknowledged() {
     let gate = Arc::new(Notify::new());
     let late = json!({"ttl": "500ms", "heartbeat_interval": "10ms", "revision": 9});
     let late = Action::After(gate.clone(), Box::new(Action::ApiResponse(200, late)));
@@ -115,14 +111,14 @@ async fn a_lease_starts_when_the_heartbeat_was_sent_not_when_it_was_answered() {
     let node = Scripted::on(topics).await;
     let options = Options { heartbeat_timeout_min: Duration::from_secs(20), ..fast_options() };
     let client = Client::with(&endpoints(&[&node]), options).expect("a client");
-    let kept = client.keep_alive("pay", "me", Registration::default()).await.expect("registered");
+    let alive = client.keep_alive("pay", "me", Registration::default()).await.expect("registered");
     node.wait_for_requests_with(HEARTBEATS, 1).await;
     // The lease is the time for which the client can be sure that it is registered. Hold back the
-    // answer to the first heartbeat until the registration's lease has run out. That heartbeat was
-    // sent right after the registration, so the lease that it grants is almost over as well.
-    sleep(kept.lease().left()).await;
-    assert!(!kept.lease().is_safe());
+    // response to the first heartbeat until the registration's lease has run out. That heartbeat
+    // was sent right after the registration, so the lease that it grants is almost over as well.
+    sleep(alive.lease().left()).await;
+    assert!(!alive.lease().is_safe());
     gate.notify_one();
     node.wait_for_requests_with(HEARTBEATS, 2).await;
-    assert!(kept.lease().left() < Duration::from_millis(200), "it counts from the response");
+    assert!(alive.lease().left() < Duration::from_millis(200), "it counts from the response");
 }

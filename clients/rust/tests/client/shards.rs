@@ -122,8 +122,8 @@ async fn worker<W: ShardWork>(node: &Scripted, work: &Arc<W>) -> ShardWorker {
     client.work_on_shards(settings, work.clone()).await.expect("registered")
 }
 
-/// Starts a fake node that acknowledges all heartbeats. It answers the first read of the worker's
-/// shards with `first`, long polls with `polls`, and releases with `releases`.
+/// Starts a fake node that acknowledges all heartbeats. It responds to the first read of the
+/// worker's shards with `first`, long polls with `polls`, and releases with `releases`.
 async fn node(first: Action, polls: Vec<Action>, releases: Vec<Action>) -> Scripted {
     Scripted::on([
         (HEARTBEATS, vec![Action::Always(Box::new(renewed))]),
@@ -191,7 +191,8 @@ async fn a_shard_whose_revocation_is_cancelled_while_it_stops_is_started_again()
 }
 
 #[apply(simulated)]
-async fn an_unanswered_release_is_retried_and_the_shard_not_started_under_the_same_fencing_token() {
+async fn a_release_without_a_response_is_retried_and_the_shard_not_started_under_the_same_fencing_token()
+ {
     let released = json!({"results": [{"shard": "pay/a"}], "revision": 12});
     let gate = Arc::new(Notify::new());
     let late = Action::After(gate.clone(), Box::new(Action::ApiResponse(200, released)));

@@ -97,8 +97,8 @@ async fn an_interrupted_revision_is_delivered_once_and_complete() {
 
 #[apply(simulated)]
 async fn an_incomplete_line_is_ignored() {
-    let text = format!("{}\n{}", put(5, "a"), put(6, "b"));
-    let first = Scripted::start([Action::Stream(text, Then::Close)]).await;
+    let body = format!("{}\n{}", put(5, "a"), put(6, "b"));
+    let first = Scripted::start([Action::Stream(body, Then::Close)]).await;
     let second = Scripted::start([stream(&[&put(6, "b")], Then::Stay)]).await;
     let mut watch = client(&[&first, &second]).watch(from(4));
     assert_eq!(items_until(&mut watch, "6 b").await, ["5 a", "interrupted", "resumed 5", "6 b"]);
@@ -228,7 +228,7 @@ async fn an_interrupted_restart_starts_over_without_the_old_revision() {
 }
 
 #[apply(simulated)]
-async fn an_invalid_request_ends_the_watch_at_once() {
+async fn an_invalid_request_ends_the_watch_immediately() {
     let first = Scripted::start([problem(400, "invalid-kind", "none")]).await;
     let second = Scripted::start([]).await;
     let mut watch = client(&[&first, &second]).watch(WatchRequest::default());
@@ -290,7 +290,7 @@ async fn a_watch_that_cannot_start_in_time_returns_the_last_error() {
     let list = format!("{},{}", unused_address(), unused_address());
     let mut watch = Client::with(&list, options).expect("a client").watch(WatchRequest::default());
     let error = next(&mut watch).await.expect_err("no node is reachable").to_string();
-    assert!(error.contains("rejected") && error.contains(&list.replace(',', ", ")), "{error}");
+    assert!(error.contains("refused") && error.contains(&list.replace(',', ", ")), "{error}");
 }
 
 #[apply(simulated)]

@@ -8,13 +8,13 @@ each group.
   ``service_down_time``, and which the service's own timer renews every ``report_interval``. A host
   is up while any of its processes is registered. If another live process has the same id (two
   containers, each with a process 1), the older one continues as ``host/pid/<8 hex digits>``.
-- **Queries are answered from a copy** of the group in this process, which a watch keeps up to date.
+- **Queries are served from a copy** of the group in this process, which a watch keeps up to date.
   In the background a majority of the nodes confirms that the copy is current. If that fails for
   longer than ``service_down_time``, queries raise :class:`ServiceGroupUnavailable
   <roster_openstack.servicegroup.driver.ServiceGroupUnavailable>`: the state of the services is
   unknown, which does not mean that they are down.
 
-Data of an instance, for programs that list services:
+Fields of an instance, for tools that list services:
 
 ==================  ================================================================================
 ``hostname``        host of the service

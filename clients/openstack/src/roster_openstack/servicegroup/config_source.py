@@ -1,10 +1,11 @@
 """Adds this driver to nova's table of ServiceGroup drivers.
 
-Nova selects its driver from a fixed table, with an option that has fixed choices. Both must be
-extended in every service before the option is read. Nova has no entry point for that, but
-``oslo.config``, which reads ``nova.conf``, has one: ``config_source`` lists option groups whose
-``driver`` is loaded by entry point while the files are read. So these lines enable the driver,
-without any change to nova's files::
+Nova selects its driver from a fixed table, using an option with a fixed set of choices. Every
+service must extend both the table and the choices before it reads the option. Nova has no entry
+point for that, but ``oslo.config``, which reads ``nova.conf``, has one. Its option
+``config_source`` names option groups. While it reads the files, ``oslo.config`` loads each such
+group's ``driver`` through an entry point. So these lines enable the driver, without any change to
+nova's files::
 
     [DEFAULT]
     config_source = roster
@@ -36,9 +37,9 @@ _OPTION = "servicegroup_driver"
 
 
 def enable(conf: Optional[Any] = None) -> None:
-    """Adds the driver to the nova of this process, so that ``servicegroup_driver = roster`` is
-    accepted. Idempotent. Programs that use nova without a ``nova.conf`` must call it before they
-    create ``servicegroup.API()``."""
+    """Adds the driver to nova in this process, so that ``servicegroup_driver = roster`` is
+    accepted. Idempotent. Applications that use nova without a ``nova.conf`` must call it before
+    they create ``servicegroup.API()``."""
     api = importlib.import_module("nova.servicegroup.api")
     table = api._driver_name_class_mapping
     choices = importlib.import_module("nova.conf.servicegroup").SERVICEGROUP_OPTS[0].type.choices
@@ -64,7 +65,7 @@ class ConfigSource(sources.ConfigurationSourceDriver):
         self, conf: cfg.ConfigOpts, group_name: str
     ) -> sources.ConfigurationSource:
         # `enable` imports nova, so call it only once `servicegroup_driver` is registered. The
-        # option is missing in other programs that read nova.conf. It is also missing when nova
+        # option is missing in other applications that read nova.conf. It is also missing when nova
         # reads the file early to decide on monkey patching, which must precede the imports.
         if _OPTION in conf:
             enable(conf)

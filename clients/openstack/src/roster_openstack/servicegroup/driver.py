@@ -49,7 +49,7 @@ class RosterDriver(base.Driver):  # type: ignore[misc]
 
     def join(self, member: str, group: str, service: Any = None) -> None:
         """Registers a service immediately; ``member`` is the name of its host. The service's timer
-        sends heartbeats. If Roster does not answer, the service starts anyway, and the timer
+        sends heartbeats. If Roster does not respond, the service starts anyway, and the timer
         retries."""
         if service is None:
             raise RuntimeError("service is a mandatory argument for the Roster ServiceGroup driver")
@@ -85,8 +85,8 @@ class RosterDriver(base.Driver):  # type: ignore[misc]
             _leave(state.registrar(member), joined)
 
     def is_up(self, service_ref: Mapping[str, Any]) -> bool:
-        """Returns whether the service's group (its topic) has a process on the service's host.
-        Sends no request.
+        """Returns whether a service is up, meaning that a process on the service's host is a member
+        of the group for the service's topic. Sends no request.
 
         Raises :class:`ServiceGroupUnavailable` if the group's members are unknown."""
         group, host = service_ref["topic"], service_ref["host"]
@@ -120,7 +120,7 @@ class RosterDriver(base.Driver):  # type: ignore[misc]
             raise ServiceGroupUnavailable() from error
 
     def get_one(self, group: str) -> Optional[str]:
-        """Returns a random host of the group that is up; ``None`` if no such host is known."""
+        """Returns a random live host from the group, or ``None`` if no live host is known."""
         try:
             hosts = self.get_all(group)
         except ServiceGroupUnavailable:
@@ -177,9 +177,9 @@ class RosterDriver(base.Driver):  # type: ignore[misc]
 
 
 def _leave_after_stop(service: Any, registrar: Registrar, member: Member) -> None:
-    """Makes a service leave its group after its ``stop`` has returned. Until then it must count as
-    up, because clients still wait for its responses. Wraps ``stop`` instead of using ``atexit``,
-    because worker processes skip exit handlers."""
+    """Makes a service leave its group after its ``stop`` method has returned. Until then the
+    service must count as up, because clients are still waiting for its responses. This function
+    wraps ``stop`` instead of using ``atexit``, because worker processes skip exit handlers."""
     stop = service.stop
 
     @functools.wraps(stop)
@@ -197,7 +197,8 @@ def _leave(registrar: Registrar, member: Member) -> None:
         registrar.leave(member)
     except RosterError as error:
         LOG.warning(
-            "Could not leave the service group %s as %s, down after service_down_time: %s",
+            "Could not leave service group %s as %s; the service will count as down after "
+            "service_down_time: %s",
             member.app,
             member.id,
             error,
@@ -205,8 +206,8 @@ def _leave(registrar: Registrar, member: Member) -> None:
 
 
 def _in_utc(time: object) -> Optional[datetime.datetime]:
-    """Converts a timestamp from a database row to UTC. A row that came over RPC has it as a
-    string."""
+    """Converts a timestamp from a database row to UTC. The timestamp is a string if the row was
+    received over RPC."""
     if isinstance(time, str):
         time = timeutils.parse_isotime(time)
     if not isinstance(time, datetime.datetime):

@@ -1,10 +1,10 @@
-"""This process's copy of the member list of a Nova service group. A watch keeps the copy up to
-date, and regular checks confirm that it is.
+"""This process's copy of the member list of a Nova service group. A watch updates the copy, and
+periodic checks confirm that the copy is up to date.
 
 A watch alone does not show how old its data is: a node that is partitioned from the others
 continues to send bookmarks, the watch's keep-alive events. So a check asks for changes after the
 revision of the copy, which requires a response from a majority of the nodes. Nearly always, the
-answer is small and says that there are no changes.
+response is small and says that there are no changes.
 """
 
 from __future__ import annotations
@@ -40,8 +40,8 @@ _FIRST_CHECKS_SECONDS = 0.05
 # that all nodes can be tried before the list is too old to use.
 _CHECK_NODE_SECONDS = 0.5
 
-# Longest time for which the watch may deliver nothing although the cluster reports newer changes.
-# After that, the watch is closed and started again.
+# If the cluster reports newer changes but the watch delivers nothing for this long, the watch is
+# closed and started again.
 _LAG_SECONDS_MAX = 2.0
 
 # Pause before a failed watch is started again.
@@ -50,15 +50,15 @@ _RETRY_PAUSE_SECONDS = 1.0
 # Maximum time for which :class:`HeartbeatTimes` reuses the result of a successful read.
 _TIMES_SECONDS_MAX = 5.0
 
-# Timeout for reading the heartbeat times, and the pause after a failed read. The pause keeps
-# callers from each waiting for the timeout during an outage.
+# Timeout for reading the heartbeat times, and also the pause after a failed read. Without the
+# pause, every caller would wait for the whole timeout during an outage.
 TIMES_TIMEOUT_SECONDS = 2.0
 _TIMES_PAUSE_SECONDS = 30.0
 
 
 class GroupUnknown(Exception):
-    """The members of the group are unknown: this process has no copy of the member list, or the
-    cluster has not confirmed for too long that the copy is up to date."""
+    """The members of the group are unknown. Either this process has no copy of the member list, or
+    too much time has passed since the cluster last confirmed that the copy is up to date."""
 
 
 class _Lag(NamedTuple):
@@ -85,18 +85,21 @@ class Group:
         self._first_list = threading.Event()
         self._closed = threading.Event()
         self._wait_until = lease_now() + FIRST_LIST_SECONDS_MAX
-        self._start(self._follow, "watch")
+        self._start(self._run_watch, "watch")
         self._start(self._run_checks, "check")
 
     def is_up(self, host: str) -> bool:
-        """Returns whether a process of this host is in the group. Waits for the first member list.
+        """Returns whether any process on ``host`` is a member of the group. If the member list has
+        not been loaded yet, waits for it.
 
-        Raises :class:`GroupUnknown` if the local copy of that list is missing or too old."""
+        Raises :class:`GroupUnknown` if the cached member list is missing or too old."""
         self._require_recent_copy()
         return self._copy.is_up(host)
 
     def hosts(self) -> List[str]:
-        """Returns all hosts that are up. Waits and raises like :meth:`is_up`."""
+        """Returns all hosts that are up. If the member list has not been loaded yet, waits for it.
+
+        Raises :class:`GroupUnknown` if the cached member list is missing or too old."""
         self._require_recent_copy()
         return self._copy.hosts()
 
@@ -114,15 +117,15 @@ class Group:
         if age is not None and age <= self._limit:
             self._log_once(unknown=False, message=f"Service group {self.app} is available again")
             return
-        known = "was never listed" if age is None else f"was last confirmed {age:.0f} s ago"
+        status = "was never listed" if age is None else f"was last confirmed {age:.0f} s ago"
         reason = f": {self._error}" if self._error is not None else ""
-        message = f"Service group {self.app} {known}{reason}"
+        message = f"Service group {self.app} {status}{reason}"
         self._log_once(unknown=True, message=message)
         raise GroupUnknown(message)
 
     def _log_once(self, unknown: bool, message: str) -> None:
-        """Logs the start and the end of an outage once each, however many queries arrive during
-        it."""
+        """Logs one message when an outage starts and one when it ends, instead of one for every
+        query."""
         if self._logged_unknown is not unknown:
             self._logged_unknown = unknown
             LOG.log(logging.ERROR if unknown else logging.INFO, "%s", message)
@@ -131,7 +134,7 @@ class Group:
         thread_name = f"roster-{name}-{self.app}"
         threading.Thread(target=run, name=thread_name, daemon=True).start()
 
-    def _follow(self) -> None:
+    def _run_watch(self) -> None:
         while not self._closed.is_set():
             try:
                 self._watch = self._client.watch(apps=[self.app], kinds=["instance"])
@@ -153,21 +156,21 @@ class Group:
         if event.event == "initial-state-end":
             self._check_now.set()
         if not self._first_list.is_set():
-            self._release_first_questions()
+            self._wake_first_list_waiters()
 
-    def _release_first_questions(self) -> bool:
-        """Wakes the callers that wait for the first member list, if the cluster has confirmed that
-        list as up to date. Returns whether it has."""
-        known = self._copy.age(lease_now()) is not None
-        if known:
+    def _wake_first_list_waiters(self) -> bool:
+        """Wakes the callers that are waiting for the first member list, provided that the cluster
+        has confirmed that the list is up to date. Returns true if the list is confirmed."""
+        confirmed = self._copy.age(lease_now()) is not None
+        if confirmed:
             self._first_list.set()
-        return known
+        return confirmed
 
     def _run_checks(self) -> None:
         interval = min(self._limit / _CHECKS_PER_LIMIT, _CHECK_SECONDS_MAX)
         while not self._closed.is_set():
-            known = self._release_first_questions()
-            self._check_now.wait(interval if known else _FIRST_CHECKS_SECONDS)
+            confirmed = self._wake_first_list_waiters()
+            self._check_now.wait(interval if confirmed else _FIRST_CHECKS_SECONDS)
             self._check_now.clear()
             try:
                 self._check()
@@ -178,12 +181,12 @@ class Group:
                 self._error = error
 
     def _check(self) -> None:
-        """Asks the cluster for changes that the copy does not have."""
+        """Asks the cluster for changes that are missing from the local copy of the group."""
         position = self._copy.position
         if position is None or self._closed.is_set():
             return
         asked_at = lease_now()
-        answer = self._client.send(
+        response = self._client.send(
             Call(
                 "GET",
                 "/v1/changes",
@@ -193,16 +196,16 @@ class Group:
             )
         ).json()
         self._error = None
-        if answer["changed"]:
-            self._copy.confirm_at_revision(answer["revision"], asked_at)
+        if response["changed"]:
+            self._copy.confirm_at_revision(response["revision"], asked_at)
             self._handle_lag(position)
         else:
             self._copy.confirm(asked_at)
             self._lag = None
 
     def _handle_lag(self, position: int) -> None:
-        """Closes the watch if it makes no progress although there are changes, which means that its
-        node hangs."""
+        """Closes the watch if it has stalled. If the cluster has newer changes but the watch
+        delivers nothing, the node that serves the watch is assumed to be hanging."""
         now = lease_now()
         if self._lag is None or self._lag.position != position:
             self._lag = _Lag(position, now)
@@ -211,7 +214,7 @@ class Group:
             self._close_watch()
 
     def _close_watch(self) -> None:
-        """Closes the watch. Unless the group is closed, :meth:`_follow` then starts a new one on
+        """Closes the watch. Unless the group is closed, :meth:`_run_watch` then starts a new one on
         the client's preferred node."""
         watch = self._watch
         if watch is not None:
@@ -219,9 +222,11 @@ class Group:
 
 
 class HeartbeatTimes:
-    """The time of the last heartbeat of each host in a group, by the cluster's clock. Reads the
-    whole group in one request, at most once per ``interval`` seconds, and less often after a
-    failure. That request blocks the caller, so give ``client`` a short timeout."""
+    """Caches the time of each host's last heartbeat, as measured by the cluster's clock.
+
+    One request reads the times for the whole group. Requests are at least ``interval`` seconds
+    apart, and the pause is longer after a failure. The request blocks the caller, so give
+    ``client`` a short timeout."""
 
     def __init__(self, client: Client, app: str, interval: float) -> None:
         self._client = client
@@ -235,7 +240,7 @@ class HeartbeatTimes:
 
     def last_heartbeat(self, host: str) -> Optional[datetime.datetime]:
         """Returns the time of the host's last heartbeat in UTC; ``None`` if it is unknown. If the
-        cluster does not answer, returns the last known time."""
+        cluster does not respond, returns the last known time."""
         if self._is_due():
             # One thread reads. The others use the known times, unless there are none yet.
             if self._lock.acquire(blocking=self._read_at is None):

@@ -13,25 +13,25 @@ from roster_client import Event
 
 
 class _PendingConfirmation(NamedTuple):
-    """The cluster's revision at the time ``asked_at``. Once the local copy reaches that revision,
-    it counts as up to date as of that time."""
+    """A revision that the local copy has yet to reach. ``revision`` was the cluster's revision at
+    time ``asked_at``. Reaching it proves that the copy has all changes made before that time."""
 
     revision: int
     asked_at: float
 
 
 def host_of(instance: str, value: Any) -> str:
-    """Returns the host of an instance, from its metadata. Falls back on the id, usually
-    ``host/pid``, only if the metadata names no host. The id is ambiguous, because a host name may
-    contain slashes and an id may have a third part."""
+    """Returns an instance's host name from its metadata. If the metadata has no host, parses the
+    instance id instead, which is usually ``host/pid``. The id is only a fallback because it is
+    ambiguous: a host name may contain slashes, and an id may have a third part."""
     metadata = value.get("metadata") if isinstance(value, Mapping) else None
     host = metadata.get("host") if isinstance(metadata, Mapping) else None
     return host if isinstance(host, str) and host else instance.rpartition("/")[0] or instance
 
 
 class LocalCopy:
-    """The hosts of a group, computed from the events of a watch. One thread applies events; any
-    thread may read."""
+    """A local cache of the hosts in a service group, kept up to date by watch events. Only one
+    thread may apply events, but any thread may read the cache."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -56,7 +56,7 @@ class LocalCopy:
         return self._position
 
     def is_up(self, host: str) -> bool:
-        """Returns whether the host has an instance."""
+        """Returns whether at least one process on the host is registered in the group."""
         with self._lock:
             return host in self._processes
 
@@ -66,8 +66,8 @@ class LocalCopy:
             return sorted(self._processes)
 
     def age(self, now: float) -> Optional[float]:
-        """Returns the seconds since the copy was last known to be up to date; ``None`` if it never
-        was."""
+        """Returns the seconds since the copy was last confirmed to be up to date; ``None`` if it
+        has never been confirmed."""
         confirmed_at = self._confirmed_at
         return None if confirmed_at is None else max(now - confirmed_at, 0.0)
 
@@ -91,15 +91,16 @@ class LocalCopy:
                     self._advance(event.revision)
 
     def confirm(self, asked_at: float) -> None:
-        """Records that the copy was up to date at the time ``asked_at``: a query sent to the
-        cluster then found no changes that the copy lacks."""
+        """Records that the copy was up to date at the time ``asked_at``. Called when a query sent
+        at that time shows that the cluster has no newer changes."""
         with self._lock:
             self._set_confirmed(asked_at)
             self._pending = None
 
     def confirm_at_revision(self, revision: int, asked_at: float) -> None:
-        """Records that the cluster was at ``revision`` when it was asked at ``asked_at``. Once the
-        copy reaches this revision, it counts as up to date as of that time."""
+        """Records that a request sent at the time ``asked_at`` found the cluster at ``revision``.
+        Once this local copy reaches that revision, the copy is considered up to date as of
+        ``asked_at``."""
         with self._lock:
             if self._position is not None and self._position >= revision:
                 self._set_confirmed(asked_at)

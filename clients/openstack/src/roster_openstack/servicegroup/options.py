@@ -20,23 +20,23 @@ OPTIONS: List[Any] = [
         "endpoints",
         default=[],
         help="API addresses of the Roster nodes, such as 10.0.0.1:7400,10.0.0.2:7400,"
-        "10.0.0.3:7400. The default port is 7400. If a node does not answer, the next one is "
-        "asked.",
+        "10.0.0.3:7400. The default port is 7400. If a node does not respond, the next one is "
+        "tried.",
     ),
     cfg.BoolOpt(
         "tls",
         default=False,
-        help="Use TLS and trust the CAs of the system, or those of ca_file.",
+        help="Use TLS and trust the system's CAs, or the CAs in ca_file if it is set.",
     ),
     cfg.StrOpt(
         "ca_file",
-        help="File with the CA certificates that are trusted. Turns TLS on.",
+        help="File containing the trusted CA certificates. Enables TLS.",
     ),
     cfg.StrOpt(
         "token_file",
-        help="File with the token of a secured cluster. It is read again when a node rejects the "
-        "token, so the token can be replaced while the service runs. Turns TLS on, except for "
-        "endpoints that begin with http://.",
+        help="File containing the token for a secured cluster. It is read again when a node "
+        "rejects the token, so the token can be replaced while the service runs. Enables TLS, "
+        "except for endpoints that begin with http://.",
     ),
     cfg.StrOpt(
         "prefix",
@@ -55,14 +55,15 @@ OPTIONS: List[Any] = [
     cfg.BoolOpt(
         "leave_on_stop",
         default=True,
-        help="Deregister a service when it stops, so that it is down at once. If false, it is down "
-        "after service_down_time, as with nova's own drivers, which hides a quick restart.",
+        help="Deregister a service when it stops, so that it counts as down immediately. If false, "
+        "it counts as down only after service_down_time, as with nova's own drivers, so a quick "
+        "restart goes unnoticed.",
     ),
     cfg.FloatOpt(
         "timeout",
         default=5.0,
         min=0.5,
-        help="Limit in seconds for one call to Roster, for all nodes together.",
+        help="Timeout in seconds for one call to Roster, including retries on other nodes.",
     ),
 ]
 
@@ -103,19 +104,19 @@ def read(conf: Any) -> Settings:
     Raises :class:`oslo_config.cfg.ConfigFileValueError` if the addresses of the nodes are
     missing."""
     register(conf)
-    given: Dict[str, Any] = {option.dest: conf[GROUP][option.dest] for option in OPTIONS}
-    if not given["endpoints"]:
+    values: Dict[str, Any] = {option.dest: conf[GROUP][option.dest] for option in OPTIONS}
+    if not values["endpoints"]:
         raise cfg.ConfigFileValueError(
             "servicegroup_driver = roster requires the addresses of the Roster nodes: set "
             "endpoints in [roster], such as endpoints = 10.0.0.1:7400,10.0.0.2:7400,10.0.0.3:7400"
         )
-    tls = given.pop("tls") or bool(given["ca_file"] or given["token_file"])
-    addresses = map(with_port, given["endpoints"])
-    given["endpoints"] = tuple(
+    tls = values.pop("tls") or bool(values["ca_file"] or values["token_file"])
+    addresses = map(with_port, values["endpoints"])
+    values["endpoints"] = tuple(
         f"https://{address}" if tls and "://" not in address else address for address in addresses
     )
     return Settings(
-        **given,
+        **values,
         # No check is needed: Nova ensures that service_down_time exceeds report_interval.
         service_down_time=float(conf.service_down_time),
         report_interval=float(conf.report_interval or 0),

@@ -19,7 +19,7 @@ from .registrar import Member, Registrar
 
 T = TypeVar("T")
 
-# Minimum time that each node gets to answer a request for the hosts' last heartbeat times.
+# Minimum time that each node gets to respond to a request for the hosts' last heartbeat times.
 _TIMES_NODE_SECONDS = 0.5
 
 
@@ -44,7 +44,8 @@ class ProcessState:
         self._lock = threading.Lock()
         self._groups: Dict[str, Group] = {}
         self._heartbeat_times: Dict[str, HeartbeatTimes] = {}
-        # Keyed by Nova's host name. A process has only one, except in tests and simulators.
+        # Keyed by Nova's host name. A process has only one host name, except in tests and
+        # simulators.
         self._registrars: Dict[str, Registrar] = {}
         self._members: Dict[tuple[str, str], Member] = {}
 
@@ -55,7 +56,7 @@ class ProcessState:
         return self._get_or_create(self._groups, app, lambda: Group(self._client, app, limit))
 
     def heartbeat_times(self, name: str) -> HeartbeatTimes:
-        """Returns the reader of the last heartbeat time of each host in a group."""
+        """Returns the cache of heartbeat times for the hosts in a group."""
         app = self.settings.app(name)
         interval = self.settings.report_interval / 2
         return self._get_or_create(
@@ -63,8 +64,8 @@ class ProcessState:
         )
 
     def registrar(self, host: str) -> Registrar:
-        """Returns the :class:`Registrar` for a host. It keeps this process's Nova services
-        registered."""
+        """Returns the :class:`Registrar` for a host. The registrar keeps this process's Nova
+        services registered."""
         ttl = self.settings.service_down_time
         name = f"{host}/{os.getpid()}"
         return self._get_or_create(
@@ -93,14 +94,14 @@ class ProcessState:
         self._client.close()
         self._times_client.close()
 
-    def _get_or_create(self, known: Dict[str, T], name: str, create: Callable[[], T]) -> T:
-        existing = known.get(name)
+    def _get_or_create(self, cache: Dict[str, T], name: str, create: Callable[[], T]) -> T:
+        existing = cache.get(name)
         if existing is not None:
             return existing
         with self._lock:
-            if name not in known:
-                known[name] = create()
-            return known[name]
+            if name not in cache:
+                cache[name] = create()
+            return cache[name]
 
 
 _states: PerProcess[Dict[Settings, ProcessState]] = PerProcess(dict)

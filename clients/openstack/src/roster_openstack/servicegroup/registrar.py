@@ -18,15 +18,15 @@ _UNREGISTERED = ("unknown-instance", "unknown-app", "unknown-session")
 # before the next heartbeat is due.
 _HEARTBEAT_NODE_SECONDS = 0.25
 
-# Time limit for leaving a service group. After that the registration is left to expire.
+# Timeout for leaving a service group. After that the registration is left to expire.
 _LEAVE_SECONDS_MAX = 3.0
 
 
 # Members are compared by identity: two of them may have the same app and id.
 @dataclass(eq=False)
 class Member:
-    """A Nova service of this process, as a member of its service group (such as ``compute``). Only
-    :class:`Registrar` changes it."""
+    """A member of a service group such as ``compute``. Represents a Nova service that runs in this
+    process. Only :class:`Registrar` modifies this object."""
 
     app: str
     id: str
@@ -55,8 +55,9 @@ class Registrar:
         self._members: List[Member] = []
 
     def heartbeat(self, member: Member, timeout: float) -> bool:
-        """Sends a heartbeat for a Nova service, with a limit of ``timeout`` seconds, or registers
-        the service if the cluster does not know it. Returns true only if this call registered it.
+        """Sends a heartbeat for a Nova service, or registers the service if the cluster does not
+        know it. ``timeout`` is the heartbeat's timeout in seconds. Returns true only if this call
+        registered the service.
 
         Raises a :class:`roster_client.RosterError` on failure. The next call retries."""
         with self._lock:
@@ -70,10 +71,10 @@ class Registrar:
             return not member.left
 
     def leave(self, member: Member) -> None:
-        """Deregisters a member for good, unless another process has taken over its id.
+        """Permanently deregisters a member, unless another process has taken over its id.
 
-        Raises a :class:`roster_client.RosterError` if the member may still be registered. It then
-        expires after its TTL."""
+        Raises a :class:`roster_client.RosterError` if the deregistration cannot be confirmed. If
+        the member is still registered, it expires after its TTL."""
         member.left = True
         if not self._lock.acquire(timeout=_LEAVE_SECONDS_MAX):
             raise Unavailable("timed out waiting for a heartbeat in flight")
@@ -114,11 +115,12 @@ class Registrar:
         return False
 
     def _read_record(self, member: Member, timeout: float) -> None:
-        """Reads the member's instance after another client has edited it, so that registering again
-        keeps the edit. A failed read is retried after the next heartbeat."""
-        known = member.registration
+        """Reloads the member's registration from the cluster after another client has edited it.
+        This prevents the edit from being overwritten if the member has to register again. A failed
+        read is retried after the next heartbeat."""
+        current = member.registration
         changed = read_record(
-            self._client, member.app, member.id, member.incarnation, known, timeout
+            self._client, member.app, member.id, member.incarnation, current, timeout
         )
         if changed is not None:
             member.registration, member.record_revision = changed

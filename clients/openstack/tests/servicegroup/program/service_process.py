@@ -5,7 +5,7 @@ workers, and nova's ``servicegroup.API``, but neither a database nor a message b
 
 from __future__ import annotations
 
-# Monkey patching comes first, as in nova's own programs.
+# Monkey patching comes first, as in nova's own services.
 from nova import monkey_patch
 
 monkey_patch.patch(backend="threading")

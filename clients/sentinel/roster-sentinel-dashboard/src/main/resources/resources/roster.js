@@ -1,5 +1,5 @@
 // Adds two things to the pages of Sentinel's dashboard: a link to the history of the rules, and an error bar. The bar
-// appears if Roster does not answer, or if rules cannot be read, and says why.
+// appears if Roster does not respond, or if rules cannot be read, and says why.
 (() => {
   const link = document.createElement("a");
   link.textContent = "Rule history";
@@ -17,7 +17,7 @@
 
   function show() {
     const time = new Date(Number(silentSince)).toLocaleTimeString();
-    const outage = silentSince && `Roster has not answered since ${time}. `
+    const outage = silentSince && `Roster has not responded since ${time}. `
       + "Machines and rules are shown as they were then, and changes cannot be saved.";
     bar.textContent = [outage, ...new Set(problems.values())].filter(Boolean).join(" ");
     bar.hidden = !bar.textContent;

@@ -13,16 +13,16 @@ import java.util.function.Supplier;
 import java.util.logging.Level;
 import java.util.logging.Logger;
 
-/** Work that goes on beside the caller's threads. */
+/** Helpers for running work in background threads. */
 final class Background {
     static final Logger LOG = Logger.getLogger("roster.client");
-    /** Has a thread for each task, so that none waits for another. */
+    /** Runs each task in its own thread, so that no task waits for another. */
     static final Executor THREADS = Executors.newCachedThreadPool(work -> thread("task", work));
 
     private Background() {
     }
 
-    /** Starts a thread that does not keep the process alive. */
+    /** Starts a daemon thread. */
     static Thread start(String name, Runnable work) {
         Thread thread = thread(name, work);
         thread.start();
@@ -35,24 +35,27 @@ final class Background {
         return thread;
     }
 
-    /** Calls a listener. Returns false if it has thrown, which must not end the thread of the client. */
+    /**
+     * Calls a listener and logs anything it throws, so that the client's thread survives. Returns false if the listener
+     * threw.
+     */
     static boolean notify(Runnable listener) {
         try {
             listener.run();
             return true;
         } catch (Throwable e) {
-            LOG.log(Level.WARNING, "a listener has failed", e);
+            LOG.log(Level.WARNING, "a listener threw an exception", e);
             return false;
         } finally {
-            // A listener may have interrupted this thread, which would end all its later waits.
+            // A listener may have interrupted this thread, which would abort all its later waits.
             Thread.interrupted();
         }
     }
 
     /**
-     * Does work on a socket, which ignores interrupts, in another thread.
+     * Runs blocking socket I/O, which ignores interrupts, in another thread, so that the caller can be interrupted.
      *
-     * @throws InterruptedException if this thread is interrupted. The work then goes on to its own time limit
+     * @throws InterruptedException if this thread is interrupted. The I/O then continues until its own timeout
      */
     static <T> T interruptibly(Callable<T> work) throws IOException, InterruptedException {
         FutureTask<T> task = new FutureTask<>(work);
@@ -65,9 +68,10 @@ final class Background {
     }
 
     /**
-     * Reads an object again and again, each time when it has changed.
+     * Long-polls an API resource for as long as {@code isWanted} returns true.
      *
-     * @param reader gets the object or the failure, and returns false to read again without waiting for a change
+     * @param reader called with the result of each poll, which is either the resource or an error. Return true to make
+     *               the next poll wait for a change, or false to make it return immediately
      */
     static void poll(Supplier<Call> read, BooleanSupplier isWanted, BiPredicate<JsonObject, RosterException> reader) {
         for (String index = null; isWanted.getAsBoolean(); ) {

@@ -12,12 +12,15 @@ import java.util.concurrent.TimeUnit;
 import java.util.function.BooleanSupplier;
 import javax.net.ssl.SSLHandshakeException;
 
-/** A request that is safe to send twice. It goes to one node after the other, until one answers or the time is over. */
+/** An idempotent API request. It is sent to one node after another, until one responds or the deadline passes. */
 final class Call {
-    /** A request that waits is sent again after this time, so that a silent node is noticed. */
+    /** A long poll is sent again after this time, so that the client notices an unresponsive node. */
     static final Duration POLL_WAIT = Duration.ofSeconds(10);
     static final long RETRY_MS = 5_000;
-    /** A request that a node has held for this long does not count as a failure when it breaks. */
+    /**
+     * A connection that breaks after a long poll has been open for this long is not counted as a node failure, because
+     * proxies routinely close idle connections.
+     */
     static final long SERVED_AFTER_MS = 1_000;
 
     private final Nodes nodes;
@@ -40,7 +43,7 @@ final class Call {
         this.path = path;
     }
 
-    /** Joins segments below {@code /v1}. */
+    /** Builds an API path from {@code /v1} and the encoded segments. */
     static String path(String... segments) {
         StringBuilder path = new StringBuilder("/v1");
         for (String segment : segments) {
@@ -67,28 +70,34 @@ final class Call {
         return this;
     }
 
-    /** Lets a node hold the request. A {@code POST} has the time in its body. Failures are retried as long. */
+    /**
+     * Allows the node to delay its response by up to {@code wait}. Also ensures that the retry timeout is at least that
+     * long. The duration is sent in the body of a {@code POST} request, and in the query string of other requests.
+     */
     Call waiting(Duration wait) {
         waitMs = wait.toMillis();
         retryMs = Math.max(retryMs, waitMs);
         return this;
     }
 
-    /** Sets the time for one node to answer, and that for all attempts. */
+    /** Sets the timeout of one attempt and the timeout of all attempts together. */
     Call within(long attemptMs, long retryMs) {
         this.attemptMs = attemptMs;
         this.retryMs = retryMs;
         return this;
     }
 
-    /** Retries until this time. However many nodes are silent, the call outlasts it only by the time for one answer. */
+    /**
+     * Sets the deadline for retries. Even if many nodes are unresponsive, the call exceeds this deadline by at most the
+     * timeout of one attempt.
+     */
     Call until(long giveUpMs) {
         retryMs = giveUpMs - nowMs();
         endMs = giveUpMs + attemptMs;
         return this;
     }
 
-    /** Ends the retries when the condition is false. */
+    /** Stops retrying once the condition is false. */
     Call onlyWhile(BooleanSupplier isWanted) {
         this.isWanted = isWanted;
         return this;
@@ -113,28 +122,28 @@ final class Call {
             RosterException failure;
             try {
                 response = attempt(node, leftMs, (int) timeoutMs);
-                JsonObject answer = JsonParser.parseString(response.body).getAsJsonObject();
+                JsonObject json = JsonParser.parseString(response.body).getAsJsonObject();
                 if (response.status / 100 == 2) {
                     revision = response.revision;
-                    return answer;
+                    return json;
                 }
-                failure = rejection(node, response, answer);
+                failure = rejection(node, response, json);
             } catch (InterruptedException e) {
                 throw interrupted("a response of " + node, e);
             } catch (IOException e) {
-                failure = unanswered(node + ": " + Nodes.reason(e), e);
+                failure = noResponse(node + ": " + Nodes.reason(e), e);
             } catch (RuntimeException e) {
-                failure = unanswered(node + " does not answer like Roster: " + response, e);
+                failure = noResponse(node + " does not respond like a Roster node: " + response, e);
             }
             mayHaveApplied |= failure.mayHaveApplied;
-            // A rejection says more than a connection that failed.
+            // A rejection is more informative than a failed connection.
             reported = reported == null || failure.status != 0 || reported.status == 0 ? failure : reported;
             reported.mayHaveApplied = mayHaveApplied;
             if (!failure.isRetryable || nowMs() >= endMs || !isWanted.getAsBoolean() || Thread.currentThread().isInterrupted()) {
                 throw reported;
             }
             if (leftMs > 0 && failure.status == 0 && nowMs() - began > SERVED_AFTER_MS) {
-                // A proxy has ended a silent connection, or the node is gone, which the next attempt shows.
+                // Either a proxy closed the idle connection or the node is gone. The next attempt will show which.
                 giveUp = Math.min(Math.max(giveUp, nowMs() + RETRY_MS), endMs);
                 failures = 0;
                 if (!(failure.getCause() instanceof SocketTimeoutException)) {
@@ -160,13 +169,13 @@ final class Call {
         } else if (waitMs > 0) {
             all += "&wait=" + wait;
         }
-        String text = body == null ? null : body.toString();
+        String json = body == null ? null : body.toString();
         String target = path + all.replaceFirst("&", "?");
-        // A thread that cleans up after an interrupt gets one attempt, unless that would wait.
+        // A thread that is cleaning up after an interrupt gets one attempt, unless the call is a long poll.
         if (waitMs == 0 && Thread.currentThread().isInterrupted()) {
-            return nodes.sendTo(node, method, target, timeoutMs, "application/json", text, headers);
+            return nodes.sendTo(node, method, target, timeoutMs, "application/json", json, headers);
         }
-        return Background.interruptibly(() -> nodes.sendTo(node, method, target, timeoutMs, "application/json", text, headers));
+        return Background.interruptibly(() -> nodes.sendTo(node, method, target, timeoutMs, "application/json", json, headers));
     }
 
     static RosterException rejection(String node, Nodes.Response response, JsonObject problem) {
@@ -177,17 +186,17 @@ final class Call {
         return rejection;
     }
 
-    static RosterException unanswered(String message, Exception cause) {
+    static RosterException noResponse(String message, Exception cause) {
         RosterException failure = new RosterException(message, "", 0, true, cause);
         failure.mayHaveApplied = !(cause instanceof ConnectException || cause instanceof UnknownHostException
             || cause instanceof SSLHandshakeException);
         return failure;
     }
 
-    /** Returns the failure of a wait. The thread stays interrupted. */
+    /** Returns the exception for an interrupted wait, and restores the thread's interrupt flag. */
     static RosterException interrupted(String awaited, InterruptedException cause) {
         Thread.currentThread().interrupt();
-        return unanswered("interrupted while waiting for " + awaited, cause);
+        return noResponse("interrupted while waiting for " + awaited, cause);
     }
 
     /** Returns the time on a monotonic clock. */
@@ -199,7 +208,7 @@ final class Call {
         return ThreadLocalRandom.current().nextLong(bound + 1);
     }
 
-    /** Returns false if the thread is interrupted, which it stays. */
+    /** Sleeps. Returns false if the thread is interrupted, and leaves its interrupt flag set. */
     static boolean sleep(long ms) {
         try {
             Thread.sleep(Math.max(ms, 0));

@@ -21,11 +21,14 @@ import javax.net.ssl.SSLSocketFactory;
 import javax.net.ssl.TrustManagerFactory;
 
 /**
- * The client's token, and the CAs that the client trusts. Both files are loaded on the first request. If loading fails,
- * the next request tries again.
+ * The client's token, and the CAs that the client trusts. Both are loaded from files on the first request. If loading
+ * fails, the next request tries again.
  */
 final class Credentials {
-    /** From the level FINE, the JDK logs each request here. A logger that nobody refers to would lose its filter. */
+    /**
+     * The JDK logger that records each HTTP request at log level FINE. This reference keeps the logger from being
+     * garbage collected, which would discard its filter.
+     */
     private static final Logger JDK_LOG = Logger.getLogger("sun.net.www.protocol.http.HttpURLConnection");
     private static final Pattern SECRET = Pattern.compile("(Bearer |/v1/sessions/\\d+\\.)[^\\s/}]+");
 
@@ -87,17 +90,18 @@ final class Credentials {
             throw new IOException("roster.token-file looks like a token, not a path; write the token to a file and "
                 + "set roster.token-file to its path");
         }
-        String text;
+        String content;
         try {
-            text = new String(Files.readAllBytes(tokenFile), StandardCharsets.UTF_8).trim();
+            content = new String(Files.readAllBytes(tokenFile), StandardCharsets.UTF_8).trim();
         } catch (IOException e) {
             throw new IOException("cannot read roster.token-file: " + e, e);
         }
         // Keep the file's content out of the error message, because it may be a secret.
-        if (!text.matches("[!-~]+")) {
-            throw new IOException("roster.token-file " + tokenFile + " has no token, which is one word: rst_…");
+        if (!content.matches("[!-~]+")) {
+            throw new IOException("roster.token-file " + tokenFile
+                    + " does not contain a token; expected a single word that begins with rst_");
         }
-        return text;
+        return content;
     }
 
     /** Makes a connection trust the CAs in {@code roster.ca-file}, if that is set. */

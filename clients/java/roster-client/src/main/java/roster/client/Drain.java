@@ -5,42 +5,46 @@ import com.google.gson.JsonObject;
 import java.util.ArrayList;
 import java.util.List;
 
-/** The end of the wait for the subscribers of an app. */
+/** The result of a drain: whether all subscribers of the app have seen the instance go out of service. */
 public final class Drain {
-    /** Null if nobody was waited for. */
+    /** The drain's result as JSON, or null if the drain did not wait for subscribers. */
     private final JsonObject json;
 
     Drain(JsonObject json) {
         this.json = json;
     }
 
-    /** Returns whether every subscriber on every node is known to have the change. */
+    /** Returns whether every subscriber on every node is known to have seen the change. */
     public boolean isComplete() {
         return json != null && json.get("complete").getAsBoolean();
     }
 
-    /** Returns up to 100 subscribers that lack the change, each as the JSON of the API. */
-    public List<String> lacking() {
-        return texts("lagging");
+    /**
+     * Returns up to 100 subscribers (clients that watch the app) that have not yet seen that the instance is draining.
+     * Each subscriber is a JSON string in the API's format.
+     */
+    public List<String> lagging() {
+        return strings("lagging");
     }
 
-    /** Returns the nodes whose subscribers are unknown. */
+    /** Returns the nodes that did not report their subscribers. */
     public List<String> unresponsiveNodes() {
-        return texts("unresponsive_nodes");
+        return strings("unresponsive_nodes");
     }
 
-    private List<String> texts(String field) {
-        List<String> texts = new ArrayList<>();
+    private List<String> strings(String field) {
+        List<String> strings = new ArrayList<>();
         if (json != null) {
             for (JsonElement item : json.getAsJsonArray(field)) {
-                texts.add(item.isJsonPrimitive() ? item.getAsString() : item.toString());
+                strings.add(item.isJsonPrimitive() ? item.getAsString() : item.toString());
             }
         }
-        return texts;
+        return strings;
     }
 
     @Override
     public String toString() {
-        return isComplete() ? "complete" : "not known to the subscribers " + lacking() + " and the nodes " + unresponsiveNodes();
+        return isComplete() ? "complete"
+                : "incomplete; lagging subscribers: " + lagging() + ", unresponsive nodes: " + unresponsiveNodes();
     }
 }

@@ -3,7 +3,10 @@ package roster.client;
 import com.google.gson.JsonObject;
 import java.util.Locale;
 
-/** What an instance says about its ability to serve. Only a healthy one gets calls, keys and shards. */
+/**
+ * The health that an instance reports. Only healthy instances receive requests or are assigned shards and hash ring
+ * keys.
+ */
 public enum Health {
     HEALTHY, STARTING, UNHEALTHY, DRAINING, MAINTENANCE;
 

@@ -10,14 +10,14 @@ import java.util.LinkedHashMap;
 import java.util.List;
 import java.util.Map;
 
-/** A member of an app. It never changes: the methods {@code with…} return a copy. */
+/** An instance of an app. It is immutable: the {@code with…} methods return a copy. */
 public final class Instance {
     private static final String[] FIELDS =
         {"ip", "port", "hostname", "version", "zone", "weight", "metadata", "tags", "payload", "health"};
 
     private final String app;
     private final String id;
-    /** The body of its registration. */
+    /** The JSON body of the instance's registration request. */
     private final JsonObject body;
 
     private Instance(String app, String id, JsonObject body) {
@@ -26,7 +26,7 @@ public final class Instance {
         this.body = body;
     }
 
-    /** @param ip the address or host name at which others reach the instance; empty for none */
+    /** @param ip the address or host name at which clients reach the instance; empty for none */
     public static Instance of(String app, String id, String ip, int port) {
         JsonObject body = new JsonObject();
         body.addProperty("ip", ip);
@@ -34,7 +34,10 @@ public final class Instance {
         return new Instance(app, id, body);
     }
 
-    /** Returns this instance with the fields of its record in the cluster. The TTL stays. */
+    /**
+     * Returns a copy of this instance with the fields taken from {@code record}, which is the instance as the cluster
+     * stores it. The TTL is unchanged.
+     */
     Instance updated(JsonObject record) {
         JsonObject next = body.deepCopy();
         for (String field : FIELDS) {
@@ -73,19 +76,22 @@ public final class Instance {
         return with("payload", Base64.getEncoder().encodeToString(payload));
     }
 
-    /** Sets the time without heartbeats after which it is evicted. The default is that of the app. */
+    /** Sets the time without heartbeats after which the instance is evicted. Defaults to the app's TTL. */
     public Instance withTtl(Duration ttl) {
         return with("ttl", ttl.toMillis() + "ms");
     }
 
-    /** Sets its share of calls, keys and shards, 1 (the default) to 1,024. */
+    /**
+     * Sets the load-balancing weight, from 1 (the default) to 1,024. An instance with a higher weight receives more
+     * requests, and is assigned more shards and hash ring keys.
+     */
     public Instance withWeight(int weight) {
         JsonObject next = body();
         next.addProperty("weight", weight);
         return new Instance(app, id, next);
     }
 
-    /** Sets labels, at most 256 in 16 KiB. */
+    /** Sets key-value labels: at most 256 entries and 16 KiB in total. */
     public Instance withMetadata(Map<String, String> metadata) {
         JsonObject entries = new JsonObject();
         metadata.forEach(entries::addProperty);
@@ -94,7 +100,7 @@ public final class Instance {
         return new Instance(app, id, next);
     }
 
-    /** Sets labels without a value, at most 256 in 16 KiB. Their order is kept. */
+    /** Sets the tags, which are plain strings. The limit is 256 tags and 16 KiB in total. Their order is preserved. */
     public Instance withTags(List<String> tags) {
         JsonArray items = new JsonArray();
         tags.forEach(items::add);
@@ -103,7 +109,7 @@ public final class Instance {
         return new Instance(app, id, next);
     }
 
-    /** @param detail at most 256 bytes */
+    /** Sets the health, with a human-readable detail of at most 256 bytes. */
     public Instance withHealth(Health status, String detail) {
         JsonObject next = body();
         next.add("health", status.json(detail));
@@ -119,7 +125,7 @@ public final class Instance {
     }
 
     public String ip() {
-        return text("ip");
+        return stringField("ip");
     }
 
     public int port() {
@@ -132,19 +138,19 @@ public final class Instance {
     }
 
     public String hostname() {
-        return text("hostname");
+        return stringField("hostname");
     }
 
     public String version() {
-        return text("version");
+        return stringField("version");
     }
 
     public String zone() {
-        return text("zone");
+        return stringField("zone");
     }
 
     public byte[] payload() {
-        return Base64.getDecoder().decode(text("payload"));
+        return Base64.getDecoder().decode(stringField("payload"));
     }
 
     public int weight() {
@@ -167,7 +173,7 @@ public final class Instance {
         return Collections.unmodifiableList(tags);
     }
 
-    private String text(String field) {
+    private String stringField(String field) {
         return body.has(field) ? body.get(field).getAsString() : "";
     }
 

@@ -24,13 +24,15 @@ import java.util.function.Predicate;
 import java.util.stream.Collectors;
 
 /**
- * A cache of the instances of an app that may be called. While no node answers, it keeps the last ones that it knew. It
- * is a subscriber of the app, which drains wait for, until it is closed.
+ * A cache of an app's available instances. While the cluster is unreachable, it keeps the last known list.
+ *
+ * <p>When an instance is drained (taken out of service), the cluster waits until this cache has stopped using that
+ * instance. The cluster no longer waits for the cache once the cache is closed.
  */
 public final class Instances implements AutoCloseable {
-    /** The part of its weight with which an instance begins to warm up. */
-    private static final double COLD = 0.1;
-    /** The longest time for which a call to an instance that is out of service delays a drain. */
+    /** The fraction of its weight that an instance gets at the start of its warm-up. */
+    private static final double INITIAL_WEIGHT_FRACTION = 0.1;
+    /** The maximum time for which in-flight calls to an out-of-service instance delay a drain. */
     private static final long CALLS_END_WITHIN_MS = 5_000;
 
     private final Nodes nodes;
@@ -41,22 +43,31 @@ public final class Instances implements AutoCloseable {
     private final List<Notifier> listeners = new CopyOnWriteArrayList<>();
     private volatile Map<String, Member> members = Collections.emptyMap();
     private volatile long warmUpMs;
-    /** 0 if zones do not count. */
+    /**
+     * Minimum number of available instances that this process's zone must have for calls to stay within the zone. A
+     * value of 0 means that zones are ignored.
+     */
     private volatile int ownZoneFirst;
 
-    // Only the thread of the watch uses these.
+    // Only the watch thread uses these fields.
     private final List<Calls> former = new ArrayList<>();
-    /** What the last request for an acknowledgement waits for. */
-    private CompletableFuture<Void> listenersTold = CompletableFuture.completedFuture(null);
+    /**
+     * Completes when all listeners have been notified of the pending changes. The cache waits for this future before it
+     * acknowledges those changes to the node.
+     */
+    private CompletableFuture<Void> listenersNotified = CompletableFuture.completedFuture(null);
 
-    /** Counts those who have chosen one incarnation of an instance. */
+    /** Counts the in-flight calls to one incarnation of an instance. */
     private static final class Calls {
         final AtomicInteger open = new AtomicInteger();
         final long incarnation;
-        /** When it came into service. */
+        /** When the instance came into service. */
         final long sinceMs;
         volatile boolean isFormer;
-        /** Once it is former, the time until which its calls delay drains. */
+        /**
+         * The deadline for in-flight calls, set when the instance is removed from the list. A request to drain the
+         * instance (take it out of service) stops waiting for these calls at the deadline.
+         */
         long countUntilMs;
 
         Calls(long incarnation, long sinceMs) {
@@ -85,7 +96,10 @@ public final class Instances implements AutoCloseable {
         }
     }
 
-    /** An instance to call. Close this when the call has ended: a drain of the instance waits for that, up to 5 s. */
+    /**
+     * An instance picked for a call. Close this object when the call has finished. A drain of the instance waits up to
+     * 5 s for the object to be closed.
+     */
     public static final class Choice implements AutoCloseable {
         private final Member member;
         private final AtomicBoolean isOpen = new AtomicBoolean(true);
@@ -114,7 +128,7 @@ public final class Instances implements AutoCloseable {
         id = String.format("%.100s-%012x", hostName(), Call.random(1L << 47));
         String query = "kind=app,instance&app=" + Nodes.encode(app)
             + "&subscriber=" + Nodes.encode(id) + (ownApp == null ? "" : "&subscriber_app=" + Nodes.encode(ownApp));
-        watch = new Watch(nodes, query, this::publish, this::asked);
+        watch = new Watch(nodes, query, this::publish, this::onAckRequest);
         try {
             watch.loaded.get();
         } catch (InterruptedException e) {
@@ -123,16 +137,20 @@ public final class Instances implements AutoCloseable {
         } catch (ExecutionException e) {
             watch.close();
             throw e.getCause() instanceof RosterException ? (RosterException) e.getCause()
-                : Call.unanswered("cannot follow " + app + ": " + e.getCause().getMessage(), e);
+                : Call.noResponse("cannot watch " + app + ": " + e.getCause().getMessage(), e);
         }
     }
 
-    /** Returns the instances in the order of their ids. To call one, use {@link #choose}. */
+    /** Returns the instances, sorted by id. To pick one for a call, use {@link #choose}. */
     public List<Instance> list() {
         return members.values().stream().map(member -> member.instance).collect(Collectors.toList());
     }
 
-    /** Like {@link #list}, but only those in the own zone while the app's policy says so: for a balancer that chooses. */
+    /**
+     * Like {@link #list}, but prefers this process's zone. If the app's policy sets {@code own_zone_first} and at least
+     * that many instances are up in the zone, returns only the zone's instances. Otherwise returns all instances.
+     * Intended for load balancers that pick instances themselves.
+     */
     public List<Instance> near() {
         return near(any -> true).stream().map(member -> member.instance).collect(Collectors.toList());
     }
@@ -147,14 +165,14 @@ public final class Instances implements AutoCloseable {
     }
 
     /**
-     * Picks one of the {@link #near} instances at random by its weight, which rises during the app's warm-up. Makes no
-     * request and takes no lock. The result is empty if there is no instance.
+     * Picks an instance by weighted random choice from those that {@link #near} returns. A new instance's weight ramps
+     * up during the app's warm-up. Sends no request and takes no lock. The result is empty if there is no instance.
      */
     public Optional<Choice> choose() {
         return choose(any -> true);
     }
 
-    /** Like {@link #choose()}, among some of the instances: for a retry, all but the one that has failed. */
+    /** Like {@link #choose()}, but considers only matching instances, for example to skip a failed one on a retry. */
     public Optional<Choice> choose(Predicate<Instance> isWanted) {
         while (true) {
             Member chosen = null;
@@ -163,14 +181,16 @@ public final class Instances implements AutoCloseable {
             long warmUpMs = this.warmUpMs;
             for (Member member : near(isWanted)) {
                 double warmth = warmUpMs == 0 ? 1 : (double) (now - member.calls.sinceMs) / warmUpMs;
-                double weight = isWanted.test(member.instance) ? member.weight * Math.min(Math.max(warmth, COLD), 1) : 0;
+                double weight = isWanted.test(member.instance)
+                        ? member.weight * Math.min(Math.max(warmth, INITIAL_WEIGHT_FRACTION), 1) : 0;
                 sum += weight;
                 chosen = ThreadLocalRandom.current().nextDouble() * sum < weight ? member : chosen;
             }
             if (chosen == null) {
                 return Optional.empty();
             }
-            // Either the watch sees this call before it acknowledges, or this sees that it came too late.
+            // Count the call before checking isFormer. Either the watch sees the call before it acknowledges a drain,
+            // or this thread sees that the instance was removed.
             Choice choice = new Choice(chosen);
             if (!chosen.calls.isFormer) {
                 return Optional.of(choice);
@@ -180,8 +200,11 @@ public final class Instances implements AutoCloseable {
     }
 
     /**
-     * Calls a listener with the instances now, and in another thread after each change. Drains wait until it has
-     * returned; the cache and other listeners do not. A slow listener skips to the newest list.
+     * Calls a listener with the current instances, and then again from another thread after each change. When an
+     * instance is drained (taken out of service), the drain does not complete until the listener has returned.
+     *
+     * <p>A slow listener does not delay the cache or other listeners. If several changes happen while the listener is
+     * running, its next call receives only the newest list.
      */
     public void addListener(Consumer<List<Instance>> listener) {
         CompletableFuture<Void> first = new CompletableFuture<>();
@@ -193,20 +216,26 @@ public final class Instances implements AutoCloseable {
         }
     }
 
-    /** Returns whether no node has confirmed the list for 5 s, so that drains may have passed this cache over. */
+    /**
+     * Returns whether 5 s have passed since a node last confirmed that the instance list is up to date. If so, the list
+     * may still contain instances that have been drained (taken out of service).
+     */
     public boolean isStale() {
         return Call.nowMs() - watch.confirmedMs > Watch.LEASE_MS;
     }
 
-    /** Returns why the list may be outdated, such as a revoked token or an outage. The cache keeps trying. */
+    /**
+     * Returns the reason why the list may be outdated, such as a revoked token or an outage. The cache keeps retrying.
+     */
     public Optional<IOException> failure() {
         return Optional.ofNullable(watch.failure);
     }
 
     /**
-     * Ends the subscription. Its connection ends with the next line from the node, within a second.
+     * Unsubscribes from the app. The connection closes within a second, the next time that the node sends data.
      *
-     * @throws RosterException if drains wait for this subscriber a little longer
+     * @throws RosterException if the cluster could not be notified. The cluster then keeps waiting for this client for
+     *     a short time whenever an instance is drained (taken out of service)
      */
     @Override
     public void close() throws RosterException {
@@ -214,7 +243,10 @@ public final class Instances implements AutoCloseable {
         new Call(nodes, "DELETE", Call.path("subscribers", id)).send();
     }
 
-    /** Operators find a stalled subscriber by its host. {@code InetAddress} would wait for DNS. */
+    /**
+     * Returns the host name, which lets operators locate a stalled subscriber. Avoids {@code InetAddress}, which would
+     * block on DNS.
+     */
     private static String hostName() {
         try {
             return new String(Files.readAllBytes(Paths.get("/proc/sys/kernel/hostname")), StandardCharsets.UTF_8).trim();
@@ -259,12 +291,13 @@ public final class Instances implements AutoCloseable {
         listeners.forEach(Notifier::changed);
     }
 
-    private void asked(long revision) {
+    private void onAckRequest(long revision) {
         // Requests must not pile up behind a listener that hangs. The node asks again.
-        if (listenersTold.isDone()) {
+        if (listenersNotified.isDone()) {
             List<Calls> open = new ArrayList<>(former);
-            listenersTold = CompletableFuture.allOf(listeners.stream().map(Notifier::told).toArray(CompletableFuture<?>[]::new));
-            listenersTold.thenRunAsync(() -> acknowledge(revision, open), Background.THREADS);
+            listenersNotified = CompletableFuture.allOf(
+                    listeners.stream().map(Notifier::notified).toArray(CompletableFuture<?>[]::new));
+            listenersNotified.thenRunAsync(() -> acknowledge(revision, open), Background.THREADS);
         }
     }
 
@@ -277,7 +310,7 @@ public final class Instances implements AutoCloseable {
         try {
             new Call(nodes, "PUT", Call.path("subscribers", id)).body(body).send();
         } catch (RosterException e) {
-            Background.LOG.fine("the node will ask again for an acknowledgement: " + e.getMessage());
+            Background.LOG.fine("cannot acknowledge a drain; the node will ask again: " + e.getMessage());
         }
     }
 }

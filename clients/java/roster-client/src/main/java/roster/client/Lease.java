@@ -7,8 +7,8 @@ import java.util.regex.Matcher;
 import java.util.regex.Pattern;
 
 /**
- * A time in which the cluster cannot give this process's work to another. It ends a fifth of the TTL before the cluster
- * may do so, and is never renewed after its end.
+ * A period during which the cluster cannot give this process's work to another process. As a safety margin, the lease
+ * expires one fifth of the TTL before the cluster could reassign the work. An expired lease cannot be renewed.
  */
 final class Lease {
     private static final Pattern PART = Pattern.compile("(\\d+)(ms|s|m|h)");
@@ -19,22 +19,22 @@ final class Lease {
     private volatile long intervalMs;
     volatile long ttlMs;
 
-    /** Begins a lease with the response to a request that was sent at that time. */
-    Lease(long sentMs, JsonObject answer) {
-        take(sentMs, answer);
+    /** Starts a lease from the response to a request that was sent at {@code sentMs}. */
+    Lease(long sentMs, JsonObject response) {
+        take(sentMs, response);
     }
 
-    /** Returns false if the response comes too late. */
-    synchronized boolean renew(long sentMs, JsonObject answer) {
+    /** Extends the lease. Returns false if it has already expired. */
+    synchronized boolean renew(long sentMs, JsonObject response) {
         if (isSafe()) {
-            take(sentMs, answer);
+            take(sentMs, response);
         }
         return isSafe();
     }
 
-    private void take(long sentMs, JsonObject answer) {
-        ttlMs = millis(answer.get("ttl").getAsString());
-        intervalMs = Math.max(millis(answer.get("heartbeat_interval").getAsString()), 100);
+    private void take(long sentMs, JsonObject response) {
+        ttlMs = millis(response.get("ttl").getAsString());
+        intervalMs = Math.max(millis(response.get("heartbeat_interval").getAsString()), 100);
         this.sentMs = sentMs;
         untilMs = sentMs + ttlMs * 4 / 5;
     }
@@ -68,21 +68,23 @@ final class Lease {
         });
     }
 
-    /** Returns the time until the next heartbeat. It varies, so that processes that began together drift apart. */
+    /**
+     * Returns the delay before the next heartbeat. It has jitter, so that processes that started together drift apart.
+     */
     long pauseMs(boolean hasFailed) {
         if (hasFailed) {
             return intervalMs / 20 + Call.random(intervalMs / 5);
         }
-        // Like the lease, it counts from the last request, which may have taken long.
+        // Like the lease, the interval counts from when the last request was sent. That request may have been slow.
         return sentMs + intervalMs - Call.random(intervalMs / 10) - Call.nowMs();
     }
 
-    /** Leaves a call time for another node before the TTL is over. */
+    /** Sets a call's timeouts so that there is time to try another node before the TTL expires. */
     Call timed(Call call) {
         return call.within(Math.min(Math.max(intervalMs / 2, 250), 5_000), intervalMs);
     }
 
-    /** Reads a duration as the API writes it: {@code 500ms}, {@code 1m30s}. */
+    /** Parses a duration in the API's format, such as {@code 500ms} or {@code 1m30s}, into milliseconds. */
     static long millis(String text) {
         long sum = 0;
         for (Matcher part = PART.matcher(text); part.find(); ) {

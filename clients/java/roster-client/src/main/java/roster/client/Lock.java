@@ -5,7 +5,7 @@ import com.google.gson.JsonObject;
 import java.time.Duration;
 import java.util.UUID;
 
-/** A request for a lock, or a candidacy in an election, on a session of its own. Closing it passes the lock on. */
+/** A request for a lock, or a candidacy in an election, with its own session. Closing it releases the lock. */
 public final class Lock implements AutoCloseable {
     /** The longest wait that a node accepts. */
     private static final Duration WAIT_MAX = Duration.ofMinutes(10);
@@ -35,19 +35,20 @@ public final class Lock implements AutoCloseable {
     }
 
     /**
-     * Waits in a fair queue until this process holds the lock or leads. After {@code wait}, a candidate keeps its place,
-     * and a waiter for a lock loses it.
+     * Waits in a fair queue until this process holds the lock or leads the election. If the wait times out, a candidate
+     * in an election keeps its place in the queue, but a request for a lock loses its place.
      *
-     * @return false if the wait is over
-     * @throws RosterException if the session is lost or closed, after which only a new request can get the lock.
-     *                         Also after an interrupt: close this request then, or it may still get the lock
+     * @return false if the wait timed out
+     * @throws RosterException if the session is lost or closed, in which case a new request is needed to get the lock.
+     * Also thrown if the thread is interrupted. Close this request after an interrupt, because it could otherwise still
+     * acquire the lock
      */
     public boolean acquire(Duration wait) throws RosterException {
         long until = Call.nowMs() + wait.toMillis();
         do {
             long leftMs = Math.min(Math.max(until - Call.nowMs(), 0), WAIT_MAX.toMillis());
             try {
-                JsonElement token = ask().waiting(Duration.ofMillis(leftMs)).send().get("fencing_token");
+                JsonElement token = acquireCall().waiting(Duration.ofMillis(leftMs)).send().get("fencing_token");
                 if (!token.isJsonNull() && fencingToken == 0) {
                     fencingToken = token.getAsLong();
                     Background.start("lock", this::guard);
@@ -59,7 +60,7 @@ public final class Lock implements AutoCloseable {
             }
         } while (fencingToken == 0 && Call.nowMs() < until);
         if (fencingToken > 0 && !lease.isSafe()) {
-            throw new RosterException("the session was lost before its grant arrived; make a new request", "unknown-session", 404, false, null);
+            throw new RosterException("the session was lost before the lock was granted; make a new request", "unknown-session", 404, false, null);
         }
         return fencingToken > 0;
     }
@@ -67,18 +68,21 @@ public final class Lock implements AutoCloseable {
     /** Changes the value that an election publishes for this candidate, such as its address. */
     public void publish(String value) throws RosterException {
         request.addProperty("value", value);
-        ask().send();
+        acquireCall().send();
     }
 
     /**
-     * Returns a number that is higher than those of all earlier holders; 0 before the lock is held. Send it with each
-     * write, and let the receiver reject lower ones.
+     * Returns the fencing token, or 0 before the lock is held. The token is higher than that of any earlier holder.
+     * Send it with each write, so that the receiver can reject writes with a lower token.
      */
     public long fencingToken() {
         return fencingToken;
     }
 
-    /** Returns whether the lock is held. It ends before another process can get it, unless an operator takes it away. */
+    /**
+     * Returns whether the lock is held. This becomes false before another process can acquire the lock, unless an
+     * operator forcibly releases it.
+     */
     public boolean isHeld() {
         return fencingToken > 0 && lease.isSafe();
     }
@@ -93,7 +97,11 @@ public final class Lock implements AutoCloseable {
         lease.awaitEnd();
     }
 
-    /** @throws RosterException if the lock passes on only when the TTL is over */
+    /**
+     * Releases the lock, or leaves its queue, by closing the session.
+     *
+     * @throws RosterException if the session could not be closed. The lock is then released when the TTL expires
+     */
     @Override
     public void close() throws RosterException {
         lease.end();
@@ -106,7 +114,7 @@ public final class Lock implements AutoCloseable {
         }
     }
 
-    private Call ask() {
+    private Call acquireCall() {
         return new Call(nodes, "POST", path + verb).body(request.deepCopy()).onlyWhile(lease::isSafe);
     }
 
@@ -125,7 +133,10 @@ public final class Lock implements AutoCloseable {
         }
     }
 
-    /** Checks the lock after each of its changes, since an operator may take it away. */
+    /**
+     * Watches the lock and checks after each change that this process still holds it, because an operator can forcibly
+     * release it.
+     */
     private void guard() {
         Background.poll(() -> new Call(nodes, "GET", path), lease::isSafe, (lock, failure) -> {
             try {

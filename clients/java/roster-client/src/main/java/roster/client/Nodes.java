@@ -24,10 +24,12 @@ import javax.net.ssl.SSLException;
 import javax.net.ssl.SSLHandshakeException;
 
 /**
- * An HTTP client for the nodes of a Roster cluster. A request goes to the node that answered last, and fails over to
- * the next node. The client periodically discovers the cluster's other nodes, and lists them after the configured ones.
+ * An HTTP client for the nodes of a Roster cluster. A request goes to the node that responded most recently, and fails
+ * over to the next node. The client periodically discovers the cluster's other nodes, and tries them after the
+ * configured nodes.
  *
- * <p>{@link Roster} is built on this. Use it directly for the parts of the HTTP API that have no method there.
+ * <p>{@link Roster} is built on this class. Use this class directly for API operations that {@link Roster} has no
+ * method for.
  *
  * <p>If a node rejects the token, the client rereads the token file, and retries once if the token has changed. If a
  * TLS handshake fails, it rereads the CA file before the next handshake.
@@ -38,7 +40,7 @@ public final class Nodes {
     private static final long READ_MEMBERS_EVERY_NS = TimeUnit.MINUTES.toNanos(5);
 
     private final List<String> configured = new ArrayList<>();
-    /** The configured nodes, followed by the other ones of the cluster. */
+    /** The configured nodes, followed by the other nodes of the cluster. */
     private volatile List<String> urls = configured;
     private final Credentials credentials;
     private volatile int current;
@@ -81,7 +83,7 @@ public final class Nodes {
         public final String body;
         /** The revision that was read or written, or null if the server is not Roster. */
         public final String revision;
-        /** The seconds of {@code Retry-After}; 0 without that header. */
+        /** The {@code Retry-After} header in seconds; 0 if it is absent. */
         final int retryAfter;
 
         Response(int status, String body, String revision, int retryAfter) {
@@ -104,13 +106,14 @@ public final class Nodes {
     }
 
     /**
-     * Sends a request to one node after the other, until one answers with a status below 500. A redirect is not
-     * followed, and counts as a failure of the node. An interrupt does not end this, so that a thread can still clean up.
+     * Sends a request to one node after another, until one responds with a status below 500. A redirect is not
+     * followed, and counts as a failure of the node. This method ignores interrupts, so that an interrupted thread can
+     * still clean up.
      *
-     * @param timeoutMs maximum time for each node to answer
+     * @param timeoutMs maximum time for each node to respond
      * @param body      may be null
      * @param headers   pairs of names and values
-     * @throws IOException if no node answered; the message has the reason of each
+     * @throws IOException if no node responded; the message gives the reason for each node
      */
     public Response send(String method, String path, int timeoutMs, String contentType, String body, String... headers)
         throws IOException {
@@ -137,17 +140,17 @@ public final class Nodes {
     /** Sends a request to one node. */
     Response sendTo(String url, String method, String path, int timeoutMs, String contentType, String body,
                     String... headers) throws IOException {
-        HttpURLConnection connection = ask(url, method, path, timeoutMs, contentType, body, headers);
+        HttpURLConnection connection = openRequest(url, method, path, timeoutMs, contentType, body, headers);
         int status = connection.getResponseCode();
-        String text = read(status < 400 ? connection.getInputStream() : connection.getErrorStream());
+        String responseBody = read(status < 400 ? connection.getInputStream() : connection.getErrorStream());
         if (status < 500 && status / 100 != 3) {
             readMembersIfDue(url);
         }
-        return new Response(status, text, connection.getHeaderField("Roster-Revision"),
+        return new Response(status, responseBody, connection.getHeaderField("Roster-Revision"),
             connection.getHeaderFieldInt("Retry-After", 0));
     }
 
-    /** Returns the node to ask first. */
+    /** Returns the node to try first. */
     String current() {
         List<String> urls = this.urls;
         return urls.get(current % urls.size());
@@ -157,7 +160,7 @@ public final class Nodes {
         return urls.size();
     }
 
-    /** Goes on to the next node, unless another request has done so since it chose the failed one. */
+    /** Fails over from the failed node to the next one, unless another request has already done so. */
     synchronized void leave(String failed) {
         if (current().equals(failed)) {
             skip();
@@ -168,7 +171,7 @@ public final class Nodes {
      * Opens a streaming response, such as a watch, on the first node that accepts the request. Reading from the stream
      * fails if no data arrives for {@code silenceMs}.
      *
-     * @throws RosterException if none accepts it, and one has rejected it for good
+     * @throws RosterException if no node accepts the request and at least one rejects it with a non-retryable error
      */
     InputStream open(String path, int silenceMs, String... headers) throws IOException {
         List<String> urls = this.urls;
@@ -179,11 +182,12 @@ public final class Nodes {
             int node = (first + i) % urls.size();
             String url = urls.get(node);
             try {
-                // A connection has one limit for its opening and its silences, so a short request finds a silent node.
+                // A connection has a single timeout for the response headers and for later reads. So probe the node
+                // with a short request first, to detect quickly that it is unresponsive.
                 if (silenceMs > CONNECT_TIMEOUT_MS) {
                     sendTo(url, "GET", "/v1/node", CONNECT_TIMEOUT_MS, null, null);
                 }
-                HttpURLConnection connection = ask(url, "GET", path, silenceMs, null, null, headers);
+                HttpURLConnection connection = openRequest(url, "GET", path, silenceMs, null, null, headers);
                 if (connection.getResponseCode() == 200) {
                     current = node;
                     readMembersIfDue(url);
@@ -191,7 +195,7 @@ public final class Nodes {
                 }
                 Response response = new Response(connection.getResponseCode(), read(connection.getErrorStream()), null, 0);
                 describe(failures, url, response.toString());
-                // The others are still asked: a node that is cut off does not know the newest tokens.
+                // Try the other nodes anyway: a partitioned node does not know the newest tokens.
                 rejection = rejection == null ? finalRejection(url, response) : rejection;
             } catch (IOException e) {
                 describe(failures, url, reason(e));
@@ -200,7 +204,9 @@ public final class Nodes {
         throw rejection != null ? rejection : new IOException("no response from " + failures);
     }
 
-    /** Returns null if the same request may succeed later, or if the response is not Roster's. */
+    /**
+     * Returns the non-retryable error in a response, or null if the error is retryable or does not come from Roster.
+     */
     private static RosterException finalRejection(String url, Response response) {
         try {
             RosterException rejection = Call.rejection(url, response, JsonParser.parseString(response.body).getAsJsonObject());
@@ -215,12 +221,12 @@ public final class Nodes {
         current = (current + 1) % urls.size();
     }
 
-    /** Reads the token's file again, after a node ended a watch because the token lost its grants. */
+    /** Rereads the token file. Called after a node has ended a watch because the token is no longer authorized. */
     void readToken() {
         credentials.readAgain(null);
     }
 
-    /** Encodes a name as one segment of a path, or as a value of a query. */
+    /** Percent-encodes a name for use as a path segment or as a query parameter value. */
     public static String encode(String text) {
         try {
             return URLEncoder.encode(text, "UTF-8").replace("+", "%20");
@@ -238,7 +244,7 @@ public final class Nodes {
         }
     }
 
-    /** Joins an IP address or host name and a port. An IPv6 address gets brackets. */
+    /** Joins an IP address or host name with a port. An IPv6 address is enclosed in brackets. */
     public static String address(String host, Integer port) {
         return (host != null && host.contains(":") ? "[" + host + "]" : host) + ":" + port;
     }
@@ -281,8 +287,9 @@ public final class Nodes {
     }
 
     /**
-     * Returns whether the node at {@code url} is the member {@code id} of the given cluster. If this client connects
-     * through a proxy, the address that a member advertises may be unreachable, or lead to another cluster.
+     * Returns whether the node at {@code url} is the member {@code id} of the given cluster. The check is needed
+     * because, if this client connects through a proxy, a member's advertised address may be unreachable or lead to
+     * another cluster.
      */
     private boolean isNode(String url, JsonElement cluster, JsonElement id) {
         try {
@@ -294,14 +301,14 @@ public final class Nodes {
     }
 
     private JsonObject get(String url, String path) throws IOException {
-        String text = read(ask(url, "GET", path, CONNECT_TIMEOUT_MS, null, null).getInputStream());
-        return JsonParser.parseString(text).getAsJsonObject();
+        String json = read(openRequest(url, "GET", path, CONNECT_TIMEOUT_MS, null, null).getInputStream());
+        return JsonParser.parseString(json).getAsJsonObject();
     }
 
     /** Sends a request to one node and waits for the response headers. */
-    private HttpURLConnection ask(String url, String method, String path, int timeoutMs, String contentType, String body,
+    private HttpURLConnection openRequest(String url, String method, String path, int timeoutMs, String contentType, String body,
                                   String... headers) throws IOException {
-        boolean isRepeated = false;
+        boolean isRetry = false;
         while (true) {
             HttpURLConnection connection = (HttpURLConnection) new URL(url + path).openConnection();
             credentials.secure(connection);
@@ -330,11 +337,11 @@ public final class Nodes {
             }
             int status = connection.getResponseCode();
             boolean isRejected = status == HttpURLConnection.HTTP_UNAUTHORIZED || status == HttpURLConnection.HTTP_FORBIDDEN;
-            if (!isRejected || isRepeated || !credentials.readAgain(token)) {
+            if (!isRejected || isRetry || !credentials.readAgain(token)) {
                 return connection;
             }
             read(connection.getErrorStream());
-            isRepeated = true;
+            isRetry = true;
         }
     }
 
@@ -348,20 +355,20 @@ public final class Nodes {
     }
 
     private static String rejection(int status, String body) {
-        String text = body;
+        String detail = body;
         try {
-            text = JsonParser.parseString(body).getAsJsonObject().get("detail").getAsString();
+            detail = JsonParser.parseString(body).getAsJsonObject().get("detail").getAsString();
         } catch (RuntimeException e) {
             // The body is not one of Roster's JSON errors, so report it as it is.
         }
-        return "HTTP " + status + " " + text;
+        return "HTTP " + status + " " + detail;
     }
 
     /** Describes a connection failure in plain words, for a log line or an error message. */
     static String reason(IOException failure) {
         if (failure instanceof SSLHandshakeException
             && String.valueOf(failure.getMessage()).contains("certification path")) {
-            return "no trusted CA has issued its certificate; set roster.ca-file to the ca.crt of the cluster";
+            return "its certificate was not issued by a trusted CA; set roster.ca-file to the ca.crt of the cluster";
         }
         return failure instanceof ConnectException ? "not running or not reachable"
             : failure instanceof SocketTimeoutException ? "timed out"

@@ -3,33 +3,33 @@ package roster.client;
 import java.util.concurrent.CompletableFuture;
 
 /**
- * Tells one listener of changes, in a thread that does nothing else meanwhile. Its calls come one after the other, and
- * all changes during one of them cause one more.
+ * Calls one listener on a background thread whenever something changes. Calls never overlap. All changes that happen
+ * during a call are coalesced into one further call.
  */
 final class Notifier {
     private final Runnable listener;
-    private CompletableFuture<Void> told;
+    private CompletableFuture<Void> notified;
     private boolean isDue;
 
-    /** @param ready no call begins before this is complete */
+    /** @param ready the listener is not called before this future completes */
     Notifier(Runnable listener, CompletableFuture<Void> ready) {
         this.listener = listener;
-        told = ready;
+        notified = ready;
     }
 
     synchronized void changed() {
         if (!isDue) {
             isDue = true;
-            told = told.thenRunAsync(this::tell, Background.THREADS);
+            notified = notified.thenRunAsync(this::callListener, Background.THREADS);
         }
     }
 
-    /** The result is complete when the listener has been told of all changes so far, and has returned. */
-    synchronized CompletableFuture<Void> told() {
-        return told;
+    /** Returns a future that completes when the listener has been notified of all changes so far and has returned. */
+    synchronized CompletableFuture<Void> notified() {
+        return notified;
     }
 
-    private void tell() {
+    private void callListener() {
         synchronized (this) {
             isDue = false;
         }

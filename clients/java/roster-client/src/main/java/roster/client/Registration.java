@@ -9,7 +9,9 @@ import java.util.concurrent.TimeUnit;
 import java.util.concurrent.atomic.AtomicReference;
 import java.util.function.Consumer;
 
-/** Keeps an instance registered, also after an eviction and in a new cluster, until it is closed. */
+/**
+ * Keeps an instance registered until it is closed. Registers again after an eviction or if the cluster is recreated.
+ */
 public final class Registration implements AutoCloseable {
     private static final int TAKEOVER_ATTEMPTS_MAX = 10;
 
@@ -20,11 +22,14 @@ public final class Registration implements AutoCloseable {
     private final CompletableFuture<RosterException> rejection = new CompletableFuture<>();
     private final Thread heartbeats;
     private long recordRevision;
-    /** The detail with which this process has drained the instance; null if its last word was another health. */
+    /**
+     * The message that this process sent with its {@code DRAINING} health status. Null if the process has never
+     * reported that status, or has since reported a different status.
+     */
     private volatile String drained;
     volatile Incarnation current;
 
-    /** A registration with one of its leases. */
+    /** One registration of the instance, together with its current lease. */
     static final class Incarnation {
         final long number;
         final Lease lease;
@@ -51,52 +56,59 @@ public final class Registration implements AutoCloseable {
         heartbeats = Background.start("heartbeats", this::keep);
     }
 
-    /** Returns whether the cluster cannot have given this instance's work to another. */
+    /**
+     * Returns whether the lease is still valid. While it is, the cluster cannot have reassigned this instance's work.
+     */
     public boolean isSafe() {
         return current.lease.isSafe();
     }
 
     /**
-     * Calls the listener, in a thread of its own, if the cluster rejects the instance for good. The code is
-     * {@code stale-incarnation} or {@code instance-exists} if another process has taken its id. Do not register again
-     * then: the two would replace each other for ever.
+     * Calls the listener, in its own thread, if the cluster permanently rejects the instance. The error code is {@code
+     * stale-incarnation} or {@code instance-exists} if another process has taken over the id. Do not register again in
+     * that case: the two processes would keep replacing each other.
      */
     public void onEnded(Consumer<RosterException> listener) {
         rejection.thenAcceptAsync(why -> Background.notify(() -> listener.accept(why)), Background.THREADS);
     }
 
-    /** Returns the number of the instance's incarnation, which changes when it registers again after an eviction. */
+    /**
+     * Returns the incarnation, a number that identifies the instance's current registration. It changes when the
+     * instance registers again after an eviction.
+     */
     public long incarnation() {
         return current.number;
     }
 
-    /** Says whether the instance can serve. Only a change is written. */
+    /** Sets the instance's health. The cluster writes nothing if the health is unchanged. */
     public void setHealth(Health status, String detail) throws RosterException {
         putHealth(status, detail).send();
     }
 
     /**
-     * Takes the instance out of service, and waits until every subscriber of its app knows that, but at most for
-     * {@code wait}. Whatever the result is, stop serving next, and close this registration.
+     * Takes the instance out of service, and waits up to {@code wait} until every subscriber of its app has seen the
+     * change. Whatever the result, the caller should then stop serving and close this registration.
      *
-     * @throws RosterException if no node answers, at the latest 2 s after {@code wait} or 5 s, whichever is longer
+     * @throws RosterException if no node responds. The method retries for {@code wait} or 5 s, whichever is longer. The
+     *                         last attempt can take up to 2 s more
      */
     public Drain drain(Duration wait) throws RosterException {
         long waitUntil = Call.nowMs() + wait.toMillis();
         long giveUp = Math.max(waitUntil, Call.nowMs() + Call.RETRY_MS);
-        // A request that waits would take long to notice a silent node, and the instance would stay in service.
-        JsonObject answer = putHealth(Health.DRAINING, "asked to stop").until(giveUp).send();
+        // The first request does not wait. A long poll would be slow to notice an unresponsive node, and the instance
+        // would stay in service meanwhile.
+        JsonObject response = putHealth(Health.DRAINING, "asked to stop").until(giveUp).send();
         if (wait.toMillis() > 0) {
             Duration left = Duration.ofMillis(Math.max(waitUntil - Call.nowMs(), 1));
-            answer = putHealth(Health.DRAINING, "asked to stop").waiting(left).until(giveUp).send();
+            response = putHealth(Health.DRAINING, "asked to stop").waiting(left).until(giveUp).send();
         }
-        return new Drain(answer.getAsJsonObject("drain"));
+        return new Drain(response.getAsJsonObject("drain"));
     }
 
     /**
-     * Ends the heartbeats and deregisters the instance, but never a newer one with its id.
+     * Stops the heartbeats and deregisters the instance. Never removes a newer registration of the same id.
      *
-     * @throws RosterException if the instance is left to expire
+     * @throws RosterException if the deregistration failed. The instance is then left to expire
      */
     @Override
     public void close() throws RosterException {
@@ -112,7 +124,7 @@ public final class Registration implements AutoCloseable {
             new Call(nodes, "DELETE", path).query("incarnation", current.number).send();
         } catch (InterruptedException e) {
             Thread.currentThread().interrupt();
-            throw Call.unanswered("interrupted before the deregistration", e);
+            throw Call.noResponse("interrupted before the deregistration", e);
         } catch (RosterException e) {
             if (!e.isGone() && !e.code().equals("stale-incarnation")) {
                 throw e;
@@ -126,7 +138,10 @@ public final class Registration implements AutoCloseable {
         return new Call(nodes, "PUT", path + "/health").query("incarnation", current.number).body(status.json(detail));
     }
 
-    /** Names the record that it replaces, so that a request that comes late replaces nothing newer. */
+    /**
+     * Registers the instance, replacing any live instance with the same id. Each request succeeds only if the existing
+     * record still has the expected revision, so a delayed request cannot replace a newer registration.
+     */
     private void takeOver() throws RosterException {
         long replaces = 0;
         for (int attempt = 1; ; attempt++) {
@@ -149,22 +164,25 @@ public final class Registration implements AutoCloseable {
         }
     }
 
-    /** Begins an incarnation, in place of the record with this revision, or of none. */
+    /**
+     * Starts a new incarnation, replacing the record with the given revision. If the revision is 0, the registration
+     * succeeds only if there is no live instance with this id.
+     */
     private void register(long replaces) throws RosterException {
         Call put = new Call(nodes, "PUT", path).body(instance.get().body()).header("If-None-Match", "*");
         if (replaces > 0) {
             put.query("takeover", true).header("If-Match", "\"r" + replaces + "\"");
         }
         long sent = Call.nowMs();
-        JsonObject answer = put.send();
-        recordRevision = answer.get("revision").getAsLong();
-        current = new Incarnation(answer.get("incarnation").getAsLong(), new Lease(sent, answer));
+        JsonObject response = put.send();
+        recordRevision = response.get("revision").getAsLong();
+        current = new Incarnation(response.get("incarnation").getAsLong(), new Lease(sent, response));
     }
 
     private void keep() {
         boolean isKnown = true;
         RosterException failure = null;
-        // An attempt to register again may have left an instance, which has expired by this time.
+        // A failed attempt to register again may still have created an instance. It will have expired by this time.
         long ownUntil = Call.nowMs();
         while (pause(current.lease.pauseMs(failure != null))) {
             try {
@@ -190,7 +208,7 @@ public final class Registration implements AutoCloseable {
                     break;
                 }
                 if (failure == null) {
-                    Background.LOG.warning(instance.get() + " is not renewed; trying on: " + e.getMessage());
+                    Background.LOG.warning("cannot renew " + instance.get() + "; retrying: " + e.getMessage());
                 }
                 failure = e;
             }
@@ -210,16 +228,16 @@ public final class Registration implements AutoCloseable {
         Incarnation own = current;
         long sent = Call.nowMs();
         Call put = new Call(nodes, "PUT", path + "/heartbeat").query("incarnation", own.number);
-        JsonObject answer = own.lease.timed(put).onlyWhile(() -> closed.getCount() > 0).send();
-        if (!own.lease.renew(sent, answer)) {
-            current = new Incarnation(own.number, new Lease(sent, answer));
+        JsonObject response = own.lease.timed(put).onlyWhile(() -> closed.getCount() > 0).send();
+        if (!own.lease.renew(sent, response)) {
+            current = new Incarnation(own.number, new Lease(sent, response));
         }
         // Changes that others have made must survive an eviction.
-        if (answer.has("record_revision") && answer.get("record_revision").getAsLong() > recordRevision) {
+        if (response.has("record_revision") && response.get("record_revision").getAsLong() > recordRevision) {
             JsonObject record = own.lease.timed(new Call(nodes, "GET", path)).send();
             if (record.get("incarnation").getAsLong() == own.number) {
                 recordRevision = record.get("revision").getAsLong();
-                // The record may lack a drain that is on its way or has failed.
+                // The record may not reflect a drain request that is still in flight or has failed.
                 instance.updateAndGet(it -> {
                     String detail = drained;
                     return detail == null ? it.updated(record) : it.updated(record).withHealth(Health.DRAINING, detail);

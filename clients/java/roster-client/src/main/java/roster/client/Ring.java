@@ -9,7 +9,7 @@ import java.util.List;
 import java.util.stream.IntStream;
 import net.jpountz.xxhash.XXHashFactory;
 
-/** Maps keys to the instances of an app, as docs/reference/ring.md specifies. It never changes. */
+/** Maps keys to the instances of an app, as docs/reference/ring.md specifies. It is immutable. */
 public final class Ring {
     private static final long GAMMA = 0x9e3779b97f4a7c15L;
     private static final int PROBES = 8;
@@ -22,7 +22,7 @@ public final class Ring {
     private final long[] hashes;
     private final int[] slots;
 
-    /** @throws RuntimeException if this client may misunderstand the description */
+    /** @throws RuntimeException if the description is malformed or has an unknown format */
     Ring(JsonObject description) {
         require(description.get("v").getAsInt() == 1 && description.get("kind").getAsString().equals("jump-probe-1"));
         epoch = description.get("epoch").getAsLong();
@@ -37,7 +37,7 @@ public final class Ring {
         for (int index = 0; index < weights.length; index++) {
             JsonArray worker = workers.get(index).getAsJsonArray();
             byte[] id = worker.get(0).getAsString().getBytes(StandardCharsets.UTF_8);
-            // Ids are ordered by their bytes, not by their units of UTF-16.
+            // Ids are ordered by their UTF-8 bytes, not by UTF-16 code units.
             String bytes = new String(id, StandardCharsets.ISO_8859_1);
             require(previous.compareTo(bytes) < 0 && weights[index] > 0 && weights[index] == worker.get(1).getAsInt());
             previous = bytes;
@@ -61,7 +61,10 @@ public final class Ring {
         return ids.isEmpty() ? null : owners(key.getBytes(StandardCharsets.UTF_8), 1).get(0);
     }
 
-    /** Returns up to {@code count} instances for the copies of a key, the owner first. */
+    /**
+     * Returns the ids of up to {@code count} instances that hold replicas of a key. The key's primary owner comes
+     * first.
+     */
     public List<String> owners(byte[] key, int count) {
         List<String> owners = new ArrayList<>();
         long hash = xxh64(key, seed);

@@ -14,23 +14,30 @@ import java.util.function.Consumer;
 import java.util.function.Supplier;
 
 /**
- * The client of a Roster cluster. Threads may share it. A call goes to one node after the other, for 5 s, before it
- * throws a {@link RosterException}. The client has nothing to close; what its methods return has.
+ * A thread-safe client of a Roster cluster. A call fails over from node to node for up to 5 s before it throws a {@link
+ * RosterException}. The client itself does not need to be closed, but the objects that it returns do.
  *
- * <p>An interrupt ends a call at once, with a {@link RosterException}; its request may still take effect. The thread
- * stays interrupted, and can close what it has: each call that does not wait then asks one node.
+ * <p>An interrupt aborts a call immediately with a {@link RosterException}; the request may still take effect. The
+ * thread's interrupt flag stays set. While the flag is set, each call makes a single attempt on one node, which lets
+ * the thread close its resources. Long polls are an exception: they fail immediately.
  */
 public final class Roster {
     private final Nodes nodes;
     private final String app;
     private final String zone;
 
-    /** @param app the app that this process belongs to, which the apps that it follows show; may be null */
+    /**
+     * @param app the name of the app that this process belongs to; may be null. When this process watches another app,
+     * it is listed under this name among that app's subscribers
+     */
     public Roster(Nodes nodes, String app) {
         this(nodes, app, "");
     }
 
-    /** @param zone that of this process, to which {@link Instances#choose} keeps if an app's policy says so; may be empty */
+    /**
+     * @param zone the zone of this process, or an empty string. If an app's policy enables zone-aware routing,
+     *     {@link Instances#choose} prefers instances in this zone.
+     */
     public Roster(Nodes nodes, String app, String zone) {
         this.nodes = nodes;
         this.app = app;
@@ -38,8 +45,9 @@ public final class Roster {
     }
 
     /**
-     * Returns a client with the settings in {@code ROSTER_ENDPOINT}, {@code ROSTER_TOKEN_FILE},
-     * {@code ROSTER_CA_FILE} and {@code ROSTER_ZONE}. The default nodes are those of {@code roster dev}.
+     * Returns a client configured by the environment variables {@code ROSTER_ENDPOINT}, {@code ROSTER_TOKEN_FILE},
+     * {@code ROSTER_CA_FILE} and {@code ROSTER_ZONE}. The endpoints default to the addresses that {@code roster dev}
+     * listens on.
      */
     public static Roster fromEnvironment(String app) {
         String endpoints = System.getenv().getOrDefault("ROSTER_ENDPOINT", "127.0.0.1:7401,127.0.0.1:7402,127.0.0.1:7403");
@@ -47,33 +55,35 @@ public final class Roster {
         return new Roster(nodes, app, System.getenv().getOrDefault("ROSTER_ZONE", ""));
     }
 
-    /** Registers an instance, in place of any process that has its id, and sends its heartbeats. */
+    /** Registers an instance, replacing any live instance with the same id, and sends its heartbeats. */
     public Registration register(Instance instance) throws RosterException {
         return new Registration(nodes, instance);
     }
 
     /**
-     * Like {@link #register}, but leaves a live instance with that id alone.
+     * Like {@link #register}, but does not replace a live instance with the same id.
      *
-     * @throws RosterException with the code {@code instance-exists} if there is one. If the exception also says
-     *                         {@code mayHaveApplied}, that may come from this call, and expires after its TTL
+     * @throws RosterException with the code {@code instance-exists} if there is such an instance. If
+     *                         {@code mayHaveApplied} is true, an earlier attempt of this call may have created that
+     *                         instance, which then expires after its TTL
      */
     public Registration registerIfAbsent(Instance instance) throws RosterException {
         return new Registration(nodes, instance, true);
     }
 
     /**
-     * Begins to watch any objects, and returns at once. If the listener throws, it gets the same events again, after
-     * a pause that grows from 0.1 s to 5 s.
+     * Starts a watch of arbitrary objects and returns immediately. If the listener throws, it receives the same events
+     * again after a backoff that grows from 0.1 s to 5 s.
      *
-     * @param query the encoded parameters of {@code GET /v1/watch} that select them, such as {@code kind=document&app=pay}
+     * @param query the encoded parameters of {@code GET /v1/watch} that select the objects, such as
+     *     {@code kind=document&app=pay}
      */
     public Watch watch(String query, Watch.Listener listener) {
         AtomicInteger failures = new AtomicInteger();
         return new Watch(nodes, query, (events, isInitial) -> {
-            List<String> texts = new ArrayList<>();
-            events.forEach(event -> texts.add(event.toString()));
-            if (!Background.notify(() -> listener.changed(texts, isInitial))) {
+            List<String> lines = new ArrayList<>();
+            events.forEach(event -> lines.add(event.toString()));
+            if (!Background.notify(() -> listener.changed(lines, isInitial))) {
                 Call.sleep(Math.min(100 << Math.min(failures.getAndIncrement(), 6), Call.RETRY_MS));
                 throw new IllegalStateException("the listener has failed");
             }
@@ -82,11 +92,13 @@ public final class Roster {
     }
 
     /**
-     * Keeps the instances of an app in memory, and returns once it has them. The app need not exist yet.
+     * Creates a cache that watches the instances of an app. Returns once the initial instance list has arrived. The app
+     * does not have to exist yet.
      *
-     * @throws RosterException if no node answers. A rejection, such as {@code forbidden}, comes after one request to each
+     * @throws RosterException if no node responds, or if the watch is rejected, for example with {@code forbidden}.
+     *                         If the watch is rejected, each node is tried once before this method throws
      */
-    public Instances follow(String app) throws RosterException {
+    public Instances watchInstances(String app) throws RosterException {
         return new Instances(nodes, app, this.app, zone);
     }
 
@@ -105,76 +117,92 @@ public final class Roster {
     /**
      * Prepares a request for an exclusive lock; {@link Lock#acquire} waits for it.
      *
-     * @param ttl the time after which the lock of a process that has died passes on
+     * @param ttl the time after which the lock is released if its holder dies
      */
     public Lock lock(String name, Duration ttl) throws RosterException {
         return new Lock(nodes, Call.path("locks", name), "/acquire", object("mode", "exclusive"), ttl);
     }
 
-    /** Like {@link #lock}, for a lock that others may share. */
+    /** Like {@link #lock}, but requests the lock in shared mode. */
     public Lock sharedLock(String name, Duration ttl) throws RosterException {
         return new Lock(nodes, Call.path("locks", name), "/acquire", object("mode", "shared"), ttl);
     }
 
-    /** Like {@link #lock}, for the leadership of an election, which publishes the value of its leader. */
+    /**
+     * Like {@link #lock}, but for an election. Acquiring the returned lock makes this process the leader. While this
+     * process is the leader, other clients can read the given value.
+     */
     public Lock candidacy(String election, String value, Duration ttl) throws RosterException {
         return new Lock(nodes, Call.path("elections", election), "/campaign", object("value", value), ttl);
     }
 
     /**
-     * Follows an election. The listener gets the leader's value at first and when it changes; nothing without one. A
-     * slow listener skips to the newest value.
+     * Watches the leader of an election. The listener receives the leader's current value and then each change; the
+     * value is empty while there is no leader. A slow listener skips to the newest value.
      */
-    public Follower<Optional<String>> followLeader(String election, Consumer<Optional<String>> listener) {
-        Follower<Optional<String>> follower = new Follower<>();
+    public Watcher<Optional<String>> watchLeader(String election, Consumer<Optional<String>> listener) {
+        Watcher<Optional<String>> watcher = new Watcher<>();
         Notifier notifier = new Notifier(() -> {
-            if (follower.isOpen.get()) {
-                listener.accept(follower.get());
+            if (watcher.isOpen.get()) {
+                listener.accept(watcher.get());
             }
         }, CompletableFuture.completedFuture(null));
-        follower.start(Call.path("elections", election), view -> {
+        watcher.start(Call.path("elections", election), view -> {
             Optional<String> value = Optional.ofNullable(view).map(it -> it.get("value"))
                 .filter(JsonElement::isJsonPrimitive).map(JsonElement::getAsString);
-            if (!value.equals(follower.newest.getAndSet(value))) {
+            if (!value.equals(watcher.newest.getAndSet(value))) {
                 notifier.changed();
             }
         });
-        return follower;
+        return watcher;
     }
 
-    /** Reads the ring of an app, and follows it. While the ring is deleted, the last one stays. */
-    public Follower<Ring> followRing(String app) throws RosterException {
+    /**
+     * Reads the ring of an app and keeps it up to date. If the ring is deleted, the watcher keeps returning the last
+     * known ring.
+     */
+    public Watcher<Ring> watchRing(String app) throws RosterException {
         String path = Call.path("apps", app, "ring");
-        Follower<Ring> follower = new Follower<>();
-        follower.newest.set(new Ring(new Call(nodes, "GET", path).send()));
-        follower.start(path, view -> {
-            if (view != null && view.get("epoch").getAsLong() > follower.get().epoch()) {
-                follower.newest.set(new Ring(view));
+        Watcher<Ring> watcher = new Watcher<>();
+        watcher.newest.set(new Ring(new Call(nodes, "GET", path).send()));
+        watcher.start(path, view -> {
+            if (view != null && view.get("epoch").getAsLong() > watcher.get().epoch()) {
+                watcher.newest.set(new Ring(view));
             }
         });
-        return follower;
+        return watcher;
     }
 
-    /** Registers a worker, an instance of the app of a shard set's workers, and works on the shards that it gets. */
+    /**
+     * Registers {@code worker} and processes the shards assigned to it. The instance must belong to the shard set's
+     * worker app.
+     */
     public ShardWorker work(String set, Instance worker, ShardWorker.Listener listener) throws RosterException {
         return new ShardWorker(nodes, set, worker, listener);
     }
 
-    /** The newest value of something in the cluster, without a request. While no node answers, the last one stays. */
-    public final class Follower<T> implements Supplier<T>, AutoCloseable {
+    /**
+     * A local copy of a value in the cluster, updated in the background. While no node responds, it keeps the last
+     * known value.
+     */
+    public final class Watcher<T> implements Supplier<T>, AutoCloseable {
         private final AtomicReference<T> newest = new AtomicReference<>();
         private final AtomicBoolean isOpen = new AtomicBoolean(true);
 
-        private Follower() {
+        private Watcher() {
         }
 
-        /** @param reader gets the object, or null if it does not exist */
+        /**
+         * Starts watching the object at {@code path} in the background.
+         *
+         * @param reader called with the object's current value, or with null if the object does not exist
+         */
         private void start(String path, Consumer<JsonObject> reader) {
-            Background.start("follower", () -> Background.poll(() -> new Call(nodes, "GET", path), isOpen::get,
+            Background.start("watcher", () -> Background.poll(() -> new Call(nodes, "GET", path), isOpen::get,
                 (view, failure) -> (failure == null || failure.status == 404) && Background.notify(() -> reader.accept(view))));
         }
 
-        /** Returns null before the first response of a node. */
+        /** Returns the newest known value without sending a request, or null before the first response. */
         @Override
         public T get() {
             return newest.get();

@@ -2,13 +2,13 @@ package roster.client;
 
 import java.io.IOException;
 
-/** The failure of a call: the rejection of a node, or the lack of a response. */
+/** A failed call: either a node rejected it, or no response arrived. */
 public final class RosterException extends IOException {
     private final String code;
     final int status;
     final boolean isRetryable;
     boolean mayHaveApplied;
-    /** The revision of a rejection, or null. */
+    /** The node's revision when it rejected the call, or null. */
     String revision;
 
     RosterException(String message, String code, int status, boolean isRetryable, Throwable cause) {
@@ -18,12 +18,12 @@ public final class RosterException extends IOException {
         this.isRetryable = isRetryable;
     }
 
-    /** Returns the name of the rejection, such as {@code lock-held}; empty if no node answered. */
+    /** Returns the API's error code, such as {@code lock-held}; empty if no node responded. */
     public String code() {
         return code;
     }
 
-    /** Returns whether a write may have taken effect nevertheless. */
+    /** Returns whether a write may have taken effect despite the error. */
     public boolean mayHaveApplied() {
         return mayHaveApplied;
     }

@@ -12,28 +12,29 @@ import java.util.concurrent.ScheduledThreadPoolExecutor;
 import java.util.concurrent.TimeUnit;
 import java.util.concurrent.TimeoutException;
 
-/** A worker of a shard set, which follows the protocol in docs/guides/shards.md. */
+/** A worker of a shard set. Implements the protocol in docs/guides/shards.md. */
 public final class ShardWorker implements AutoCloseable {
     private static final int RELEASED_AT_ONCE = 10_000;
     private static final int CALLS_AT_ONCE = 256;
     private static final long RETRY_MS = 200;
 
     /**
-     * Starts and stops work. Calls for one shard come one after the other, those for different shards at the same time.
-     * A call that throws has changed nothing, and is repeated.
+     * Callbacks that start and stop the work on a shard. Callbacks for the same shard never overlap, but callbacks for
+     * different shards run concurrently. If a callback throws, it is assumed to have had no effect and is retried.
      */
     public interface Listener {
         /**
          * Starts the work on a shard in another thread. Must not block.
          *
-         * @param shard        the name of a static shard, or {@code app/instance}
-         * @param fencingToken higher than those of all earlier holders; let receivers of writes reject lower ones
+         * @param shard        the shard's name. If the shard represents an instance, the name is {@code app/instance}
+         * @param fencingToken higher than the token of any earlier holder. Send it with each write, so that the
+         * receiver can reject writes with a lower token
          */
         void start(String shard, long fencingToken);
 
         /**
-         * Returns when the work on a shard has stopped; only then does it pass to another worker. If heartbeats fail,
-         * it has a fifth of the TTL.
+         * Stops the work on a shard and returns once the work has stopped. The shard is not released to another worker
+         * until this method returns. If heartbeats fail, this method must return within a fifth of the TTL.
          */
         void stop(String shard, long fencingToken);
     }
@@ -44,18 +45,18 @@ public final class ShardWorker implements AutoCloseable {
     private final Registration registration;
     private final ScheduledThreadPoolExecutor calls =
         new ScheduledThreadPoolExecutor(CALLS_AT_ONCE, work -> Background.thread("shard", work));
-    /** The newest work on each shard, until it has stopped. */
+    /** Maps each shard's name to the latest task for that shard. An entry is removed once its task has stopped. */
     private final Map<String, Work> running = new HashMap<>();
-    /** The fencing tokens of assignments that are to be released. They are never resumed. */
+    /** The fencing tokens of assignments that are to be released. Work on these assignments is never resumed. */
     private Map<String, Long> spent = new HashMap<>();
-    /** Those of them whose release is not confirmed. */
+    /** The fencing tokens of shards that are to be released, until the cluster confirms the release. */
     private final Map<String, Long> unreleased = new HashMap<>();
-    /** The lease under which the shards are running. */
+    /** The worker's lease for the shards that it is currently processing. All work stops when this lease ends. */
     private Lease served;
     private String lastCode;
     private volatile boolean isClosed;
 
-    /** The work on one assignment. */
+    /** A task that processes one shard, from the time the shard is assigned to this worker until the work stops. */
     private final class Work {
         final String shard;
         final long token;
@@ -75,7 +76,7 @@ public final class ShardWorker implements AutoCloseable {
             } else if (Background.notify(() -> listener.start(shard, token))) {
                 revoked.thenRunAsync(() -> stop(0), calls);
             } else {
-                repeat(() -> start(failures + 1), failures);
+                retry(() -> start(failures + 1), failures);
             }
         }
 
@@ -83,11 +84,11 @@ public final class ShardWorker implements AutoCloseable {
             if (Background.notify(() -> listener.stop(shard, token))) {
                 stopped.complete(null);
             } else {
-                repeat(() -> stop(failures + 1), failures);
+                retry(() -> stop(failures + 1), failures);
             }
         }
 
-        private void repeat(Runnable call, int failures) {
+        private void retry(Runnable call, int failures) {
             calls.schedule(call, RETRY_MS << Math.min(failures, 4), TimeUnit.MILLISECONDS);
         }
     }
@@ -104,16 +105,16 @@ public final class ShardWorker implements AutoCloseable {
         Background.start("releases", this::release);
     }
 
-    /** Returns the worker's registration, which tells of a takeover by another process. */
+    /** Returns the worker's registration. Use it to find out whether another process has taken over the worker's id. */
     public Registration registration() {
         return registration;
     }
 
     /**
-     * Stops all work, and deregisters the worker, which passes its shards on.
+     * Stops all work and deregisters the worker, so that its shards are reassigned.
      *
      * @throws IllegalStateException if some work has not stopped within the TTL. The worker then keeps its shards, and
-     *                               this can be called again
+     *                               you can call this method again
      */
     @Override
     public void close() throws RosterException {
@@ -122,7 +123,7 @@ public final class ShardWorker implements AutoCloseable {
             stopAllBut(Collections.emptyMap()).get(registration.current.lease.ttlMs, TimeUnit.MILLISECONDS);
         } catch (InterruptedException e) {
             Thread.currentThread().interrupt();
-            throw new IllegalStateException("interrupted while the work of " + path + " stops", e);
+            throw new IllegalStateException("interrupted while stopping the work of " + path, e);
         } catch (ExecutionException | TimeoutException e) {
             throw new IllegalStateException("some work of " + path + " has not stopped, so the worker keeps its shards", e);
         }
@@ -151,13 +152,13 @@ public final class ShardWorker implements AutoCloseable {
             }
         }
         if (!failure.code().equals(lastCode)) {
-            Background.LOG.warning("cannot read " + path + "; trying on: " + failure.getMessage());
+            Background.LOG.warning("cannot read " + path + "; retrying: " + failure.getMessage());
         }
         lastCode = failure.code();
         return false;
     }
 
-    /** Begins to stop and to start work. */
+    /** Starts and stops work asynchronously to match {@code view}, the shards assigned to this worker. */
     private synchronized boolean apply(JsonObject view, Lease lease) {
         Map<String, Long> wanted = new HashMap<>();
         Map<String, Long> revoked = new HashMap<>();
@@ -191,7 +192,7 @@ public final class ShardWorker implements AutoCloseable {
         notifyAll();
     }
 
-    /** Releases the revoked shards whose work has stopped, until the worker is closed. */
+    /** Runs a loop that releases each revoked shard once its work has stopped. Returns when the worker is closed. */
     private void release() {
         while (!isClosed) {
             Map<String, Long> some = awaitStopped();
@@ -209,13 +210,13 @@ public final class ShardWorker implements AutoCloseable {
             try {
                 wait(1_000);
             } catch (InterruptedException e) {
-                Background.LOG.fine("the releases of " + path + " go on until the worker is closed");
+                Background.LOG.fine("ignored an interrupt; releases of " + path + " continue until the worker is closed");
             }
         }
         return some;
     }
 
-    /** Returns false if a release has to be repeated. */
+    /** Releases the shards. Returns false if the release must be retried. */
     private boolean release(Map<String, Long> shards) {
         JsonArray some = new JsonArray();
         shards.forEach((shard, token) -> {
@@ -248,7 +249,10 @@ public final class ShardWorker implements AutoCloseable {
         }
     }
 
-    /** Begins to stop all other work. The result is complete when that has stopped. */
+    /**
+     * Asynchronously stops the work on all shards that are not in {@code wanted}. The returned future completes when
+     * all of that work has stopped.
+     */
     private synchronized CompletableFuture<Void> stopAllBut(Map<String, Long> wanted) {
         Work[] others = running.values().stream()
             .filter(work -> !Long.valueOf(work.token).equals(wanted.get(work.shard)) || !work.lease.isSafe()).toArray(Work[]::new);

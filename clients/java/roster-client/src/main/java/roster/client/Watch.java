@@ -13,69 +13,84 @@ import java.util.concurrent.CompletableFuture;
 import java.util.function.BiConsumer;
 import java.util.function.LongConsumer;
 
-/** A watch that goes on at another node when its own fails, and keeps trying while none answers, until it is closed. */
+/**
+ * A stream of changes. The watch fails over to another node when its current node fails. While no node responds, it
+ * keeps retrying until it is closed.
+ */
 public final class Watch implements AutoCloseable {
-    /** Drains pass over a subscriber that no node has served for this long. */
+    /** If a subscriber has been disconnected from all nodes for this long, drains stop waiting for it. */
     static final long LEASE_MS = 5_000;
-    /** Nodes send a subscriber a line every second, and other watches one every 8 s. */
+    /** Idle timeouts. Nodes send a line every second on a subscriber's watch, and every 8 s on other watches. */
     private static final int SUBSCRIBER_SILENCE_MS = 2_000;
     private static final int SILENCE_MS = 15_000;
     private static final long START_WITHIN_MS = 5_000;
     private static final int LINE_CHARS_MAX = 1 << 20;
 
-    /** Gets the events of a watch, in the watch's thread. */
+    /** Receives the events of a watch, in the watch's thread. */
     public interface Listener {
         /**
-         * @param events    the JSON texts of all puts and deletes of one revision, as docs/reference/http-api.md describes them
-         * @param isInitial true if they are an initial state instead, which replaces all that came before
+         * @param events    all puts and deletes of one revision, as JSON strings in the format of
+         * docs/reference/http-api.md
+         * @param isInitial true if the events are a full snapshot (an initial state), which replaces all earlier events
          */
         void changed(List<String> events, boolean isInitial);
     }
 
-    /** Complete after the first initial state; fails if none has come in time, or if a subscriber is rejected. */
+    /**
+     * Completes when the first full snapshot has arrived. Fails if no snapshot arrives in time. If the watch subscribes
+     * to an app, this future also fails when the cluster rejects the subscription.
+     */
     final CompletableFuture<Void> loaded = new CompletableFuture<>();
     volatile IOException failure;
-    /** The last time at which a node said that no change is lacking. */
+    /** The last time a node confirmed that the watch is up to date. */
     volatile long confirmedMs;
 
     private final Nodes nodes;
     private final String query;
     private final BiConsumer<List<JsonObject>, Boolean> changed;
-    private final LongConsumer asked;
+    private final LongConsumer onAckRequest;
     private final boolean isSubscriber;
     private final int usualSilenceMs;
     private volatile boolean isClosed;
 
-    // Only the thread of the watch uses these.
+    // Only the watch thread uses these fields.
     private String position;
-    /** The number of streams in a row that fell silent before a node confirmed their position. */
+    /**
+     * Counts consecutive connection attempts that timed out before the watch caught up. Each one doubles the timeout of
+     * the next attempt, up to a limit.
+     */
     private int silences;
 
-    /** @param asked gets each revision that a drain wants acknowledged; null if the query names no subscriber */
-    Watch(Nodes nodes, String query, BiConsumer<List<JsonObject>, Boolean> changed, LongConsumer asked) {
+    /**
+     * Starts a watch in the background.
+     *
+     * @param onAckRequest called when the node asks this client to acknowledge a revision, which happens when an
+     *     instance is being taken out of service. Pass null if the cluster should not wait for this client
+     */
+    Watch(Nodes nodes, String query, BiConsumer<List<JsonObject>, Boolean> changed, LongConsumer onAckRequest) {
         this.nodes = nodes;
         this.query = query;
         this.changed = changed;
-        this.asked = asked == null ? revision -> { } : asked;
-        isSubscriber = asked != null;
+        this.onAckRequest = onAckRequest == null ? revision -> { } : onAckRequest;
+        isSubscriber = onAckRequest != null;
         usualSilenceMs = isSubscriber ? SUBSCRIBER_SILENCE_MS : SILENCE_MS;
-        Background.start("watch", this::follow);
+        Background.start("watch", this::run);
     }
 
-    /** Ends the watch. Its connection ends with the next line from the node. */
+    /** Stops the watch. The connection closes when the node sends its next line. */
     @Override
     public void close() {
         isClosed = true;
     }
 
-    private void follow() {
+    private void run() {
         long giveUp = Call.nowMs() + START_WITHIN_MS;
         for (int failures = 0; !isClosed; Call.sleep(Call.random(100 << Math.min(failures++, 3)))) {
             String path = "/v1/watch?restart=initial-state&" + query + (position == null ? "" : "&from=" + position);
             String node = null;
             long began = Call.nowMs();
             long before = confirmedMs;
-            // A busy node must get the time to send one initial state or large revision.
+            // The timeout grows: a busy node may need longer to send an initial state or a large revision.
             int silenceMs = usualSilenceMs << silences;
             boolean isAtFault = false;
             try (BufferedReader lines = new BufferedReader(new InputStreamReader(
@@ -93,14 +108,14 @@ public final class Watch implements AutoCloseable {
                     silences = Math.min(silences + 1, 4);
                 }
                 if (node == null && failure == null) {
-                    Background.LOG.warning("the watch of " + query + " gets no changes, and keeps trying: " + e.getMessage());
+                    Background.LOG.warning("cannot open the watch of " + query + "; retrying: " + e.getMessage());
                 }
                 failure = node != null ? null : e instanceof IOException ? (IOException) e : new IOException(e);
                 if (Call.nowMs() >= giveUp) {
                     loaded.completeExceptionally(e);
                 }
             }
-            // Proxies end connections. If the node is gone, the next attempt shows it.
+            // Proxies routinely close connections. If the node is gone, the next attempt will show it.
             if (isAtFault || Call.nowMs() - began < Call.SERVED_AFTER_MS) {
                 nodes.leave(node);
             }
@@ -108,15 +123,15 @@ public final class Watch implements AutoCloseable {
     }
 
     /**
-     * Applies the events of each revision together, and those of an initial state. Returns whether the node has said that
-     * another one must be asked.
+     * Reads events from the stream and delivers them in batches. Each batch is either one revision or a full snapshot.
+     * Returns whether the node told the client to switch to another node.
      */
     private boolean read(BufferedReader lines, int silenceMs) throws IOException {
         List<JsonObject> events = new ArrayList<>();
         long heardMs = Call.nowMs();
         for (String line = readLine(lines); line != null && !isClosed; line = readLine(lines)) {
             if (Call.nowMs() - heardMs > Math.max(silenceMs, LEASE_MS)) {
-                throw new SocketTimeoutException("this process has paused, so the lines in the connection are old");
+                throw new SocketTimeoutException("this process was paused, so the buffered lines of the watch are stale");
             }
             heardMs = Call.nowMs();
             JsonObject event = JsonParser.parseString(line).getAsJsonObject();
@@ -140,13 +155,13 @@ public final class Watch implements AutoCloseable {
             } else if (type.equals("bookmark")) {
                 position = event.get("revision").getAsString();
             } else if (type.equals("ack-request")) {
-                asked.accept(event.get("revision").getAsLong());
+                onAckRequest.accept(event.get("revision").getAsLong());
             } else if (type.equals("forbidden")) {
                 nodes.readToken();
             } else if (type.equals("bye")) {
                 return true;
             }
-            // The limit of an open connection cannot be lowered.
+            // Reconnect to restore the usual timeout, which cannot be lowered on an open connection.
             if (silences == 0 && silenceMs > usualSilenceMs) {
                 break;
             }
@@ -154,7 +169,7 @@ public final class Watch implements AutoCloseable {
         return false;
     }
 
-    /** Returns null at the end of the stream. */
+    /** Reads one line. Returns null at the end of the stream. */
     private static String readLine(BufferedReader lines) throws IOException {
         StringBuilder line = new StringBuilder();
         for (int next = lines.read(); next != '\n'; next = lines.read()) {
@@ -162,7 +177,7 @@ public final class Watch implements AutoCloseable {
                 return null;
             }
             if (line.append((char) next).length() > LINE_CHARS_MAX) {
-                throw new IOException("a line of the watch is longer than " + LINE_CHARS_MAX + " characters; check that the address is a node's");
+                throw new IOException("a line of the watch is longer than " + LINE_CHARS_MAX + " characters; check that the address points to a Roster node");
             }
         }
         return line.toString();

@@ -21,7 +21,7 @@ class InstancesTest {
         stranger.start();
         try {
             Roster roster = new Roster(new Nodes("127.0.0.1:" + stranger.getAddress().getPort()), null);
-            String message = assertThrows(RosterException.class, () -> roster.follow("pay")).getMessage();
+            String message = assertThrows(RosterException.class, () -> roster.watchInstances("pay")).getMessage();
             assertTrue(message.contains("longer than"), () -> String.format("%.200s", message));
         } finally {
             stranger.stop(0);

@@ -25,15 +25,15 @@ import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.io.TempDir;
 
 class NodesTest {
-    /** Starts a server that answers like a node. The only other node of its cluster has the address {@code other}. */
+    /** Starts a server that responds like a node. The only other node of its cluster has the address {@code other}. */
     private static HttpServer node(int id, String other) throws IOException {
         HttpServer node = HttpServer.create(new InetSocketAddress(InetAddress.getLoopbackAddress(), 0), 0);
         node.createContext("/", exchange -> {
             String path = exchange.getRequestURI().getPath();
-            String answer = path.equals("/v1/cluster")
+            String response = path.equals("/v1/cluster")
                 ? "{\"cluster_id\":\"c\",\"nodes\":[{\"id\":\"2\",\"api\":\"" + other + "\"}]}"
                 : "{\"cluster_id\":\"c\",\"id\":\"" + id + "\"}";
-            byte[] bytes = answer.getBytes(StandardCharsets.UTF_8);
+            byte[] bytes = response.getBytes(StandardCharsets.UTF_8);
             exchange.sendResponseHeaders(200, bytes.length);
             exchange.getResponseBody().write(bytes);
             exchange.close();
@@ -47,7 +47,7 @@ class NodesTest {
     }
 
     @Test
-    void another_node_of_the_cluster_answers_when_the_configured_one_is_gone() throws Exception {
+    void another_node_of_the_cluster_responds_when_the_configured_one_is_gone() throws Exception {
         HttpServer other = node(2, "");
         HttpServer configured = node(1, address(other));
         try {

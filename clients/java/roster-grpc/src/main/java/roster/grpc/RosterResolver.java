@@ -16,7 +16,9 @@ import roster.client.Instances;
 import roster.client.Roster;
 import roster.client.RosterException;
 
-/** Passes the instances of an app to a channel. Its fields belong to the channel's synchronization context. */
+/**
+ * Resolves an app to its instances for a gRPC channel. The fields are guarded by the channel's synchronization context.
+ */
 final class RosterResolver extends NameResolver {
     /** An address to which no connection can be made. */
     private static final List<EquivalentAddressGroup> NOWHERE =
@@ -27,9 +29,9 @@ final class RosterResolver extends NameResolver {
     private final String authority;
     private final Args args;
     private Listener2 listener;
-    private CompletableFuture<Instances> following;
+    private CompletableFuture<Instances> cache;
     private boolean isShutDown;
-    // These two belong to `update` instead.
+    // These two fields are owned by `update` instead.
     private final AtomicBoolean isUpdateDue = new AtomicBoolean();
     private Set<EquivalentAddressGroup> passed;
 
@@ -51,20 +53,23 @@ final class RosterResolver extends NameResolver {
         refresh();
     }
 
-    /** gRPC calls this, with a backoff, after an error, and when a connection fails: a host name may have a new address. */
+    /**
+     * Resolves again, since a host name may have a new address. gRPC calls this, with backoff, after an error or a
+     * failed connection.
+     */
     @Override
     public void refresh() {
-        if (following != null && !following.isCompletedExceptionally()) {
+        if (cache != null && !cache.isCompletedExceptionally()) {
             if (!isUpdateDue.getAndSet(true)) {
-                following.thenAcceptAsync(this::update, args.getOffloadExecutor());
+                cache.thenAcceptAsync(this::update, args.getOffloadExecutor());
             }
             return;
         }
         isUpdateDue.set(false);
-        CompletableFuture<Instances> attempt = following = new CompletableFuture<>();
+        CompletableFuture<Instances> attempt = cache = new CompletableFuture<>();
         args.getOffloadExecutor().execute(() -> {
             try {
-                Instances instances = roster.follow(app);
+                Instances instances = roster.watchInstances(app);
                 instances.addListener(changed -> update(instances));
                 attempt.complete(instances);
             } catch (RosterException e) {
@@ -75,7 +80,10 @@ final class RosterResolver extends NameResolver {
         });
     }
 
-    /** Returns when the channel has the instances, so that a drain is acknowledged only then. */
+    /**
+     * Passes the instances to the channel and blocks until the channel has applied them. Blocking ensures that a drain
+     * is not acknowledged while the channel still uses the old instances.
+     */
     private synchronized void update(Instances instances) {
         isUpdateDue.set(false);
         List<EquivalentAddressGroup> addresses = instances.near().stream().filter(it -> it.port() > 0 && it.port() < 65_536)
@@ -85,7 +93,7 @@ final class RosterResolver extends NameResolver {
         if (passed.equals(before)) {
             return;
         }
-        // With pick_first, not all callers must choose the same instance.
+        // Shuffle, so that clients that use pick_first do not all choose the same instance.
         Collections.shuffle(addresses);
         CompletableFuture<Void> applied = new CompletableFuture<>();
         args.getSynchronizationContext().execute(() -> {
@@ -97,14 +105,17 @@ final class RosterResolver extends NameResolver {
     }
 
     private void replace(List<EquivalentAddressGroup> addresses) {
-        // After an empty list or an error, round_robin goes on calling the addresses that it had.
+        // After an empty list or an error, round_robin would keep calling its previous addresses.
         pass(addresses.isEmpty() ? NOWHERE : addresses);
         if (addresses.isEmpty()) {
             fail(Status.UNAVAILABLE.withDescription("the app " + app + " has no instance in service"));
         }
     }
 
-    /** A service config in the result would replace that of the caller. */
+    /**
+     * Passes the addresses to the gRPC channel. The result contains no service config, so that the channel keeps the
+     * config that the application has set.
+     */
     private void pass(List<EquivalentAddressGroup> addresses) {
         if (!isShutDown) {
             listener.onResult(ResolutionResult.newBuilder().setAddresses(addresses).build());
@@ -120,8 +131,8 @@ final class RosterResolver extends NameResolver {
     @Override
     public void shutdown() {
         isShutDown = true;
-        if (following != null) {
-            following.thenAcceptAsync(RosterResolver::close);
+        if (cache != null) {
+            cache.thenAcceptAsync(RosterResolver::close);
         }
     }
 
@@ -129,7 +140,7 @@ final class RosterResolver extends NameResolver {
         try {
             instances.close();
         } catch (RosterException e) {
-            Logger.getLogger("roster.grpc").fine("drains wait a little longer for this channel: " + e.getMessage());
+            Logger.getLogger("roster.grpc").fine("cannot unsubscribe; drains will wait a little longer for this channel: " + e.getMessage());
         }
     }
 }

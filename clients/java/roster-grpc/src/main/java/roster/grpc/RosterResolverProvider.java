@@ -6,8 +6,8 @@ import java.net.URI;
 import roster.client.Roster;
 
 /**
- * Lets gRPC call the instances of an app, by the target {@code roster:///APP}. Weights and warm-up do not apply. The
- * channel's service config and balancer apply as they do with {@code dns:///}; the default is {@code pick_first}.
+ * A gRPC name resolver for targets of the form {@code roster:///APP}. Weights and warm-up do not apply. The channel's
+ * service config and balancer apply as they do with {@code dns:///}; the default is {@code pick_first}.
  *
  * <pre>{@code
  * NameResolverRegistry.getDefaultRegistry().register(new RosterResolverProvider(roster));
@@ -43,7 +43,9 @@ public final class RosterResolverProvider extends NameResolverProvider {
         return true;
     }
 
-    /** Below that of DNS, which stays the resolver of targets without a scheme. */
+    /**
+     * Returns a lower priority than the DNS resolver's, so that DNS remains the default for targets without a scheme.
+     */
     @Override
     protected int priority() {
         return 1;

@@ -17,7 +17,10 @@ import org.springframework.core.env.Environment;
 import roster.client.Nodes;
 import roster.client.Roster;
 
-/** Registers the application as an instance of the app {@code spring.application.name}, and finds other apps. */
+/**
+ * Registers the application with Roster, as an instance of the app named by {@code spring.application.name}, and
+ * enables discovery of other apps.
+ */
 @AutoConfiguration(before = CommonsClientAutoConfiguration.class)
 @ConditionalOnDiscoveryEnabled
 @ConditionalOnProperty(name = "roster.enabled", matchIfMissing = true)

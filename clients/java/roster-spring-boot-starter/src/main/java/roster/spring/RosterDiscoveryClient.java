@@ -29,23 +29,27 @@ import roster.client.RosterException;
 import roster.client.Watch;
 
 /**
- * Finds the instances that may be called. The first request for an app begins to follow it; later ones read memory.
+ * Finds an app's available instances. The first request for an app starts a watch; later requests read from memory.
  *
- * <p>Until a node has answered, the lists are empty: after an exception, Spring would ask no other {@code DiscoveryClient}.
+ * <p>Until a node has responded, this client returns empty lists. It does not throw, because that would stop Spring
+ * from asking other {@code DiscoveryClient}s.
  */
 public final class RosterDiscoveryClient implements DiscoveryClient, AutoCloseable {
     private static final Log LOG = LogFactory.getLog(RosterDiscoveryClient.class);
-    /** The time between two reads of the names of the apps, and between two attempts to follow an app. */
+    /** The interval between reads of the app names, and between attempts to watch an app. */
     private static final long PAUSE_MS = 2_000;
 
     private final Roster roster;
     private final ApplicationEventPublisher events;
     private final ShutdownLimit limit;
     private final Map<String, Loaded<Instances>> caches = new ConcurrentHashMap<>();
-    /** The {@code ip:port} of an app's instances in any state. Only for apps that are called through another registry. */
+    /**
+     * The {@code ip:port} addresses that are registered in Roster, by app. Includes instances that are not up. An app
+     * is added to this map only when the load balancer looks the app up in a fallback service registry.
+     */
     private final Map<String, Loaded<Set<String>>> addresses = new ConcurrentHashMap<>();
     private final Loaded<List<String>> apps = new Loaded<>();
-    /** Rises when the names of the apps change, and when an app without instances gets one. */
+    /** A counter that is incremented when the list of apps changes, or when an empty app gets an instance. */
     private final AtomicLong changes = new AtomicLong();
     private final CountDownLatch closed = new CountDownLatch(1);
 
@@ -55,13 +59,16 @@ public final class RosterDiscoveryClient implements DiscoveryClient, AutoCloseab
         this.limit = limit;
     }
 
-    /** What a thread of its own reads from Roster. Requests wait together for its first attempt, and for no later one. */
+    /** A value that a background thread loads from Roster. Requests wait for the first attempt, but not for retries. */
     private static final class Loaded<T> {
         private final AtomicBoolean isStarted = new AtomicBoolean();
         private final CompletableFuture<Void> tried = new CompletableFuture<>();
         volatile T value;
 
-        /** Starts the loader, unless that is done. The result is empty while there is no value. */
+        /**
+         * Returns the loaded value, or an empty {@code Mono} if no attempt to load it has succeeded yet. The first call
+         * starts {@code loader} in a background thread.
+         */
         Mono<T> get(Runnable loader) {
             if (!isStarted.get() && !isStarted.getAndSet(true)) {
                 Thread thread = new Thread(loader, "roster-discovery");
@@ -78,13 +85,16 @@ public final class RosterDiscoveryClient implements DiscoveryClient, AutoCloseab
 
         void fail(Exception why) {
             if (!tried.isDone()) {
-                LOG.warn("Going on without Roster's list until a node sends it: " + why.getMessage());
+                LOG.warn("Continuing without Roster's list until a node sends it: " + why.getMessage());
             }
             tried.complete(null);
         }
     }
 
-    /** An instance for Spring. It is called with TLS if its metadata has {@code secure=true}. */
+    /**
+     * A Roster instance as a Spring {@code ServiceInstance}. Calls to the instance use TLS if its metadata contains
+     * {@code secure=true}.
+     */
     static class Found extends DefaultServiceInstance {
         Found(Instance it) {
             super(it.id(), it.app(), it.ip(), it.port(), "true".equals(it.metadata().get("secure")), it.metadata());
@@ -96,7 +106,10 @@ public final class RosterDiscoveryClient implements DiscoveryClient, AutoCloseab
         return "Roster";
     }
 
-    /** Spring takes the instances of the first client that has some. As for the load balancer, that is this one. */
+    /**
+     * Orders this client before other discovery clients, so that Roster takes precedence, as it does in load balancing.
+     * Spring uses the first client that returns any instances.
+     */
     @Override
     public int getOrder() {
         return DEFAULT_ORDER - 1;
@@ -104,16 +117,19 @@ public final class RosterDiscoveryClient implements DiscoveryClient, AutoCloseab
 
     @Override
     public List<ServiceInstance> getInstances(String app) {
-        // `block` would reject an event loop, even if the list is in memory.
-        return follow(app).map(RosterDiscoveryClient::found).defaultIfEmpty(List.of()).toFuture().join();
+        // `block` would throw on an event loop thread, even if the list is in memory.
+        return watchInstances(app).map(RosterDiscoveryClient::found).defaultIfEmpty(List.of()).toFuture().join();
     }
 
     @Override
     public List<String> getServices() {
-        return followApps().defaultIfEmpty(List.of()).toFuture().join();
+        return watchApps().defaultIfEmpty(List.of()).toFuture().join();
     }
 
-    /** Makes no request: a service that has its lists stays healthy while Roster is not. */
+    /**
+     * Does nothing, so that a Roster outage does not make the application unhealthy. During an outage, the application
+     * uses its cached instance lists.
+     */
     @Override
     public void probe() {
     }
@@ -122,26 +138,29 @@ public final class RosterDiscoveryClient implements DiscoveryClient, AutoCloseab
         return cache.list().stream().<ServiceInstance>map(Found::new).toList();
     }
 
-    Mono<Instances> follow(String app) {
+    Mono<Instances> watchInstances(String app) {
         // `computeIfAbsent` may take a lock even if the app is there.
         Loaded<Instances> known = caches.get(app);
         Loaded<Instances> cache = known != null ? known : caches.computeIfAbsent(app, name -> new Loaded<>());
         return cache.get(() -> load(app, cache));
     }
 
-    Mono<List<String>> followApps() {
+    Mono<List<String>> watchApps() {
         return apps.get(this::pollApps);
     }
 
-    /** Returns those of Spring's instances whose host and port no instance of the app has in Roster, in whatever state. */
+    /**
+     * Returns those {@code instances} whose host and port are not registered in Roster for {@code app}. Any registered
+     * instance counts as a match, even if it is not up.
+     */
     Mono<List<ServiceInstance>> unknown(String app, List<ServiceInstance> instances) {
-        // Spring's list may have come from Roster, while it had instances.
+        // Spring may have cached its list from Roster earlier, when the app still had available instances there.
         List<ServiceInstance> others = instances.stream().filter(it -> !(it instanceof Found)).toList();
         if (others.isEmpty()) {
             return Mono.just(others);
         }
         Loaded<Set<String>> known = addresses.computeIfAbsent(app, name -> new Loaded<>());
-        return follow(app).flatMap(isReadable -> known.get(() -> watchAddresses(app, known)))
+        return watchInstances(app).flatMap(isReadable -> known.get(() -> watchAddresses(app, known)))
             .map(taken -> others.stream().filter(it -> !taken.contains(it.getHost() + ":" + it.getPort())).toList())
             .defaultIfEmpty(others);
     }
@@ -171,13 +190,13 @@ public final class RosterDiscoveryClient implements DiscoveryClient, AutoCloseab
     private void load(String app, Loaded<Instances> cache) {
         do {
             try {
-                cache.set(roster.follow(app));
+                cache.set(roster.watchInstances(app));
             } catch (RosterException | RuntimeException e) {
                 cache.fail(e);
             }
         } while (cache.value == null && pause());
         if (closed.getCount() == 0) {
-            unfollow(cache);
+            unsubscribe(cache);
         } else if (cache.value != null) {
             AtomicBoolean wasEmpty = new AtomicBoolean(true);
             cache.value.addListener(instances -> {
@@ -188,7 +207,10 @@ public final class RosterDiscoveryClient implements DiscoveryClient, AutoCloseab
         }
     }
 
-    /** A {@link HeartbeatEvent} with a new value makes Spring Cloud Gateway look for apps again. */
+    /**
+     * Polls the app names. After a change, publishes a {@link HeartbeatEvent}, which makes Spring Cloud Gateway look
+     * for apps again.
+     */
     private void pollApps() {
         long announced = 0;
         do {
@@ -206,7 +228,7 @@ public final class RosterDiscoveryClient implements DiscoveryClient, AutoCloseab
         } while (pause());
     }
 
-    /** Returns false once this is closed. */
+    /** Sleeps between attempts. Returns false once this client is closed. */
     private boolean pause() {
         try {
             return !closed.await(PAUSE_MS, TimeUnit.MILLISECONDS);
@@ -215,19 +237,19 @@ public final class RosterDiscoveryClient implements DiscoveryClient, AutoCloseab
         }
     }
 
-    private static void unfollow(Loaded<Instances> cache) {
+    private static void unsubscribe(Loaded<Instances> cache) {
         try {
             if (cache.value != null) {
                 cache.value.close();
             }
         } catch (RosterException e) {
-            LOG.info("Drains wait a little longer for this process: " + e.getMessage());
+            LOG.info("Cannot unsubscribe; drains will wait a little longer for this process: " + e.getMessage());
         }
     }
 
     @Override
     public void close() {
         closed.countDown();
-        limit.run("the end of its subscriptions", () -> caches.values().forEach(RosterDiscoveryClient::unfollow));
+        limit.run("unsubscribing", () -> caches.values().forEach(RosterDiscoveryClient::unsubscribe));
     }
 }

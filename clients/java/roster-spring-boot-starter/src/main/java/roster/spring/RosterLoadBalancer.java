@@ -25,9 +25,10 @@ import reactor.core.publisher.Mono;
 import roster.client.Instances;
 
 /**
- * Balances the calls of {@code @LoadBalanced} clients by {@link Instances#choose}. Spring's own balancer keeps each list
- * for 35 s, so it would go on calling an instance whose drain is complete. That one gets the calls of apps without an
- * instance in Roster, which another {@code DiscoveryClient} may know.
+ * Balances the calls of {@code @LoadBalanced} clients with {@link Instances#choose}. Spring's own balancer caches each
+ * instance list for 35 s, so it would keep calling an instance that has been drained. Spring's balancer is therefore
+ * used only as a fallback for apps that have no instance in Roster, since another {@code DiscoveryClient} may know
+ * them.
  */
 final class RosterLoadBalancer
     implements ReactorServiceInstanceLoadBalancer, LoadBalancerLifecycle<Object, Object, ServiceInstance> {
@@ -47,7 +48,10 @@ final class RosterLoadBalancer
         }, app);
     }
 
-    /** Spring's list, without the instances that Roster knows: it has none of them in service. */
+    /**
+     * Supplies the instances that Spring has found in other registries, excluding any that are also registered in
+     * Roster. This fallback is used only when Roster has no available instance of the app.
+     */
     private final class Elsewhere extends DelegatingServiceInstanceListSupplier {
         Elsewhere(ServiceInstanceListSupplier all) {
             super(all);
@@ -65,7 +69,7 @@ final class RosterLoadBalancer
         }
     }
 
-    /** Spring loads this once for each app that is called. */
+    /** The load balancer configuration. Spring loads it once for each app to which this application sends requests. */
     static class Configuration {
         @Bean
         @ConditionalOnMissingBean(ReactorLoadBalancer.class)
@@ -87,13 +91,13 @@ final class RosterLoadBalancer
     @Override
     @SuppressWarnings("rawtypes")
     public Mono<Response<ServiceInstance>> choose(Request request) {
-        return Mono.defer(() -> discovery.follow(app))
+        return Mono.defer(() -> discovery.watchInstances(app))
             .flatMap(cache -> Mono.justOrEmpty(choose(cache, request)))
             .<Response<ServiceInstance>>map(choice -> new DefaultResponse(new Chosen(choice)))
             .switchIfEmpty(Mono.defer(() -> others.choose(request)));
     }
 
-    /** A retry goes to another instance, if there is one. */
+    /** Picks an instance. A retry avoids the instance that failed, if there is another one. */
     private static Optional<Instances.Choice> choose(Instances cache, Request<?> request) {
         ServiceInstance failed = request != null && request.getContext() instanceof RetryableRequestContext retry
             ? retry.getPreviousServiceInstance() : null;

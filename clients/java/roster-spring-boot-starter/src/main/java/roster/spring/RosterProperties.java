@@ -7,12 +7,14 @@ import org.springframework.boot.context.properties.ConfigurationProperties;
 import org.springframework.boot.context.properties.bind.DefaultValue;
 
 /**
- * The settings {@code roster.*}. Spring also reads them from {@code ROSTER_ENDPOINT} and so on.
+ * The {@code roster.*} configuration properties. Spring also reads them from environment variables such as
+ * {@code ROSTER_ENDPOINT}.
  *
  * @param endpoint       the nodes, separated by commas
- * @param drainWait      the longest wait for the app's subscribers before the graceful shutdown; 0 for none
- * @param healthInterval the time between two looks at the actuator's readiness
- * @param healthTimeout  the time after which a look without a response counts as failed
+ * @param drainWait      at shutdown, how long to wait for clients to stop using this instance before the graceful
+ *                       shutdown begins; 0 to skip the wait
+ * @param healthInterval the interval between readiness checks, which use Spring Boot Actuator
+ * @param healthTimeout  the time after which a readiness check counts as failed
  */
 @ConfigurationProperties("roster")
 public record RosterProperties(
@@ -25,12 +27,12 @@ public record RosterProperties(
     @DefaultValue Own instance) {
 
     /**
-     * The instance of this process.
+     * The settings with which this process registers itself as an instance.
      *
      * @param id   by default {@code ip:port}
-     * @param ip   by default the first address of the host that is not one of loopback
-     * @param port by default that of the web server, or without one that of the gRPC server
-     * @param ttl  by default that of the app
+     * @param ip   by default the host's first non-loopback address
+     * @param port by default the web server's port, or the gRPC server's if there is no web server
+     * @param ttl  by default the app's TTL
      */
     public record Own(
         String id,

@@ -5,7 +5,7 @@ import org.springframework.cloud.client.discovery.ReactiveDiscoveryClient;
 import reactor.core.publisher.Flux;
 import reactor.core.publisher.Mono;
 
-/** Gives the responses of {@link RosterDiscoveryClient}, from the same caches, and blocks no thread. */
+/** The non-blocking counterpart of {@link RosterDiscoveryClient}. Both use the same caches. */
 public final class RosterReactiveDiscoveryClient implements ReactiveDiscoveryClient {
     private final RosterDiscoveryClient discovery;
 
@@ -25,12 +25,12 @@ public final class RosterReactiveDiscoveryClient implements ReactiveDiscoveryCli
 
     @Override
     public Flux<ServiceInstance> getInstances(String app) {
-        return Mono.defer(() -> discovery.follow(app)).flatMapIterable(RosterDiscoveryClient::found);
+        return Mono.defer(() -> discovery.watchInstances(app)).flatMapIterable(RosterDiscoveryClient::found);
     }
 
     @Override
     public Flux<String> getServices() {
-        return Mono.defer(discovery::followApps).flatMapIterable(apps -> apps);
+        return Mono.defer(discovery::watchApps).flatMapIterable(apps -> apps);
     }
 
     @Override

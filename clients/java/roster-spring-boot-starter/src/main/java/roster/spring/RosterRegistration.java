@@ -33,12 +33,14 @@ import roster.client.Roster;
 import roster.client.RosterException;
 
 /**
- * Keeps this process registered with the readiness of its actuator, drains it before the graceful shutdown of its
- * servers, and deregisters it afterwards. The application starts even while no node answers.
+ * Keeps this process registered as an instance. Reports the readiness state from Spring Boot Actuator as the instance's
+ * health. Takes the instance out of service before the web and gRPC servers shut down gracefully, and deregisters it
+ * afterwards. The application starts even if no Roster node responds.
  */
 final class RosterRegistration implements SmartLifecycle, AutoCloseable {
     private static final Log LOG = LogFactory.getLog(RosterRegistration.class);
-    // The classes of the actuator differ between the versions of Spring Boot, and those of gRPC between its starters.
+    // The actuator's classes differ between Spring Boot versions, and gRPC's between starters, so both are accessed by
+    // expression.
     private static final Expression READINESS = new SpelExpressionParser().parseRaw("healthForPath('readiness')?.status?.code");
     private static final Expression PORT = new SpelExpressionParser().parseRaw("port");
     private static final String HEALTH_ENDPOINT = "healthEndpoint";
@@ -59,7 +61,7 @@ final class RosterRegistration implements SmartLifecycle, AutoCloseable {
     private volatile Instance instance;
     private volatile boolean isRunning;
     private Registration registration;
-    /** The health that Roster has, with its detail. */
+    /** The health and detail that were last reported to Roster. */
     private String reported;
     private Future<String> check;
     private String lastProblem;
@@ -83,20 +85,20 @@ final class RosterRegistration implements SmartLifecycle, AutoCloseable {
     @EventListener
     void listening(ApplicationEvent event) {
         if (event.getClass().getSimpleName().equals(GRPC_STARTED) && grpcPort <= 0) {
-            grpcPort = PORT.getValue(event, Integer.class); // A server within the process has -1.
+            grpcPort = PORT.getValue(event, Integer.class); // An in-process server has port -1.
         }
     }
 
     @EventListener
     void started(ContextRefreshedEvent event) {
         if (event.getApplicationContext() != context) {
-            return; // That of the actuator, or of a load balancer.
+            return; // The context of the actuator or of a load balancer.
         }
         RosterProperties.Own own = settings.instance();
         int port = own.port() != null ? own.port()
             : context.getEnvironment().getProperty("local.server.port", Integer.class, grpcPort);
         if (own.port() == null && port <= 0) {
-            LOG.info("Not registered in Roster, since no web or gRPC server listens; for another one, set roster.instance.port");
+            LOG.info("Not registered in Roster, because no web or gRPC server is listening; for other servers, set roster.instance.port");
             return;
         }
         String ip = own.ip() != null ? own.ip() : host.findFirstNonLoopbackHostInfo().getIpAddress();
@@ -109,13 +111,13 @@ final class RosterRegistration implements SmartLifecycle, AutoCloseable {
 
     @EventListener
     void changed(AvailabilityChangeEvent<ReadinessState> event) {
-        // Spring also rejects traffic when it begins to shut down, which the drain says better.
+        // Spring also refuses traffic when it starts shutting down. Ignore that event, since the drain reports it.
         if (event.getState() == ReadinessState.ACCEPTING_TRAFFIC && instance != null) {
             reporter.execute(this::report);
         }
     }
 
-    /** Drains before any phase of the shutdown, since gRPC's servers stop in the very first. */
+    /** Drains the instance before Spring's first shutdown phase, because gRPC servers stop in that phase. */
     @EventListener
     @Order(Ordered.HIGHEST_PRECEDENCE)
     void closing(ContextClosedEvent event) {
@@ -132,11 +134,14 @@ final class RosterRegistration implements SmartLifecycle, AutoCloseable {
         } catch (InterruptedException e) {
             Thread.currentThread().interrupt();
         } catch (RosterException | RuntimeException e) {
-            LOG.warn("Cannot report to Roster; trying on: " + e.getMessage());
+            LOG.warn("Cannot report to Roster; retrying: " + e.getMessage());
         }
     }
 
-    /** Returns why the application is not ready, or an empty text. No second check begins while one hangs. */
+    /**
+     * Returns the reason why the application is not ready, or an empty string if it is ready. While an earlier
+     * readiness check is still running, no new check is started.
+     */
     private String problem() throws InterruptedException {
         if (availability.getReadinessState() != ReadinessState.ACCEPTING_TRAFFIC) {
             return "readiness is OUT_OF_SERVICE";
@@ -148,17 +153,17 @@ final class RosterRegistration implements SmartLifecycle, AutoCloseable {
             String status = check.get(settings.healthTimeout().toMillis(), TimeUnit.MILLISECONDS);
             return status.equals(UP) ? "" : "readiness is " + status;
         } catch (ExecutionException e) {
-            // The message may hold a secret, so only the log gets it.
+            // The message may contain a secret, so it goes only to the log.
             Throwable cause = NestedExceptionUtils.getMostSpecificCause(e);
             return logged("a health indicator has thrown " + cause.getClass().getSimpleName(), e.getCause());
         } catch (TimeoutException e) {
-            return logged("a health indicator has not answered within " + settings.healthTimeout().toMillis() + " ms", null);
+            return logged("a health indicator has not responded within " + settings.healthTimeout().toMillis() + " ms", null);
         }
     }
 
     private String logged(String problem, Throwable cause) {
         if (!problem.equals(lastProblem)) {
-            LOG.warn("This instance gets no calls, since " + problem + "; check those of the group readiness", cause);
+            LOG.warn("This instance receives no calls because " + problem + "; check the health group readiness", cause);
         }
         return problem;
     }
@@ -173,7 +178,7 @@ final class RosterRegistration implements SmartLifecycle, AutoCloseable {
         if (!isRunning || (health + detail).equals(reported)) {
             return;
         }
-        reported = null; // A failure may have taken effect.
+        reported = null; // The call may take effect even if it fails.
         if (registration == null) {
             registration = roster.register(instance.withHealth(health, detail));
         } else {
@@ -210,7 +215,7 @@ final class RosterRegistration implements SmartLifecycle, AutoCloseable {
     public void close() {
         reporter.shutdownNow();
         checker.shutdownNow();
-        limit.run("a deregistration", this::deregister);
+        limit.run("deregistering", this::deregister);
     }
 
     private synchronized void deregister() throws RosterException {

@@ -9,12 +9,12 @@ import org.apache.commons.logging.Log;
 import org.apache.commons.logging.LogFactory;
 import roster.client.RosterException;
 
-/** Gives Roster's steps of a shutdown {@code roster.drain-wait} and 2 s together. A step that fails or is late is logged. */
+/** Limits Roster's shutdown steps to {@code roster.drain-wait} plus 2 s in total. Logs steps that fail or time out. */
 final class ShutdownLimit {
     private static final Log LOG = LogFactory.getLog(ShutdownLimit.class);
-    /** The time for the response to a drain that has used its whole wait. */
-    private static final Duration ANSWER = Duration.ofMillis(500);
-    /** The least time for the steps after the drain. */
+    /** Extra time for a node to respond after a drain's wait has elapsed. */
+    private static final Duration RESPONSE_TIME = Duration.ofMillis(500);
+    /** The minimum time reserved for the steps after the drain. */
     private static final Duration REST = Duration.ofMillis(1_500);
 
     private final Duration forDrain;
@@ -25,18 +25,21 @@ final class ShutdownLimit {
     }
 
     ShutdownLimit(Duration drainWait) {
-        forDrain = drainWait.plus(ANSWER);
+        forDrain = drainWait.plus(RESPONSE_TIME);
         left = forDrain.plus(REST);
     }
 
-    /** Begins a shutdown. The later steps get the time that the drain has not used. */
+    /**
+     * Runs the first step of a shutdown, which drains the instance (takes it out of service). If this step finishes
+     * early, the later steps can use the remaining time.
+     */
     synchronized void drain(Step step) {
         left = forDrain;
         run("a drain", step);
         left = left.plus(REST);
     }
 
-    /** Runs a step in a thread of its own, which is interrupted and left behind when the time is over. */
+    /** Runs a step in its own thread, which is interrupted and abandoned if it times out. */
     synchronized void run(String what, Step step) {
         FutureTask<Void> task = new FutureTask<>(() -> {
             step.run();
@@ -51,7 +54,7 @@ final class ShutdownLimit {
         } catch (ExecutionException e) {
             LOG.warn("Stopping without " + what + ": " + e.getCause().getMessage());
         } catch (TimeoutException e) {
-            LOG.warn("Stopping without " + what + ": no node of Roster has answered in time");
+            LOG.warn("Stopping without " + what + ": no Roster node responded in time");
         } catch (InterruptedException e) {
             Thread.currentThread().interrupt();
         }

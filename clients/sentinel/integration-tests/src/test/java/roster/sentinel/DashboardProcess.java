@@ -36,7 +36,7 @@ final class DashboardProcess implements AutoCloseable {
         this(nodes, Map.of());
     }
 
-    /** @param environment further environment variables */
+    /** @param environment additional environment variables */
     DashboardProcess(String nodes, Map<String, String> environment) throws Exception {
         Path logs = Files.createDirectories(Path.of("target", "sentinel", String.valueOf(port)).toAbsolutePath());
         output = logs.resolve("output.log");
@@ -138,7 +138,7 @@ final class DashboardProcess implements AutoCloseable {
         });
     }
 
-    /** Kills the process without notice. */
+    /** Kills the process with SIGKILL. */
     @Override
     public void close() throws InterruptedException {
         process.destroyForcibly();

@@ -25,8 +25,8 @@ import org.junit.jupiter.api.TestMethodOrder;
 import roster.client.Nodes;
 
 /**
- * Two dashboards, and three services of one app with unmodified transports. Each test continues with the state that the
- * one before has left.
+ * Tests two dashboards and three services of one app with unmodified transports. Each test continues from the state
+ * that the previous one left.
  */
 @TestMethodOrder(OrderAnnotation.class)
 class DashboardTest {
@@ -39,7 +39,7 @@ class DashboardTest {
     /** Time in ms of the first whole second after test 5 killed a service. */
     private static long twoMachinesSince;
     /** Completes when a dashboard shows the service "it/other", which test 5 starts and stops, as unhealthy. */
-    private static CompletableFuture<Void> newcomerIsUnhealthy;
+    private static CompletableFuture<Void> successorIsUnhealthy;
 
     @BeforeAll
     static void start() throws Exception {
@@ -205,14 +205,14 @@ class DashboardTest {
         SampleProcess dead = services.get(2);
         dead.kill();
         twoMachinesSince = System.currentTimeMillis() / 1000 * 1000 + 1000;
-        try (SampleProcess newcomer = dead.successor("it/other", cluster.addresses.get(2))) {
+        try (SampleProcess successor = dead.successor("it/other", cluster.addresses.get(2))) {
             assertEquals(0, first.call("POST", "/authority/rule", authorityRule(services.get(0), "d", "x"))
                 .getIntValue("code"));
             first.awaitMachines("it/other", 1);
             first.awaitMachines("shop", 2);
-            assertEquals("[]", newcomer.command("getRules?type=authority"));
+            assertEquals("[]", successor.command("getRules?type=authority"));
         }
-        newcomerIsUnhealthy = CompletableFuture.runAsync(DashboardTest::awaitUnhealthyNewcomer);
+        successorIsUnhealthy = CompletableFuture.runAsync(DashboardTest::awaitUnhealthySuccessor);
     }
 
     @Test
@@ -236,10 +236,10 @@ class DashboardTest {
         eventually("the machine gets the rule", Duration.ofSeconds(15),
             () -> silent.command("getRules?type=authority").contains("\"e\""));
 
-        // A dashboard gives way to another process with its address.
+        // A dashboard stops polling when another process registers with its address.
         String rival = "{\"ip\":\"127.0.0.1\",\"ttl\":\"3s\",\"metadata\":{\"key\":\"other\",\"path\":\"\"}}";
         new Nodes(cluster.nodes()).send("PUT", second.instance() + "?takeover=true", 5_000, "application/json", rival);
-        eventually("it says so", Duration.ofSeconds(60), () -> second.log().contains("polls no machines any more"));
+        eventually("the dashboard logs this", Duration.ofSeconds(60), () -> second.log().contains("has stopped polling machines"));
         second.close();
         second = third;
     }
@@ -277,9 +277,9 @@ class DashboardTest {
         assertEquals(2, second.machines("shop").size());
     }
 
-    private static void awaitUnhealthyNewcomer() {
+    private static void awaitUnhealthySuccessor() {
         try {
-            eventually("the newcomer is unhealthy", TestCluster.TTL.multipliedBy(2), () ->
+            eventually("the successor is unhealthy", TestCluster.TTL.multipliedBy(2), () ->
                 second.machineRecords("it/other").stream().anyMatch(machine -> !machine.getBooleanValue("healthy")));
         } catch (InterruptedException e) {
             throw new IllegalStateException(e);
@@ -289,7 +289,7 @@ class DashboardTest {
     @Test
     @Order(8)
     void a_machine_that_fell_silent_was_shown_as_unhealthy_before_it_was_removed() {
-        newcomerIsUnhealthy.join();
+        successorIsUnhealthy.join();
     }
 
     @Test
@@ -309,7 +309,7 @@ class DashboardTest {
         assertTrue(rejection.getString("msg").startsWith("Roster: no response from http://"), rejection.toString());
         eventually("pages say how old the state is", Duration.ofSeconds(30), () -> second
             .send("GET", "/app/shop/machines.json", null).headers().firstValue("Roster-Silent-Since").isPresent());
-        // It goes on polling after its TTL has passed.
+        // The dashboard continues polling after its TTL has passed.
         awaitChart(services.subList(0, 2), lost + 3_000, lost + 6_000);
     }
 }

@@ -8,7 +8,7 @@ import java.util.List;
 import java.util.Queue;
 import java.util.concurrent.ConcurrentLinkedQueue;
 
-/** Passes connections on to the first node that accepts them, until it is closed. */
+/** A TCP proxy that forwards connections to the first node that accepts them, until it is closed. */
 final class Proxy implements AutoCloseable {
     private final List<String> nodes;
     private final ServerSocket server = new ServerSocket(0, 50, InetAddress.getLoopbackAddress());
@@ -64,7 +64,7 @@ final class Proxy implements AutoCloseable {
         }
     }
 
-    /** Ends all connections. */
+    /** Closes all connections. */
     @Override
     public void close() throws IOException {
         server.close();

@@ -36,7 +36,7 @@ final class SampleProcess implements AutoCloseable {
     /**
      * Starts a service with the jar roster-sentinel.
      *
-     * @param options further options of the JVM
+     * @param options additional JVM options
      */
     SampleProcess(String app, String nodes, String... options) throws Exception {
         this(app, nodes, System.getProperty("java.class.path"), freePort(), options);
@@ -101,7 +101,7 @@ final class SampleProcess implements AutoCloseable {
         eventually(app + " opens its command port", Duration.ofSeconds(30), () -> !command("version").isEmpty());
     }
 
-    /** Kills the process without notice and starts it again at the same address. */
+    /** Kills the process with SIGKILL and restarts it at the same address. */
     void restart() throws Exception {
         kill();
         start();
@@ -124,7 +124,7 @@ final class SampleProcess implements AutoCloseable {
         return metric(from, to, second -> second.getPassQps() + second.getBlockQps());
     }
 
-    /** Like {@link #calls}, for those that were not blocked. */
+    /** Like {@link #calls}, but counts only calls that were not blocked. */
     Map<Long, Long> passed(long from, long to) throws Exception {
         return metric(from, to, MetricNode::getPassQps);
     }
@@ -141,7 +141,7 @@ final class SampleProcess implements AutoCloseable {
         process.waitFor();
     }
 
-    /** Kills the process without notice. */
+    /** Kills the process with SIGKILL. */
     void kill() throws InterruptedException {
         process.destroyForcibly();
         process.waitFor();

@@ -19,7 +19,7 @@ import java.util.List;
 import java.util.regex.Pattern;
 import roster.client.Nodes;
 
-/** One node that requires TLS and tokens, run by the program that ROSTER_BINARY names. */
+/** One node that requires TLS and tokens, running the binary that ROSTER_BINARY names. */
 final class SecuredNode implements AutoCloseable {
     private static final Pattern NODE = Pattern.compile("(https://\\S+) +\\(pid");
 
@@ -65,7 +65,7 @@ final class SecuredNode implements AutoCloseable {
             .fluentPut("sha256", HexFormat.of().formatHex(digest)).toJSONString();
     }
 
-    /** Creates a token with these grants and returns its file. If there is one of this name, its secret is replaced. */
+    /** Creates a token with these grants and returns its file. If the token already exists, its secret is replaced. */
     Path token(String name, String... grants) throws Exception {
         Path file = directory.resolve(name + ".token").toAbsolutePath();
         // Write the file before sending the request, so that a client whose old token is rejected finds the new one.

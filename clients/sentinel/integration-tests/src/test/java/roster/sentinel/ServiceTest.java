@@ -101,7 +101,7 @@ class ServiceTest {
     }
 
     @Test
-    void a_data_source_follows_a_document_through_deletion_and_the_death_of_a_node() throws Exception {
+    void a_data_source_tracks_a_document_through_deletion_and_the_death_of_a_node() throws Exception {
         try (TestCluster own = new TestCluster();
              RosterDataSource<List<FlowRule>> source = new RosterDataSource<>(
                  own.nodes(), "pay", "flow", text -> JSON.parseArray(text, FlowRule.class))) {

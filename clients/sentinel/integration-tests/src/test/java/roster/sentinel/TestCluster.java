@@ -16,7 +16,7 @@ import java.util.regex.Matcher;
 import java.util.regex.Pattern;
 import roster.client.Nodes;
 
-/** Three nodes of the program that ROSTER_BINARY names, on free ports. */
+/** A three-node cluster that runs the binary that ROSTER_BINARY names, on free ports. */
 final class TestCluster implements AutoCloseable {
     /** Time after which a machine without heartbeats is evicted. */
     static final Duration TTL = Duration.ofSeconds(45);
@@ -57,7 +57,7 @@ final class TestCluster implements AutoCloseable {
         return String.join(",", addresses);
     }
 
-    /** Kills a node without notice. The node is not started again. */
+    /** Kills a node with SIGKILL. The node is not started again. */
     void kill(int node) {
         ProcessHandle.of(pids.get(node)).ifPresent(ProcessHandle::destroyForcibly);
     }
@@ -66,7 +66,7 @@ final class TestCluster implements AutoCloseable {
         return JSON.parseObject(new Nodes(nodes()).send("GET", path, 5_000).body);
     }
 
-    /** Writes a document, whether or not its text makes sense to Sentinel. */
+    /** Writes a document, whether or not it contains valid Sentinel rules. */
     void putDocument(String app, String name, String text) throws IOException {
         String path = "/v1/apps/" + Nodes.encode(app) + "/documents/" + name + "?by=test";
         Nodes.Response response = new Nodes(nodes()).send("PUT", path, 5_000, "application/json", text);
@@ -79,7 +79,7 @@ final class TestCluster implements AutoCloseable {
         dev.waitFor();
     }
 
-    /** Waits until a condition holds. A check that throws an exception is repeated. */
+    /** Waits until a condition holds. A check that throws an exception is retried. */
     static void eventually(String condition, Duration limit, Callable<Boolean> check) throws InterruptedException {
         long deadline = System.nanoTime() + limit.toNanos();
         Exception last = null;

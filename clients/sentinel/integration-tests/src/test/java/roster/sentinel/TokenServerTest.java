@@ -40,7 +40,9 @@ class TokenServerTest {
         }
     }
 
-    /** Waits for five seconds in a row in which all services together pass the limit, and no more. */
+    /**
+     * Waits for five consecutive seconds in which the services together let through about as many calls as the limit.
+     */
     private void untilTheLimitHolds(String after) throws Exception {
         long since = System.currentTimeMillis();
         TreeMap<Long, Long> passed = new TreeMap<>();
@@ -57,8 +59,8 @@ class TokenServerTest {
             }
             List<Long> last = new ArrayList<>(passed.descendingKeySet()).subList(0, 5);
             long sum = last.stream().mapToLong(passed::get).sum();
-            // The five seconds of the reports and the server's windows do not begin together, and a call whose token
-            // comes late is decided locally. Two services without a server would pass ten times the limit.
+            // The five reported seconds are not aligned with the server's windows, and a call whose token arrives late
+            // is decided locally. Without a server, two services would let through ten times the limit.
             return last.stream().allMatch(second -> reports.get(second) == services.size())
                 && sum >= 4 * LIMIT && sum <= 7 * LIMIT;
         });

@@ -20,18 +20,19 @@ import java.util.Set;
 import java.util.stream.Collectors;
 
 /**
- * Compares the rules that a service applies with a document. The texts differ even if the rules are the same: Sentinel
- * reports them in any order, with all defaults, and without the fields that its version does not know.
+ * Compares the rules that are active in a service with a rule document in Roster. The two JSON strings can differ even
+ * if the rules are the same: Sentinel reports rules in any order, fills in all defaults, and omits fields that its
+ * version does not know.
  */
 public final class AppliedRules {
     private AppliedRules() {
     }
 
     /**
-     * Returns whether a service applies the rules of a document, and no others.
+     * Returns whether the rules in effect on a service are exactly the rules in {@code document}.
      *
-     * @param document a text that {@link RuleKind#parse} accepts
-     * @param reported the service's answer to {@link RuleKind#getCommand}
+     * @param document JSON that {@link RuleKind#parse} accepts
+     * @param reported the service's response to {@link RuleKind#getCommand}
      */
     public static boolean match(RuleKind kind, String document, String reported) {
         List<JSONObject> wanted = rules(document);
@@ -50,7 +51,7 @@ public final class AppliedRules {
             complete(kind, rule).keySet().stream().filter(field -> !rule.containsKey(field)).forEach(ignored::add);
         }
         if (kind == RuleKind.PARAM_FLOW && wanted.stream().anyMatch(rule -> rule.getIntValue("paramIdx") < 0)) {
-            // At the first call, Sentinel replaces an index that counts from the end by one from the start.
+            // On the first call, Sentinel converts a negative index, which counts from the end, to a positive one.
             ignored.add("paramIdx");
         }
         return comparable(kind, wanted, ignored).equals(comparable(kind, applied, ignored));
@@ -70,7 +71,7 @@ public final class AppliedRules {
         return all;
     }
 
-    /** Returns a rule with all defaults, and without the fields that mean nothing to Sentinel. */
+    /** Returns a rule with all defaults filled in, and with the fields that Sentinel ignores removed. */
     private static JSONObject complete(RuleKind kind, JSONObject rule) {
         if (kind == RuleKind.GATEWAY_API) {
             return new JSONObject().fluentPut("apiName", rule.getString("apiName")).fluentPut("predicateItems",
@@ -94,7 +95,7 @@ public final class AppliedRules {
         return complete;
     }
 
-    /** Returns the limits of system rules, of which Sentinel keeps only the lowest of each sort. */
+    /** Returns the lowest value of each limit in the system rules. Sentinel applies only these values. */
     private static Map<String, Double> lowestLimits(List<JSONObject> rules) {
         Map<String, Double> limits = new HashMap<>();
         for (JSONObject rule : rules) {

@@ -20,9 +20,9 @@ final class LongPoll implements Closeable {
     private volatile boolean closed;
 
     /**
-     * Starts polling. If a node answers, the first response is delivered before the constructor returns.
+     * Starts polling. If a node responds, the first response is delivered before the constructor returns.
      *
-     * @param reader gets each response with status 200 or 404, never two at the same time
+     * @param reader receives each response with status 200 or 404; it is never called concurrently
      */
     LongPoll(Nodes nodes, String path, Consumer<Nodes.Response> reader) {
         this.nodes = nodes;
@@ -68,7 +68,7 @@ final class LongPoll implements Closeable {
             revision = response.revision;
             return true;
         } catch (IOException e) {
-            RecordLog.warn("[Roster] Rules stay as they are until a node answers: {}", e.getMessage());
+            RecordLog.warn("[Roster] Keeping the current rules until a node responds: {}", e.getMessage());
         } catch (RuntimeException e) {
             RecordLog.warn("[Roster] Unexpected response to GET " + path, e);
         }

@@ -11,10 +11,12 @@ import java.util.Objects;
 import roster.client.Nodes;
 
 /**
- * A Sentinel data source that supplies the value of one document of an app, at start and after every change.
+ * A Sentinel data source that reads one of an app's documents from Roster. It supplies the document's value at startup
+ * and after every change.
  *
- * <p>The last good value stays if no node answers, or if the document is deleted or invalid. A document is invalid if
- * the converter throws or returns null. A document named after a {@link RuleKind} must also have valid rules.
+ * <p>The last good value is retained if no node responds, or if the document is deleted or invalid. A document is
+ * invalid if the converter throws or returns null. A document named after a {@link RuleKind} must also have valid
+ * rules.
  *
  * <pre>{@code
  * RosterDataSource<List<FlowRule>> rules = new RosterDataSource<>(
@@ -32,7 +34,7 @@ public final class RosterDataSource<T> extends AbstractDataSource<String, T> imp
     private Long revision;
 
     /**
-     * Creates the data source. If a node answers, the document is loaded before the constructor returns.
+     * Creates the data source. If a node responds, the document is loaded before the constructor returns.
      *
      * @param nodes    addresses, separated by commas
      * @param document name of the document, such as {@code flow}
@@ -45,7 +47,7 @@ public final class RosterDataSource<T> extends AbstractDataSource<String, T> imp
         this.poll = new LongPoll(this.nodes, path, this::update);
     }
 
-    /** Returns the document's text, or null if it does not exist. */
+    /** Returns the document's value as JSON, or null if it does not exist. */
     @Override
     public String readSource() throws IOException {
         Nodes.Response response = nodes.send("GET", path, TIMEOUT_MS);
@@ -83,7 +85,7 @@ public final class RosterDataSource<T> extends AbstractDataSource<String, T> imp
             }
             getProperty().updateValue(value);
         } catch (RuntimeException e) {
-            RecordLog.warn("[Roster] " + path + " is broken, the last good value stays. Changed by "
+            RecordLog.warn("[Roster] " + path + " is invalid; keeping the last good value. Changed by "
                 + document.getString("by") + " at " + document.getString("changed_at"), e);
         }
     }

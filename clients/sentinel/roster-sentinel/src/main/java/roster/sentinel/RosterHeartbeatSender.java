@@ -33,7 +33,7 @@ public final class RosterHeartbeatSender implements HeartbeatSender {
 
     public RosterHeartbeatSender() {
         if (nodes == null) {
-            RecordLog.warn("[Roster] No heartbeats: set {} to the nodes, host1:7400,host2:7400",
+            RecordLog.warn("[Roster] Not sending heartbeats: set {} to the nodes, such as host1:7400,host2:7400",
                 TransportConfig.CONSOLE_SERVER);
         } else {
             Runtime.getRuntime().addShutdownHook(new Thread(this::deregister, "roster-deregister"));
@@ -59,13 +59,13 @@ public final class RosterHeartbeatSender implements HeartbeatSender {
                 "application/x-www-form-urlencoded; charset=UTF-8", form());
             String rejection = rejection(response);
             if (rejection != null) {
-                RecordLog.warn("[Roster] Heartbeat rejected, so this machine is in no dashboard: {}", rejection);
+                RecordLog.warn("[Roster] Heartbeat rejected, so no dashboard lists this machine: {}", rejection);
                 return false;
             }
             registered = true;
             return true;
         } catch (IOException e) {
-            RecordLog.warn("[Roster] Heartbeat failed; the next one follows after the interval: {}", e.getMessage());
+            RecordLog.warn("[Roster] Heartbeat failed; will retry after the heartbeat interval: {}", e.getMessage());
             return false;
         }
     }
@@ -83,7 +83,7 @@ public final class RosterHeartbeatSender implements HeartbeatSender {
     }
 
     /**
-     * Returns the reason why a heartbeat was rejected, or null if it was accepted. The status alone does not tell:
+     * Returns the reason why a heartbeat was rejected, or null if it was accepted. The status alone is not enough:
      * Sentinel's protocol reports a rejection as HTTP 200 with {@code "success": false} in the body.
      */
     static String rejection(Nodes.Response response) {
@@ -114,13 +114,14 @@ public final class RosterHeartbeatSender implements HeartbeatSender {
                 nodes.send("DELETE", path + "?incarnation=" + record.getLong("incarnation"), TIMEOUT_MS);
             }
         } catch (IOException | RuntimeException e) {
-            RecordLog.warn("[Roster] Not deregistered, so this machine leaves after its TTL: {}", e.getMessage());
+            RecordLog.warn("[Roster] Cannot deregister; this machine will expire after its TTL: {}", e.getMessage());
         }
     }
 
     /**
-     * Returns whether this process registered the record. Another process can have the same address, and so the same
-     * id, if it has replaced this process or runs behind a NAT.
+     * Returns whether the instance record was registered by this process. The id alone does not show that, because ids
+     * are based on addresses. Another process can have the same address if it has replaced this process or runs behind
+     * a NAT.
      */
     private static boolean isOwn(JSONObject record) {
         JSONObject metadata = record.getJSONObject("metadata");

@@ -17,17 +17,19 @@ import java.util.Set;
 import roster.client.Nodes;
 
 /**
- * Reads the Sentinel rules of this process's app from Roster and applies them, at start and after every change. Rules
- * that Sentinel could not use are logged, and the last good ones of their kind stay. If the process replaces the
- * rules, as its own code may do after Sentinel has started, they are applied again when the long poll next returns.
+ * Loads this application's Sentinel rules from Roster and applies them, both at startup and after every change. If the
+ * new rules of one kind (such as flow rules) are invalid, the error is logged and the last valid rules stay in effect.
+ * The application's own code may replace the rules after Sentinel has started. In that case, Roster's rules are applied
+ * again the next time that the long poll for changes returns.
  *
- * <p>Sentinel runs this class automatically when it initializes. The rules go through the same command
- * handlers that dashboards use, so a kind of rule works whenever its Sentinel module is on the class path.
+ * <p>Sentinel runs this class automatically when it initializes. The rules are applied through the same command
+ * handlers that dashboards use. Every kind of rule is therefore supported, as long as its Sentinel module is on the
+ * class path.
  */
 @InitOrder(Integer.MIN_VALUE)
 public final class RosterRules implements InitFunc {
     private final Map<String, Long> revisions = new HashMap<>();
-    /** The kinds whose latest document could be applied. */
+    /** The rule kinds for which the latest rules from Roster were applied successfully. */
     private final Set<RuleKind> applied = EnumSet.noneOf(RuleKind.class);
 
     @Override
@@ -82,7 +84,7 @@ public final class RosterRules implements InitFunc {
             applied.add(kind);
         } catch (Exception e) {
             applied.remove(kind);
-            RecordLog.warn("[Roster] New " + kind.document + " rules cannot be applied, the last good ones stay. "
+            RecordLog.warn("[Roster] Cannot apply the new " + kind.document + " rules; keeping the last good ones. "
                 + "Changed by " + document.getString("by") + " at " + document.getString("changed_at"), e);
         }
     }

@@ -17,7 +17,7 @@ public final class RosterTokenServer implements InitFunc {
                 RecordLog.error("[Roster] " + Settings.TOKEN_SERVER + " needs the modules sentinel-cluster-client-default "
                     + "and sentinel-cluster-server-default", e);
             } catch (IllegalArgumentException e) {
-                RecordLog.error("[Roster] A setting for " + Settings.TOKEN_SERVER + " is wrong", e);
+                RecordLog.error("[Roster] A setting for " + Settings.TOKEN_SERVER + " is invalid", e);
             } catch (InterruptedException e) {
                 Thread.currentThread().interrupt();
             }

@@ -20,8 +20,8 @@ import java.util.LinkedHashMap;
 import java.util.function.Predicate;
 
 /**
- * The kinds of Sentinel's rules. An app's rules of one kind are stored in one Roster document: a JSON array, as
- * Sentinel for Java writes it.
+ * The kinds of Sentinel rules. Roster stores one document for each app and kind of rule. The document is a JSON array
+ * of rules, in the format that Sentinel for Java uses.
  */
 public enum RuleKind {
     FLOW("flow", "getRules", "setRules",
@@ -44,11 +44,15 @@ public enum RuleKind {
      * The name of the Roster document with the rules of this kind; equal to Spring Cloud Alibaba's {@code rule-type}.
      */
     public final String document;
-    /** The Sentinel command that reads these rules from a service, through the HTTP port that Sentinel opens in it. */
+    /**
+     * The Sentinel command that reads these rules from a service. It is sent to the service's Sentinel command port.
+     */
     public final String getCommand;
-    /** The Sentinel command that replaces these rules in a service, through the HTTP port that Sentinel opens in it. */
+    /**
+     * The Sentinel command that replaces these rules in a service. It is sent to the service's Sentinel command port.
+     */
     public final String setCommand;
-    /** Sentinel's own validity check for one rule, which it takes as JSON text. */
+    /** Sentinel's own validity check for one rule. It takes the rule as a JSON string. */
     private final Predicate<String> validator;
     private final String[] requiredFields;
 
@@ -61,7 +65,7 @@ public enum RuleKind {
         this.requiredFields = requiredFields;
     }
 
-    /** Returns the kind of rules that is stored in the Roster document of this name, or null. */
+    /** Looks up a rule kind by the name of the Roster document that stores its rules. Returns null if none matches. */
     public static RuleKind of(String document) {
         for (RuleKind kind : values()) {
             if (kind.document.equals(document)) {
@@ -72,10 +76,10 @@ public enum RuleKind {
     }
 
     /**
-     * Parses the text of a document.
+     * Parses and validates the JSON of a rule document.
      *
-     * <p>Sentinel reads a missing {@code count} as 0, which blocks every call, and drops rules that are not valid. So
-     * such rules are rejected here.
+     * <p>This method rejects invalid rules, because Sentinel would drop them. It also rejects rules that are missing
+     * their {@code count}, because Sentinel would read the count as 0 and block every call.
      *
      * @throws IllegalArgumentException if Sentinel could not use the rules; the message names the rule and the field
      */
@@ -126,8 +130,8 @@ public enum RuleKind {
     }
 
     /**
-     * Explains why a rule was rejected. Finds the faulty field by trial: first adds {@code refResource}, then removes
-     * one field at a time, until the rule is accepted.
+     * Explains why a rule was rejected. Finds the faulty field by trial and error: first tries adding {@code
+     * refResource}, then tries removing one field at a time, until the rule is accepted.
      */
     private static String explain(JSONObject rule, Predicate<JSONObject> accepts) {
         if (isAccepted(copy(rule).fluentPut("refResource", "x"), accepts)) {
@@ -143,8 +147,8 @@ public enum RuleKind {
     }
 
     /**
-     * Returns whether Sentinel would apply a rule. Assumes that it would if the class or method that checks the rule is
-     * not on the class path.
+     * Returns whether Sentinel would apply a rule. Returns true if Sentinel's validation class or method for the rule
+     * is not on the class path.
      */
     private boolean isValid(JSONObject rule) {
         try {
@@ -163,7 +167,8 @@ public enum RuleKind {
             throw new IllegalArgumentException(rule + " has no \"" + field + "\"");
         }
         if (isNumber && !(value instanceof Number && ((Number) value).doubleValue() >= 0)) {
-            throw new IllegalArgumentException(rule + ": \"" + field + "\" must be a number from 0, not " + value);
+            throw new IllegalArgumentException(
+                rule + ": \"" + field + "\" must be a non-negative number, not " + value);
         }
     }
 }

@@ -12,30 +12,30 @@ final class Settings {
     static final String RULES = "roster.rules";
     static final String TOKEN_FILE = "roster.token-file";
     static final String CA_FILE = "roster.ca-file";
-    /** Setting that, when {@code true}, makes the services of an app elect their token server. */
+    /** If this setting is {@code true}, an app's processes elect one of themselves as Sentinel's token server. */
     static final String TOKEN_SERVER = "roster.token-server";
 
     private Settings() {
     }
 
-    /** Returns the nodes, or null if none is configured. */
+    /** Returns a client for the configured Roster nodes, or null if no node is configured. */
     static Nodes nodes() {
         String addresses = SentinelConfig.getConfig(TransportConfig.CONSOLE_SERVER);
         return StringUtil.isBlank(addresses) ? null : nodes(addresses);
     }
 
-    /** Returns the nodes at these addresses, with the token and the CAs of this process. */
+    /** Returns a client for the Roster nodes at these addresses. It uses this process's token and CA settings. */
     static Nodes nodes(String addresses) {
         return new Nodes(addresses, file(TOKEN_FILE), file(CA_FILE));
     }
 
-    /** Returns the value of a setting, or else of its environment variable, such as {@code ROSTER_TOKEN_FILE}. */
+    /** Returns the value of a setting, falling back to its environment variable, such as {@code ROSTER_TOKEN_FILE}. */
     private static String file(String setting) {
         String file = SentinelConfig.getConfig(setting);
         return file == null ? System.getenv(setting.toUpperCase(Locale.ROOT).replaceAll("[.-]", "_")) : file;
     }
 
-    /** Returns the value of a setting, or else the default. */
+    /** Returns the value of a setting, or {@code otherwise} if it is not set. */
     static String get(String setting, String otherwise) {
         String value = SentinelConfig.getConfig(setting);
         return StringUtil.isBlank(value) ? otherwise : value.trim();

@@ -26,12 +26,18 @@ import roster.client.Lock;
 import roster.client.Roster;
 
 /**
- * Makes the services of an app elect the token server of Sentinel's cluster flow control, and gives it the app's rules.
- * A leader publishes its address only once its port is open: a client that dials too early pauses for 4 s. Without such
- * a leader, and while no node answers, the roles stay as they are.
+ * Elects one of an app's processes as the token server for Sentinel's cluster flow control, and supplies the token
+ * server with the app's rules.
+ *
+ * <p>The elected process publishes its address only after its port is open, because a client that connects too early
+ * backs off for 4 s. Each process keeps its current role (token server or token client) as long as no address is
+ * published or Roster is unreachable.
  */
 final class TokenServerElection {
-    /** Sentinel keeps two changes of the role this far apart, by a sleep in which it blocks all calls. */
+    /**
+     * Minimum interval between role changes (from token server to token client, or back). Sentinel enforces this
+     * interval by sleeping, which blocks all calls.
+     */
     private static final long ROLE_CHANGES_APART_MS = 5_000;
     private static final long PORT_OPENS_WITHIN_MS = 5_000;
     private static final long RETRY_MS = 1_000;
@@ -39,7 +45,10 @@ final class TokenServerElection {
     private final String app = AppNameUtil.getAppName();
     private final String nodes = Settings.get(TransportConfig.CONSOLE_SERVER, "");
     private final Roster roster = new Roster(Settings.nodes(nodes), app);
-    /** The grant {@code join APP} permits the election with the app's name. */
+    /**
+     * The election's name. Defaults to the app's name, so that a process only needs the Roster permission
+     * {@code join APP} to become a candidate.
+     */
     private final String election = setting("election", app);
     private final int port = Integer.parseInt(setting("port", "18730"));
     private final Duration ttl = Duration.ofMillis(Long.parseLong(setting("ttl-ms", "5000")));
@@ -51,11 +60,11 @@ final class TokenServerElection {
         return Settings.get(Settings.TOKEN_SERVER + "." + name, otherwise);
     }
 
-    /** Runs until the process ends. */
+    /** Runs the election until the process exits. */
     void run() throws InterruptedException {
         SentinelProperty<List<FlowRule>> flow = rules(RuleKind.FLOW, FlowRule.class);
         SentinelProperty<List<ParamFlowRule>> paramFlow = rules(RuleKind.PARAM_FLOW, ParamFlowRule.class);
-        // A server has rules of its own, by namespace. That of a client is the name of its app.
+        // The token server has its own rules for each namespace. A client's namespace is the name of its app.
         ClusterFlowRuleManager.setPropertySupplier(name -> name.equals(app) ? flow : new DynamicSentinelProperty<>());
         ClusterParamFlowRuleManager.setPropertySupplier(name -> name.equals(app) ? paramFlow : new DynamicSentinelProperty<>());
         ClusterServerConfigManager.loadGlobalTransportConfig(new ServerTransportConfig().setPort(port));
@@ -63,7 +72,7 @@ final class TokenServerElection {
         ClusterClientConfigManager.applyNewConfig(new ClusterClientConfig().setRequestTimeout(timeoutMs));
 
         Runtime.getRuntime().addShutdownHook(new Thread(this::resign));
-        roster.followLeader(election, leader -> leader.ifPresent(this::follow));
+        roster.watchLeader(election, leader -> leader.ifPresent(this::connectTo));
         while (!isStopping) {
             try (Lock own = roster.candidacy(election, "", ttl)) {
                 candidacy = own;
@@ -74,7 +83,7 @@ final class TokenServerElection {
                     own.awaitLost();
                 }
             } catch (IOException e) {
-                RecordLog.warn("[Roster] Cannot stand for token server; trying on: {}", e.getMessage());
+                RecordLog.warn("[Roster] Cannot campaign for token server; will retry: {}", e.getMessage());
                 Thread.sleep(RETRY_MS);
             }
         }
@@ -87,11 +96,12 @@ final class TokenServerElection {
     private synchronized void serve() throws IOException, InterruptedException {
         if (!ClusterStateManager.isServer()) {
             Thread.sleep(Math.max(ClusterStateManager.getLastModified() + ROLE_CHANGES_APART_MS - System.currentTimeMillis(), 0));
-            // Sentinel would not report a port that is taken.
+            // Check the port first, because Sentinel does not report that it is in use.
             try (ServerSocket free = new ServerSocket(port)) {
                 free.getLocalPort();
             } catch (IOException e) {
-                throw new IOException("port " + port + " is taken; set " + Settings.TOKEN_SERVER + ".port to another", e);
+                throw new IOException(
+                    "port " + port + " is in use; set " + Settings.TOKEN_SERVER + ".port to a free port", e);
             }
             ClusterStateManager.applyState(ClusterStateManager.CLUSTER_SERVER);
         }
@@ -101,17 +111,17 @@ final class TokenServerElection {
                 return;
             } catch (IOException e) {
                 if (waited >= PORT_OPENS_WITHIN_MS) {
-                    throw new IOException("the token server does not open port " + port, e);
+                    throw new IOException("the token server did not open port " + port, e);
                 }
             }
             Thread.sleep(20);
         }
     }
 
-    private synchronized void follow(String leader) {
+    private synchronized void connectTo(String leader) {
         int colon = leader.lastIndexOf(':');
         Lock own = candidacy;
-        // News of an earlier leader may arrive after this process has won.
+        // An update about an earlier leader may arrive after this process has won.
         if (colon < 0 || !leader.substring(colon + 1).matches("\\d{1,5}") || leader.equals(address) || own != null && own.isHeld()) {
             return;
         }
@@ -127,7 +137,8 @@ final class TokenServerElection {
                 candidacy.close();
             }
         } catch (IOException e) {
-            RecordLog.warn("[Roster] The next token server is elected only after the TTL: {}", e.getMessage());
+            RecordLog.warn("[Roster] Cannot resign; no new token server is elected until the TTL expires: {}",
+                e.getMessage());
         }
     }
 }

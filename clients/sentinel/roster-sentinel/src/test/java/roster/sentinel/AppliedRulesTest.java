@@ -44,7 +44,7 @@ class AppliedRulesTest {
             "[{'resource':'a','count':3,'paramIdx':-1}]", "[{'resource':'a','count':3,'paramIdx':2}]"));
     }
 
-    /** Gives rules to the Sentinel of this process, and returns what it then reports. */
+    /** Loads rules into this process's Sentinel, and returns the rules that it then reports. */
     private static String load(RuleKind kind, String rules) {
         CommandRequest request = new CommandRequest().addParam("type", kind.document).addParam("data", rules);
         assertTrue(command(kind.setCommand, request).isSuccess());

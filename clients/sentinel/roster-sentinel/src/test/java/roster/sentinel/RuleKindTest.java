@@ -9,7 +9,7 @@ import org.junit.jupiter.params.provider.CsvSource;
 
 class RuleKindTest {
     @Test
-    void rules_and_the_order_of_their_fields_are_kept() {
+    void rules_and_the_order_of_their_fields_are_preserved() {
         String text = "[{\"resource\":\"a\",\"threshold\":1.0,\"count\":1.0}]";
         assertEquals(text, RuleKind.FLOW.parse(text).toJSONString());
     }
@@ -18,13 +18,13 @@ class RuleKindTest {
     @CsvSource(delimiter = '|', quoteCharacter = '`', value = {
         "[{'resource':'a','threshold':1}] | flow rule 1 has no \"count\"",
         "[{'resource':'a','count':1},{'resource':' ','count':1}] | flow rule 2 has no \"resource\"",
-        "[{'resource':'a','count':'x'}] | flow rule 1: \"count\" must be a number from 0, not x",
+        "[{'resource':'a','count':'x'}] | flow rule 1: \"count\" must be a non-negative number, not x",
         "[{'resource':'a','count':1,'grade':'QPS','strategy':0}] | flow rule 1: \"grade\" cannot be QPS",
         "[7] | flow rule 1 is not a JSON object: 7",
         "{} | flow rules are not a JSON array: {}",
         "null | flow rules are not a JSON array: null",
     })
-    void a_broken_text_is_rejected_with_the_rule_and_the_field(String text, String message) {
+    void an_invalid_document_is_rejected_with_the_rule_and_the_field(String text, String message) {
         String json = text.replace('\'', '"');
         Exception rejection = assertThrows(IllegalArgumentException.class, () -> RuleKind.FLOW.parse(json));
         assertEquals(message, rejection.getMessage());

@@ -13,8 +13,8 @@ import org.springframework.context.ApplicationContextInitializer;
 import org.springframework.context.ConfigurableApplicationContext;
 
 /**
- * A startup check that exits if no Roster node is configured, or if the dashboard lacks a class or method that this jar
- * replaces.
+ * A startup check that exits the process if no Roster node is configured, or if the dashboard is missing a class or
+ * method that this jar replaces.
  */
 public final class DashboardCheck implements ApplicationContextInitializer<ConfigurableApplicationContext> {
     static final List<String> REPLACED_BEANS =
@@ -29,8 +29,8 @@ public final class DashboardCheck implements ApplicationContextInitializer<Confi
         DASHBOARD + "repository.gateway.InMemApiDefinitionStore",
         DASHBOARD + "repository.gateway.InMemGatewayFlowRuleStore",
         DASHBOARD + "repository.rule.InMemParamFlowRuleStore",
-        // This class serves as a version check: dashboards before 1.8.4 lack it, because they have older versions of
-        // Spring Boot and the Servlet API.
+        // This class serves as a version check: dashboards before 1.8.4 do not have it, because they use older versions
+        // of Spring Boot and the Servlet API.
         "javax.servlet.http.PushBuilder");
 
     @Override
@@ -71,7 +71,7 @@ public final class DashboardCheck implements ApplicationContextInitializer<Confi
             return null;
         }
         String version = context.getEnvironment().getProperty("sentinel.dashboard.version", "of unknown version");
-        return "roster-sentinel-dashboard does not work with Sentinel dashboard " + version + ", which lacks "
+        return "roster-sentinel-dashboard does not work with Sentinel dashboard " + version + ", which is missing "
             + String.join(", ", missing) + ". Start this jar with sentinel-dashboard.jar 1.8.9.";
     }
 }

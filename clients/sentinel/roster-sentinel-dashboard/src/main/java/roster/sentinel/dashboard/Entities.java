@@ -31,9 +31,9 @@ import roster.sentinel.RuleKind;
 
 /** Converts Sentinel rules between the JSON in Roster's documents and the dashboard's {@link RuleEntity} objects. */
 final class Entities {
-    /** The largest id. JavaScript cannot represent all larger numbers exactly. */
+    /** The largest id. JavaScript cannot represent larger integers exactly. */
     private static final long ID_MAX = (1L << 53) - 1;
-    /** For each list within a rule, the field that names its items. */
+    /** Maps the name of each list in a rule to the field that identifies the list's items. */
     private static final Map<String, String> ITEM_NAMES = new HashMap<>();
 
     static {
@@ -45,25 +45,25 @@ final class Entities {
     }
 
     static RuleEntity read(RuleKind kind, String app, String ip, Integer port, JSONObject rule) {
-        String text = rule.toJSONString();
+        String json = rule.toJSONString();
         switch (kind) {
             case FLOW:
-                return FlowRuleEntity.fromFlowRule(app, ip, port, JSON.parseObject(text, FlowRule.class));
+                return FlowRuleEntity.fromFlowRule(app, ip, port, JSON.parseObject(json, FlowRule.class));
             case DEGRADE:
-                return DegradeRuleEntity.fromDegradeRule(app, ip, port, JSON.parseObject(text, DegradeRule.class));
+                return DegradeRuleEntity.fromDegradeRule(app, ip, port, JSON.parseObject(json, DegradeRule.class));
             case SYSTEM:
-                return SystemRuleEntity.fromSystemRule(app, ip, port, JSON.parseObject(text, SystemRule.class));
+                return SystemRuleEntity.fromSystemRule(app, ip, port, JSON.parseObject(json, SystemRule.class));
             case AUTHORITY:
                 return AuthorityRuleEntity.fromAuthorityRule(
-                    app, ip, port, JSON.parseObject(text, AuthorityRule.class));
+                    app, ip, port, JSON.parseObject(json, AuthorityRule.class));
             case PARAM_FLOW:
                 return ParamFlowRuleEntity.fromParamFlowRule(
-                    app, ip, port, JSON.parseObject(text, ParamFlowRule.class));
+                    app, ip, port, JSON.parseObject(json, ParamFlowRule.class));
             case GATEWAY_FLOW:
                 return GatewayFlowRuleEntity.fromGatewayFlowRule(
-                    app, ip, port, JSON.parseObject(text, GatewayFlowRule.class));
+                    app, ip, port, JSON.parseObject(json, GatewayFlowRule.class));
             case GATEWAY_API:
-                ApiDefinitionEntity api = JSON.parseObject(text, ApiDefinitionEntity.class);
+                ApiDefinitionEntity api = JSON.parseObject(json, ApiDefinitionEntity.class);
                 api.setApp(app);
                 api.setIp(ip);
                 api.setPort(port);
@@ -83,7 +83,10 @@ final class Entities {
         return json;
     }
 
-    /** Parses the rules that a machine reports, for a document. Unlike entities, they keep all of their fields. */
+    /**
+     * Parses the rules that a machine reports, so that they can be saved as a document. Unlike the dashboard's entity
+     * objects, the result preserves all fields.
+     */
     static JSONArray ofMachine(RuleKind kind, String text) {
         JSONArray rules = JSON.parseArray(text);
         rules.forEach(rule -> addThreshold(kind, (JSONObject) rule));
@@ -98,8 +101,9 @@ final class Entities {
     }
 
     /**
-     * Returns a saved rule with the changes that a user made on a page. The dashboard drops the fields that it does not
-     * know, or resets them, as it does {@code regex}. So only what differs from its view of the saved rule is a change.
+     * Applies the changes that a user made on a page to a saved rule, and returns the result. The dashboard drops or
+     * resets fields that it does not know, such as {@code regex}. To preserve such fields, this method compares the
+     * edited rule with the saved rule as the dashboard would show it, and applies only the differences.
      *
      * @param edited the result of {@link #write} for the entity from the page
      */
@@ -123,7 +127,10 @@ final class Entities {
         return merged;
     }
 
-    /** Returns the edited items of a list, each with the further fields of the saved item of the same name. */
+    /**
+     * Merges the edited items of a list with the saved items. Each edited item keeps any additional fields from the
+     * saved item with the same name.
+     */
     private static JSONArray mergeItems(String name, JSONArray saved, JSONArray edited) {
         JSONArray merged = new JSONArray();
         for (Object each : edited) {
@@ -147,14 +154,16 @@ final class Entities {
         }
     }
 
-    /** Returns a rule's canonical JSON, which is equal for any two rules that mean the same to the dashboard. */
+    /**
+     * Returns a rule's canonical JSON. Two rules that are equivalent for the dashboard have the same canonical JSON.
+     */
     static String normal(RuleKind kind, JSONObject rule) {
         return JSON.toJSONString(write(kind, read(kind, "", null, null, rule)), SerializerFeature.MapSortField);
     }
 
     /**
-     * Derives a positive id from a rule's canonical JSON. {@code occurrence} numbers the identical rules of one app
-     * from 1, so that they get different ids.
+     * Derives a positive id from a rule's canonical JSON. If an app has several identical rules, {@code occurrence} (1,
+     * 2, and so on) gives each of them a different id.
      */
     static long id(String app, RuleKind kind, String normal, int occurrence) {
         try {

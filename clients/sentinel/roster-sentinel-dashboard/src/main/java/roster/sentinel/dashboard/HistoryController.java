@@ -12,7 +12,7 @@ import org.springframework.web.bind.annotation.RequestParam;
 import org.springframework.web.bind.annotation.RestController;
 import roster.sentinel.RuleKind;
 
-/** The history of an app's rules, for the page {@code /roster.html}. */
+/** Serves the history of an app's rules to the page {@code /roster.html}. */
 @RestController
 class HistoryController {
     private final Rules rules;
@@ -21,7 +21,10 @@ class HistoryController {
         this.rules = rules;
     }
 
-    /** Lists the versions of an app's rules, newest first, each with the reason why it cannot be used, if any. */
+    /**
+     * Lists the versions of an app's rules, newest first. Each invalid version includes the reason why it cannot be
+     * used.
+     */
     @AuthAction(PrivilegeType.READ_RULE)
     @GetMapping(path = "/roster/history", produces = MediaType.APPLICATION_JSON_VALUE)
     String history(@RequestParam String app) {
@@ -46,7 +49,7 @@ class HistoryController {
         return success(versions);
     }
 
-    /** Makes the rules of an earlier version the present ones. */
+    /** Restores an earlier version of an app's rules. */
     @AuthAction(PrivilegeType.WRITE_RULE)
     @PostMapping(path = "/roster/restore", produces = MediaType.APPLICATION_JSON_VALUE)
     String restore(@RequestParam String app, @RequestParam String kind, @RequestParam long revision) {

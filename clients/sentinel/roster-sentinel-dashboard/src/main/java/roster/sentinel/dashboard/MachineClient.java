@@ -19,7 +19,10 @@ import org.apache.http.util.EntityUtils;
 import roster.client.Nodes;
 import roster.sentinel.RuleKind;
 
-/** Calls the HTTP API (the command port) that Sentinel's client opens in each instance, called a machine. */
+/**
+ * Calls the HTTP API that the Sentinel library opens in each instance. Sentinel calls this API the command port, and
+ * calls an instance a machine.
+ */
 class MachineClient {
     private static final int TIMEOUT_MS = 3_000;
     private static final int CONNECTIONS_MAX = 200;
@@ -40,7 +43,10 @@ class MachineClient {
         http.start();
     }
 
-    /** Returns the metrics between two times in ms, both inclusive, one line for each resource and second. */
+    /**
+     * Returns a machine's metrics for a time range. Both bounds are inclusive and in ms. The result has one line per
+     * resource per second.
+     */
     CompletableFuture<String> metrics(String address, long from, long to) {
         String query = "?startTime=" + from + "&endTime=" + to + "&refetch=false";
         return send(new HttpGet("http://" + address + "/metric" + query));
@@ -60,9 +66,9 @@ class MachineClient {
         StringEntity body = new StringEntity(form, StandardCharsets.US_ASCII);
         body.setContentType(FORM);
         request.setEntity(body);
-        return send(request).thenAccept(answer -> {
-            if (!answer.startsWith("success")) {
-                throw new IllegalStateException(address + " rejected " + kind.document + " rules: " + answer);
+        return send(request).thenAccept(reply -> {
+            if (!reply.startsWith("success")) {
+                throw new IllegalStateException(address + " rejected " + kind.document + " rules: " + reply);
             }
         });
     }
@@ -72,7 +78,7 @@ class MachineClient {
      * it may come from a gateway in front of a machine that is gone.
      */
     private CompletableFuture<String> send(HttpRequestBase request) {
-        CompletableFuture<String> answer = new CompletableFuture<>();
+        CompletableFuture<String> result = new CompletableFuture<>();
         http.execute(request, new FutureCallback<HttpResponse>() {
             @Override
             public void completed(HttpResponse response) {
@@ -80,7 +86,7 @@ class MachineClient {
                     String body = EntityUtils.toString(response.getEntity(), StandardCharsets.UTF_8);
                     int status = response.getStatusLine().getStatusCode();
                     if (status == 200) {
-                        answer.complete(body);
+                        result.complete(body);
                     } else {
                         failed(new IOException(request.getURI() + ": HTTP " + status + " " + body));
                     }
@@ -91,14 +97,14 @@ class MachineClient {
 
             @Override
             public void failed(Exception e) {
-                answer.completeExceptionally(e);
+                result.completeExceptionally(e);
             }
 
             @Override
             public void cancelled() {
-                answer.cancel(false);
+                result.cancel(false);
             }
         });
-        return answer;
+        return result;
     }
 }

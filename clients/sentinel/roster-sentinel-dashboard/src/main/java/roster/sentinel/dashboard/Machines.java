@@ -23,7 +23,7 @@ import roster.client.Nodes;
 
 /**
  * The machines (Sentinel's word for instances) of all apps. They are read from Roster, so every dashboard shows the
- * same list. Passes heartbeats that reach this dashboard on to Roster.
+ * same list. Heartbeats that reach this dashboard are forwarded to Roster.
  */
 class Machines extends SimpleMachineDiscovery {
     private static final Logger LOG = LoggerFactory.getLogger(Machines.class);
@@ -33,13 +33,16 @@ class Machines extends SimpleMachineDiscovery {
 
     private final Nodes nodes;
     private final Mirror watch;
-    /** Time of each machine's last heartbeat, in ms since 1970, as read from Roster at {@link #heardAt}. */
+    /**
+     * Time of each machine's last heartbeat, in ms since 1970. {@link #heardAt} is the time at which these values were
+     * read from Roster.
+     */
     private volatile Map<String, Long> heartbeats = new HashMap<>();
     /**
-     * Times in ms at which the machines last answered a dashboard's poll. Such a response counts as a heartbeat, so
-     * that a running machine shows as healthy even if its own heartbeats reach no node.
+     * The time, in ms, at which each machine last responded when a dashboard polled it. A response counts as a
+     * heartbeat, so a running machine shows as healthy even if it cannot send heartbeats to any Roster node.
      */
-    private volatile Map<String, Long> answers = new HashMap<>();
+    private volatile Map<String, Long> pollResponseTimes = new HashMap<>();
     private volatile long heardAt = System.currentTimeMillis();
 
     Machines(Nodes nodes, Runnable changed) {
@@ -47,12 +50,15 @@ class Machines extends SimpleMachineDiscovery {
         this.watch = new Mirror(nodes, FILTER, changed);
     }
 
-    /** The machines' records by {@link Mirror#key}. */
+    /** Returns the Roster instance record of each machine. The map's keys are built by {@link Mirror#key}. */
     Map<String, JSONObject> records() {
         return watch.values();
     }
 
-    /** Returns when the machine itself last sent a heartbeat, in ms since 1970; its registration counts as one. */
+    /**
+     * Returns the time of the last heartbeat that the machine sent, in ms since 1970. A registration counts as a
+     * heartbeat. Heartbeats sent on the machine's behalf do not count.
+     */
     private long lastHeartbeat(String key, JSONObject record) {
         return Math.max(registeredAt(record), heartbeats.getOrDefault(key, 0L));
     }
@@ -61,11 +67,11 @@ class Machines extends SimpleMachineDiscovery {
         return Instant.parse(record.getString("registered_at")).toEpochMilli();
     }
 
-    long lastHeartbeat(Assigned machine) {
+    long lastHeartbeat(AssignedMachine machine) {
         return lastHeartbeat(machine.key, machine.record);
     }
 
-    /** Reads the times of the last heartbeats from a node. If no node answers, the known times stay. */
+    /** Reads the times of the last heartbeats from a node. If no node responds, the previous times are retained. */
     void refreshHeartbeats() {
         try {
             Map<String, Long> fresh = new HashMap<>();
@@ -75,15 +81,15 @@ class Machines extends SimpleMachineDiscovery {
             heartbeats = fresh;
             heardAt = System.currentTimeMillis();
         } catch (IOException | RuntimeException e) {
-            LOG.debug("The times of the last heartbeats stay as they are: {}", e.toString());
+            LOG.debug("Cannot refresh the heartbeat times: {}", e.toString());
         }
     }
 
-    void setAnswers(Map<String, Long> answers) {
-        this.answers = answers;
+    void setPollResponseTimes(Map<String, Long> pollResponseTimes) {
+        this.pollResponseTimes = pollResponseTimes;
     }
 
-    /** Returns the times of the last heartbeats of an app's machines as the leader knows them at this moment. */
+    /** Returns when each machine in the app last sent a heartbeat, according to Roster's leader. */
     Map<String, Long> newestHeartbeats(String app) throws IOException {
         Map<String, Long> newest = new HashMap<>();
         forEachInstance("/v1/apps/" + Nodes.encode(app) + "/instances?" + FILTER,
@@ -91,7 +97,7 @@ class Machines extends SimpleMachineDiscovery {
         return newest;
     }
 
-    /** Returns the time of an instance's last heartbeat in ms since 1970, or 0 if the leader knows none. */
+    /** Returns the time of an instance's last heartbeat in ms since 1970, or 0 if the leader has no record of one. */
     private static long heartbeatOf(JSONObject instance) {
         String time = instance.getString("last_heartbeat");
         return time == null ? 0 : Instant.parse(time).toEpochMilli();
@@ -101,19 +107,19 @@ class Machines extends SimpleMachineDiscovery {
         String cursor = "";
         do {
             String page = path + "&heartbeats=true&limit=10000" + cursor;
-            JSONObject answer = JSON.parseObject(nodes.send("GET", page, TIMEOUT_MS).body);
-            for (Object item : answer.getJSONArray("instances")) {
+            JSONObject json = JSON.parseObject(nodes.send("GET", page, TIMEOUT_MS).body);
+            for (Object item : json.getJSONArray("instances")) {
                 JSONObject instance = (JSONObject) item;
                 use.accept(Mirror.key(instance.getString("app"), instance.getString("id")), instance);
             }
-            String next = answer.getString("next_cursor");
+            String next = json.getString("next_cursor");
             cursor = next == null ? null : "&cursor=" + Nodes.encode(next);
         } while (cursor != null);
     }
 
     /**
-     * Returns the time of Roster's last response, in ms since 1970, or 0 if that answer is at most {@link #SILENT_MS}
-     * old.
+     * Returns the time of Roster's last response, in ms since 1970, if that response is older than {@link #SILENT_MS}.
+     * Otherwise, returns 0.
      */
     long silentSince() {
         return System.currentTimeMillis() - heardAt > SILENT_MS ? heardAt : 0;
@@ -154,10 +160,10 @@ class Machines extends SimpleMachineDiscovery {
         machine.setHostname(record.getString("hostname"));
         machine.setVersion(record.getString("version"));
         long now = System.currentTimeMillis();
-        // Keep the heartbeat as old as it was when it was last read from Roster (at heardAt). Otherwise all machines
+        // Freeze the heartbeat's age at the time when it was last read from Roster (heardAt). Otherwise all machines
         // would look unhealthy while Roster is unreachable.
         long heard = lastHeartbeat(key, record) + now - heardAt;
-        machine.setLastHeartbeat(Math.min(now, Math.max(heard, answers.getOrDefault(key, 0L))));
+        machine.setLastHeartbeat(Math.min(now, Math.max(heard, pollResponseTimes.getOrDefault(key, 0L))));
         return machine;
     }
 
@@ -184,8 +190,8 @@ class Machines extends SimpleMachineDiscovery {
         }
         Nodes.Response response =
             send("POST", "/registry/machine", "application/x-www-form-urlencoded", form.toString());
-        JSONObject answer = JSON.parseObject(response.body);
-        if (response.status != 200 || !answer.getBooleanValue("success")) {
+        JSONObject json = JSON.parseObject(response.body);
+        if (response.status != 200 || !json.getBooleanValue("success")) {
             throw new IllegalStateException("Roster rejected the heartbeat: " + response);
         }
         return 1;

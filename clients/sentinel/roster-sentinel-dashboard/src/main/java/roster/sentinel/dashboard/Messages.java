@@ -11,8 +11,8 @@ import org.springframework.web.bind.annotation.RestControllerAdvice;
 import org.springframework.web.servlet.mvc.method.annotation.ResponseBodyAdvice;
 
 /**
- * Turns {@link NotSaved} exceptions into error messages on the dashboard's pages. While no node answers, also adds a
- * response header that tells {@code roster.js} how old the displayed data is.
+ * Turns {@link NotSaved} exceptions into error messages on the dashboard's pages. When the Roster cluster is not
+ * responding, this class also adds a response header that tells {@code roster.js} how old the displayed data is.
  */
 @RestControllerAdvice
 class Messages implements ResponseBodyAdvice<Object> {

@@ -19,7 +19,7 @@ import java.util.stream.Collectors;
  * app, resource and second. A query adds up the metrics of all dashboards.
  */
 class Metrics implements MetricsRepository<MetricEntity> {
-    static final long KEPT_MS = 5 * 60_000;
+    static final long RETENTION_MS = 5 * 60_000;
 
     private static final long ONE_MINUTE_MS = 60_000;
     private static final long CACHED_MS = 1_000;
@@ -42,7 +42,7 @@ class Metrics implements MetricsRepository<MetricEntity> {
     /** Adds the metrics of one machine. */
     void add(String app, List<MetricNode> nodes) {
         Map<String, TreeMap<Long, MetricEntity>> resources = own.computeIfAbsent(app, name -> new HashMap<>());
-        long oldest = System.currentTimeMillis() - KEPT_MS;
+        long oldest = System.currentTimeMillis() - RETENTION_MS;
         synchronized (resources) {
             for (MetricNode node : nodes) {
                 MetricEntity entity = new MetricEntity();
@@ -85,7 +85,7 @@ class Metrics implements MetricsRepository<MetricEntity> {
         return sum;
     }
 
-    /** Returns this dashboard's part of an app's metrics since a time in ms. */
+    /** Returns the metrics that this dashboard has stored for an app, starting at the given time in ms. */
     List<MetricEntity> own(String app, long since) {
         List<MetricEntity> found = new ArrayList<>();
         Map<String, TreeMap<Long, MetricEntity>> resources = own.get(app);
@@ -98,8 +98,8 @@ class Metrics implements MetricsRepository<MetricEntity> {
     }
 
     /**
-     * Drops this dashboard's metrics after other dashboards have taken over its machines. They fetch the same metrics
-     * again, which would otherwise count twice.
+     * Drops this dashboard's metrics after other dashboards have taken over its machines. Those dashboards fetch the
+     * same metrics again, so keeping them here would count them twice.
      */
     void clear() {
         own.clear();
@@ -114,7 +114,7 @@ class Metrics implements MetricsRepository<MetricEntity> {
         sums.values().removeIf(sum -> now - sum.at > CACHED_MS);
         return sums.computeIfAbsent(app, name -> {
             Sum sum = new Sum();
-            long since = now - KEPT_MS;
+            long since = now - RETENTION_MS;
             long complete = Poller.completeUntil(now);
             List<MetricEntity> metrics = new ArrayList<>(own(app, since));
             metrics.addAll(others.apply(app, since));
@@ -146,7 +146,10 @@ class Metrics implements MetricsRepository<MetricEntity> {
             ? new ArrayList<>() : new ArrayList<>(seconds.subMap(start, true, end, true).values());
     }
 
-    /** Returns the resources with metrics in the last minute, by most blocked calls, then by most passed calls. */
+    /**
+     * Returns the resources that have metrics in the last minute. They are sorted by the number of blocked calls and
+     * then by the number of passed calls, highest first.
+     */
     @Override
     public List<String> listResourcesOfApp(String app) {
         if (app == null) {

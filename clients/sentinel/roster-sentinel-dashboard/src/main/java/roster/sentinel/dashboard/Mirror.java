@@ -9,13 +9,16 @@ import java.util.concurrent.ConcurrentHashMap;
 import roster.client.Nodes;
 import roster.client.Roster;
 
-/** A copy of some of the registry's objects, which a watch keeps up to date. During an outage, the last known state stays. */
+/**
+ * A local copy of some of the registry's objects, kept up to date by a watch. During an outage, it retains the last
+ * known state.
+ */
 final class Mirror {
     private volatile Map<String, JSONObject> values = new ConcurrentHashMap<>();
 
     /**
      * @param query   parameters of {@code GET /v1/watch}
-     * @param changed runs in the watch's thread after each change and after each initial state
+     * @param changed called on the watch's thread after each change, and whenever the full state has been loaded
      */
     Mirror(Nodes nodes, String query, Runnable changed) {
         new Roster(nodes, null).watch(query, (events, isInitial) -> {

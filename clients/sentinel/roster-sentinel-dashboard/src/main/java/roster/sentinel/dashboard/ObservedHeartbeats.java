@@ -9,16 +9,22 @@ import org.slf4j.Logger;
 import org.slf4j.LoggerFactory;
 import roster.client.Nodes;
 
-/** Sends heartbeats on behalf of machines, many at the same time: a node holds each one for up to 40 ms. */
+/**
+ * Sends heartbeats to Roster on behalf of Sentinel clients. Roster batches heartbeats, so each response can take up to
+ * 40 ms. This class therefore sends many heartbeats concurrently.
+ */
 final class ObservedHeartbeats {
     private static final Logger LOG = LoggerFactory.getLogger(ObservedHeartbeats.class);
     private static final int TIMEOUT_MS = 3_000;
-    private static final int REQUESTS_AT_ONCE = 32;
+    private static final int CONCURRENT_REQUESTS = 32;
 
     private final Nodes nodes;
-    /** The requests that are not answered yet. So at most one waits for each machine, however slow the nodes are. */
+    /**
+     * The URL paths of the pending heartbeat requests. This set limits each machine to one pending request, even if the
+     * nodes are slow.
+     */
     private final Set<String> pending = ConcurrentHashMap.newKeySet();
-    private final Executor threads = Executors.newFixedThreadPool(REQUESTS_AT_ONCE, task -> {
+    private final Executor threads = Executors.newFixedThreadPool(CONCURRENT_REQUESTS, task -> {
         Thread thread = new Thread(task, "roster-observed");
         thread.setDaemon(true);
         return thread;
@@ -28,7 +34,7 @@ final class ObservedHeartbeats {
         this.nodes = nodes;
     }
 
-    /** Returns at once. A heartbeat that fails is not repeated. */
+    /** Sends a heartbeat in the background. A failed heartbeat is not retried. */
     void send(String app, String address, long incarnation) {
         String path = "/v1/apps/" + Nodes.encode(app) + "/instances/" + Nodes.encode(address)
             + "/heartbeat?observed=true&incarnation=" + incarnation;

@@ -14,7 +14,10 @@ import org.springframework.web.bind.annotation.RequestMapping;
 import org.springframework.web.bind.annotation.RequestParam;
 import org.springframework.web.bind.annotation.RestController;
 
-/** Adds {@code roster.js} to the dashboard's page, and serves the paths of apps that have a slash in their name. */
+/**
+ * Adds {@code roster.js} to the dashboard's page. Also handles the requests to list or remove machines when the app's
+ * name contains a slash.
+ */
 @RestController
 class Pages {
     private static final String MACHINES = "/machines.json";

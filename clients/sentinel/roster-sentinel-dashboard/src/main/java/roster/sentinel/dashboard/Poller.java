@@ -21,31 +21,35 @@ import org.slf4j.LoggerFactory;
 import roster.client.Nodes;
 
 /**
- * Polls the machines that are assigned to this dashboard: fetches their metrics, sends heartbeats for machines that
- * cannot reach a node themselves, and has {@link RuleDelivery} deliver their rules. Only the poller's thread uses the
- * {@link Assigned} objects; periodic queries and heartbeats run on background threads.
+ * Polls the machines (Sentinel clients) that are assigned to this dashboard. The poller fetches their metrics and uses
+ * {@link RuleDelivery} to send them their rules. It also sends heartbeats on behalf of machines that cannot reach a
+ * Roster node.
+ *
+ * <p>Only the poller's thread uses the {@link AssignedMachine} objects. Periodic queries and heartbeats run on
+ * background threads.
  */
 final class Poller {
     private static final Logger LOG = LoggerFactory.getLogger(Poller.class);
     /**
-     * Length of the time windows in which metrics are fetched. All dashboards use the same window boundaries, so that a
-     * chart combined from their data is complete up to one common second.
+     * Length of the time windows in which metrics are fetched. All dashboards use the same window boundaries, so that
+     * their data ends at the same second and can be combined into one chart.
      */
     private static final long WINDOW_MS = 6_000;
-    /** Maximum time that a machine (a Sentinel client) needs to write a past second's metrics to its metric log. */
+    /** Maximum delay before a Sentinel client writes newly collected metrics to its metric log. */
     private static final long WRITE_DELAY_MS = 2_000;
     /**
-     * Time over which the requests for one window of metrics are spread, so that not all machines are polled at once.
+     * Period over which the metrics requests for one time window are spread, so that the machines are not all polled at
+     * once.
      */
     private static final long SPREAD_MS = 3_000;
     private static final long TICK_MS = 500;
     private static final long REFRESH_EVERY_MS = 5_000;
     /**
-     * Time without a heartbeat after which this dashboard sends heartbeats on behalf of a machine that still answers
-     * polls. Such a machine has probably lost the connection to its node.
+     * If a machine has sent no heartbeat for this long but still responds to polls, this dashboard sends heartbeats on
+     * its behalf. Such a machine has probably lost its connection to Roster.
      */
     private static final long PROXY_HEARTBEAT_AFTER_MS = 20_000;
-    private static final Set<String> NO_RESOURCES = new HashSet<>(Arrays.asList(
+    private static final Set<String> PSEUDO_RESOURCES = new HashSet<>(Arrays.asList(
         Constants.TOTAL_IN_RESOURCE_NAME, Constants.SYSTEM_LOAD_RESOURCE_NAME, Constants.CPU_USAGE_RESOURCE_NAME));
 
     private final ObservedHeartbeats heartbeats;
@@ -53,27 +57,36 @@ final class Poller {
     private final Worker worker;
     private final Machines machines;
     private final Metrics metrics;
-    private final Others others;
+    private final PeerDashboards others;
     private final RuleDelivery delivery;
-    private final Map<String, Assigned> assigned = new HashMap<>();
-    /** This dashboard's progress in each machine's metric log, including machines that are no longer assigned to it. */
+    private final Map<String, AssignedMachine> assigned = new HashMap<>();
+    /**
+     * How far this dashboard has read each machine's metric log. The map also includes machines that are no longer
+     * assigned to this dashboard.
+     */
     private final Map<String, MetricLog> progress = new ConcurrentHashMap<>();
     /**
-     * The other dashboards' progress in each machine's metric log, as they last reported it. The entries outlive a
-     * dashboard that dies, so that this dashboard can take over from it.
+     * The other dashboards' progress in each machine's metric log, as they last reported it. The entries are retained
+     * when a dashboard dies, so that this dashboard can continue where the dead one stopped.
      */
     private final Map<String, MetricLog> peerProgress = new ConcurrentHashMap<>();
     private boolean isAskingForHeartbeats;
     private long takeoverCheckedAt;
-    /** The last time in ms at which the other dashboards cannot have had this one's machines. */
+    /**
+     * The last time, in ms, at which this dashboard's lease was known to be valid. Another dashboard can only have
+     * taken over this dashboard's machines after that time.
+     */
     private long safeAt;
-    /** The incarnation of this dashboard that has stored the metrics; 0 for none. */
+    /**
+     * The number that identifies this dashboard's registration in Roster, or 0 if the dashboard was not registered at
+     * the last check. The stored metrics were collected under this registration.
+     */
     private long incarnation;
     private final ScheduledExecutorService thread = daemon("roster-poller");
     private final ScheduledExecutorService background = daemon("roster-background");
 
     Poller(Nodes nodes, MachineClient client, Worker worker, Machines machines, Rules rules, Metrics metrics,
-           Others others, boolean adoptRules) {
+           PeerDashboards others, boolean adoptRules) {
         this.heartbeats = new ObservedHeartbeats(nodes);
         this.client = client;
         this.worker = worker;
@@ -94,18 +107,21 @@ final class Poller {
         });
     }
 
-    /** Catches and logs exceptions of a repeated task. Otherwise they would end the repetition. */
+    /** Wraps a periodic task to catch and log its exceptions, which would otherwise cancel all later runs. */
     private static Runnable guarded(Runnable task) {
         return () -> {
             try {
                 task.run();
             } catch (RuntimeException e) {
-                LOG.error("Unexpected error; the next round follows", e);
+                LOG.error("Unexpected error in a periodic task; it will run again", e);
             }
         };
     }
 
-    /** Returns the time in ms up to which all dashboards should have fetched the metrics: the end of a fetch window. */
+    /**
+     * Returns the timestamp (in ms) up to which all dashboards should have fetched the metrics. The result is rounded
+     * down to a multiple of {@link #WINDOW_MS}, because metrics are fetched in intervals of that length.
+     */
     static long completeUntil(long now) {
         return (now - WRITE_DELAY_MS - SPREAD_MS - 2 * TICK_MS) / WINDOW_MS * WINDOW_MS;
     }
@@ -116,8 +132,8 @@ final class Poller {
     }
 
     /**
-     * Drops all machines and metrics. Called when the other dashboards have taken over this one's machines: they fetch
-     * the same metrics again, so the charts would otherwise count them twice.
+     * Drops all machines and metrics. Called when other dashboards have taken over this dashboard's machines. Those
+     * dashboards fetch the same metrics again, so keeping the metrics here would count them twice in the charts.
      */
     private void evicted() {
         assigned.clear();
@@ -131,34 +147,34 @@ final class Poller {
         return progress;
     }
 
-    /** Reads when each machine last sent a heartbeat, and when it last answered a dashboard. */
+    /** Reads when each machine last sent a heartbeat, and when it last responded to a dashboard's poll. */
     private void refresh() {
         machines.refreshHeartbeats();
         peerProgress.putAll(others.progress());
-        Map<String, Long> answers = new HashMap<>();
+        Map<String, Long> responseTimes = new HashMap<>();
         for (Map<String, MetricLog> logs : Arrays.asList(peerProgress, progress)) {
-            logs.forEach((key, log) -> answers.merge(key, log.until, Math::max));
+            logs.forEach((key, log) -> responseTimes.merge(key, log.until, Math::max));
         }
-        machines.setAnswers(answers);
+        machines.setPollResponseTimes(responseTimes);
     }
 
     private void tick() {
         long now = System.currentTimeMillis();
-        progress.values().removeIf(log -> log.until < now - Metrics.KEPT_MS);
-        peerProgress.values().removeIf(log -> log.until < now - Metrics.KEPT_MS);
+        progress.values().removeIf(log -> log.until < now - Metrics.RETENTION_MS);
+        peerProgress.values().removeIf(log -> log.until < now - Metrics.RETENTION_MS);
         long current = worker.incarnation();
         if (current != incarnation) {
             incarnation = current;
             evicted();
         }
         noticeTakeover(now);
-        followAssignments(now);
+        updateAssignments(now);
         Set<Long> alive = worker.incarnations();
-        for (Assigned machine : assigned.values()) {
+        for (AssignedMachine machine : assigned.values()) {
             delivery.deliver(machine, now);
             long spread = Math.floorMod(machine.key.hashCode(), (int) SPREAD_MS);
             long window = (now - WRITE_DELAY_MS - spread) / WINDOW_MS * WINDOW_MS;
-            if (!machine.isBusy && machine.asked < window) {
+            if (!machine.isBusy && machine.requestedUntil < window) {
                 fetch(machine, window, alive);
             }
         }
@@ -166,8 +182,9 @@ final class Poller {
     }
 
     /**
-     * Asks a node for the last heartbeats of the machines that wait for changed rules. A fresh heartbeat proves that a
-     * machine still has its address, so that {@link RuleDelivery} can send the rules there.
+     * Asks a Roster node for the last heartbeat time of each machine that has rule changes pending. A recent heartbeat
+     * proves that the machine is still running at its registered address, so {@link RuleDelivery} can safely send the
+     * rules there.
      */
     private void askForHeartbeats(long now) {
         Set<String> apps = delivery.waitingApps(assigned.values());
@@ -182,12 +199,12 @@ final class Poller {
                     newest.putAll(machines.newestHeartbeats(app));
                 }
             } catch (IOException | RuntimeException e) {
-                LOG.debug("Rules wait, because no node tells the last heartbeats: {}", e.toString());
+                LOG.debug("Delaying rule delivery: cannot read the last heartbeats: {}", e.toString());
             }
             thread.execute(guarded(() -> {
                 isAskingForHeartbeats = false;
                 newest.forEach((key, heartbeat) -> {
-                    Assigned machine = assigned.get(key);
+                    AssignedMachine machine = assigned.get(key);
                     if (machine != null) {
                         delivery.recordHeartbeat(machine, heartbeat, now, System.currentTimeMillis());
                     }
@@ -197,8 +214,9 @@ final class Poller {
     }
 
     /**
-     * Stops polling if the other dashboards have taken over this one's machines. Asks those dashboards directly,
-     * because a dashboard that cannot reach any Roster node does not learn of its eviction.
+     * Stops polling if other dashboards have taken over the machines that this dashboard polls. Asks the other
+     * dashboards directly, because this dashboard may be unable to reach any Roster node. In that case, Roster cannot
+     * tell this dashboard that its registration has expired.
      */
     private void noticeTakeover(long now) {
         safeAt = worker.isSafe() ? now : safeAt;
@@ -209,18 +227,18 @@ final class Poller {
         takeoverCheckedAt = now;
         Map<String, MetricLog> present = others.progress();
         present.values().removeIf(log -> log.until <= confirmed);
-        // A takeover also shows in machines that this dashboard polled earlier. If the other dashboards consider this
-        // one dead, they fetch those old metrics again and remove its entries from storedBy.
+        // Also check the machines that this dashboard polled earlier. If the other dashboards consider this dashboard
+        // dead, they fetch those machines' old metrics again and remove this dashboard's entries from storedBy.
         Predicate<String> isReadAgain =
             key -> progress.containsKey(key) && !present.get(key).storedBy.containsValue(incarnation);
         if (present.keySet().stream().anyMatch(isReadAgain.or(assigned::containsKey))) {
-            LOG.warn("The other dashboards took over this one's machines, because it reaches no Roster node");
+            LOG.warn("The other dashboards took over this one's machines, because it cannot reach any Roster node");
             worker.suspend();
             evicted();
         }
     }
 
-    private void followAssignments(long now) {
+    private void updateAssignments(long now) {
         Map<String, JSONObject> records = machines.records();
         Map<String, String> owners = owners(records);
         List<String> added = new ArrayList<>();
@@ -228,7 +246,7 @@ final class Poller {
         assigned.values().removeIf(machine -> !machine.isBusy
             && !(assignments.contains(machine.key) && records.containsKey(machine.key)));
         assignments.forEach(key -> {
-            Assigned machine = assigned.get(key);
+            AssignedMachine machine = assigned.get(key);
             JSONObject record = records.get(key);
             if (record != null && key.equals(owners.get(record.getString("id")))) {
                 if (machine == null) {
@@ -246,13 +264,16 @@ final class Poller {
             for (String key : added) {
                 MetricLog log =
                     MetricLog.later(MetricLog.later(peerProgress.get(key), present.get(key)), progress.get(key));
-                assigned.put(key, new Assigned(key, records.get(key), log == null ? new MetricLog() : log, now));
+                assigned.put(key, new AssignedMachine(key, records.get(key), log == null ? new MetricLog() : log, now));
             }
         }
         worker.releaseAllBut(assigned.keySet());
     }
 
-    /** Maps each address to the key of the machine that registered there most recently. */
+    /**
+     * Finds the Sentinel client that registered most recently at each address. Returns a map from the address to that
+     * client's key in {@code records}.
+     */
     private static Map<String, String> owners(Map<String, JSONObject> records) {
         Map<String, String> owners = new HashMap<>();
         records.forEach((key, record) -> owners.merge(record.getString("id"), key, (one, other) ->
@@ -261,13 +282,13 @@ final class Poller {
     }
 
     /**
-     * Fetches a machine's metrics up to the time {@code window} (in ms), going back at most 5 minutes. Skips the
-     * metrics that a live dashboard already stores.
+     * Fetches up to 5 minutes of a machine's metrics, ending at the time {@code window} (in ms). Metrics that a
+     * dashboard has already stored are skipped, as long as that dashboard is still running.
      */
-    private void fetch(Assigned machine, long window, Set<Long> alive) {
+    private void fetch(AssignedMachine machine, long window, Set<Long> alive) {
         long self = incarnation;
-        long from = Math.max(machine.log.missingFrom(alive), window - Metrics.KEPT_MS);
-        machine.asked = window;
+        long from = Math.max(machine.log.missingFrom(alive), window - Metrics.RETENTION_MS);
+        machine.requestedUntil = window;
         if (machine.log.until >= window) {
             return;
         }
@@ -280,14 +301,14 @@ final class Poller {
             }
             long now = System.currentTimeMillis();
             if (failure != null) {
-                LOG.debug("{} of {} did not answer: {}", machine.address(), machine.app(), failure.toString());
+                LOG.debug("{} of {} did not respond: {}", machine.address(), machine.app(), failure.toString());
                 machine.log.fail(now);
                 machine.applied.clear();
                 return;
             }
             List<MetricNode> found = parse(body, begin, window);
             if (!machine.log.read(found, machines.lastHeartbeat(machine), now)) {
-                LOG.debug("Another app than {} may have answered at {}", machine.app(), machine.address());
+                LOG.debug("An app other than {} may have responded at {}", machine.app(), machine.address());
                 machine.applied.clear();
                 return;
             }
@@ -309,8 +330,8 @@ final class Poller {
             }
             try {
                 MetricNode node = MetricNode.fromThinString(line);
-                boolean isAsked = node.getTimestamp() >= from && node.getTimestamp() < until;
-                if (isAsked && !NO_RESOURCES.contains(node.getResource())) {
+                boolean isInRange = node.getTimestamp() >= from && node.getTimestamp() < until;
+                if (isInRange && !PSEUDO_RESOURCES.contains(node.getResource())) {
                     nodes.add(node);
                 }
             } catch (RuntimeException e) {
@@ -318,16 +339,16 @@ final class Poller {
             }
         }
         if (unreadable != null) {
-            LOG.warn("Metrics are left out whose lines cannot be read, such as: {}", unreadable);
+            LOG.warn("Skipped metric lines that cannot be parsed, such as: {}", unreadable);
         }
         return nodes;
     }
 
     /**
-     * Sends a heartbeat for a machine that answers, but whose own heartbeats reach no node, so that it stays
-     * registered.
+     * Sends a heartbeat on behalf of a machine that responds to polls but whose own heartbeats do not reach any node,
+     * so that it stays registered.
      */
-    private void proxyHeartbeat(Assigned machine) {
+    private void proxyHeartbeat(AssignedMachine machine) {
         boolean isSilent =
             System.currentTimeMillis() - machines.lastHeartbeat(machine) > PROXY_HEARTBEAT_AFTER_MS;
         if (isSilent) {

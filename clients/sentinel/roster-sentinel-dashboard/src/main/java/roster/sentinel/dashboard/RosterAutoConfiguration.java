@@ -13,7 +13,7 @@ import org.springframework.context.annotation.Bean;
 import org.springframework.context.annotation.Configuration;
 import roster.client.Nodes;
 
-/** Replaces the parts of the dashboard that keep their data only in this one process. */
+/** Replaces the dashboard's in-memory components with implementations that are backed by Roster. */
 @Configuration
 @EnableConfigurationProperties(RosterProperties.class)
 public class RosterAutoConfiguration implements ApplicationListener<WebServerInitializedEvent> {
@@ -25,7 +25,7 @@ public class RosterAutoConfiguration implements ApplicationListener<WebServerIni
     private final Machines machines;
     private final Rules rules;
     private final Metrics metrics;
-    private final Others others = new Others(() -> this.worker, this::metrics, () -> this.poller);
+    private final PeerDashboards others = new PeerDashboards(() -> this.worker, this::metrics, () -> this.poller);
     private volatile Worker worker;
     private volatile Poller poller;
 
@@ -95,12 +95,12 @@ public class RosterAutoConfiguration implements ApplicationListener<WebServerIni
     }
 
     /**
-     * Registers the filter that answers the other dashboards. They do not log in, so this filter must run before the
-     * dashboard's login filter, whose order is 0.
+     * Registers the servlet filter that handles requests from other dashboard instances. Those instances do not log in,
+     * so this filter must run before the login filter, whose order is 0.
      */
     @Bean
-    FilterRegistrationBean<Others> rosterOthers() {
-        FilterRegistrationBean<Others> registration = new FilterRegistrationBean<>(others);
+    FilterRegistrationBean<PeerDashboards> rosterOthers() {
+        FilterRegistrationBean<PeerDashboards> registration = new FilterRegistrationBean<>(others);
         registration.setOrder(-1);
         return registration;
     }

@@ -14,12 +14,15 @@ public class RosterProperties {
     private String tokenFile;
 
     /**
-     * PEM file with the CAs of the nodes' certificates, by default the JVM's trust store. It is read again when a TLS
-     * handshake fails.
+     * PEM file with the CAs that issue the nodes' certificates. Defaults to the JVM's trust store. The file is read
+     * again when a TLS handshake fails.
      */
     private String caFile;
 
-    /** Name of the app and of the shard set that all dashboards of one cluster share. */
+    /**
+     * Name of the Roster app that the dashboards register in. The shard set that divides the work among the dashboards
+     * has the same name. All dashboards in a cluster must use the same value.
+     */
     private String group = "sentinel-dashboard-workers";
 
     /** IP address or host name at which the other dashboards reach this one. By default this host's address. */
@@ -28,7 +31,7 @@ public class RosterProperties {
     /** Time without heartbeats after which the other dashboards take over this one's machines. */
     private Duration ttl = Duration.ofSeconds(10);
 
-    /** If true, rules found on a machine but not in Roster are saved in Roster at once. Intended for migrations. */
+    /** If true, rules found on a machine but not in Roster are saved in Roster immediately. Intended for migrations. */
     private boolean adoptRules;
 
     public String getNodes() {

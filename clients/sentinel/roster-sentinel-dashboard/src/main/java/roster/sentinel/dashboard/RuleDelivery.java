@@ -15,26 +15,33 @@ import roster.sentinel.RuleKind;
 /**
  * Delivers each app's rules to the machines that are assigned to this dashboard.
  *
- * <p>A machine's command port does not report its app, and another app may have taken over the address. To avoid
- * sending rules to the wrong app, a machine gets them only right after it has registered or sent a heartbeat, or after
- * its {@link MetricLog} has proved its identity.
+ * <p>Another app may have taken over a machine's address, and the machine's command port does not report which app is
+ * running there. To avoid sending rules to the wrong app, this class sends them only when the machine's identity is
+ * certain. That is the case right after the machine has registered or sent a heartbeat. It is also the case when a
+ * metrics response contains a log line that was read from the same machine earlier (see {@link MetricLog}).
  */
 final class RuleDelivery {
     private static final Logger LOG = LoggerFactory.getLogger(RuleDelivery.class);
-    /** Time after a registration during which the address is assumed to still belong to the registered app. */
+    /**
+     * How long a machine counts as newly registered. During this time, the dashboard assumes that no other app has
+     * taken over the machine's address.
+     */
     private static final long NEW_MS = 2_000;
-    /** Maximum age of a heartbeat that proves a machine's identity. No other app takes over an address so quickly. */
+    /**
+     * How long after a heartbeat the dashboard assumes that the machine is still running at its address. Another app
+     * cannot take over the address within such a short time.
+     */
     private static final long JUST_NOW_MS = 1_000;
     /**
-     * Tolerance within which two reported times count as the same heartbeat. The leader recomputes a heartbeat's time
-     * for each request, so the reported value varies slightly.
+     * A heartbeat counts as new only if its timestamp is more than this much later than the previous one. The leader
+     * recomputes the timestamp on every query, so the timestamp of the same heartbeat can vary slightly.
      */
     private static final long SAME_MS = 500;
 
     private final MachineClient client;
     private final Machines machines;
     private final Rules rules;
-    /** The thread of the {@link Poller}. Only this thread may use the {@link Assigned} objects. */
+    /** The thread of the {@link Poller}. Only this thread may use the {@link AssignedMachine} objects. */
     private final Executor thread;
     private final boolean adoptRules;
 
@@ -47,7 +54,7 @@ final class RuleDelivery {
     }
 
     /** Sends the machine all rules that have changed since it last got them. */
-    void deliver(Assigned machine, long now) {
+    void deliver(AssignedMachine machine, long now) {
         Map<RuleKind, Rules.Document> changed = new EnumMap<>(RuleKind.class);
         for (RuleKind kind : RuleKind.values()) {
             Rules.Document document = rules.known(kind, machine.app());
@@ -57,34 +64,40 @@ final class RuleDelivery {
             }
         }
         if (changed.isEmpty()) {
-            machine.rulesWait = 0;
+            machine.rulesPendingSince = 0;
             return;
         }
-        if (machine.rulesWait == 0) {
-            machine.rulesWait = now;
+        if (machine.rulesPendingSince == 0) {
+            machine.rulesPendingSince = now;
             machine.isRecognized = false;
             recognize(machine);
         }
-        if (machine.isRecognized || Machines.registeredAt(machine.record) > machine.rulesWait - NEW_MS) {
+        if (machine.isRecognized || Machines.registeredAt(machine.record) > machine.rulesPendingSince - NEW_MS) {
             changed.forEach((kind, document) -> send(machine, kind, document));
         }
     }
 
-    /** Returns the apps whose machines need a heartbeat before they get their rules. */
-    Set<String> waitingApps(Collection<Assigned> machines) {
+    /**
+     * Returns the apps that have a machine with undelivered rules. Includes only machines that must first prove their
+     * identity by sending a new heartbeat.
+     */
+    Set<String> waitingApps(Collection<AssignedMachine> machines) {
         return machines.stream()
-            .filter(machine -> machine.rulesWait != 0 && !machine.isRecognized)
-            .map(Assigned::app).collect(Collectors.toSet());
+            .filter(machine -> machine.rulesPendingSince != 0 && !machine.isRecognized)
+            .map(AssignedMachine::app).collect(Collectors.toSet());
     }
 
     /**
-     * Records the time of a machine's last heartbeat, as a node reported it; 0 if unknown. If the time has advanced
-     * since a query less than {@link #JUST_NOW_MS} ago, the machine must still be at its address, so this delivers its
-     * rules.
+     * Records the time of a machine's last heartbeat, which the caller has fetched from a Roster node.
      *
+     * <p>Also delivers the machine's rules if the machine is known to be still running at its address. That requires
+     * two things: the heartbeat is newer than the one fetched previously, and the previous fetch was less than
+     * {@link #JUST_NOW_MS} ago.
+     *
+     * @param heartbeat time of the last heartbeat, or 0 if unknown
      * @param askedAt time in ms at which a node was asked for the heartbeat
      */
-    void recordHeartbeat(Assigned machine, long heartbeat, long askedAt, long now) {
+    void recordHeartbeat(AssignedMachine machine, long heartbeat, long askedAt, long now) {
         boolean isNew = machine.heartbeat != 0 && heartbeat > machine.heartbeat + SAME_MS;
         if (isNew && now - machine.heartbeatAskedAt < JUST_NOW_MS) {
             machine.isRecognized = true;
@@ -95,10 +108,11 @@ final class RuleDelivery {
     }
 
     /**
-     * Follows up on a successful metrics request: checks whether the machine has lost its rules in a restart. If {@code
-     * roster.adopt-rules} is set, also copies the machine's existing rules into Roster.
+     * Checks whether a Sentinel client has restarted and lost its Sentinel rules. Called after the client's metrics
+     * have been fetched successfully. If {@code roster.adopt-rules} is set, also copies the client's existing rules
+     * into Roster.
      */
-    void check(Assigned machine) {
+    void check(AssignedMachine machine) {
         machine.isRecognized |= machine.log.provesIdentity();
         compare(machine);
         if (adoptRules && !machine.isAdopted && machines.lastHeartbeat(machine) > machine.assignedAt) {
@@ -107,7 +121,7 @@ final class RuleDelivery {
         }
     }
 
-    private void recognize(Assigned machine) {
+    private void recognize(AssignedMachine machine) {
         if (!machine.log.provesIdentity()) {
             return;
         }
@@ -121,7 +135,7 @@ final class RuleDelivery {
         }, thread);
     }
 
-    private void send(Assigned machine, RuleKind kind, Rules.Document document) {
+    private void send(AssignedMachine machine, RuleKind kind, Rules.Document document) {
         if (!machine.sending.add(kind)) {
             return;
         }
@@ -136,19 +150,20 @@ final class RuleDelivery {
                     kind.document);
                 return;
             }
-            LOG.warn("{} rules not applied by {} of {}, repeated after its next heartbeat: {}", kind.document,
+            LOG.warn("Cannot apply {} rules on {} of {}; will retry after its next heartbeat: {}", kind.document,
                 machine.address(), machine.app(), failure.toString());
             machine.applied.remove(kind);
-            machine.rulesWait = System.currentTimeMillis() + NEW_MS;
+            machine.rulesPendingSince = System.currentTimeMillis() + NEW_MS;
             machine.isRecognized = false;
         }, thread);
     }
 
     /**
-     * Has those rules delivered again that differ from their document. This also detects a restart, which most of
-     * Sentinel's transports do not report, and after which a machine has no rules or those of its own code.
+     * Compares the machine's rules with the documents in Roster, and schedules redelivery of any rules that differ.
+     * This also detects restarts, which most of Sentinel's transports do not report. After a restart, a machine has
+     * either no rules or only the rules that its own code sets.
      */
-    private void compare(Assigned machine) {
+    private void compare(AssignedMachine machine) {
         machine.applied.forEach((kind, revision) -> {
             Rules.Document document = rules.known(kind, machine.app());
             if (document == null || document.revision != revision || machine.sending.contains(kind)) {
@@ -162,8 +177,11 @@ final class RuleDelivery {
         });
     }
 
-    /** Saves the machine's rules in Roster, for each kind for which the app has no document yet. */
-    private void adopt(Assigned machine) {
+    /**
+     * Imports the machine's rules into Roster. Each kind of rule, such as flow rules, is imported only if Roster has no
+     * rules of that kind for the app yet.
+     */
+    private void adopt(AssignedMachine machine) {
         for (RuleKind kind : RuleKind.values()) {
             client.rules(machine.address(), kind).thenAcceptAsync(
                 text -> rules.adopt(kind, machine.app(), text, machine.address()));

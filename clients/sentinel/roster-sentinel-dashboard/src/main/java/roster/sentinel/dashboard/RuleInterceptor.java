@@ -22,18 +22,19 @@ import roster.client.Nodes;
 import roster.sentinel.RuleKind;
 
 /**
- * Makes the dashboard's pages read and change the rules in Roster. The pages' controllers use a store for each kind of
- * rule, and a client that gets and sets the rules of one machine. This class intercepts the calls of both.
+ * Redirects the dashboard's rule reads and writes to Roster. Sentinel's controllers normally keep each kind of rule in
+ * an in-memory store, and use an API client to exchange rules with a machine. This class intercepts the calls to the
+ * stores and to the API client.
  */
 final class RuleInterceptor implements BeanPostProcessor {
-    /** The kind of rule that each of the dashboard's in-memory rule stores holds, by the name of the store's bean. */
+    /** Maps the bean name of each of the dashboard's in-memory rule stores to the kind of rule that the store holds. */
     static final Map<String, RuleKind> STORES = new HashMap<>();
     /**
      * Names of the methods of {@code SentinelApiClient} that return the rules of a machine. Their parameters are app,
      * ip and port.
      */
     static final Map<String, RuleKind> GETTERS = new HashMap<>();
-    /** Names of the methods of {@code SentinelApiClient} that replace the rules of a machine. */
+    /** Names of the {@code SentinelApiClient} methods that replace the rules on a Sentinel client. */
     static final Map<String, RuleKind> SETTERS = new HashMap<>();
 
     static {
@@ -103,7 +104,8 @@ final class RuleInterceptor implements BeanPostProcessor {
         if (saved != null) {
             return isAsync ? CompletableFuture.completedFuture(saved) : saved;
         }
-        // The dashboard's own response is only shown: its entities lack fields, so the rules are read again for saving.
+        // The dashboard's own result is used only for display. Its entities are missing fields, so the rules are read
+        // again for saving.
         String address = Nodes.address((String) arguments[1], (Integer) arguments[2]);
         Function<Object, CompletableFuture<Object>> remember = list -> list == null
             ? CompletableFuture.completedFuture(null)

@@ -23,8 +23,8 @@ import roster.sentinel.RuleKind;
 /**
  * The Sentinel rules of all apps. Roster stores an app's rules of one kind (flow, degrade and so on) as one document.
  *
- * <p>A rule's id is computed from its content. So the id is the same on every dashboard, and changes with the rule: a
- * page that shows an old version of a rule cannot overwrite a newer one.
+ * <p>A rule's id is computed from its content. So the id is the same on every dashboard, and changes whenever the rule
+ * is edited. As a result, a page that shows an old version of a rule cannot overwrite a newer version.
  */
 class Rules {
     private static final Logger LOG = LoggerFactory.getLogger(Rules.class);
@@ -44,13 +44,13 @@ class Rules {
     private final MachineClient client;
     private final Mirror watch;
     /**
-     * Rules that a page has read from a machine because the app has no document of that kind yet. They become the basis
-     * of the document when a user makes the first change.
+     * Rules that are not saved in Roster yet. If an app has no saved rules of some kind, the dashboard displays the
+     * rules that it reads from one of the app's machines. These rules are the starting point for a user's first edit.
      */
     private final Map<String, Document> unsaved = new ConcurrentHashMap<>();
     private final Map<String, Document> parsed = new ConcurrentHashMap<>();
 
-    /** One version of an app's rules of one kind. */
+    /** An app's rules at a particular revision. Each document holds a single kind of rule, such as flow rules. */
     static final class Document {
         final RuleKind kind;
         final String app;
@@ -104,12 +104,15 @@ class Rules {
             old != null && old.revision == revision ? old : new Document(kind, document));
     }
 
-    /** Reads the rule document from Roster, or returns the last known one if no node answers. Null if there is none. */
+    /**
+     * Reads the rule document from Roster, or returns the last known version if no node responds. Returns null if there
+     * is no document.
+     */
     Document current(RuleKind kind, String app) {
         try {
             return read(kind, app, PAGE_TIMEOUT_MS);
         } catch (IOException e) {
-            LOG.warn("The last known rules of {} are shown: {}", app, e.getMessage());
+            LOG.warn("Cannot read the rules of {}; showing the last known version: {}", app, e.getMessage());
             return known(kind, app);
         }
     }
@@ -129,7 +132,7 @@ class Rules {
         return "/v1/apps/" + Nodes.encode(app) + "/documents/" + kind.document;
     }
 
-    /** Returns an app's rules of one kind for display, or null if Roster has no document for that kind. */
+    /** Returns the app's rules of the given kind for the UI, or null if Roster does not store that kind for the app. */
     List<RuleEntity> list(RuleKind kind, String app, String ip, Integer port) {
         Document document = current(kind, app);
         if (document == null) {
@@ -157,7 +160,10 @@ class Rules {
         return entities;
     }
 
-    /** Remembers rules that exist only on a machine, so that a user's first change saves them to Roster, too. */
+    /**
+     * Fetches rules that are not stored in Roster yet from the Sentinel client at {@code address}, and keeps them in
+     * memory. The rules are saved to Roster when a user first changes them.
+     */
     CompletableFuture<Void> remember(RuleKind kind, String app, String address) {
         return client.rules(address, kind).thenAccept(text ->
             unsaved.put(Mirror.key(app, kind.document), new Document(kind, app, Entities.ofMachine(kind, text))));
@@ -186,7 +192,7 @@ class Rules {
     }
 
     /**
-     * Returns the rule with an id.
+     * Returns the rule with the given id.
      *
      * @throws NotSaved if it has been changed or deleted since the page was loaded
      */
@@ -230,15 +236,16 @@ class Rules {
     }
 
     /**
-     * Fetches the rules of the machine that {@code entity} names, so that the app's first saved document includes them.
-     * Otherwise, saving a rule from a page that has not listed the machine's rules would discard them.
+     * Fetches the current rules from the machine that {@code entity} refers to. These rules are included when the app's
+     * rules are first saved in Roster. The dashboard page may not have loaded the machine's existing rules, so without
+     * this step, saving a rule could discard them.
      */
     private void rememberMachine(RuleKind kind, RuleEntity entity) {
         String address = Nodes.address(entity.getIp(), entity.getPort());
         try {
             remember(kind, entity.getApp(), address).get();
         } catch (InterruptedException | ExecutionException e) {
-            throw new NotSaved("nothing was saved, because the rules that " + address + " has now cannot be read: "
+            throw new NotSaved("nothing was saved, because the current rules on " + address + " cannot be read: "
                 + e.getMessage());
         }
     }
@@ -251,51 +258,51 @@ class Rules {
     }
 
     /**
-     * Changes the present rules. Tries again if somebody else changes them at the same moment.
+     * Applies {@code edit} to the current rules. Retries if someone else changes them concurrently.
      *
-     * @param edit returns false if the rule to change is not there
+     * @param edit returns false if the rule to change does not exist
      */
     private void change(RuleKind kind, String app, String by, Predicate<JSONArray> edit) {
         String written = null;
         try {
             for (int i = 0; i < ATTEMPTS_MAX; i++) {
-                Document present = read(kind, app, TIMEOUT_MS);
-                if (present != null && present.text.equals(written)) {
+                Document current = read(kind, app, TIMEOUT_MS);
+                if (current != null && current.text.equals(written)) {
                     return; // The write succeeded, although its response was lost.
                 }
-                Document base = present == null ? unsaved.get(Mirror.key(app, kind.document)) : present;
+                Document base = current == null ? unsaved.get(Mirror.key(app, kind.document)) : current;
                 if (base != null && base.problem != null) {
-                    throw new NotSaved("nothing was saved, because the present rules are broken: " + base.problem
+                    throw new NotSaved("nothing was saved, because the current rules are invalid: " + base.problem
                         + ". Restore an earlier version: /roster.html");
                 }
                 JSONArray rules = base == null ? new JSONArray() : kind.parse(base.text);
                 if (!edit.test(rules)) {
-                    throw changed(present);
+                    throw changed(current);
                 }
                 String problem = new Document(kind, app, rules).problem;
                 if (problem != null) {
                     throw new NotSaved("nothing was saved: " + problem);
                 }
                 written = rules.toJSONString();
-                if (put(kind, app, written, present == null ? 0 : present.revision, by)) {
+                if (put(kind, app, written, current == null ? 0 : current.revision, by)) {
                     unsaved.remove(Mirror.key(app, kind.document));
                     return;
                 }
             }
         } catch (IOException e) {
             throw new NotSaved((written == null ? "nothing was saved: "
-                : "the rules may not have been saved, reload the page to see: ") + e.getMessage());
+                : "the rules may not have been saved; reload the page to check. Cause: ") + e.getMessage());
         }
         throw new NotSaved("nothing was saved, because others kept changing these rules. Try again.");
     }
 
     /**
-     * Returns the error for a rule that was changed or deleted since the page was loaded. {@code present} is the
-     * current document, whose author and time the message names; it may be null.
+     * Returns the error for a rule that was changed or deleted since the page was loaded. If the document {@code
+     * current} is not null, the message says who last changed it and when.
      */
-    private static NotSaved changed(Document present) {
+    private static NotSaved changed(Document current) {
         return new NotSaved("this rule was changed or deleted since the page was loaded"
-            + (present == null ? "" : ", the last change was by " + present.by + " at " + present.changedAt)
+            + (current == null ? "" : "; the last change was by " + current.by + " at " + current.changedAt)
             + ". Reload the page and repeat your change. All versions are at /roster.html");
     }
 
@@ -317,22 +324,22 @@ class Rules {
         return true;
     }
 
-    /** Replaces the present rules by those of an earlier version. */
+    /** Replaces the current rules with an earlier version. */
     void restore(RuleKind kind, String app, Document earlier, String by) {
         if (earlier.problem != null) {
             throw new NotSaved("nothing was restored: " + earlier.problem);
         }
         try {
-            Document present = read(kind, app, TIMEOUT_MS);
-            if (!put(kind, app, earlier.text, present == null ? 0 : present.revision, by)) {
+            Document current = read(kind, app, TIMEOUT_MS);
+            if (!put(kind, app, earlier.text, current == null ? 0 : current.revision, by)) {
                 throw new NotSaved("nothing was restored: somebody changed these rules at the same moment. Try again.");
             }
         } catch (IOException e) {
-            throw new NotSaved("the version may not have been restored, reload the page to see: " + e.getMessage());
+            throw new NotSaved("the version may not have been restored; reload the page to check. Cause: " + e.getMessage());
         }
     }
 
-    /** Saves the rules of a machine if the app has no document of this kind yet. */
+    /** Imports a Sentinel client's rules into Roster, unless Roster already stores this kind of rules for the app. */
     void adopt(RuleKind kind, String app, String text, String address) {
         try {
             JSONArray rules = kind.parse(Entities.ofMachine(kind, text).toJSONString());
@@ -344,12 +351,12 @@ class Rules {
         }
     }
 
-    /** Returns the latest changes of an app's documents, newest first, as events of {@code GET /v1/events}. */
+    /** Returns the latest changes to an app's documents, newest first, in the format used by {@code GET /v1/events}. */
     JSONArray history(String app) {
         return changes(app, "");
     }
 
-    /** Returns the changes of an app's documents at one revision, like {@link #history}. */
+    /** Returns the changes made to an app's documents at the given revision, in the same format as {@link #history}. */
     JSONArray changesAt(String app, long revision) {
         return changes(app, "&since=" + (revision - 1) + "&until=" + revision);
     }
@@ -367,9 +374,9 @@ class Rules {
                 if (response.status != 200) {
                     throw new IOException(response.toString());
                 }
-                JSONObject answer = JSON.parseObject(response.body, Feature.OrderedField);
-                events.addAll(answer.getJSONArray("events"));
-                String next = answer.getString("next_cursor");
+                JSONObject json = JSON.parseObject(response.body, Feature.OrderedField);
+                events.addAll(json.getJSONArray("events"));
+                String next = json.getString("next_cursor");
                 cursor = next == null ? null : "&cursor=" + Nodes.encode(next);
             } while (cursor != null && events.size() < HISTORY_MAX
                 && System.nanoTime() - started < HISTORY_SEARCH_NANOS);

@@ -22,7 +22,10 @@ import roster.client.Registration;
 import roster.client.Roster;
 import roster.client.ShardWorker;
 
-/** This dashboard as a worker of a shard set: its registration, and the Sentinel machines that it must poll. */
+/**
+ * Registers this dashboard in Roster as a worker of a shard set, and tracks which Sentinel machines the dashboard must
+ * poll.
+ */
 final class Worker implements ShardWorker.Listener {
     private static final Logger LOG = LoggerFactory.getLogger(Worker.class);
     private static final int TIMEOUT_MS = 3_000;
@@ -37,16 +40,22 @@ final class Worker implements ShardWorker.Listener {
     private final RosterProperties settings;
     private final String id;
     private final Mirror dashboards;
-    /** The machines whose shards this dashboard holds, by {@link Mirror#key}. */
+    /** The machines that Roster currently assigns to this dashboard. Each element is a {@link Mirror#key}. */
     private final Set<String> held = ConcurrentHashMap.newKeySet();
     /**
-     * The machines that it held when its heartbeats failed. It goes on polling them, so that the charts have no gap
-     * while no node answers any dashboard.
+     * The machines that this dashboard was assigned when its heartbeats to Roster started to fail. The dashboard keeps
+     * polling these machines. Otherwise, the charts would have a gap whenever no dashboard can reach Roster.
      */
-    private final Set<String> kept = ConcurrentHashMap.newKeySet();
-    /** The machines that move to another dashboard as soon as the poller has let go of them. */
+    private final Set<String> retained = ConcurrentHashMap.newKeySet();
+    /**
+     * The machines (Sentinel clients) that this dashboard has been told to give up. Each machine moves to another
+     * dashboard as soon as this dashboard's {@link Poller} has released it.
+     */
     private final Map<String, CompletableFuture<Void>> revoked = new ConcurrentHashMap<>();
-    /** Null until a node has answered, and after another dashboard has taken this one's id. */
+    /**
+     * This dashboard's registration. It is null until a node has responded. It becomes null again if another dashboard
+     * takes over this dashboard's id.
+     */
     private volatile Registration registration;
 
     /** @param path this dashboard's servlet context path, without a trailing slash */
@@ -78,28 +87,34 @@ final class Worker implements ShardWorker.Listener {
             revoked.computeIfAbsent(machine, unused -> new CompletableFuture<>()).join();
             revoked.remove(machine);
         } else {
-            kept.add(machine);
+            retained.add(machine);
             held.remove(machine);
         }
     }
 
-    /** A shard's id is {@code app/instance}, in which only the app is percent-encoded. */
+    /**
+     * Converts a shard id to the machine's {@link Mirror#key}. A shard id has the form {@code app/instance}. The app
+     * name is percent-encoded, but the instance id is not.
+     */
     private static String machine(String shard) {
         int slash = shard.indexOf('/');
         return Mirror.key(Nodes.decode(shard.substring(0, slash)), shard.substring(slash + 1));
     }
 
-    /** Returns the machines to poll, by {@link Mirror#key}. */
+    /** Returns the machines that this dashboard should poll. Each element is a {@link Mirror#key}. */
     Set<String> assignments() {
         if (registration == null || isSafe()) {
-            kept.clear();
+            retained.clear();
         }
         Set<String> machines = new HashSet<>(held);
-        machines.addAll(kept);
+        machines.addAll(retained);
         return machines;
     }
 
-    /** Lets the revoked machines move to their next worker, except those that are still polled. */
+    /**
+     * Releases the Sentinel clients that Roster wants to reassign to other dashboards. Skips any client that this
+     * dashboard is still polling.
+     */
     void releaseAllBut(Set<String> polled) {
         revoked.forEach((machine, released) -> {
             if (!polled.contains(machine)) {
@@ -108,20 +123,20 @@ final class Worker implements ShardWorker.Listener {
         });
     }
 
-    /** Returns whether the other dashboards cannot have taken over this one's machines. */
+    /** Returns true if the Sentinel clients assigned to this dashboard cannot have been reassigned to another one. */
     boolean isSafe() {
         Registration current = registration;
         return current != null && current.isSafe();
     }
 
-    /** Returns for how many ms after a heartbeat {@link #isSafe} is true. */
+    /** Returns how long {@link #isSafe} stays true after a heartbeat, in ms. */
     long safeMs() {
         return settings.getTtl().toMillis() * 4 / 5;
     }
 
-    /** Stops polling the Sentinel machines until a Roster node answers again. */
+    /** Stops polling the Sentinel machines until a Roster node responds again. */
     void suspend() {
-        kept.clear();
+        retained.clear();
     }
 
     /** Returns the instance records of the other dashboards. */
@@ -131,7 +146,7 @@ final class Worker implements ShardWorker.Listener {
         return others;
     }
 
-    /** Returns the number by which Roster identifies this dashboard's current registration, or 0 while it has none. */
+    /** Returns the numeric id of this dashboard's current Roster registration, or 0 if it is not registered. */
     long incarnation() {
         Registration current = registration;
         return current == null ? 0 : current.incarnation();
@@ -145,7 +160,10 @@ final class Worker implements ShardWorker.Listener {
         return all;
     }
 
-    /** Begins to work as soon as a node answers. Each new incarnation may be in a new cluster, which lacks the set. */
+    /**
+     * Registers this dashboard as a worker, retrying until a node responds. Creates the shard set after each new
+     * registration, because the Roster cluster may have been recreated without the shard set.
+     */
     private void run(Instance self) {
         Registration own = null;
         long served = 0;
@@ -163,7 +181,7 @@ final class Worker implements ShardWorker.Listener {
                     LOG.info("Registered in Roster as {}, incarnation {}", id, incarnation);
                 }
             } catch (IOException | RuntimeException e) {
-                LOG.warn("This dashboard shows what it knew, and saves no rules, until a Roster node answers: {}",
+                LOG.warn("This dashboard shows stale data and cannot save rules until a Roster node responds: {}",
                     e.getMessage());
             }
             try {
@@ -176,11 +194,14 @@ final class Worker implements ShardWorker.Listener {
 
     private void ended(IOException rejection) {
         registration = null;
-        LOG.error("This dashboard polls no machines any more: {}. If another one has registered with the same address "
-            + "{}, set roster.address to an address of its own and restart it", rejection.getMessage(), id);
+        LOG.error("This dashboard has stopped polling machines: {}. If another one has registered with the same "
+            + "address {}, set roster.address to a unique address and restart it", rejection.getMessage(), id);
     }
 
-    /** Creates the shard set of all machines. If it exists, its settings stay as they are. */
+    /**
+     * Creates the shard set that distributes all machines among the dashboards. If the shard set already exists, its
+     * settings are not changed.
+     */
     private void createShardSet() throws IOException {
         String set = "/v1/shard-sets/" + Nodes.encode(settings.getGroup());
         JSONObject body = new JSONObject()

@@ -29,6 +29,6 @@ class DashboardCheckTest {
     void a_dashboard_with_an_older_servlet_api_is_rejected() {
         assertNull(rejection(null));
         String rejection = rejection("javax.servlet.http.PushBuilder");
-        assertTrue(rejection.contains("lacks javax.servlet.http.PushBuilder."), rejection);
+        assertTrue(rejection.contains("is missing javax.servlet.http.PushBuilder."), rejection);
     }
 }

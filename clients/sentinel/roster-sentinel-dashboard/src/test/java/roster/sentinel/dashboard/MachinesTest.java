@@ -22,7 +22,7 @@ class MachinesTest {
         """;
 
     @Test
-    void an_answer_to_a_dashboard_is_a_sign_of_life_like_a_heartbeat() throws Exception {
+    void a_response_to_a_dashboard_is_a_sign_of_life_like_a_heartbeat() throws Exception {
         HttpServer node = HttpServer.create(new InetSocketAddress(InetAddress.getLoopbackAddress(), 0), 0);
         node.createContext("/v1/watch", exchange -> {
             byte[] body = INITIAL_STATE.getBytes(StandardCharsets.UTF_8);
@@ -35,9 +35,9 @@ class MachinesTest {
             CountDownLatch known = new CountDownLatch(1);
             Machines machines = new Machines(new Nodes("127.0.0.1:" + node.getAddress().getPort()), known::countDown);
             assertTrue(known.await(10, TimeUnit.SECONDS));
-            long answered = System.currentTimeMillis() - 5_000;
-            machines.setAnswers(Map.of(Mirror.key("shop", "127.0.0.1:1"), answered));
-            assertEquals(answered, machines.getDetailApp("shop").getMachines().iterator().next().getLastHeartbeat());
+            long respondedAt = System.currentTimeMillis() - 5_000;
+            machines.setPollResponseTimes(Map.of(Mirror.key("shop", "127.0.0.1:1"), respondedAt));
+            assertEquals(respondedAt, machines.getDetailApp("shop").getMachines().iterator().next().getLastHeartbeat());
         } finally {
             node.stop(0);
         }

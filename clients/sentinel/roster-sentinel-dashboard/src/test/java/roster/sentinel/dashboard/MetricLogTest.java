@@ -28,7 +28,7 @@ class MetricLogTest {
     }
 
     @Test
-    void another_app_at_the_address_is_noticed_at_its_first_answer() {
+    void another_app_at_the_address_is_noticed_at_its_first_response() {
         readProvedLog();
         assertFalse(log.read(lines(17, 21), 12_000, 22_000));
         assertFalse(log.read(lines(17, 27), 12_000, 28_000));
@@ -53,7 +53,7 @@ class MetricLogTest {
     }
 
     @Test
-    void a_machine_without_calls_is_accepted_until_it_does_not_answer() {
+    void a_machine_without_calls_is_accepted_until_it_does_not_respond() {
         assertTrue(log.read(lines(1, 0), 5_000, 10_000));
         log.fail(16_000);
         assertFalse(log.read(lines(1, 0), 5_000, 22_000));
@@ -94,9 +94,9 @@ class MetricLogTest {
     void parts_that_charts_no_longer_show_are_forgotten() {
         Set<Long> all = Set.of(1L, 2L);
         log.stored(1, 6_000, all);
-        log.stored(2, Metrics.KEPT_MS, all);
+        log.stored(2, Metrics.RETENTION_MS, all);
         assertEquals(Map.of(0L, 1L, 6_000L, 2L), log.storedBy);
-        log.stored(2, Metrics.KEPT_MS + 6_000, all);
+        log.stored(2, Metrics.RETENTION_MS + 6_000, all);
         assertEquals(Map.of(6_000L, 2L), log.storedBy);
     }
 

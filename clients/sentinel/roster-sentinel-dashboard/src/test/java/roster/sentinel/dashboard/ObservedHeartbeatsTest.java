@@ -18,8 +18,8 @@ import roster.client.Nodes;
 
 class ObservedHeartbeatsTest {
     @Test
-    void a_heartbeat_waits_for_no_answer_to_another_and_each_machine_has_one_on_its_way() throws Exception {
-        List<Socket> unanswered = new ArrayList<>();
+    void heartbeats_are_sent_concurrently_with_at_most_one_in_flight_per_machine() throws Exception {
+        List<Socket> inFlight = new ArrayList<>();
         try (ServerSocket silent = new ServerSocket(0, 50, InetAddress.getLoopbackAddress())) {
             ObservedHeartbeats heartbeats = new ObservedHeartbeats(new Nodes("127.0.0.1:" + silent.getLocalPort()));
             for (int machine = 0; machine < 16; machine++) {
@@ -28,15 +28,15 @@ class ObservedHeartbeatsTest {
             }
             Set<String> requests = new HashSet<>();
             assertTimeoutPreemptively(Duration.ofSeconds(30), () -> {
-                while (unanswered.size() < 16) {
+                while (inFlight.size() < 16) {
                     Socket connection = silent.accept();
-                    unanswered.add(connection);
+                    inFlight.add(connection);
                     requests.add(new BufferedReader(new InputStreamReader(connection.getInputStream())).readLine());
                 }
             }, "one after the other, each waits until the one before has timed out");
             assertEquals(16, requests.size(), requests.toString());
         } finally {
-            for (Socket connection : unanswered) {
+            for (Socket connection : inFlight) {
                 connection.close();
             }
         }

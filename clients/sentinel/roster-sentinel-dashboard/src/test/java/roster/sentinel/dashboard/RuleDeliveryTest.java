@@ -33,7 +33,7 @@ class RuleDeliveryTest {
     };
     private final RuleDelivery delivery =
         new RuleDelivery(client, new Machines(NO_NODES, () -> { }), new OneRule(client), Runnable::run, false);
-    private final Assigned machine = new Assigned("shop",
+    private final AssignedMachine machine = new AssignedMachine("shop",
         new JSONObject(Map.of("app", "shop", "id", "127.0.0.1:1", "registered_at", "1970-01-01T00:00:00Z")),
         new MetricLog(), 0);
 

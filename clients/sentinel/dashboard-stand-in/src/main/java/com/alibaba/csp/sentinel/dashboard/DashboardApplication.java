@@ -20,7 +20,7 @@ import org.springframework.web.bind.annotation.RequestBody;
 import org.springframework.web.bind.annotation.RestController;
 
 /**
- * A stand-in for Sentinel's dashboard. It answers those calls of the dashboard's pages that the tests need, so that the
+ * A stand-in for Sentinel's dashboard. It implements the dashboard endpoints that the tests need, so that the
  * same tests run with the real dashboard and without it.
  */
 @SpringBootApplication

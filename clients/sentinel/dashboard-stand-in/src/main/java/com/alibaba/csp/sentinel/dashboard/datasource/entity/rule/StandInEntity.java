@@ -4,8 +4,8 @@ import com.alibaba.csp.sentinel.slots.block.Rule;
 import com.fasterxml.jackson.annotation.JsonIgnoreProperties;
 
 /**
- * Base class of the rule entities in the stand-in, which replaces Sentinel's real dashboard in tests. An entity's JSON
- * matches the real dashboard's only for authority and parameter rules.
+ * Base class of the rule entities in the fake Sentinel dashboard that the tests use. Authority rules and parameter
+ * rules have the same JSON format as in the real dashboard. The other kinds of rules do not.
  */
 @JsonIgnoreProperties(ignoreUnknown = true)
 public abstract class StandInEntity<T> implements RuleEntity {

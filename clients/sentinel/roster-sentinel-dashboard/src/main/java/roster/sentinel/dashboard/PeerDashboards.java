@@ -24,9 +24,11 @@ import org.slf4j.Logger;
 import org.slf4j.LoggerFactory;
 import roster.client.Nodes;
 
-/** Exchanges metrics with the other dashboards. A dashboard that does not answer in time is left out of the result. */
-final class Others implements Filter {
-    private static final Logger LOG = LoggerFactory.getLogger(Others.class);
+/**
+ * Exchanges metrics with the other dashboards. A dashboard that does not respond in time is omitted from the result.
+ */
+final class PeerDashboards implements Filter {
+    private static final Logger LOG = LoggerFactory.getLogger(PeerDashboards.class);
     private static final String METRICS = "/roster/own-metrics";
     private static final String PROGRESS = "/roster/progress";
     private static final String KEY_HEADER = "Roster-Dashboard-Key";
@@ -41,40 +43,40 @@ final class Others implements Filter {
         return thread;
     });
 
-    Others(Supplier<Worker> worker, Supplier<Metrics> metrics, Supplier<Poller> poller) {
+    PeerDashboards(Supplier<Worker> worker, Supplier<Metrics> metrics, Supplier<Poller> poller) {
         this.worker = worker;
         this.metrics = metrics;
         this.poller = poller;
     }
 
-    /** Returns the other dashboards' metrics of an app, from the time {@code since} (in ms). */
+    /** Returns the metrics that the other dashboards have stored for an app, starting at the given time in ms. */
     List<MetricEntity> metrics(String app, long since) {
         List<MetricEntity> all = new ArrayList<>();
-        for (String body : ask(METRICS + "?app=" + Nodes.encode(app) + "&since=" + since)) {
+        for (String body : query(METRICS + "?app=" + Nodes.encode(app) + "&since=" + since)) {
             all.addAll(JSON.parseArray(body, MetricEntity.class));
         }
         return all;
     }
 
-    /** Returns, for each machine, the furthest position that another dashboard has read in its metric log. */
+    /** Returns how far the other dashboards have read each machine's metric log. The furthest position wins. */
     Map<String, MetricLog> progress() {
         Map<String, MetricLog> latest = new HashMap<>();
-        for (String body : ask(PROGRESS)) {
+        for (String body : query(PROGRESS)) {
             JSON.parseObject(body, new TypeReference<Map<String, MetricLog>>() { })
                 .forEach((key, log) -> latest.merge(key, log, MetricLog::later));
         }
         return latest;
     }
 
-    private List<String> ask(String path) {
-        List<CompletableFuture<String>> answers = new ArrayList<>();
+    private List<String> query(String path) {
+        List<CompletableFuture<String>> responses = new ArrayList<>();
         Worker self = worker.get();
         for (JSONObject other : self == null ? new ArrayList<JSONObject>() : self.others()) {
-            answers.add(CompletableFuture.supplyAsync(() -> ask(other, path), threads));
+            responses.add(CompletableFuture.supplyAsync(() -> query(other, path), threads));
         }
         List<String> bodies = new ArrayList<>();
-        for (CompletableFuture<String> answer : answers) {
-            String body = answer.join();
+        for (CompletableFuture<String> response : responses) {
+            String body = response.join();
             if (body != null) {
                 bodies.add(body);
             }
@@ -82,7 +84,7 @@ final class Others implements Filter {
         return bodies;
     }
 
-    private static String ask(JSONObject other, String path) {
+    private static String query(JSONObject other, String path) {
         JSONObject metadata = other.getJSONObject("metadata");
         Nodes address = new Nodes(other.getString("id") + metadata.getString("path"));
         try {
@@ -91,9 +93,11 @@ final class Others implements Filter {
             if (response.status == 200) {
                 return response.body;
             }
-            LOG.warn("Charts lack the machines of dashboard {}: HTTP {}", other.getString("id"), response.status);
+            LOG.warn("Cannot query dashboard {}; charts will omit its machines: HTTP {}", other.getString("id"),
+                response.status);
         } catch (IOException e) {
-            LOG.warn("Charts lack the machines of dashboard {}: {}", other.getString("id"), e.getMessage());
+            LOG.warn("Cannot query dashboard {}; charts will omit its machines: {}", other.getString("id"),
+                e.getMessage());
         }
         return null;
     }

@@ -7,15 +7,15 @@ import java.util.Map;
 import java.util.Set;
 import roster.sentinel.RuleKind;
 
-/** A machine that is assigned to this dashboard. Only the poller's thread uses it. */
-final class Assigned {
+/** A machine (Sentinel's word for an instance) that this dashboard polls. Only the poller's thread uses it. */
+final class AssignedMachine {
     /** The machine's key, as returned by {@link Mirror#key}. */
     final String key;
     /** The machine's record in Roster. */
     JSONObject record;
 
     /** Timestamp in ms up to which this dashboard has requested the machine's metrics. */
-    long asked;
+    long requestedUntil;
     /** True while a request for metrics is in flight. */
     boolean isBusy;
     final MetricLog log;
@@ -25,26 +25,26 @@ final class Assigned {
     /** For each kind of rule, the revision of the rules that were last sent to the machine. */
     final Map<RuleKind, Long> applied = new EnumMap<>(RuleKind.class);
     /**
-     * Kinds of rules with a request to the machine in flight. Newer rules of the same kind wait for that request,
-     * because they could otherwise overtake it and be overwritten by the older rules.
+     * The kinds of rules that are currently being sent to the machine. Newer rules of the same kind are held back until
+     * the request completes. Otherwise they could arrive first and be overwritten by the older rules.
      */
     final Set<RuleKind> sending = EnumSet.noneOf(RuleKind.class);
     /** Timestamp in ms at which changed rules began waiting to be sent to the machine; 0 if none are waiting. */
-    long rulesWait;
+    long rulesPendingSince;
     /**
-     * True once a heartbeat or the machine's metric log has confirmed that the address still belongs to this machine.
-     * Changed rules wait for a fresh confirmation, because another app may have taken over the address.
+     * True if this machine is known to still be running at its registered address. The evidence is a heartbeat or the
+     * metrics fetched from that address. The address is verified again before changed Sentinel rules are sent, because
+     * another app may be using the address by then.
      */
     boolean isRecognized;
-    /**
-     * Timestamp in ms of the machine's last heartbeat, as fetched from Roster at {@link #heartbeatAskedAt}.
-     */
+    /** Time of the machine's last heartbeat in ms, as reported by Roster. */
     long heartbeat;
+    /** Time at which {@code heartbeat} was last fetched from Roster. */
     long heartbeatAskedAt;
-    /** True once the rules that the machine already had have been passed to {@link Rules#adopt}. */
+    /** True once the machine's pre-existing rules have been passed to {@link Rules#adopt}. */
     boolean isAdopted;
 
-    Assigned(String key, JSONObject record, MetricLog log, long now) {
+    AssignedMachine(String key, JSONObject record, MetricLog log, long now) {
         this.key = key;
         this.record = record;
         this.log = log;
