@@ -1,10 +1,11 @@
 #!/usr/bin/env python3
-"""Measures what agents cost the nodes, and what their DNS costs. With several programs, each in turn.
+"""Measures the load that agents put on the nodes, and the cost of their DNS server. Several binaries are measured one
+after another.
 
     bench/agents.py --agents 30 target/release/roster OLD
 
-Each program gets three nodes of its own with 500 apps of 100 instances. Every agent has one service, and is asked by DNS about
-five apps, one after the other. Needs Linux.
+Each binary gets its own three nodes with 500 apps of 100 instances. Every agent has one service, and receives DNS
+queries for five apps, one at a time. Needs Linux.
 """
 
 import argparse
@@ -21,7 +22,7 @@ from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
-APPS, INSTANCES, ASKED = 500, 100, 5
+APPS, INSTANCES, QUERIED_APPS = 500, 100, 5
 API_PORT, PEER_PORT, FIRST_DNS_PORT = 17401, 17501, 18000
 NODES = [f"127.0.0.1:{API_PORT + number}" for number in range(3)]
 QUERIES = 20_000
@@ -29,18 +30,19 @@ CHANGES = 200
 
 
 def cpu_ms(pids: list[int]) -> float:
-    """Returns the CPU time of the threads that some processes have now."""
+    """Returns the CPU time in milliseconds that the current threads of these processes have used."""
     stats = (stat for pid in pids for stat in Path(f"/proc/{pid}/task").glob("*/schedstat"))
     return sum(int(stat.read_text().split()[0]) for stat in stats) / 1e6
 
 
 def resident_mib(pids: list[int]) -> float:
-    """Returns the memory that some processes do not share with others."""
+    """Returns the anonymous resident memory of these processes in MiB."""
     return sum(int(re.findall(r"RssAnon:\s+(\d+)", Path(f"/proc/{pid}/status").read_text())[0]) for pid in pids) / 1024
 
 
 def cost(pids: list[int], work: Callable[[], object], idle_ms_per_s: float = 0) -> tuple[float, float]:
-    """Returns the CPU time of some processes during `work` less what they take when idle, and its seconds."""
+    """Runs `work`. Returns the CPU time that the processes `pids` used beyond their idle usage, in milliseconds, and
+    the duration of `work` in seconds."""
     before, began = cpu_ms(pids), time.monotonic()
     work()
     seconds = time.monotonic() - began
@@ -48,7 +50,7 @@ def cost(pids: list[int], work: Callable[[], object], idle_ms_per_s: float = 0) 
 
 
 def idle(pids: list[int], seconds: float) -> float:
-    """Returns the milliseconds of CPU time that some processes take per second."""
+    """Returns the milliseconds of CPU time that these processes use per second while idle."""
     used, took = cost(pids, lambda: time.sleep(seconds))
     return used / took
 
@@ -59,8 +61,9 @@ def call(method: str, path: str, body: object) -> None:
     urllib.request.urlopen(request).read()
 
 
-def ask(port: int, app: str, times: int = 1) -> float:
-    """Asks for an app's addresses until that many answers have some. Returns the seconds that the last one took."""
+def resolve(port: int, app: str, times: int = 1) -> float:
+    """Queries DNS for an app until `times` responses have contained addresses. Returns the last query's duration in
+    seconds."""
     name = b"".join(bytes([len(label)]) + label.encode() for label in [app, "service", "roster", ""])
     query = struct.pack(">6H", 1, 0, 1, 0, 0, 0) + name + struct.pack(">2H", 1, 1)
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as udp:
@@ -78,7 +81,7 @@ def ask(port: int, app: str, times: int = 1) -> float:
 
 
 def until_ports_are_free() -> None:
-    """The nodes of `roster dev` end a little after it."""
+    """Waits until the nodes have released their ports. They keep running briefly after `roster dev` has exited."""
     for port in [first + number for first in (API_PORT, PEER_PORT) for number in range(3)]:
         with suppress(OSError):
             while True:
@@ -95,7 +98,7 @@ def measure(roster: str, count: int, directory: Path, stack: ExitStack) -> dict[
 
     log = directory / "log"
     stack.callback(until_ports_are_free)
-    # Older builds lack the option.
+    # Older builds do not have this option.
     no_agent = ["--no-agent"] * (b"--no-agent" in subprocess.check_output([roster, "dev", "--help"]))
     dev = start("dev", *no_agent, f"--api-port={API_PORT}", f"--peer-port={PEER_PORT}", f"--data-dir={directory}/data", log=log)
     while "Stop with Ctrl-C" not in log.read_text():
@@ -119,8 +122,8 @@ def measure(roster: str, count: int, directory: Path, stack: ExitStack) -> dict[
             port, endpoints = FIRST_DNS_PORT + number, ",".join(NODES[number % 3 :] + NODES[: number % 3])
             options = [f"--endpoint={endpoints}", f"--hostname=host-{number}", f"--file={directory}/agent.toml"]
             agents.append(start("agent", *options, "--no-listen", f"--dns=127.0.0.1:{port}", "--dns-app=*"))
-            # The last app is one that no agent is asked about.
-            firsts.extend(ask(port, f"app-{(number * ASKED + it) % (APPS - 1)}") for it in range(ASKED))
+            # No agent is queried for the last app.
+            firsts.extend(resolve(port, f"app-{(number * QUERIED_APPS + it) % (APPS - 1)}") for it in range(QUERIED_APPS))
         time.sleep(1)
 
     starts, took = cost(nodes, start_agents, at_rest)
@@ -136,14 +139,14 @@ def measure(roster: str, count: int, directory: Path, stack: ExitStack) -> dict[
     changes, _ = cost(agents, change_other_app, of_agents)
     drain = f"/v1/apps/app-{APPS - 1}/instances/1/override?wait=1m"
     _, drained = cost([], lambda: call("PUT", drain, {"state": "draining"}))
-    answers = min(cost(agents[:1], lambda: ask(FIRST_DNS_PORT, "app-0", QUERIES))[0] for _ in range(5))
+    cached = min(cost(agents[:1], lambda: resolve(FIRST_DNS_PORT, "app-0", QUERIES))[0] for _ in range(5))
     firsts.sort()
     return {
         "An agent's start: CPU time of the nodes": f"{starts / count:.1f} ms",
         "An agent's start: its own CPU time": f"{own_start / count:.0f} ms",
-        "All agents have started and answered after": f"{took - 1:.1f} s",
-        "First answer, median and 99th percentile": f"{firsts[len(firsts) // 2] * 1e3:.1f} ms, {firsts[len(firsts) * 99 // 100] * 1e3:.1f} ms",
-        "Cached answer: CPU time": f"{answers / QUERIES * 1e3:.1f} µs",
+        "All agents have started and responded after": f"{took - 1:.1f} s",
+        "First response, median and 99th percentile": f"{firsts[len(firsts) // 2] * 1e3:.1f} ms, {firsts[len(firsts) * 99 // 100] * 1e3:.1f} ms",
+        "Cached response: CPU time": f"{cached / QUERIES * 1e3:.1f} µs",
         "A change in another app: CPU time of an agent": f"{changes / CHANGES / count * 1e3:.1f} µs",
         "A drain in another app": f"{drained * 1e3:.0f} ms",
         "Idle agents: CPU time of the nodes": f"{(with_agents - at_rest) / 1e3:.3f} cores",
@@ -155,13 +158,13 @@ def measure(roster: str, count: int, directory: Path, stack: ExitStack) -> dict[
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("--agents", type=int, default=30)
-    parser.add_argument("programs", nargs="+")
+    parser.add_argument("binaries", nargs="+")
     options = parser.parse_args()
-    for roster in options.programs:
+    for roster in options.binaries:
         with ExitStack() as stack:
             directory = Path(stack.enter_context(tempfile.TemporaryDirectory(ignore_cleanup_errors=True)))
-            figures = measure(roster, options.agents, directory, stack)
-        print(roster, *(f"  {name}: {figure}" for name, figure in figures.items()), sep="\n", flush=True)
+            results = measure(roster, options.agents, directory, stack)
+        print(roster, *(f"  {name}: {value}" for name, value in results.items()), sep="\n", flush=True)
 
 
 if __name__ == "__main__":

@@ -1,11 +1,12 @@
 #!/usr/bin/env python3
-"""Sends each command and each call between nodes at its largest, and measures how long Raft's threads are busy with it.
+"""Sends each command and each peer RPC at its maximum size, and measures how long Raft's threads are busy with it.
 
     bench/largest.py target/release/roster OLD
 
-A probe calls the peer port of each node again and again, which Raft's threads answer. "Raft's threads" is the most CPU time
-that they took on any node before they answered one call. "Answer" is the time for which the client waited. Where no limit
-says what is largest, the default quotas of a token do. Needs Linux; with more than four cores, run it under `taskset -c 0-3`.
+A probe continuously sends requests to each node's peer port, which is served by the Raft threads. The column "Raft's
+threads" shows the most CPU time that these threads used on any node while one probe request was waiting. The column
+"Response" shows how long the client waited. If a request has no size limit, a token's default quotas determine its
+size. Requires Linux. On a machine with more than four cores, run the script under `taskset -c 0-3`.
 """
 
 import argparse
@@ -30,14 +31,14 @@ LEADER, FOLLOWER = 0, 1
 OBJECTS, ATTACHMENTS, BATCH, STATIC_SHARDS, WATCHES = 25_000, 10_000, 5_000, 100_000, 5_000
 METADATA = {f"{key:x}": "v" * 60 for key in range(256)}
 LARGEST_INSTANCE = {"ttl": "1h", "metadata": METADATA, "payload": base64.b64encode(bytes(64 << 10)).decode()}
-# A frame without a head, which a node rejects.
+# A frame without a header, which a node rejects.
 PROBE = bytes([0, 0, 0, 4, 0, 0, 0, 0])
 
 
 def probe(pid: int, port: int, longest_ns: Synchronized) -> None:
     core = next(it for it in Path(f"/proc/{pid}/task").iterdir() if (it / "comm").read_text() == "core\n")
     stat = os.open(core / "schedstat", os.O_RDONLY)
-    # Otherwise the time in which the probe waits for a core counts, too.
+    # Otherwise the measurement would include the time that the probe waits for a core.
     with suppress(PermissionError):
         os.sched_setscheduler(0, os.SCHED_FIFO, os.sched_param(1))
 
@@ -82,7 +83,7 @@ async def until(path: str, key: str, wanted: object) -> None:
 
 @asynccontextmanager
 async def waiting(requests: list[tuple[str, object]], node: int = FOLLOWER) -> AsyncIterator[None]:
-    """Keeps requests open whose responses nobody reads."""
+    """Sends requests and keeps their connections open, without reading the responses."""
     connections = [await send(line, body, node) for line, body in requests]
     await asyncio.sleep(5)
     yield
@@ -94,18 +95,18 @@ async def waiting(requests: list[tuple[str, object]], node: int = FOLLOWER) -> A
 class Table:
     def __init__(self, longest_ns: Synchronized) -> None:
         self.longest_ns = longest_ns
-        print("| | Raft's threads | Answer |\n|---|---|---|")
+        print("| | Raft's threads | Response |\n|---|---|---|")
 
     async def row(self, what: str, *requests: Awaitable[Any]) -> Any:
         await asyncio.sleep(0.5)
         self.longest_ns.value, began = 0, time.monotonic()
-        answers = await asyncio.gather(*requests, return_exceptions=True)
-        failures = [it for it in answers if isinstance(it, Exception)]
+        results = await asyncio.gather(*requests, return_exceptions=True)
+        failures = [it for it in results if isinstance(it, Exception)]
         took = f"{(time.monotonic() - began) * 1e3:.0f} ms" + "".join(f"; {len(failures)} failed: {it}" for it in failures[:1])
         # The other nodes may still be at work.
         await asyncio.sleep(1)
         print(f"| {what} | {self.longest_ns.value / 1e6:.0f} ms | {took} |", flush=True)
-        return answers[0]
+        return results[0]
 
 
 async def instances(table: Table) -> None:
@@ -251,10 +252,10 @@ async def measure(roster: str, directory: str, stack: ExitStack) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
-    parser.add_argument("programs", nargs="+")
-    programs = parser.parse_args().programs
+    parser.add_argument("binaries", nargs="+")
+    binaries = parser.parse_args().binaries
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
-    for roster in programs:
+    for roster in binaries:
         print(roster)
         with ExitStack() as stack:
             asyncio.run(measure(roster, stack.enter_context(tempfile.TemporaryDirectory()), stack))

@@ -17,17 +17,17 @@ import (
 // maxWait is the maximum time for nodes to start or to accept writes.
 const maxWait = time.Minute
 
-// cluster is three nodes of a system with their data in a temporary directory.
+// cluster is a three-node cluster of one of the compared systems. Its data is in a temporary directory.
 type cluster struct {
 	system
-	// nodes begins with the leader, once all nodes are healthy.
+	// nodes lists the leader first, once all nodes are healthy.
 	nodes []*node
 }
 
 type node struct {
-	number int
+	number    int
 	directory string
-	// Addresses for clients, for other nodes, and for leader elections (only ZooKeeper uses that one).
+	// Addresses for clients, for other nodes, and for leader elections. Only ZooKeeper uses the election address.
 	client, peer, election string
 	process                *process
 }
@@ -140,7 +140,7 @@ func (c *cluster) open(n *node) (connection, error) {
 	return c.connect(n.client)
 }
 
-// within runs an operation on a new connection, and gives up after the time limit.
+// within runs an operation on a new connection, and gives up after the timeout.
 func (c *cluster) within(limit time.Duration, n *node, run func(connection) error) error {
 	done := make(chan error, 1)
 	go func() {
@@ -176,7 +176,7 @@ func (c *cluster) cpu() float64 {
 	ticks := 0
 	for _, n := range c.nodes {
 		text, _ := os.ReadFile(fmt.Sprintf("/proc/%d/stat", n.process.pid()))
-		// The program's name is in parentheses. utime and stime are the 12th and 13th fields after it.
+		// The command name is in parentheses. utime and stime are the 12th and 13th fields after it.
 		fields := strings.Fields(string(text[strings.LastIndex(string(text), ")")+1:]))
 		for i := 11; i < min(13, len(fields)); i++ {
 			count, _ := strconv.Atoi(fields[i])
@@ -238,12 +238,12 @@ var processes struct {
 	all []*process
 }
 
-// startProcess starts a program. Only the main thread may call it, because the kernel kills the
-// process when the thread that started it ends.
+// startProcess starts a child process. Only the main thread may call it, because the kernel kills the
+// process when the thread that started it exits.
 func startProcess(command *exec.Cmd) (*process, error) {
 	processes.Lock()
 	defer processes.Unlock()
-	// Give the child a process group of its own, so that Ctrl-C signals only this program, which
+	// Give the child a process group of its own, so that Ctrl-C signals only this process, which
 	// then kills the child itself.
 	command.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL, Setpgid: true}
 	if err := command.Start(); err != nil {
@@ -276,7 +276,7 @@ func (p *process) kill() {
 	}
 }
 
-// runTool runs a program that installs something.
+// runTool runs a command that builds or installs something.
 func runTool(directory, name string, arguments ...string) error {
 	log.Printf("%s %s", name, strings.Join(arguments, " "))
 	command := exec.Command(name, arguments...)

@@ -12,13 +12,14 @@ import (
 	"go.uber.org/zap"
 )
 
-// etcd is etcd with its gRPC API. An instance is a key with a lease of its own.
+// etcd runs etcd as one of the compared systems, and calls it through its gRPC API. Each instance is stored as a key
+// with its own lease.
 type etcd struct{}
 
-func etcdProgram() string { return filepath.Join(*work, "etcd") }
+func etcdBinary() string { return filepath.Join(*work, "etcd") }
 
 func (etcd) install(source string) error {
-	return runTool(source, "go", "build", "-o", etcdProgram(), "go.etcd.io/etcd/server/v3")
+	return runTool(source, "go", "build", "-o", etcdBinary(), "go.etcd.io/etcd/server/v3")
 }
 
 func (etcd) command(n *node, all []*node) ([]string, error) {
@@ -27,7 +28,7 @@ func (etcd) command(n *node, all []*node) ([]string, error) {
 		members = append(members, fmt.Sprintf("n%d=http://%s", one.number, one.peer))
 	}
 	client, peer := "http://"+n.client, "http://"+n.peer
-	return []string{etcdProgram(), "--name", fmt.Sprintf("n%d", n.number), "--data-dir", n.directory,
+	return []string{etcdBinary(), "--name", fmt.Sprintf("n%d", n.number), "--data-dir", n.directory,
 		"--listen-client-urls", client, "--advertise-client-urls", client,
 		"--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer,
 		"--initial-cluster", strings.Join(members, ",")}, nil
@@ -73,7 +74,7 @@ func lease(app, id string) clientv3.LeaseID {
 
 func (c *etcdConnection) put(app, id, metadata string) error {
 	value := "{" + fields(app, metadata) + "}"
-	// A lease would be a second write.
+	// Skip the lease in the single-write benchmark, because granting it would be a second write.
 	if app == loneApp {
 		_, err := c.Put(c.Ctx(), key(app, id), value)
 		return err
@@ -103,8 +104,8 @@ func (c *etcdConnection) heartbeat(app, id string) (err error) {
 	if err := c.heartbeats.Send(&pb.LeaseKeepAliveRequest{ID: int64(lease(app, id))}); err != nil {
 		return err
 	}
-	answer, err := c.heartbeats.Recv()
-	if err == nil && answer.TTL == 0 {
+	response, err := c.heartbeats.Recv()
+	if err == nil && response.TTL == 0 {
 		err = fmt.Errorf("%s has no lease", key(app, id))
 	}
 	return err
@@ -142,11 +143,11 @@ func (c *etcdConnection) fill(app int) error {
 }
 
 func (c *etcdConnection) listFleet() (int, error) {
-	answer, err := c.Get(c.Ctx(), "fleet-", clientv3.WithPrefix(), clientv3.WithSerializable())
+	response, err := c.Get(c.Ctx(), "fleet-", clientv3.WithPrefix(), clientv3.WithSerializable())
 	if err != nil {
 		return 0, err
 	}
-	return len(answer.Kvs), nil
+	return len(response.Kvs), nil
 }
 
 func (c *etcdConnection) close() { _ = c.Close() }

@@ -1,4 +1,4 @@
-// Measures Roster, etcd and ZooKeeper in turn on this machine. Start it with bench/compare/run.
+// Measures Roster, etcd and ZooKeeper on this machine, one at a time. Start it with bench/compare/run.
 package main
 
 import (
@@ -16,13 +16,13 @@ import (
 )
 
 var (
-	source                  = flag.String("source", "", "`DIRECTORY` of this module; set by the script")
-	work                    = flag.String("work", "", "temporary `DIRECTORY`, deleted at the end; set by the script")
-	only                    = flag.String("only", "", "only these `SYSTEMS`: roster,secured,before,etcd,zookeeper,floor")
-	parts                   = flag.String("measure", "", "only these `MEASUREMENTS`: fleet,alone,rollout,memory,loops,outages")
-	duration                = flag.Duration("duration", 5*time.Second, "of a closed loop; a rollout takes two, the fleet and lone writes three")
-	instances               = flag.Int("instances", 6000, "`NUMBER` of instances in the fleet, each with a connection")
-	program, earlierProgram string
+	source                = flag.String("source", "", "`DIRECTORY` of this module; set by the script")
+	work                  = flag.String("work", "", "temporary `DIRECTORY`, deleted at the end; set by the script")
+	only                  = flag.String("only", "", "only these `SYSTEMS`: roster,secured,before,etcd,zookeeper,floor")
+	parts                 = flag.String("measure", "", "only these `MEASUREMENTS`: fleet,alone,rollout,memory,loops,outages")
+	duration              = flag.Duration("duration", 5*time.Second, "how long each closed-loop load runs; the rollout benchmark runs twice as long, and the fleet and single-write benchmarks three times as long")
+	instances             = flag.Int("instances", 6000, "`NUMBER` of instances in the fleet benchmark, each with its own connection")
+	binary, earlierBinary string
 )
 
 func main() {
@@ -30,9 +30,9 @@ func main() {
 	// as soon as the thread that started them ends.
 	runtime.LockOSThread()
 	log.SetFlags(log.Ltime)
-	flag.Func("roster", "measure the Roster at `PATH` instead of building one", setPath(&program))
-	flag.Func("before", "also measure the earlier Roster at `PATH`", setPath(&earlierProgram))
-	// Handle invalid flags here: by default, the flag package would end the program and leave the
+	flag.Func("roster", "measure the Roster at `PATH` instead of building one", setPath(&binary))
+	flag.Func("before", "also measure the older Roster binary at `PATH`", setPath(&earlierBinary))
+	// Handle invalid flags here: by default, the flag package would exit and leave the
 	// temporary directory behind.
 	flag.CommandLine.Init("run", flag.ContinueOnError)
 	if err := flag.CommandLine.Parse(os.Args[1:]); errors.Is(err, flag.ErrHelp) {
@@ -41,11 +41,11 @@ func main() {
 		exit(2)
 	}
 	// Make child processes, such as installers, put their temporary files into the work directory.
-	// This program deletes that directory even if they are interrupted.
+	// The benchmark deletes that directory even if they are interrupted.
 	os.Setenv("TMPDIR", *work)
 	signals := make(chan os.Signal, 1)
 	signal.Notify(signals, syscall.SIGHUP, syscall.SIGINT, syscall.SIGTERM)
-	// A closed output must not end the program before it has cleaned up, nor must a killed node's socket.
+	// Ignore SIGPIPE: neither a closed output nor a killed node's socket may end the process before it has cleaned up.
 	signal.Notify(make(chan os.Signal, 1), syscall.SIGPIPE)
 	go func() {
 		<-signals
@@ -64,12 +64,12 @@ func setPath(variable *string) func(string) error {
 	}
 }
 
-// isChosen returns whether a list of names with commas has this one, or is empty.
+// isChosen returns whether name is in a comma-separated list. An empty list matches every name.
 func isChosen(list, name string) bool {
 	return list == "" || slices.Contains(strings.Split(strings.ToLower(list), ","), strings.ToLower(name))
 }
 
-// exit ends all processes and deletes the temporary directory before this program ends.
+// exit kills all child processes, deletes the temporary directory, and exits.
 func exit(code int) {
 	// Keep this lock, so that no further process can start.
 	processes.Lock()
@@ -82,32 +82,33 @@ func exit(code int) {
 	os.Exit(code)
 }
 
-// column is a system to measure and its column of the table.
+// column is one column of the results table. It holds a system to measure and that system's results.
 type column struct {
 	name string
 	system
-	figures figures
+	results results
 }
 
-// figures are the measured values of one system. A figure that was not measured has no entry.
-type figures map[*figure]float64
+// results holds the measured values of one system. A metric that was not measured has no entry.
+type results map[*metric]float64
 
 // columns returns the systems to measure.
 func columns() []column {
 	all := []column{
-		{"Roster", &roster{program: program}, figures{}},
-		{"secured", &securedRoster{roster{program: program}}, figures{}},
-		{"before", &roster{program: earlierProgram}, figures{}},
-		{"etcd", etcd{}, figures{}},
-		{"ZooKeeper", zookeeper{}, figures{}},
-		{"floor", &floor{}, figures{}},
+		{"Roster", &roster{binary: binary}, results{}},
+		{"secured", &securedRoster{roster{binary: binary}}, results{}},
+		{"before", &roster{binary: earlierBinary}, results{}},
+		{"etcd", etcd{}, results{}},
+		{"ZooKeeper", zookeeper{}, results{}},
+		{"floor", &floor{}, results{}},
 	}
 	return slices.DeleteFunc(all, func(one column) bool {
-		return !isChosen(*only, one.name) || one.name == "before" && earlierProgram == ""
+		return !isChosen(*only, one.name) || one.name == "before" && earlierBinary == ""
 	})
 }
 
-// compare measures the systems and prints the table. It returns false if something has failed.
+// compare benchmarks the selected systems, such as Roster and etcd, and prints a table of the results. It returns false
+// if the setup or any measurement failed.
 func compare() bool {
 	chosen := columns()
 	if len(chosen) == 0 {
@@ -139,11 +140,11 @@ func compare() bool {
 	return complete
 }
 
-func measure(one column, run func(*cluster, figures) error) error {
+func measure(one column, run func(*cluster, results) error) error {
 	c, err := startCluster(one.system)
 	if err != nil {
 		return err
 	}
 	defer c.stop()
-	return run(c, one.figures)
+	return run(c, one.results)
 }

@@ -14,12 +14,12 @@ const (
 	connections = 64
 	watchers    = 200
 	kills       = 9
-	// listed is the number of instances of the app that the list load reads. The heartbeat load
-	// renews the same instances.
+	// listed is the number of instances in the app that the list benchmark reads. The heartbeat benchmark renews the same
+	// instances.
 	listed = 100
 	// warmUp is the time for which each load runs before its measurement begins.
 	warmUp = 2 * time.Second
-	// attempt is the time limit for a write after the leader was killed. The writer then tries the
+	// attempt is the timeout for a write after the leader was killed. The writer then tries the
 	// next node.
 	attempt = 100 * time.Millisecond
 )
@@ -27,7 +27,7 @@ const (
 // measurements run in this order, each with a new cluster.
 var measurements = []struct {
 	name     string
-	run      func(*cluster, figures) error
+	run      func(*cluster, results) error
 	hasFloor bool
 }{
 	{"fleet", liveFleet, true},
@@ -40,13 +40,13 @@ var measurements = []struct {
 
 // memoryAndRestart measures the memory of idle nodes. It then registers `fleet`
 // instances, and measures the memory per instance and the time that a follower needs to restart.
-func memoryAndRestart(c *cluster, f figures) error {
+func memoryAndRestart(c *cluster, out results) error {
 	time.Sleep(settleTime)
 	resident, err := c.mean(residentMemory)
 	if err != nil {
 		return err
 	}
-	f[emptyMemory] = resident / (1 << 20)
+	out[emptyMemory] = resident / (1 << 20)
 	empty, err := c.mean(c.memory)
 	if err != nil {
 		return err
@@ -61,8 +61,8 @@ func memoryAndRestart(c *cluster, f figures) error {
 	if err != nil {
 		return err
 	}
-	f[instanceMemory] = (full - empty) / fleet
-	f[restart], err = restartFollower(c)
+	out[instanceMemory] = (full - empty) / fleet
+	out[restart], err = restartFollower(c)
 	return err
 }
 
@@ -84,8 +84,8 @@ func fill(c *cluster) error {
 	})
 }
 
-// restartFollower kills a follower, starts it again, and returns the seconds from that start until
-// it has listed all `fleet` instances.
+// restartFollower kills a follower and restarts it. It returns how many seconds the follower takes from the restart
+// until it lists all instances.
 func restartFollower(c *cluster) (float64, error) {
 	follower := c.nodes[1]
 	c.kill(follower)
@@ -104,11 +104,11 @@ func restartFollower(c *cluster) (float64, error) {
 		}
 		time.Sleep(5 * time.Millisecond)
 	}
-	return 0, errors.New("the restarted node does not list the fleet")
+	return 0, errors.New("the restarted node did not return all registered instances in time")
 }
 
-func loads(c *cluster, f figures) error {
-	if err := fanOut(c, f); err != nil {
+func loads(c *cluster, out results) error {
+	if err := fanOut(c, out); err != nil {
 		return err
 	}
 	// Keep this connection open, because some systems delete the instances of a connection that
@@ -125,9 +125,8 @@ func loads(c *cluster, f figures) error {
 	}
 	for _, load := range []struct {
 		connections int
-		// rate and cpu are the figures that this load measures; nil if the table of results omits
-		// one.
-		rate, cpu *figure
+		// rate and cpu are the metrics that this load measures. Either is nil if the results table does not show it.
+		rate, cpu *metric
 		run       func(one connection, worker, call int) error
 	}{
 		{connections, nil, listCPU, func(one connection, _, _ int) error { return one.list("listed") }},
@@ -148,13 +147,13 @@ func loads(c *cluster, f figures) error {
 		if err != nil {
 			return err
 		}
-		f[load.rate], f[load.cpu] = rate, cpu
+		out[load.rate], out[load.cpu] = rate, cpu
 	}
 	return nil
 }
 
-// runLoad calls run in a loop on each of `count` connections. It returns the operations per second
-// and the nodes' CPU seconds per 1,000 operations. A single connection goes to the leader.
+// runLoad calls run in a loop on each of `count` connections. It returns the operations per second and the nodes' CPU
+// seconds per 1,000 operations. If there is only one connection, it goes to the leader.
 func runLoad(
 	c *cluster, count int, run func(one connection, worker, call int) error,
 ) (rate, cpu float64, err error) {
@@ -187,9 +186,9 @@ func runLoad(
 	return rate, cpu, <-result
 }
 
-// fanOut registers and deregisters an instance again and again, each time when all watchers have
-// received the previous change.
-func fanOut(c *cluster, f figures) error {
+// fanOut repeatedly registers and deregisters an instance. Each change waits until all watchers have received the
+// previous one.
+func fanOut(c *cluster, out results) error {
 	opened, err := openAll(c, watchers+1)
 	defer closeAll(opened)
 	if err != nil {
@@ -215,7 +214,7 @@ func fanOut(c *cluster, f figures) error {
 				select {
 				case <-arrived:
 				case <-time.After(maxWait):
-					return nil, errors.New("a change has not reached all watchers")
+					return nil, errors.New("a change did not reach all watchers in time")
 				}
 			}
 			times = append(times, time.Since(changed).Seconds()*1000)
@@ -231,13 +230,13 @@ func fanOut(c *cluster, f figures) error {
 	if err != nil {
 		return err
 	}
-	f[changeCPU] = (c.cpu() - before) / float64(len(times)) * 1000
-	f[changeTime] = median(times)
+	out[changeCPU] = (c.cpu() - before) / float64(len(times)) * 1000
+	out[changeTime] = median(times)
 	return nil
 }
 
-// outages kills the leader again and again, and measures the time until the next write succeeds.
-func outages(c *cluster, f figures) error {
+// outages repeatedly kills the leader, and measures the time until the next write succeeds.
+func outages(c *cluster, out results) error {
 	var times []float64
 	for kill := range kills {
 		if err := c.startAll(); err != nil {
@@ -254,12 +253,12 @@ func outages(c *cluster, f figures) error {
 				break
 			}
 			if time.Since(begun) > maxWait {
-				return fmt.Errorf("no write after a kill: %w", err)
+				return fmt.Errorf("no write succeeded after the leader was killed: %w", err)
 			}
 		}
 		times = append(times, time.Since(begun).Seconds())
 	}
-	f[outage] = median(times)
+	out[outage] = median(times)
 	return nil
 }
 

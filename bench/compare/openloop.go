@@ -1,7 +1,7 @@
 package main
 
 // The loads in this file are open loops, like those of a real fleet: requests are sent on a schedule,
-// however fast the nodes answer.
+// however fast the nodes respond.
 
 import (
 	"context"
@@ -13,23 +13,24 @@ import (
 )
 
 const (
-	// liveApp is the app whose instances have the TTL liveTTL, and send a heartbeat after a third of it.
+	// liveApp is the app used by liveFleet. Its instances have the TTL liveTTL and send three heartbeats per TTL.
 	liveApp = "live"
 	liveTTL = 9 * time.Second
-	// openLoopWarmUp is long enough for a JVM to compile what the load runs.
+	// openLoopWarmUp is the warm-up time, long enough for a JVM to JIT-compile the code that the load exercises.
 	openLoopWarmUp  = 12 * time.Second
 	rolloutWatchers = 1000
-	// writeEvery is the time from one registration to the next, which takes the next of openLoopWriters connections.
+	// writeEvery is the interval between registrations. They are sent round-robin over openLoopWriters connections.
 	writeEvery      = 10 * time.Millisecond
 	openLoopWriters = 21
-	// loneApp has the instances of the lone writes. floor.c knows it, too.
+	// loneApp is the app in which loneWrites registers its instances. floor.c hard-codes the same name.
 	loneApp = "alone"
-	// warmUpWrites precede the lone writes, as fast as possible.
+	// warmUpWrites is the number of writes that are sent at full speed before loneWrites starts measuring.
 	warmUpWrites = 20_000
 )
 
-// liveFleet runs instances that have a connection each and do nothing but send heartbeats.
-func liveFleet(c *cluster, f figures) error {
+// liveFleet measures the nodes' CPU and memory usage while many instances send only heartbeats. Each instance has its
+// own connection.
+func liveFleet(c *cluster, out results) error {
 	const every = liveTTL / 3
 	time.Sleep(settleTime)
 	empty, err := c.mean(residentMemory)
@@ -43,7 +44,7 @@ func liveFleet(c *cluster, f figures) error {
 	begun, joining := time.Now(), make(chan struct{}, 16)
 	live := func(number int) error {
 		id, slot := fmt.Sprint(number), begun.Add(every*time.Duration(number)/time.Duration(*instances))
-		// ZooKeeper's clients keep the rhythm in which they have connected.
+		// Stagger the connections, because ZooKeeper's clients send pings on a schedule that starts when they connect.
 		time.Sleep(time.Until(slot))
 		joining <- struct{}{}
 		one, err := c.open(c.nodes[number%3])
@@ -76,17 +77,18 @@ func liveFleet(c *cluster, f figures) error {
 	if err := errors.Join(err, context.Cause(running)); err != nil {
 		return err
 	}
-	f[liveCPU] = cpu / (float64(*instances) * measured.Seconds() / every.Seconds()) * 1000
-	// The floor keeps nothing outside the kernel.
+	out[liveCPU] = cpu / (float64(*instances) * measured.Seconds() / every.Seconds()) * 1000
+	// The floor server keeps no per-connection state outside the kernel.
 	if _, isFloor := c.system.(*floor); !isFloor {
-		f[liveNode] = full / (1 << 20)
-		f[liveMemory] = 3 * (full - empty) / float64(*instances) / 1024
+		out[liveNode] = full / (1 << 20)
+		out[liveMemory] = 3 * (full - empty) / float64(*instances) / 1024
 	}
 	return nil
 }
 
-// onSchedule registers `count` instances, one every writeEvery from `begun` on. It returns the time that each
-// took in milliseconds, and the CPU time of the nodes before the one with the number `unmeasured`.
+// onSchedule registers `count` instances at intervals of writeEvery, starting at the time `begun`. It returns each
+// registration's latency in milliseconds. The first `unmeasured` registrations are a warm-up. cpuBefore is the total
+// CPU time that the nodes had used by the end of the warm-up.
 func onSchedule(
 	c *cluster, opened []connection, app string, begun time.Time, unmeasured, count int,
 ) (times []float64, cpuBefore float64, err error) {
@@ -108,8 +110,9 @@ func onSchedule(
 	return times, cpuBefore, err
 }
 
-// loneWrites registers instances so seldom that each finds the nodes asleep, and then leaves them idle.
-func loneWrites(c *cluster, f figures) error {
+// loneWrites measures the CPU time and latency of isolated writes. It registers instances at a low rate, so that the
+// nodes are idle before each write. Afterwards, it measures the nodes' CPU usage without any load.
+func loneWrites(c *cluster, out results) error {
 	opened, err := openAll(c, openLoopWriters)
 	defer closeAll(opened)
 	if err != nil {
@@ -130,19 +133,19 @@ func loneWrites(c *cluster, f figures) error {
 	if err != nil {
 		return err
 	}
-	f[aloneCPU], f[aloneTime] = (c.cpu()-before)/float64(measured)*1000, median(times[unmeasured:])
+	out[aloneCPU], out[aloneTime] = (c.cpu()-before)/float64(measured)*1000, median(times[unmeasured:])
 	if _, isFloor := c.system.(*floor); !isFloor {
 		time.Sleep(settleTime)
 		before = c.cpu()
 		time.Sleep(idleTime)
-		f[idleCPU] = (c.cpu() - before) / idleTime.Seconds()
+		out[idleCPU] = (c.cpu() - before) / idleTime.Seconds()
 	}
 	return nil
 }
 
-// rollout registers instances of an app that many watch. The delay of an event counts from the time
-// for which its registration was scheduled.
-func rollout(c *cluster, f figures) error {
+// rollout registers instances in an app that has many watchers. Each event's delay is measured from the time at which
+// the registration was scheduled to be sent.
+func rollout(c *cluster, out results) error {
 	opened, err := openAll(c, openLoopWriters+rolloutWatchers)
 	defer closeAll(opened)
 	if err != nil {
@@ -175,10 +178,10 @@ func rollout(c *cluster, f figures) error {
 		case times := <-arrivals:
 			all = append(all, times)
 		case <-time.After(maxWait):
-			return errors.New("the rollout has not reached all watchers")
+			return errors.New("the rollout did not reach all watchers in time")
 		}
 	}
-	f[rolloutCPU] = (c.cpu() - before) / float64(changes-unmeasured) * 1000
+	out[rolloutCPU] = (c.cpu() - before) / float64(changes-unmeasured) * 1000
 	var delays []float64
 	for _, times := range all {
 		for change := unmeasured; change < changes; change++ {
@@ -186,6 +189,6 @@ func rollout(c *cluster, f figures) error {
 		}
 	}
 	slices.Sort(delays)
-	f[rolloutDelay] = delays[len(delays)*99/100]
+	out[rolloutDelay] = delays[len(delays)*99/100]
 	return nil
 }

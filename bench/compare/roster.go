@@ -16,23 +16,23 @@ import (
 
 // roster runs Roster as one of the compared systems, and calls it through its REST API.
 type roster struct {
-	// program is the path of the server's binary. If it is empty, install builds one.
-	program string
+	// binary is the path of the server's binary. If it is empty, install builds one.
+	binary string
 	// tls and token are set if the nodes are secured.
 	tls   *tls.Config
 	token string
 }
 
-// fleetReaders is the number of apps whose instance lists listFleet reads in parallel.
+// fleetReaders is the number of goroutines that listFleet uses to read instance lists in parallel.
 const fleetReaders = 4
 
 func (r *roster) install(source string) error {
-	if r.program != "" {
+	if r.binary != "" {
 		return nil
 	}
 	root := filepath.Join(source, "../..")
 	target := filepath.Join(root, "target")
-	r.program = filepath.Join(target, "release/roster")
+	r.binary = filepath.Join(target, "release/roster")
 	return runTool(root, "cargo", "build", "--release", "--locked", "--target-dir", target)
 }
 
@@ -41,7 +41,7 @@ func (r *roster) command(n *node, all []*node) ([]string, error) {
 	for _, one := range all {
 		members = append(members, fmt.Sprintf("%d=%s", one.number, one.peer))
 	}
-	return []string{r.program, "serve", "--node-id", fmt.Sprint(n.number), "--listen", n.client,
+	return []string{r.binary, "serve", "--node-id", fmt.Sprint(n.number), "--listen", n.client,
 		"--peer-listen", n.peer, "--cluster", strings.Join(members, ","), "--data-dir", n.directory}, nil
 }
 
@@ -58,8 +58,8 @@ func (r *roster) isLeader(address string) bool {
 	one, _ := r.connect(address)
 	defer one.close()
 	var status struct{ Role string }
-	answer, err := one.(*rosterConnection).call("GET", "/v1/node", "")
-	return err == nil && json.Unmarshal(answer, &status) == nil && status.Role == "leader"
+	reply, err := one.(*rosterConnection).call("GET", "/v1/node", "")
+	return err == nil && json.Unmarshal(reply, &status) == nil && status.Role == "leader"
 }
 
 func (*roster) memory(pid int) (float64, error) { return residentMemory(pid) }
@@ -93,11 +93,11 @@ func (c *rosterConnection) call(method, path, body string) ([]byte, error) {
 		return nil, err
 	}
 	defer response.Body.Close()
-	answer, err := io.ReadAll(response.Body)
+	reply, err := io.ReadAll(response.Body)
 	if err == nil && response.StatusCode >= 300 {
-		err = fmt.Errorf("%s %s: %s: %s", method, path, response.Status, answer)
+		err = fmt.Errorf("%s %s: %s: %s", method, path, response.Status, reply)
 	}
-	return answer, err
+	return reply, err
 }
 
 func (c *rosterConnection) check() error {
@@ -107,17 +107,17 @@ func (c *rosterConnection) check() error {
 
 func instance(app, id string) string { return "/v1/apps/" + app + "/instances/" + id }
 
-// incarnations has the incarnation of each registered instance, by its path. Roster's clients send
-// it with each heartbeat.
+// incarnations maps each registered instance's URL path to its incarnation number. Roster's clients send this number
+// with each heartbeat.
 var incarnations sync.Map
 
 func (c *rosterConnection) register(app, id string) error {
-	answer, err := c.call("PUT", instance(app, id), "{"+fields(app, shortMetadata)+"}")
+	reply, err := c.call("PUT", instance(app, id), "{"+fields(app, shortMetadata)+"}")
 	if err != nil {
 		return err
 	}
 	var registered struct{ Incarnation uint64 }
-	err = json.Unmarshal(answer, &registered)
+	err = json.Unmarshal(reply, &registered)
 	incarnations.Store(instance(app, id), registered.Incarnation)
 	return err
 }
@@ -181,8 +181,8 @@ func (c *rosterConnection) fill(app int) error {
 func (c *rosterConnection) listFleet() (int, error) {
 	return countFleet(fleetReaders, func(app string) (int, error) {
 		path := fmt.Sprintf("/v1/apps/%s/instances?consistency=stale&limit=%d", app, perApp)
-		answer, err := c.call("GET", path, "")
-		return bytes.Count(answer, []byte(`"incarnation":`)), err
+		reply, err := c.call("GET", path, "")
+		return bytes.Count(reply, []byte(`"incarnation":`)), err
 	})
 }
 

@@ -19,7 +19,7 @@ func (s *securedRoster) install(source string) error {
 	if err := s.roster.install(source); err != nil {
 		return err
 	}
-	err := runTool(*work, s.program, "cert", "create", certs(""), "1=127.0.0.1", "2=127.0.0.1", "3=127.0.0.1")
+	err := runTool(*work, s.binary, "cert", "create", certs(""), "1=127.0.0.1", "2=127.0.0.1", "3=127.0.0.1")
 	if err != nil {
 		return err
 	}
@@ -34,10 +34,11 @@ func (s *securedRoster) command(n *node, all []*node) ([]string, error) {
 	return append(command, "--certs", certs(fmt.Sprint(n.number))), err
 }
 
-// createToken gets a new token, as the owner of a node's data may.
+// createToken creates a token through a node's admin socket. The user who owns the node's data directory has access to
+// that socket.
 func (s *securedRoster) createToken(n *node) error {
 	name := fmt.Sprint("bench-", time.Now().UnixMilli())
-	err := runTool(*work, "env", "ROSTER_DATA_DIR="+n.directory, s.program,
+	err := runTool(*work, "env", "ROSTER_DATA_DIR="+n.directory, s.binary,
 		"token", "create", name, "--grant", "admin *", "--out", name)
 	if err != nil {
 		return err

@@ -10,7 +10,7 @@ import (
 type system interface {
 	// install builds or downloads the server. `source` is the directory of this module.
 	install(source string) error
-	// command returns the program and the arguments that start a node.
+	// command returns the executable and the arguments that start a node.
 	command(n *node, all []*node) ([]string, error)
 	connect(address string) (connection, error)
 	isLeader(address string) bool
@@ -18,7 +18,7 @@ type system interface {
 	memory(pid int) (float64, error)
 }
 
-// connection is a client's connection to one node. Instances are registered with an app and an ID.
+// connection is a client's connection to one node. Its methods identify an instance by app name and instance ID.
 type connection interface {
 	// check returns an error unless the node is ready for requests.
 	check() error
@@ -29,11 +29,11 @@ type connection interface {
 	heartbeat(app, id string) error
 	// list reads all instances of an app with a linearizable read.
 	list(app string) error
-	// watch returns when the watch has started, and calls `changed` with the number of changes of
-	// the app that have arrived together.
+	// watch starts watching an app, and returns once the watch has started. For each batch of changes that arrives, it
+	// calls the function `changed` with the number of changes.
 	watch(app string, changed func(count int)) error
-	// fill registers the instances of one app of the fleet (the 100,000 instances with which memory
-	// and restarts are measured).
+	// fill registers all instances for one app in the fleet. The fleet is the set of 100,000 instances used to measure
+	// memory and restarts.
 	fill(app int) error
 	// listFleet reads the fleet (see fill) from the node's local state, and returns the number of
 	// instances.
@@ -51,11 +51,11 @@ func fleetApp(app int) string {
 	return fmt.Sprintf("fleet-%03d", app)
 }
 
-// shortMetadata is the metadata of all instances outside the fleet (see connection.fill).
+// shortMetadata is the default instance metadata. The 100,000 instances that connection.fill registers do not use it.
 const shortMetadata = `{"build":"4711"}`
 
-// metadata returns an instance's metadata as JSON, whose keys and values add up to 200 bytes. Some
-// values are the same for many instances, most are not.
+// metadata returns an instance's metadata as JSON. The keys and values add up to 200 bytes. A few values are shared by
+// many instances, but most are not.
 func metadata(number int) string {
 	hash := sha256.Sum256(fmt.Append(nil, number))
 	return fmt.Sprintf(`{"build":"%d","team":"payments","pod":"fleet-7c9f8d-%07d",`+
@@ -63,7 +63,7 @@ func metadata(number int) string {
 		4700+number%10, number, hash, number%28+1, number%60, number)
 }
 
-// ttl returns the TTL of an app's instances in seconds. Only those of liveApp can expire in a run.
+// ttl returns the TTL for an app's instances in seconds. Only liveApp has a TTL short enough to expire during a run.
 func ttl(app string) int64 {
 	if app == liveApp {
 		return int64(liveTTL.Seconds())
@@ -77,7 +77,8 @@ func fields(app, metadata string) string {
 		fmt.Sprintf(`"ttl":"%ds","metadata":%s`, ttl(app), metadata)
 }
 
-// countFleet counts the instances in all apps of the fleet. `readers` goroutines share the apps.
+// countFleet returns the total number of instances in the apps that the benchmark fills with test data (see fleetApp).
+// It uses `readers` goroutines in parallel.
 func countFleet(readers int, count func(app string) (int, error)) (int, error) {
 	var sum atomic.Int64
 	err := parallel(readers, func(reader int) error {

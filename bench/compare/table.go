@@ -8,8 +8,8 @@ import (
 	"text/tabwriter"
 )
 
-// figure is a row of the table.
-type figure struct {
+// metric is a measured quantity, shown as one row of the table.
+type metric struct {
 	name     string
 	decimals int
 	// moreIsBetter is true if a higher value is the better one.
@@ -17,29 +17,29 @@ type figure struct {
 }
 
 var (
-	liveCPU        = &figure{"fleet: CPU s per 1,000 heartbeats", 4, false}
-	liveMemory     = &figure{"fleet: memory per instance and its connection, KiB", 1, false}
-	liveNode       = &figure{"fleet: resident memory of a whole node, MiB", 1, false}
-	aloneCPU       = &figure{"a write that comes alone: CPU ms", 2, false}
-	aloneTime      = &figure{"a write that comes alone: time to the response, p50, ms", 2, false}
-	rolloutCPU     = &figure{"rollout to 1,000 watchers: CPU ms per change", 2, false}
-	rolloutDelay   = &figure{"rollout: delay of an event, p99, ms", 0, false}
-	idleCPU        = &figure{"three idle nodes: CPU, cores", 4, false}
-	emptyMemory    = &figure{"empty node: resident memory, MiB", 1, false}
-	instanceMemory = &figure{"memory per instance and node, of 100,000, bytes", 0, false}
-	outage         = &figure{"leader killed: time without a write, p50, s", 3, false}
-	registerCPU    = &figure{"register, 64 writers: CPU s per 1,000", 4, false}
-	registerRate   = &figure{"register, 64 writers: per second", 0, true}
-	registerOne    = &figure{"register, one writer: per second", 0, true}
-	heartbeatCPU   = &figure{"heartbeat, 64 connections: CPU s per 1,000", 4, false}
-	listCPU        = &figure{"list of 100, 64 connections: CPU s per 1,000", 4, false}
-	changeTime     = &figure{"change to 200 watchers: time to the last, p50, ms", 2, false}
-	changeCPU      = &figure{"change to 200 watchers: CPU ms per change", 2, false}
-	restart        = &figure{"restart of a follower until it has listed 100,000, s", 2, false}
+	liveCPU        = &metric{"fleet: CPU s per 1,000 heartbeats", 4, false}
+	liveMemory     = &metric{"fleet: memory per instance and its connection, KiB", 1, false}
+	liveNode       = &metric{"fleet: resident memory of a whole node, MiB", 1, false}
+	aloneCPU       = &metric{"a write that comes alone: CPU ms", 2, false}
+	aloneTime      = &metric{"a write that comes alone: time to the response, p50, ms", 2, false}
+	rolloutCPU     = &metric{"rollout to 1,000 watchers: CPU ms per change", 2, false}
+	rolloutDelay   = &metric{"rollout: delay of an event, p99, ms", 0, false}
+	idleCPU        = &metric{"three idle nodes: CPU, cores", 4, false}
+	emptyMemory    = &metric{"empty node: resident memory, MiB", 1, false}
+	instanceMemory = &metric{"memory per instance and node, of 100,000, bytes", 0, false}
+	outage         = &metric{"leader killed: time without a write, p50, s", 3, false}
+	registerCPU    = &metric{"register, 64 writers: CPU s per 1,000", 4, false}
+	registerRate   = &metric{"register, 64 writers: per second", 0, true}
+	registerOne    = &metric{"register, one writer: per second", 0, true}
+	heartbeatCPU   = &metric{"heartbeat, 64 connections: CPU s per 1,000", 4, false}
+	listCPU        = &metric{"list of 100, 64 connections: CPU s per 1,000", 4, false}
+	changeTime     = &metric{"change to 200 watchers: time to the last, p50, ms", 2, false}
+	changeCPU      = &metric{"change to 200 watchers: CPU ms per change", 2, false}
+	restart        = &metric{"restart of a follower until it has listed 100,000, s", 2, false}
 )
 
-// rows are the figures in their order in the table.
-var rows = []*figure{liveCPU, liveMemory, liveNode, aloneCPU, aloneTime, idleCPU,
+// rows are the metrics in their order in the table.
+var rows = []*metric{liveCPU, liveMemory, liveNode, aloneCPU, aloneTime, idleCPU,
 	rolloutCPU, rolloutDelay, emptyMemory, instanceMemory, outage, registerCPU, registerRate, registerOne,
 	heartbeatCPU, listCPU, changeTime, changeCPU, restart}
 
@@ -60,22 +60,22 @@ const notes = `
 `
 
 // timesBetter returns how many times better a value is than another.
-func (f *figure) timesBetter(value, other float64) float64 {
-	if f.moreIsBetter {
+func (m *metric) timesBetter(value, other float64) float64 {
+	if m.moreIsBetter {
 		return value / other
 	}
 	return other / value
 }
 
-func (f *figure) show(value float64) string { return fmt.Sprintf("%.*f", f.decimals, value) }
+func (m *metric) show(value float64) string { return fmt.Sprintf("%.*f", m.decimals, value) }
 
-// ratio compares the first column with the best of those that have these names.
-func (f *figure) ratio(columns []column, names ...string) string {
+// ratio returns how many times better the first column's result is than the best result among the named columns.
+func (m *metric) ratio(columns []column, names ...string) string {
 	var ratios []float64
-	value, measured := columns[0].figures[f]
+	value, measured := columns[0].results[m]
 	for _, one := range columns {
-		if other, found := one.figures[f]; measured && found && slices.Contains(names, one.name) {
-			ratios = append(ratios, f.timesBetter(value, other))
+		if other, found := one.results[m]; measured && found && slices.Contains(names, one.name) {
+			ratios = append(ratios, m.timesBetter(value, other))
 		}
 	}
 	if ratios == nil {
@@ -84,15 +84,15 @@ func (f *figure) ratio(columns []column, names ...string) string {
 	return fmt.Sprintf("%.2f", slices.Min(ratios))
 }
 
-// row returns the cells of this figure's row, or nil if no system has the figure.
-func (f *figure) row(columns []column) []string {
-	cells := []string{f.name, f.ratio(columns, "etcd", "ZooKeeper"), f.ratio(columns, "floor"),
-		f.ratio(columns, "before")}
+// row returns the cells of this metric's row, or nil if no system has the metric.
+func (m *metric) row(columns []column) []string {
+	cells := []string{m.name, m.ratio(columns, "etcd", "ZooKeeper"), m.ratio(columns, "floor"),
+		m.ratio(columns, "before")}
 	found := false
 	for _, one := range columns {
 		cell := "-"
-		if value, measured := one.figures[f]; measured {
-			cell, found = f.show(value), true
+		if value, measured := one.results[m]; measured {
+			cell, found = m.show(value), true
 		}
 		cells = append(cells, cell)
 	}

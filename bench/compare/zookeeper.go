@@ -15,8 +15,8 @@ import (
 	"github.com/go-zookeeper/zk"
 )
 
-// zookeeper is ZooKeeper. An instance is an ephemeral node below the node of its app, as in
-// Curator's service discovery.
+// zookeeper runs ZooKeeper as one of the compared systems. Each instance is an ephemeral znode under its app's znode,
+// as in Curator's service discovery.
 type zookeeper struct{}
 
 func jars() string { return filepath.Join(*work, "jars") }
@@ -74,8 +74,8 @@ func (zookeeper) isLeader(address string) bool {
 	}
 	defer connected.Close()
 	_, _ = connected.Write([]byte("srvr"))
-	answer, _ := io.ReadAll(connected)
-	return strings.Contains(string(answer), "Mode: leader")
+	response, _ := io.ReadAll(connected)
+	return strings.Contains(string(response), "Mode: leader")
 }
 
 // memory returns the size of all objects on the JVM's heap after a full garbage collection. The
@@ -196,5 +196,5 @@ func (c zookeeperConnection) fill(app int) error {
 
 func (c zookeeperConnection) listFleet() (int, error) { return countFleet(fleetApps, c.read) }
 
-// close does not wait: closing takes a second if the node is gone.
+// close closes the connection in the background, because closing takes a second if the node is down.
 func (c zookeeperConnection) close() { go c.Close() }

@@ -33,7 +33,7 @@ impl Request {
         Self::new(Method::GET, path)
     }
 
-    /// Sets a body of JSON text.
+    /// Sets a JSON body.
     pub fn json(self, body: impl Into<Bytes>) -> Self {
         Self { content_type: "application/json", body: body.into(), ..self }
     }
@@ -100,9 +100,9 @@ impl Connection {
         Ok(ApiResponse { status, body: body.map_err(|e| self.error_text(request, &e))?.to_bytes() })
     }
 
-    /// Sends a request with a streaming response. Consumes the connection, which the stream
-    /// occupies from then on.
-    pub async fn follow(mut self, request: &Request) -> Result<Lines, String> {
+    /// Sends a request and returns the response as a stream of lines. Takes ownership of the
+    /// connection, because the stream needs exclusive use of it.
+    pub async fn stream(mut self, request: &Request) -> Result<Lines, String> {
         let response = self.begin(request, "application/x-ndjson").await?;
         match response.status() {
             status if status.is_success() => {
@@ -140,7 +140,7 @@ impl Connection {
 pub struct Lines {
     body: Incoming,
     read: Vec<u8>,
-    /// Dropping the connection would end the stream.
+    /// Keeps the connection open. Dropping it would end the stream.
     _connection: Connection,
 }
 

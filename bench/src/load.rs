@@ -1,4 +1,4 @@
-//! A closed-loop load: each connection sends its next request after the previous answer.
+//! A closed-loop load: each connection sends its next request after the previous response.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -25,7 +25,7 @@ impl Load {
     }
 }
 
-/// The results of a load.
+/// The results of running a workload.
 #[derive(Default)]
 pub struct Measured {
     pub operations: usize,
@@ -50,7 +50,7 @@ impl Measured {
     }
 }
 
-/// The connections of a load.
+/// The client connections that send a workload's requests.
 pub struct Clients(Vec<Client>);
 
 struct Client {
@@ -63,7 +63,7 @@ struct Client {
 }
 
 impl Clients {
-    /// Opens the connections of a load, distributed over the nodes.
+    /// Opens the number of connections that `load` specifies, spread evenly across `nodes`.
     pub async fn connect(nodes: &[Endpoint], load: &Load) -> Result<Self, String> {
         let mut clients = Vec::new();
         for (worker, node) in nodes.iter().cycle().take(load.connections).enumerate() {
@@ -120,7 +120,7 @@ impl Client {
     }
 }
 
-/// Returns the value below which this fraction of the sorted values lies.
+/// Returns a percentile of the sorted values. `part` is a fraction, such as 0.99.
 pub fn percentile(sorted: &[f64], part: f64) -> f64 {
     let at = (sorted.len().saturating_sub(1) as f64 * part).ceil() as usize;
     sorted.get(at).copied().unwrap_or(f64::NAN)

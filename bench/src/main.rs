@@ -1,7 +1,8 @@
-//! The program `roster-bench`, which measures Roster with the requests that its clients send.
+//! The `roster-bench` binary, which measures Roster's performance. It sends the same requests as
+//! real Roster clients.
 //!
 //! CPU time is the sum over all nodes. It does not include the load generator, which runs on the
-//! same machine. `compare/` has the comparison with etcd and ZooKeeper, in Go for their clients.
+//! same machine. `compare/` contains the comparison with etcd and ZooKeeper, written in Go to use their client libraries.
 
 mod connection;
 mod load;
@@ -31,9 +32,9 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Suite {
-    /// A million instances: memory, restarts, outages, evictions and backups
+    /// Measure memory, restarts, outages, evictions and backups with a million instances
     Scale(scale::Options),
-    /// The CPU time per operation, compared with that of another build
+    /// Compare the CPU time per operation with another build
     Versus(versus::Options),
 }
 
@@ -41,7 +42,7 @@ enum Suite {
 async fn main() -> ExitCode {
     let Cli { suite } = Cli::parse();
     if cfg!(debug_assertions) {
-        eprintln!("this program is not optimized, so rates and delays are meaningless");
+        eprintln!("this is not an optimized build, so rates and delays are meaningless");
     }
     let ended = match suite {
         Suite::Scale(options) => scale::run(&options).await,
@@ -56,7 +57,8 @@ async fn main() -> ExitCode {
     )
 }
 
-/// Runs `work`, or drops it on Ctrl-C, which stops its nodes.
+/// Runs `work` until it finishes or the user presses Ctrl-C. On Ctrl-C, `work` is dropped, which
+/// stops the nodes that it started.
 async fn until_interrupted(work: impl Future<Output = Result<(), String>>) -> Result<(), String> {
     tokio::select! {
         biased;
@@ -65,7 +67,8 @@ async fn until_interrupted(work: impl Future<Output = Result<(), String>>) -> Re
     }
 }
 
-/// Prints a line. Ignores errors, so that the results still reach the JSON file if nobody reads.
+/// Prints a line to stdout. Ignores errors, so that the JSON file is still written if stdout is
+/// closed.
 fn print_line(text: &str) {
     let _ = writeln!(io::stdout(), "{text}");
 }

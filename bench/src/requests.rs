@@ -1,4 +1,4 @@
-//! The requests of the benchmarks: registrations, heartbeats and lists.
+//! The requests that the benchmarks send: registrations, heartbeats and reads of instance lists.
 
 use std::sync::Arc;
 
@@ -11,10 +11,10 @@ use crate::MANY;
 use crate::connection::{ApiResponse, Endpoint, Request};
 use crate::load::Load;
 
-/// Number of instances in the app that is listed and whose heartbeats are sent.
+/// Number of instances in the app that the list and heartbeat benchmarks use.
 const LISTED: usize = 100;
 
-/// The size of a page of instances that our clients ask for.
+/// The page size that Roster's clients use to list instances.
 pub const PAGE: usize = 10_000;
 
 /// Returns a load that registers a different instance with every request.
@@ -33,7 +33,7 @@ fn registration(app: &str, worker: usize, call: usize) -> Request {
     )
 }
 
-/// Returns the heartbeat that a client sends after this answer to its registration.
+/// Returns the heartbeat request for an instance, given the response to its registration.
 pub fn heartbeat(RegisteredView { app, id, incarnation, .. }: &RegisteredView) -> Request {
     let path = format!("/v1/apps/{app}/instances/{id}/heartbeat?incarnation={incarnation}");
     Request::new(Method::PUT, path)
@@ -45,7 +45,8 @@ pub fn batch(items: impl Iterator<Item = Value>) -> Request {
     Request::new(Method::POST, "/v1/instances:batch").json(body.to_string())
 }
 
-/// Returns a heartbeat for each instance that a [`batch`] has registered. Fails if an item failed.
+/// Returns a heartbeat request for each instance that a [`batch`] request has registered. Returns
+/// an error if any registration in the batch failed.
 pub fn heartbeats_after(response: &ApiResponse) -> Result<Vec<Request>, String> {
     let of_item = |item: &ItemView| match item {
         ItemView::Registered(registered) => Ok(heartbeat(registered)),
@@ -57,7 +58,7 @@ pub fn heartbeats_after(response: &ApiResponse) -> Result<Vec<Request>, String> 
 /// An app with [`LISTED`] instances.
 pub struct App {
     name: String,
-    /// One heartbeat for each instance.
+    /// One heartbeat request for each instance.
     heartbeats: Vec<Request>,
 }
 

@@ -1,13 +1,13 @@
 //! `roster-bench scale`: measures the performance with a million instances.
 //!
 //! The benchmark starts three nodes with default settings and durable storage, and deletes them at
-//! the end. The load generator runs on the same machine, but CPU figures count only the servers.
+//! the end. The load generator runs on the same machine, but CPU times count only the servers.
 
-mod figures;
 mod fleet;
 mod idle;
 mod lateness;
 mod machine;
+mod metrics;
 mod operations;
 mod outage;
 
@@ -25,32 +25,32 @@ use tokio_util::sync::CancellationToken;
 use crate::connection::Request;
 use crate::load::{Clients, Load, Measured as Loaded, percentile};
 use crate::requests::{App, registrations};
-use crate::scale::figures::{Figure, HEADER, Line, Measured, grouped};
 use crate::scale::fleet::{Fleet, METADATA_BYTES, WRITERS};
 use crate::scale::idle::{memory_when_idle, wait_until_idle};
 use crate::scale::machine::Machine;
-use crate::servers::{Servers, program};
+use crate::scale::metrics::{HEADER, Line, Measured, Metric, grouped};
+use crate::servers::{Servers, binary};
 use crate::{print_line, until_interrupted};
 
-/// Number of instances at which memory and restart time are measured a first time, before the
-/// remaining instances are registered.
+/// Fleet size for the first measurement of memory and restart time. The remaining instances are
+/// registered afterwards.
 const SMALL: usize = 100_000;
 
 const FLEET_MIN: u64 = 1_000;
 const FLEET_MAX: u64 = 5_000_000;
 
-/// Time after which the heartbeats end that are sent while evictions are measured.
+/// Maximum duration of the heartbeat load that runs while evictions are measured.
 const BUSY_MAX: Duration = Duration::from_secs(3_600);
 
 #[derive(Debug, clap::Args)]
 pub struct Options {
-    /// Measure this `roster` binary [default: the one beside this program]
+    /// Measure this `roster` binary [default: the one next to `roster-bench`]
     #[arg(long, value_name = "FILE")]
-    program: Option<PathBuf>,
-    /// Duration of each load
+    binary: Option<PathBuf>,
+    /// How long to run each workload
     #[arg(long, default_value = "5s", value_name = "DURATION")]
     duration: humantime::Duration,
-    /// Measure only figures whose names contain this text, such as memory
+    /// Measure only metrics whose names contain this text, such as memory
     #[arg(long, value_name = "TEXT")]
     only: Option<String>,
     /// Number of instances to register
@@ -59,10 +59,10 @@ pub struct Options {
     /// Number of times the leader is killed to measure write outages
     #[arg(long, default_value_t = 20, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..=1_000))]
     kills: u64,
-    /// Number of times the leadership is transferred to measure write outages
+    /// Number of leadership transfers used to measure write outages
     #[arg(long, default_value_t = 100, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..=1_000))]
     transfers: u64,
-    /// Number of instances that stop sending heartbeats, to measure the delay of their eviction
+    /// Number of instances that are left to expire, to measure the eviction delay
     #[arg(long, default_value_t = 100, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..=10_000))]
     evictions: u64,
     /// Also write the results to this JSON file
@@ -77,14 +77,14 @@ struct Plan {
     transfers: usize,
     evictions: usize,
     duration: Duration,
-    figures: Vec<Figure>,
+    metrics: Vec<Metric>,
     /// The binary that the nodes run.
-    program: PathBuf,
+    binary: PathBuf,
 }
 
 impl Plan {
-    fn wants(&self, figures: &[Figure]) -> bool {
-        figures.iter().any(|figure| self.figures.contains(figure))
+    fn wants(&self, metrics: &[Metric]) -> bool {
+        metrics.iter().any(|metric| self.metrics.contains(metric))
     }
 }
 
@@ -97,26 +97,26 @@ pub async fn run(options: &Options) -> Result<(), String> {
     // On Ctrl-C, dropping `measure_roster` stops the servers.
     let end = until_interrupted(measure_roster(&plan, &sink)).await;
     let measured = sink.taken();
-    let figures = plan.figures.iter();
+    let metrics = plan.metrics.iter();
     let lines: Vec<Line> =
-        figures.filter_map(|figure| Line::new(*figure, plan.fleet, &measured)).collect();
+        metrics.filter_map(|metric| Line::new(*metric, plan.fleet, &measured)).collect();
     print_line(&format!("\n{HEADER}"));
     lines.iter().for_each(|line| print_line(&line.to_string()));
     if let Some(file) = &options.json {
         write_json(file, &machine, &plan, lines)?;
     }
     end?;
-    if measured.has_failed() { Err("some figures could not be measured".into()) } else { Ok(()) }
+    if measured.has_failed() { Err("some metrics could not be measured".into()) } else { Ok(()) }
 }
 
 fn plan(options: &Options) -> Result<Plan, String> {
-    let figures: Vec<Figure> = Figure::value_variants()
+    let metrics: Vec<Metric> = Metric::value_variants()
         .iter()
         .copied()
-        .filter(|figure| options.only.as_ref().is_none_or(|only| figure.what().contains(only)))
+        .filter(|metric| options.only.as_ref().is_none_or(|only| metric.what().contains(only)))
         .collect();
-    if figures.is_empty() {
-        let all: Vec<_> = Figure::value_variants().iter().map(|figure| figure.what()).collect();
+    if metrics.is_empty() {
+        let all: Vec<_> = Metric::value_variants().iter().map(|metric| metric.what()).collect();
         return Err(format!("--only: no benchmark matches; choose from: {}", all.join("; ")));
     }
     Ok(Plan {
@@ -125,8 +125,8 @@ fn plan(options: &Options) -> Result<Plan, String> {
         transfers: options.transfers as usize,
         evictions: options.evictions as usize,
         duration: *options.duration,
-        figures,
-        program: program(options.program.as_deref())?,
+        metrics,
+        binary: binary(options.binary.as_deref())?,
     })
 }
 
@@ -135,7 +135,7 @@ fn print_environment(machine: &Machine, plan: &Plan) {
     print_line(&format!(
         "roster {} ({}), three nodes, default settings, durable storage",
         env!("CARGO_PKG_VERSION"),
-        plan.program.display()
+        plan.binary.display()
     ));
     print_line(&format!(
         "{} instances, {} bytes of metadata each; {} per load; the load generator runs on the same cores",
@@ -146,7 +146,7 @@ fn print_environment(machine: &Machine, plan: &Plan) {
     if machine.is_busy() {
         print_line(&format!(
             "\nTHIS MACHINE IS BUSY: its load was {:.1} before the servers were started. Rates and \
-             latencies will be worse than on an idle machine, CPU figures somewhat.\n",
+             latencies will be worse than on an idle machine, CPU times slightly worse.\n",
             machine.load_before
         ));
     }
@@ -167,20 +167,20 @@ impl Sink {
         self.0.lock().clone()
     }
 
-    /// Stores the result of a measurement. If the measurement failed, only `figures` are marked as
-    /// failed, and the run continues.
+    /// Stores the result of a measurement. If `result` is an error, marks each metric in `metrics`
+    /// as failed. Other metrics are unaffected, and the benchmark continues.
     fn put<T>(
         &self,
-        figures: &[Figure],
+        metrics: &[Metric],
         result: Result<T, String>,
         store: impl FnOnce(T, &mut Measured),
     ) {
         let mut measured = self.0.lock();
         match result {
             Ok(value) => store(value, &mut measured),
-            Err(e) => figures.iter().for_each(|figure| measured.fail(*figure, &e)),
+            Err(e) => metrics.iter().for_each(|metric| measured.fail(*metric, &e)),
         }
-        let _ = writeln!(io::stderr(), "{}", measured.progress(figures));
+        let _ = writeln!(io::stderr(), "{}", measured.progress(metrics));
     }
 }
 
@@ -192,14 +192,14 @@ struct Document<'a> {
     instances: usize,
     metadata_bytes: usize,
     load_ms: u128,
-    figures: Vec<Line>,
+    metrics: Vec<Line>,
 }
 
 fn write_json(
     file: &std::path::Path,
     machine: &Machine,
     plan: &Plan,
-    figures: Vec<Line>,
+    metrics: Vec<Line>,
 ) -> Result<(), String> {
     let document = Document {
         version: env!("CARGO_PKG_VERSION"),
@@ -208,20 +208,21 @@ fn write_json(
         instances: plan.fleet,
         metadata_bytes: METADATA_BYTES,
         load_ms: plan.duration.as_millis(),
-        figures,
+        metrics,
     };
     let text = serde_json::to_string_pretty(&document).map_err(|e| e.to_string())?;
     std::fs::write(file, text + "\n").map_err(|e| format!("--json {}: {e}", file.display()))
 }
 
-/// Starts a cluster and runs all measurements: first those that need few instances, then those that
-/// need all of them, and last the failovers, the disk replacement and the backup.
+/// Starts a cluster and runs all measurements. Measurements that need few instances come first,
+/// followed by those that need the whole fleet. The failovers, the disk replacement and the backup
+/// come last.
 async fn measure_roster(plan: &Plan, sink: &Sink) -> Result<(), String> {
-    use Figure::{Memory, MemorySmall, Restart, RestartSmall};
-    let mut servers = Servers::start(&plan.program).await;
+    use Metric::{Memory, MemorySmall, Restart, RestartSmall};
+    let mut servers = Servers::start(&plan.binary).await;
     outages(plan, &mut servers, sink).await;
-    let outages_only = [Figure::OutageMedian, Figure::OutageWorst];
-    if plan.figures.iter().all(|figure| outages_only.contains(figure)) {
+    let outages_only = [Metric::OutageMedian, Metric::OutageWorst];
+    if plan.metrics.iter().all(|metric| outages_only.contains(metric)) {
         return Ok(());
     }
     servers.ensure_up().await;
@@ -241,26 +242,26 @@ async fn measure_roster(plan: &Plan, sink: &Sink) -> Result<(), String> {
         let grown = (&empty[..], plan.fleet);
         memory_and_restart(plan, &mut servers, grown, [Memory, Restart], sink).await;
     }
-    sink.put(&[Figure::RegisterBatched], Ok(took), |took, measured| {
+    sink.put(&[Metric::RegisterBatched], Ok(took), |took, measured| {
         let thousands = plan.fleet as f64 / 1e3;
-        measured.set(Figure::RegisterBatched, thousands * 1e3 / took.as_secs_f64());
+        measured.set(Metric::RegisterBatched, thousands * 1e3 / took.as_secs_f64());
         let note = format!("{WRITERS} writers, {:.4} CPU s per 1,000", cpu / thousands);
-        measured.note(Figure::RegisterBatched, note);
+        measured.note(Metric::RegisterBatched, note);
     });
     loads(plan, &mut servers, &fleet, sink).await;
     evictions(plan, &mut servers, sink).await;
     evictions_under_load(plan, &mut servers, &fleet, sink).await;
     new_leader(plan, &mut servers, &fleet, sink).await;
     transfers(plan, &mut servers, sink).await;
-    if plan.wants(&[Figure::NewVoter]) {
+    if plan.wants(&[Metric::NewVoter]) {
         let replaced = operations::replace_disk(&mut servers).await;
-        sink.put(&[Figure::NewVoter], replaced, |took, all| all.set(Figure::NewVoter, took));
+        sink.put(&[Metric::NewVoter], replaced, |took, all| all.set(Metric::NewVoter, took));
     }
     backup_and_restore(plan, &mut servers, sink).await;
     Ok(())
 }
 
-/// The throughput and CPU cost of one load, as the results table shows them.
+/// The throughput and CPU cost measured in one load test, as shown in the results table.
 struct Loading {
     per_second: f64,
     /// CPU seconds of all servers per 1,000 operations.
@@ -305,34 +306,34 @@ fn load_note(loaded: &Loaded, per_second: f64) -> String {
     note
 }
 
-fn put_cpu(sink: &Sink, figure: Figure, load: Result<Loading, String>) {
-    sink.put(&[figure], load, |load, measured| {
-        measured.set(figure, load.cpu_per_thousand);
-        measured.note(figure, load.note);
+fn put_cpu(sink: &Sink, metric: Metric, load: Result<Loading, String>) {
+    sink.put(&[metric], load, |load, measured| {
+        measured.set(metric, load.cpu_per_thousand);
+        measured.note(metric, load.note);
     });
 }
 
 async fn outages(plan: &Plan, servers: &mut Servers, sink: &Sink) {
-    let figures = [Figure::OutageMedian, Figure::OutageWorst];
-    if !plan.wants(&figures) {
+    let metrics = [Metric::OutageMedian, Metric::OutageWorst];
+    if !plan.wants(&metrics) {
         return;
     }
     let probe: outage::Probe = Arc::new(outage::write);
     let outages = outage::after_kills(servers, plan.kills, &probe).await;
-    sink.put(&figures, outages, |outages, measured| {
-        measured.set(Figure::OutageMedian, percentile(&outages, 0.50));
-        measured.set(Figure::OutageWorst, percentile(&outages, 1.0));
-        measured.note(Figure::OutageWorst, format!("of {} kills", outages.len()));
+    sink.put(&metrics, outages, |outages, measured| {
+        measured.set(Metric::OutageMedian, percentile(&outages, 0.50));
+        measured.set(Metric::OutageWorst, percentile(&outages, 1.0));
+        measured.note(Metric::OutageWorst, format!("of {} kills", outages.len()));
     });
 }
 
-/// Measures the memory per instance and the time of a restart. `empty` is each node's memory before
-/// any instance was registered, `fleet` the number of instances now.
+/// Measures the memory per instance and the restart time. `empty` is each node's memory usage
+/// before any instance was registered. `fleet` is the current number of instances.
 async fn memory_and_restart(
     plan: &Plan,
     servers: &mut Servers,
     (empty, fleet): (&[u64], usize),
-    [memory, restart]: [Figure; 2],
+    [memory, restart]: [Metric; 2],
     sink: &Sink,
 ) {
     if plan.wants(&[memory]) {
@@ -363,7 +364,7 @@ async fn memory_and_restart(
 }
 
 async fn loads(plan: &Plan, servers: &mut Servers, fleet: &Fleet, sink: &Sink) {
-    use Figure::{HeartbeatCpu, ListCpu, Register};
+    use Metric::{HeartbeatCpu, ListCpu, Register};
     if plan.wants(&[ListCpu]) {
         put_cpu(sink, ListCpu, list(plan, servers).await);
     }
@@ -393,8 +394,8 @@ async fn register(plan: &Plan, servers: &mut Servers) -> Result<Loading, String>
 }
 
 async fn evictions(plan: &Plan, servers: &mut Servers, sink: &Sink) {
-    let figures = [Figure::EvictionMedian, Figure::EvictionWorst];
-    if !plan.wants(&figures) {
+    let metrics = [Metric::EvictionMedian, Metric::EvictionWorst];
+    if !plan.wants(&metrics) {
         return;
     }
     let evicted = async {
@@ -403,10 +404,10 @@ async fn evictions(plan: &Plan, servers: &mut Servers, sink: &Sink) {
         lateness::evictions(servers, plan.evictions).await
     }
     .await;
-    sink.put(&figures, evicted, |late, measured| {
-        measured.set(Figure::EvictionMedian, percentile(&late, 0.50) * 1e3);
-        measured.set(Figure::EvictionWorst, percentile(&late, 0.99) * 1e3);
-        measured.note(Figure::EvictionWorst, extremes(&late));
+    sink.put(&metrics, evicted, |late, measured| {
+        measured.set(Metric::EvictionMedian, percentile(&late, 0.50) * 1e3);
+        measured.set(Metric::EvictionWorst, percentile(&late, 0.99) * 1e3);
+        measured.note(Metric::EvictionWorst, extremes(&late));
     });
 }
 
@@ -418,8 +419,8 @@ fn extremes(late: &[f64]) -> String {
 }
 
 async fn evictions_under_load(plan: &Plan, servers: &mut Servers, fleet: &Fleet, sink: &Sink) {
-    let figure = Figure::EvictionBusy;
-    if !plan.wants(&[figure]) {
+    let metric = Metric::EvictionBusy;
+    if !plan.wants(&[metric]) {
         return;
     }
     let evicted = async {
@@ -432,48 +433,48 @@ async fn evictions_under_load(plan: &Plan, servers: &mut Servers, fleet: &Fleet,
         };
         tokio::try_join!(evictions, clients.run(BUSY_MAX, &stop))
     };
-    sink.put(&[figure], evicted.await, |(late, heartbeats), measured| {
-        measured.set(figure, percentile(&late, 0.99) * 1e3);
+    sink.put(&[metric], evicted.await, |(late, heartbeats), measured| {
+        measured.set(metric, percentile(&late, 0.99) * 1e3);
         let note = format!(
             "p50 {:.0} ms; {}; heartbeats meanwhile: {}",
             percentile(&late, 0.50) * 1e3,
             extremes(&late),
             load_note(&heartbeats, heartbeats.operations as f64 / heartbeats.seconds)
         );
-        measured.note(figure, note);
+        measured.note(metric, note);
     });
 }
 
 async fn new_leader(plan: &Plan, servers: &mut Servers, fleet: &Fleet, sink: &Sink) {
-    let figure = Figure::NewLeader;
-    if !plan.wants(&[figure]) {
+    let metric = Metric::NewLeader;
+    if !plan.wants(&[metric]) {
         return;
     }
     let fleet = fleet.clone();
     let probe: outage::Probe = Arc::new(move |_| fleet.any_heartbeat());
     let outages = outage::after_kills(servers, 1, &probe).await;
-    sink.put(&[figure], outages, |outages, measured| {
-        measured.set(figure, percentile(&outages, 1.0));
+    sink.put(&[metric], outages, |outages, measured| {
+        measured.set(metric, percentile(&outages, 1.0));
     });
 }
 
 async fn transfers(plan: &Plan, servers: &mut Servers, sink: &Sink) {
-    let figures = [Figure::TransferMedian, Figure::TransferWorst];
-    if !plan.wants(&figures) {
+    let metrics = [Metric::TransferMedian, Metric::TransferWorst];
+    if !plan.wants(&metrics) {
         return;
     }
     wait_until_idle(servers).await;
     let probe: outage::Probe = Arc::new(outage::write);
     let outages = outage::during_transfers(servers, plan.transfers, &probe).await;
-    sink.put(&figures, outages, |outages, measured| {
-        measured.set(Figure::TransferMedian, percentile(&outages, 0.50) * 1e3);
-        measured.set(Figure::TransferWorst, percentile(&outages, 1.0) * 1e3);
-        measured.note(Figure::TransferWorst, format!("of {} transfers", outages.len()));
+    sink.put(&metrics, outages, |outages, measured| {
+        measured.set(Metric::TransferMedian, percentile(&outages, 0.50) * 1e3);
+        measured.set(Metric::TransferWorst, percentile(&outages, 1.0) * 1e3);
+        measured.note(Metric::TransferWorst, format!("of {} transfers", outages.len()));
     });
 }
 
 async fn backup_and_restore(plan: &Plan, servers: &mut Servers, sink: &Sink) {
-    use Figure::{BackupSize, BackupTime, BackupWrites, Restore};
+    use Metric::{BackupSize, BackupTime, BackupWrites, Restore};
     if !plan.wants(&[BackupTime, BackupWrites, BackupSize, Restore]) {
         return;
     }

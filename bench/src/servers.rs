@@ -1,4 +1,4 @@
-//! Three nodes with default settings on this machine, and what they use of it.
+//! A local three-node cluster with default settings, and its CPU and memory usage.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -10,28 +10,29 @@ use crate::connection::Endpoint;
 /// Nodes per cluster.
 pub const NODES: usize = 3;
 
-/// Returns the binary that the nodes run: `given`, or the one beside this program.
-pub fn program(given: Option<&Path>) -> Result<PathBuf, String> {
-    let program = match given {
-        Some(program) => program.to_owned(),
+/// Returns the binary that the nodes run: `path` if it is set, or else the `roster` next to this
+/// executable.
+pub fn binary(path: Option<&Path>) -> Result<PathBuf, String> {
+    let binary = match path {
+        Some(binary) => binary.to_owned(),
         None => std::env::current_exe().map_err(|e| e.to_string())?.with_file_name("roster"),
     };
-    program.canonicalize().map_err(|e| {
-        format!("cannot find {}: {e}; build it with `cargo build --release`", program.display())
+    binary.canonicalize().map_err(|e| {
+        format!("cannot find {}: {e}; build it with `cargo build --release`", binary.display())
     })
 }
 
-/// Dropping this kills the nodes and deletes their data.
+/// A running cluster. Dropping it kills the nodes and deletes their data.
 pub struct Servers {
     pub cluster: Cluster,
-    /// The API of each node, in the order of their ids.
+    /// The API endpoints of the nodes, ordered by node id.
     pub nodes: Vec<Endpoint>,
 }
 
 impl Servers {
     /// Starts a new cluster, and waits until all nodes are ready.
-    pub async fn start(program: &Path) -> Self {
-        let cluster = Plan::new(program).start().await;
+    pub async fn start(binary: &Path) -> Self {
+        let cluster = Plan::new(binary).start().await;
         let nodes = cluster.ids().into_iter().map(|id| Endpoint(cluster.api(id))).collect();
         Self { cluster, nodes }
     }
@@ -50,7 +51,7 @@ impl Servers {
         self.cluster.ready().await;
     }
 
-    /// Returns the node that comes after the leader.
+    /// Returns the id of a follower. Picks the next id after the leader's, wrapping around to 1.
     pub async fn follower(&self) -> u64 {
         self.cluster.leader().await % NODES as u64 + 1
     }
@@ -74,7 +75,7 @@ impl Servers {
 /// Returns the user and system time of a process.
 fn cpu_seconds(pid: u32) -> Option<f64> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    // The program's name is in parentheses and may contain anything. utime and stime are the 12th
+    // The command name is in parentheses and may contain anything. utime and stime are the 12th
     // and 13th fields after it.
     let (_, fields) = stat.rsplit_once(')')?;
     let ticks: Vec<u64> =

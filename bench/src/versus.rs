@@ -1,5 +1,6 @@
-//! `roster-bench versus`: compares the CPU time of two builds. The speed of a shared machine changes
-//! within seconds, so their clusters take short turns, and both see the same speed.
+//! `roster-bench versus`: compares the CPU time of two builds. The speed of a shared machine can
+//! change within seconds. To give both builds the same conditions, the load alternates between
+//! their clusters in short time slices.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -9,11 +10,11 @@ use tokio_util::sync::CancellationToken;
 use crate::load::{Clients, Load, percentile};
 use crate::print_line;
 use crate::requests::{App, registrations};
-use crate::servers::{Servers, program};
+use crate::servers::{Servers, binary};
 
-const TURN: Duration = Duration::from_millis(50);
+const TIME_SLICE: Duration = Duration::from_millis(50);
 
-/// Chooses a load for a cluster that has this app.
+/// A function that creates the workload to measure. Its argument is the test app in the cluster.
 type Choice = fn(&App) -> Load;
 
 #[derive(Debug, clap::Args)]
@@ -21,30 +22,31 @@ pub struct Options {
     /// The `roster` binary to compare with
     #[arg(value_name = "FILE")]
     baseline: PathBuf,
-    /// Measure this `roster` binary [default: the one beside this program]
+    /// Measure this `roster` binary [default: the one next to `roster-bench`]
     #[arg(long, value_name = "FILE")]
-    program: Option<PathBuf>,
-    /// Number of pairs of new clusters for each comparison
+    binary: Option<PathBuf>,
+    /// Number of times each comparison is repeated, each time with two new clusters
     #[arg(long, default_value_t = 8, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..))]
     pairs: u16,
-    /// Time in which the two clusters of a pair run a load
+    /// How long to run each comparison of the two builds
     #[arg(long, default_value = "4s", value_name = "DURATION")]
     duration: humantime::Duration,
 }
 
-/// Compares the heartbeats, registrations and lists of two builds.
+/// Compares the CPU time that two builds need for heartbeats, registrations and list requests.
 pub async fn run(options: &Options) -> Result<(), String> {
-    let baseline = program(Some(&options.baseline))?;
-    let program = program(options.program.as_deref())?;
-    print_line(&format!("{}, compared with {}", program.display(), baseline.display()));
+    let baseline = binary(Some(&options.baseline))?;
+    let binary = binary(options.binary.as_deref())?;
+    print_line(&format!("{}, compared with {}", binary.display(), baseline.display()));
     for choice in [App::heartbeats, |_: &App| registrations("many"), App::lists] {
-        print_line(&compare([&baseline, &program], choice, options).await?);
+        print_line(&compare([&baseline, &binary], choice, options).await?);
     }
     Ok(())
 }
 
-/// Runs a load on pairs of new clusters. Returns a line that says how much more CPU time an
-/// operation takes on the second side than on the first.
+/// Compares the CPU usage of two binaries. Each round starts a new cluster for each binary and runs
+/// the same workload on both clusters. Returns a summary line that says how much more CPU time the
+/// second binary needs per operation.
 async fn compare(sides: [&Path; 2], choice: Choice, options: &Options) -> Result<String, String> {
     let mut name = String::new();
     let mut costs = Vec::new();
@@ -54,8 +56,8 @@ async fn compare(sides: [&Path; 2], choice: Choice, options: &Options) -> Result
         let before = [&first, &second].map(|side| side.servers.cpu_seconds());
         let begun = Instant::now();
         while begun.elapsed() < *options.duration {
-            first.take_turn().await?;
-            second.take_turn().await?;
+            first.run_slice().await?;
+            second.run_slice().await?;
         }
         costs.push((first.microseconds(before[0]), second.microseconds(before[1])));
         name = first.name;
@@ -74,7 +76,7 @@ async fn compare(sides: [&Path; 2], choice: Choice, options: &Options) -> Result
     ))
 }
 
-/// One cluster of a pair, with its load.
+/// One of the two clusters being compared, and the clients that send requests to it.
 struct Side {
     servers: Servers,
     name: String,
@@ -83,21 +85,22 @@ struct Side {
 }
 
 impl Side {
-    async fn start(program: &Path, choice: Choice) -> Result<Self, String> {
-        let servers = Servers::start(program).await;
+    async fn start(binary: &Path, choice: Choice) -> Result<Self, String> {
+        let servers = Servers::start(binary).await;
         let load = choice(&App::create(&servers.nodes[0], "listed").await?);
         let clients = Clients::connect(&servers.nodes, &load).await?;
         Ok(Self { servers, name: load.name, clients, operations: 0 })
     }
 
-    async fn take_turn(&mut self) -> Result<(), String> {
+    async fn run_slice(&mut self) -> Result<(), String> {
         // On Ctrl-C, this future is dropped instead of cancelled.
-        let measured = self.clients.run(TURN, &CancellationToken::new()).await?;
+        let measured = self.clients.run(TIME_SLICE, &CancellationToken::new()).await?;
         self.operations += measured.operations;
         measured.failure.map_or(Ok(()), |failure| Err(format!("{}: {failure}", self.name)))
     }
 
-    /// Returns the CPU time per operation, given the nodes' CPU seconds before the first turn.
+    /// Returns the CPU time per operation in microseconds. `before` is the nodes' total CPU time in
+    /// seconds before the first time slice.
     fn microseconds(&self, before: f64) -> f64 {
         (self.servers.cpu_seconds() - before) / self.operations as f64 * 1e6
     }

@@ -1,5 +1,5 @@
-//! The benchmarks with small loads: they measure every figure and clean up. They run the `roster`
-//! beside `roster-bench`, which `cargo test --workspace` builds.
+//! Runs the benchmarks with small loads, and checks that they measure every metric and clean up.
+//! They use the `roster` binary next to `roster-bench`, which `cargo test --workspace` builds.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -73,40 +73,40 @@ fn assert_nothing_is_left(dir: &Path) {
 }
 
 #[tokio::test]
-async fn a_small_fleet_yields_every_figure_and_leaves_nothing_behind() {
+async fn a_small_fleet_yields_every_metric_and_leaves_nothing_behind() {
     let (dir, result) =
         (TempDir::new().expect("a directory"), TempDir::new().expect("a directory"));
-    let file = result.path().join("figures.json");
+    let file = result.path().join("metrics.json");
     let json = ["--json", file.to_str().expect("text")];
     let (output, text) = ended(bench_scale(dir.path(), &json)).await;
     assert!(output.status.success(), "{text}");
     assert_nothing_is_left(dir.path());
 
     let document: Value =
-        serde_json::from_slice(&fs::read(&file).expect("the figures")).expect("JSON");
+        serde_json::from_slice(&fs::read(&file).expect("the metrics")).expect("JSON");
     assert_eq!(document["instances"], 2_000);
-    let figures = document["figures"].as_array().expect("a list");
-    assert_eq!(figures.len(), 19, "{document:#}");
-    for figure in figures {
-        let what = figure["what"].as_str().expect("a name");
+    let metrics = document["metrics"].as_array().expect("a list");
+    assert_eq!(metrics.len(), 19, "{document:#}");
+    for metric in metrics {
+        let what = metric["what"].as_str().expect("a name");
         assert!(text.contains(what), "{what} is not in {text}");
-        assert!(figure["measured"].is_f64(), "{figure:#}");
-        assert_eq!(figure["failure"], Value::Null);
+        assert!(metric["measured"].is_f64(), "{metric:#}");
+        assert_eq!(metric["failure"], Value::Null);
     }
-    let eviction = figures.iter().find(|figure| figure["what"] == "eviction after TTL, idle, p50");
-    let late = eviction.and_then(|figure| figure["measured"].as_f64()).expect("a number");
+    let eviction = metrics.iter().find(|metric| metric["what"] == "eviction after TTL, idle, p50");
+    let late = eviction.and_then(|metric| metric["measured"].as_f64()).expect("a number");
     assert!(late > 0.0, "evicted {late} ms after its TTL, which is before it");
 }
 
 #[tokio::test]
-async fn an_interrupted_benchmark_prints_its_figures_so_far_and_leaves_nothing_behind() {
+async fn an_interrupted_benchmark_prints_its_metrics_so_far_and_leaves_nothing_behind() {
     let dir = TempDir::new().expect("a directory");
     let mut process = bench_scale(dir.path(), &[]);
     let mut progress = BufReader::new(process.stderr.take().expect("its progress")).lines();
-    let first_figure = async {
+    let first_metric = async {
         while !progress.next_line().await.expect("readable").expect("a line").contains("outage") {}
     };
-    tokio::time::timeout(LIMIT, first_figure).await.expect("in time");
+    tokio::time::timeout(LIMIT, first_metric).await.expect("in time");
     assert!(!processes_of(dir.path()).is_empty(), "it has no servers");
 
     send(Signal::INT, &process);
@@ -117,7 +117,7 @@ async fn an_interrupted_benchmark_prints_its_figures_so_far_and_leaves_nothing_b
 }
 
 #[tokio::test]
-async fn an_unknown_figure_is_an_error_that_lists_all_figures() {
+async fn an_unknown_metric_is_an_error_that_lists_all_metrics() {
     let dir = TempDir::new().expect("a directory");
     let (output, text) = ended(bench_scale(dir.path(), &["--only", "kubernetes"])).await;
     assert_eq!(output.status.code(), Some(1));

@@ -1,4 +1,4 @@
-// Measures the agent's xDS server beside one that is built on go-control-plane's snapshot cache, in turn.
+// Compares the agent's xDS server with one built on go-control-plane's snapshot cache. They are measured one at a time.
 //
 //	go run -C bench/xds . "$PWD/target/release/roster"
 package main
@@ -34,7 +34,7 @@ import (
 const (
 	streams, instances = 200, 100
 	rounds, changes    = 3, 200
-	// Between two changes, so that each is measured alone.
+	// pause is the time between two changes, so that each is measured in isolation.
 	pause = 50 * time.Millisecond
 )
 
@@ -42,7 +42,7 @@ var plain = grpc.WithTransportCredentials(insecure.NewCredentials())
 
 func main() {
 	if len(os.Args) != 2 {
-		log.Fatal("name the program roster")
+		log.Fatal("expected the path of the roster binary as the only argument")
 	}
 	if os.Args[1] == "rival" {
 		serveSnapshots()
@@ -56,15 +56,15 @@ func main() {
 		body := fmt.Sprintf(`{"ip":"127.0.0.%d","port":%d,"weight":%d,"zone":"a","ttl":"1h"}`, id, port, weight)
 		request := must(http.NewRequest("PUT", url, strings.NewReader(body)))
 		request.Header.Set("Content-Type", "application/json")
-		answer := must(http.DefaultClient.Do(request))
-		if text := must(io.ReadAll(answer.Body)); answer.StatusCode >= 300 {
+		response := must(http.DefaultClient.Do(request))
+		if text := must(io.ReadAll(response.Body)); response.StatusCode >= 300 {
 			log.Fatalf("%s: %s", url, text)
 		}
 	}
 	for id := 1; id <= instances; id++ {
 		register("pay", id, 80, 1)
 	}
-	agent, ours := start(`serving xDS on (\S+)\n`, roster, "agent", "--endpoint="+node, "--no-listen", "--xds=127.0.0.1:0", "--data-dir="+data+"/agent")
+	agent, ours := start(`serving xDS address=(\S+)\n`, roster, "agent", "--endpoint="+node, "--no-listen", "--xds=127.0.0.1:0", "--data-dir="+data+"/agent")
 	defer stop(agent)
 	rival, theirs := start(`(\S+)\n`, must(os.Executable()), "rival")
 	defer stop(rival)
@@ -75,8 +75,8 @@ func main() {
 		got    <-chan int
 		change func(weight int)
 	}{
-		{"Roster's agent", agent.Process.Pid, follow(ours), func(weight int) { register("pay", 1, 80, weight) }},
-		{"go-control-plane", rival.Process.Pid, follow(theirs), func(int) { must(0, rival.Process.Signal(syscall.SIGUSR1)) }},
+		{"Roster's agent", agent.Process.Pid, subscribe(ours), func(weight int) { register("pay", 1, 80, weight) }},
+		{"go-control-plane", rival.Process.Pid, subscribe(theirs), func(int) { must(0, rival.Process.Signal(syscall.SIGUSR1)) }},
 	}
 	fmt.Printf("| %d streams, %d instances | bytes of a list | CPU per change, ms | until all have it: median, ms | 99th percentile |\n|---|---|---|---|---|\n", streams, instances)
 	for range rounds {
@@ -95,9 +95,9 @@ func main() {
 	fmt.Printf("\nFrom the start of a write until gRPC for Go has called the new address: median %.1f ms, 99th percentile %.1f ms\n", median, tail)
 }
 
-// follow opens the streams, each with its own connection, and waits for their first lists. The channel then has the size
-// of each further one.
-func follow(address string) <-chan int {
+// subscribe opens the xDS streams, each on its own connection, and waits for their first endpoint lists. The returned
+// channel receives the size of each subsequent endpoint list.
+func subscribe(address string) <-chan int {
 	got := make(chan int, streams)
 	for range streams {
 		client := discovery.NewAggregatedDiscoveryServiceClient(must(grpc.NewClient(address, plain)))
@@ -105,12 +105,12 @@ func follow(address string) <-chan int {
 		request := &discovery.DiscoveryRequest{Node: &core.Node{Id: "shop", Cluster: "shop"}, TypeUrl: resource.EndpointType, ResourceNames: []string{"pay"}}
 		go func() {
 			for stream.Send(request) == nil {
-				answer, err := stream.Recv()
+				response, err := stream.Recv()
 				if err != nil {
 					return
 				}
-				request.Node, request.VersionInfo, request.ResponseNonce = nil, answer.VersionInfo, answer.Nonce
-				got <- len(answer.Resources[0].Value)
+				request.Node, request.VersionInfo, request.ResponseNonce = nil, response.VersionInfo, response.Nonce
+				got <- len(response.Resources[0].Value)
 			}
 		}()
 		<-got
@@ -118,7 +118,8 @@ func follow(address string) <-chan int {
 	return got
 }
 
-// untilCalled moves the one instance of an app between two servers, while a real channel calls it.
+// untilCalled repeatedly moves an app's only instance between two servers, and measures how long a real gRPC channel
+// takes to call the new address.
 func untilCalled(roster, agent string, move func(port int)) (median, tail float64) {
 	var ports [2]int
 	for at := range ports {
@@ -140,7 +141,7 @@ func untilCalled(roster, agent string, move func(port int)) (median, tail float6
 	return timed(rounds*changes, change)
 }
 
-// timed returns the median and the 99th percentile of the times of some changes, in milliseconds.
+// timed makes `count` changes, and returns the median and 99th percentile of their durations in milliseconds.
 func timed(count int, change func(number int)) (median, tail float64) {
 	var times []time.Duration
 	for number := range count {
@@ -153,7 +154,8 @@ func timed(count int, change func(number int)) (median, tail float64) {
 	return ms(times[count/2]), ms(times[count*99/100])
 }
 
-// start runs a program until its output matches a pattern, and returns the first group of that.
+// start starts a command and waits until its output matches a pattern. It returns the process and the first capture
+// group.
 func start(pattern string, command ...string) (*exec.Cmd, string) {
 	process := exec.Command(command[0], command[1:]...)
 	output := must(process.StdoutPipe())
@@ -167,7 +169,7 @@ func start(pattern string, command ...string) (*exec.Cmd, string) {
 			return process, found[1]
 		}
 	}
-	log.Fatalf("%s has ended:\n%s", command[0], text)
+	log.Fatalf("%s exited:\n%s", command[0], text)
 	return nil, ""
 }
 
@@ -176,7 +178,7 @@ func stop(process *exec.Cmd) {
 	_ = process.Wait()
 }
 
-// cpuTime returns the time for which the threads of a process have run, in the kernel too.
+// cpuTime returns the user and system CPU time of all threads of a process.
 func cpuTime(pid int) (sum time.Duration) {
 	for _, file := range must(filepath.Glob(fmt.Sprintf("/proc/%d/task/*/schedstat", pid))) {
 		var own time.Duration

@@ -19,8 +19,9 @@ import (
 	"google.golang.org/protobuf/types/known/wrapperspb"
 )
 
-// serveSnapshots prints its address, and serves the same list as the agent until it is ended. All streams share one
-// snapshot. SIGUSR1 changes a weight, so this server has no cost for hearing of that.
+// serveSnapshots runs a go-control-plane xDS server until the process is killed. The server prints its address and
+// serves the same endpoint list as Roster's agent. All streams share one snapshot. The server does not watch for
+// changes, since that would cost CPU time. Instead, it changes an endpoint's weight whenever it receives SIGUSR1.
 func serveSnapshots() {
 	snapshots, listener, rpc := cache.NewSnapshotCache(false, cache.IDHash{}, nil), must(net.Listen("tcp", "127.0.0.1:0")), grpc.NewServer()
 	discovery.RegisterAggregatedDiscoveryServiceServer(rpc, server.NewServer(context.Background(), snapshots, nil))

@@ -1,4 +1,4 @@
-"""Starts programs for a test, and shows their logs if it fails."""
+"""Starts processes for a test, and shows their logs if it fails."""
 
 from __future__ import annotations
 
@@ -23,15 +23,15 @@ def pytest_configure() -> None:
 
 
 def fetch(url: str) -> str:
-    """Returns the body of a successful response, and otherwise nothing."""
+    """Returns the body of a successful response, or an empty string if the request fails."""
     try:
-        with HTTP.open(url, timeout=2) as answer:
-            return answer.read().decode()
+        with HTTP.open(url, timeout=2) as response:
+            return response.read().decode()
     except OSError:
         return ""
 
 
-class Programs:
+class Processes:
     def __init__(self, directory: Path, cluster: Cluster | None = None) -> None:
         self.directory = directory
         self.started: list[subprocess.Popen[bytes]] = []
@@ -59,7 +59,7 @@ class Programs:
         dns = dns or f"127.0.0.1:{free}"
         options = [f"--hostname={name}", f"--listen=127.0.0.1:{port}", f"--dns={dns}", "--dns-app=*"]
         agent = Agent(self.roster("agent", *options, *arguments), port, dns)
-        wait_until("the agent answers DNS", lambda: agent.dig("roster", "SOA") or agent.dig("consul", "SOA"))
+        wait_until("the agent serves DNS", lambda: agent.dig("roster", "SOA") or agent.dig("consul", "SOA"))
         return agent
 
     def nginx(self, name: str, http: str) -> list[object]:
@@ -74,10 +74,10 @@ class Agent:
         self.process, self.port, self.dns = process, port, dns
 
     def dig(self, name: str, *more: str) -> set[str]:
-        """Returns the records of a response; none if there is no response."""
+        """Queries the agent with dig and returns the records. The set is empty if there is no response."""
         ip, port = self.dns.split(":")
-        asked = subprocess.run(["dig", f"@{ip}", "-p", port, "+short", name, *more], capture_output=True, text=True)
-        return set(asked.stdout.splitlines()) if asked.returncode == 0 else set()
+        result = subprocess.run(["dig", f"@{ip}", "-p", port, "+short", name, *more], capture_output=True, text=True)
+        return set(result.stdout.splitlines()) if result.returncode == 0 else set()
 
 
 @pytest.fixture
@@ -87,21 +87,21 @@ def cluster() -> Iterator[Cluster]:
 
 
 @pytest.fixture
-def programs(cluster: Cluster, tmp_path: Path) -> Iterator[Programs]:
-    yield from running(Programs(tmp_path, cluster))
+def processes(cluster: Cluster, tmp_path: Path) -> Iterator[Processes]:
+    yield from running(Processes(tmp_path, cluster))
 
 
 @pytest.fixture
-def alone(tmp_path: Path) -> Iterator[Programs]:
-    """For a test that starts its own nodes."""
-    yield from running(Programs(tmp_path))
+def alone(tmp_path: Path) -> Iterator[Processes]:
+    """Like `processes`, but without a cluster, for a test that starts its own nodes."""
+    yield from running(Processes(tmp_path))
 
 
-def running(programs: Programs) -> Iterator[Programs]:
-    yield programs
-    for number, process in enumerate(programs.started):
+def running(processes: Processes) -> Iterator[Processes]:
+    yield processes
+    for number, process in enumerate(processes.started):
         with contextlib.suppress(ProcessLookupError):
             os.killpg(process.pid, signal.SIGKILL)
         process.wait()
-        first, *lines = (programs.directory / f"{number}.log").read_text().splitlines()
+        first, *lines = (processes.directory / f"{number}.log").read_text().splitlines()
         print(first, *lines[-15:], sep="\n    ")

@@ -1,4 +1,4 @@
-"""Machines on one network, each with its own addresses, name, /etc, /opt and /var/lib. They need root."""
+"""Emulates machines on one network, each with its own addresses, name, /etc, /opt and /var/lib. Requires root."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import subprocess
 from pathlib import Path
 
 from cluster import TIMEOUT, wait_until
-from conftest import Programs
+from conftest import Processes
 
 PREPARE = """
     mount -t tmpfs none "$0"
@@ -23,26 +23,26 @@ PREPARE = """
 
 
 class Machine:
-    def __init__(self, programs: Programs, name: str) -> None:
-        self.name, self._programs, self.home = name, programs, programs.directory / name
+    def __init__(self, processes: Processes, name: str) -> None:
+        self.name, self._processes, self.home = name, processes, processes.directory / name
         self.home.mkdir()
-        self.pid = programs.start("unshare", "--net", "--mount", "--uts", "sh", "-ec", PREPARE, self.home, name).pid
+        self.pid = processes.start("unshare", "--net", "--mount", "--uts", "sh", "-ec", PREPARE, self.home, name).pid
         wait_until(f"{name} is there", lambda: Path(f"/proc/{self.pid}/comm").read_text() == "sleep\n")
 
     def _shell(self, script: str) -> list[str]:
-        # No proxy of the test's own machine can be reached from here.
+        # The test host's proxies are not reachable from this network namespace.
         environment = ["env", "no_proxy=*", "NO_PROXY=*", f"PATH={self.home}/bin:{os.environ['PATH']}"]
         enter = ["nsenter", f"--target={self.pid}", "--net", "--mount", "--uts"]
         return [*enter, *environment, "bash", "-e", "-o", "pipefail", "-c", f"cd {self.home}\n{script}"]
 
     def start(self, script: str) -> subprocess.Popen[bytes]:
-        return self._programs.start(*self._shell(script))
+        return self._processes.start(*self._shell(script))
 
     def attempt(self, script: str) -> subprocess.CompletedProcess[str]:
         return subprocess.run(self._shell(script), stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=TIMEOUT)
 
     def run(self, script: str) -> str:
-        """Returns all that a script prints, which must succeed."""
+        """Runs a script, which must succeed, and returns its output."""
         done = self.attempt(script)
         assert done.returncode == 0, f"on {self.name}: {script}\n{done.stdout}"
         return done.stdout
@@ -54,7 +54,7 @@ class Machine:
             self.run(script)
 
     def path(self, path: str) -> Path:
-        """Returns the place at which the test sees a file of this machine."""
+        """Translates a path on this machine into the path under which the test can access it."""
         return Path(f"/proc/{self.pid}/root{self.home / path}")
 
     def write(self, path: str, text: str) -> None:
@@ -63,9 +63,9 @@ class Machine:
         self.path(path).write_text(text)
 
 
-def connect(programs: Programs, addresses: dict[str, str]) -> list[Machine]:
-    """Returns machines with these names and addresses, which know each other as NAME.example."""
-    switch, machines = Machine(programs, "switch"), [Machine(programs, name) for name in addresses]
+def connect(processes: Processes, addresses: dict[str, str]) -> list[Machine]:
+    """Creates machines with these names and addresses. They can reach each other as NAME.example."""
+    switch, machines = Machine(processes, "switch"), [Machine(processes, name) for name in addresses]
     switch.run("ip link add name bridge up type bridge")
     for machine, ip in zip(machines, addresses.values()):
         switch.run(f"ip link add name to-{machine.name} up master bridge type veth peer name eth0 netns {machine.pid}")

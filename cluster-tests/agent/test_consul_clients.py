@@ -1,4 +1,4 @@
-"""Clients of Consul register with an agent."""
+"""Consul client libraries register services with an agent."""
 
 from __future__ import annotations
 
@@ -10,19 +10,19 @@ import consul
 import pytest
 
 from cluster import Cluster, free_ports, wait_until
-from conftest import Agent, Programs, fetch
+from conftest import Agent, Processes, fetch
 
 
-def test_spring_registers_on_two_agents_under_one_id_and_finds_the_other(cluster: Cluster, programs: Programs) -> None:
+def test_spring_registers_on_two_agents_under_one_id_and_finds_the_other(cluster: Cluster, processes: Processes) -> None:
     [port] = free_ports(1)
     hosts = {"one": "127.0.0.11", "two": "127.0.0.12"}
     services = {}
     for name, ip in hosts.items():
-        # All that differs from the defaults puts two hosts on one machine.
-        services[name] = programs.start(
+        # The only non-default settings are those needed to run two hosts on one machine.
+        services[name] = processes.start(
             "java", "-XX:TieredStopAtLevel=1", "-jar", os.environ["SPRING_JAR"], "--spring.application.name=shop",
             f"--server.port={port}", f"--server.address={ip}", f"--spring.cloud.consul.discovery.hostname={ip}",
-            f"--spring.cloud.consul.port={programs.agent(name).port}",
+            f"--spring.cloud.consul.port={processes.agent(name).port}",
         )  # fmt: skip
 
     def states() -> dict[str, str]:
@@ -30,14 +30,14 @@ def test_spring_registers_on_two_agents_under_one_id_and_finds_the_other(cluster
 
     wait_until("both pass their checks", lambda: states() == {f"shop-{port}@{name}": "up" for name in hosts}, 300)
     both = [f"http://{ip}:{port}" for ip in hosts.values()]
-    for own in both:
-        assert sorted(json.loads(wait_until("it answers", lambda own=own: fetch(f"{own}/find/shop")))) == both
+    for url in both:
+        assert sorted(json.loads(wait_until("it responds", lambda url=url: fetch(f"{url}/find/shop")))) == both
     services["two"].terminate()
     wait_until("it has deregistered", lambda: states() == {f"shop-{port}@one": "up"})
 
 
-def test_py_consul_registers_with_a_ttl_check(programs: Programs) -> None:
-    client = consul.Consul(port=programs.agent("one").port)
+def test_py_consul_registers_with_a_ttl_check(processes: Processes) -> None:
+    client = consul.Consul(port=processes.agent("one").port)
 
     def until_status(expected: list[str]) -> None:
         wait_until(f"it is {expected}", lambda: [one["Checks"][0]["Status"] for one in client.health.service("py")[1]] == expected)
@@ -54,17 +54,17 @@ def test_py_consul_registers_with_a_ttl_check(programs: Programs) -> None:
     until_status([])
 
 
-def test_gos_client_registers_with_a_ttl_check(programs: Programs) -> None:
-    address = f"127.0.0.1:{programs.agent('one').port}"
+def test_gos_client_registers_with_a_ttl_check(processes: Processes) -> None:
+    address = f"127.0.0.1:{processes.agent('one').port}"
     seen = subprocess.check_output(["go-client", "register", address], text=True, timeout=120)
     assert seen.splitlines() == ["go/1 critical", "go/1 passing", "go/1 maintenance", "go/1 passing", "none"]
 
 
 @pytest.mark.parametrize(("client", "hosts", "checks"), [("Kiwi", "1 1", "2 1"), ("VertX", "1", "1")])
-def test_typed_clients_for_java_parse_every_answer(client: str, hosts: str, checks: str, programs: Programs) -> None:
+def test_typed_clients_for_java_parse_every_response(client: str, hosts: str, checks: str, processes: Processes) -> None:
     directory = os.environ["TYPED_CLIENTS"]
     java = ["java", "-XX:TieredStopAtLevel=1", f"--class-path={directory}/target/dependency/*", f"{directory}/{client}.java"]
-    seen = subprocess.check_output([*java, str(programs.agent("one").port)], text=True, timeout=120)
+    seen = subprocess.check_output([*java, str(processes.agent("one").port)], text=True, timeout=120)
     assert seen.splitlines() == [
         "own [b, metrics] [pay-1] [service:pay-1]",
         "found one [b, metrics] {metrics=/m}",
@@ -76,20 +76,20 @@ def test_typed_clients_for_java_parse_every_answer(client: str, hosts: str, chec
 
 
 def set_roles(agents: list[Agent], *roles: str) -> None:
-    """Registers a database on each host as Patroni does: again under the same id, with another tag."""
+    """Registers a database on each host as Patroni does, by re-registering the same id with another tag."""
     for agent, role in zip(agents, roles):
         assert consul.Consul(port=agent.port).agent.service.register("db", service_id="db/1", port=5432, tags=[role])
 
 
-def test_consul_template_follows_services_tags_and_nodes(programs: Programs) -> None:
-    agents = [programs.agent("one", "--ip=127.0.0.11"), programs.agent("two", "--ip=127.0.0.12")]
+def test_consul_template_watches_services_tags_and_nodes(processes: Processes) -> None:
+    agents = [processes.agent("one", "--ip=127.0.0.11"), processes.agent("two", "--ip=127.0.0.12")]
     template = """
         {{ range services }}{{ .Name }} {{ .Tags }}{{ end }}
         {{ range service "primary.db" }}{{ .Node }} {{ .Address }}:{{ .Port }}{{ end }}
         {{ with node }}{{ .Node.Address }} {{ range .Services }}{{ .ID }} {{ .Tags }}{{ end }}{{ end }}
     """
-    file = programs.directory / "rendered"
-    programs.start("template", f"127.0.0.1:{agents[0].port}", template, file)
+    file = processes.directory / "rendered"
+    processes.start("template", f"127.0.0.1:{agents[0].port}", template, file)
 
     def until_rendered(expected: str) -> None:
         wait_until(f"it is {expected}", lambda: file.exists() and file.read_text().split() == expected.split())
@@ -101,10 +101,10 @@ def test_consul_template_follows_services_tags_and_nodes(programs: Programs) -> 
     until_rendered("db [primary replica]  two 127.0.0.12:5432  127.0.0.11 db/1 [replica]")
 
 
-def test_dig_finds_tags_hosts_and_host_names_through_dnsmasq(cluster: Cluster, programs: Programs) -> None:
-    agents = [programs.agent(name, f"--ip={ip}", "--dns-zone=consul") for name, ip in [("one", "127.0.0.11"), ("two", "127.0.0.12")]]
+def test_dig_finds_tags_hosts_and_host_names_through_dnsmasq(cluster: Cluster, processes: Processes) -> None:
+    agents = [processes.agent(name, f"--ip={ip}", "--dns-zone=consul") for name, ip in [("one", "127.0.0.11"), ("two", "127.0.0.12")]]
     [port] = free_ports(1)
-    dnsmasq = programs.start(
+    dnsmasq = processes.start(
         "dnsmasq", "--no-daemon", "--conf-file=/dev/null", "--no-resolv", "--no-hosts", "--bind-interfaces",
         "--listen-address=127.0.0.1", f"--port={port}", f"--server=/consul/{agents[0].dns.replace(':', '#')}",
     )  # fmt: skip

@@ -1,4 +1,4 @@
-"""Hosts move from Consul to Roster by the commands in docs/guides/from-consul.md, and containers reach an agent."""
+"""Migrates hosts from Consul to Roster with the commands in docs/guides/from-consul.md. Also tests containers that use an agent."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from pathlib import Path
 import pytest
 
 from cluster import TIMEOUT, wait_until
-from conftest import Programs
+from conftest import Processes
 from machines import Machine, connect
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="namespaces need root")
 
-MANUAL = Path(__file__).parents[2] / "docs/guides/from-consul.md"
+GUIDE = Path(__file__).parents[2] / "docs/guides/from-consul.md"
 SPRING = 'exec java -XX:TieredStopAtLevel=1 -jar "$SPRING_JAR" --spring.application.name=shop'
 
 WEB_IN_JSON = json.dumps({"service": {
@@ -43,7 +43,7 @@ DATABASE = json.dumps({
     "Check": {"Name": "by hand", "Status": "passing"},
 })  # fmt: skip
 
-# What callers do, with the responses that they may get.
+# The commands that callers run, each with its acceptable outputs.
 CALLS = {
     "curl -sS -m 10 127.0.0.1/page": {"a", "b"},
     "curl -sS -m 10 127.0.0.1/find/web | jq -c sort": {'["http://10.0.0.1:8000","http://10.0.0.2:8000"]'},
@@ -53,12 +53,12 @@ CALLS = {
 
 
 def commands_of_the_move() -> list[str]:
-    section = MANUAL.read_text().split("\n## The move\n")[1].split("\n## ")[0]
+    section = GUIDE.read_text().split("\n## The move\n")[1].split("\n## ")[0]
     return re.findall(r"^```sh\n(.*?)^```$", section, re.DOTALL | re.MULTILINE)
 
 
 class Load:
-    """Makes each of CALLS again and again."""
+    """Runs each of CALLS in a loop."""
 
     def __init__(self, machine: Machine) -> None:
         self._logs = {call: machine.path(f"calls-{number}") for number, call in enumerate(CALLS)}
@@ -66,16 +66,16 @@ class Load:
             log.touch()
             machine.start(f'while sleep 0.02; do echo "$({{ {call}; }} 2>&1)" >>{log.name}; done')
 
-    def answers(self, call: str) -> list[str]:
+    def responses(self, call: str) -> list[str]:
         return self._logs[call].read_text().split("\n")[:-1]
 
-    def goes_on(self) -> None:
-        """Waits for further calls, which reach every instance. No call so far may have failed."""
-        known = {call: len(self.answers(call)) for call in CALLS}
-        wait_until("the calls go on", lambda: all(len(self.answers(call)) > known[call] + 40 for call in CALLS))
+    def check_progress(self) -> None:
+        """Waits for more calls and checks that they reach every instance, and that no call so far has failed."""
+        before = {call: len(self.responses(call)) for call in CALLS}
+        wait_until("the calls continue", lambda: all(len(self.responses(call)) > before[call] + 40 for call in CALLS))
         for call, expected in CALLS.items():
-            answers = self.answers(call)
-            assert set(answers) == set(answers[known[call] :]) == expected, Counter(answers)
+            responses = self.responses(call)
+            assert set(responses) == set(responses[before[call] :]) == expected, Counter(responses)
 
 
 def start_consul(host: Machine, ip: str) -> subprocess.Popen[bytes]:
@@ -93,7 +93,7 @@ def start_consul(host: Machine, ip: str) -> subprocess.Popen[bytes]:
     return host.start("exec consul agent -config-dir /etc/consul.d")
 
 
-def test_three_hosts_move_from_consul_without_a_failed_call_or_a_changed_service(alone: Programs) -> None:
+def test_three_hosts_move_from_consul_without_a_failed_call_or_a_changed_service(alone: Processes) -> None:
     addresses = {"a": "10.0.0.1", "b": "10.0.0.2", "c": "10.0.0.3", "db": "10.0.0.9"}
     *hosts, database = connect(alone, addresses)
     a, b, c = hosts
@@ -105,7 +105,7 @@ def test_three_hosts_move_from_consul_without_a_failed_call_or_a_changed_service
         host.start("exec python3 -m http.server --directory www 8000 2>/dev/null")
     database.start("exec redis-server --protected-mode no --save ''")
     c.until_succeeds(f"curl -sf -X PUT -d '{DATABASE}' 127.0.0.1:8500/v1/catalog/register")
-    # A caller would get an error from this one.
+    # Nothing listens on this instance's port, so a caller that chose it would fail.
     b.run("""curl -sf -X PUT -d '{"Name": "web", "ID": "old/web", "Port": 1}' 127.0.0.1:8500/v1/agent/service/register""")
     b.run("consul maint -enable -service old/web")
     c.run("""curl -sf -X PUT -d '{"Name": "jobs", "Check": {"TTL": "15s"}}' 127.0.0.1:8500/v1/agent/service/register""")
@@ -118,7 +118,7 @@ def test_three_hosts_move_from_consul_without_a_failed_call_or_a_changed_service
     for call, expected in CALLS.items():
         wait_until(f"{call} works", lambda: {a.attempt(call).stdout.strip() for _ in range(4)} == expected, 300)  # noqa: B023
     load = Load(a)
-    load.goes_on()
+    load.check_progress()
 
     before, certificates, node, token, agent, copy, relay, copy_outside, compare, change_over, go_back = commands_of_the_move()
     for host in hosts:
@@ -142,29 +142,30 @@ def test_three_hosts_move_from_consul_without_a_failed_call_or_a_changed_service
     for step, machines in [(change_over, [a, c]), (go_back, [a, c]), (change_over, hosts)]:
         for host in machines:
             host.run(step)
-            load.goes_on()
+            load.check_progress()
     for consul in consuls:
         consul.send_signal(signal.SIGINT)
     for consul in consuls:
         consul.wait()
-    # Traefik would go on with an old list. A new route shows that it has all of them from Roster.
+    # Traefik would keep working with a stale list. A new route proves that it now gets its routes
+    # from Roster.
     route = {"Name": "new", "Port": 8000, "Tags": ["traefik.enable=true", "traefik.http.routers.new.rule=Path(`/`)"]}
     b.run(f"curl -sf -X PUT -d '{json.dumps(route)}' 127.0.0.1:8500/v1/agent/service/register")
     a.until_succeeds("curl -sf 127.0.0.1/")
-    load.goes_on()
+    load.check_progress()
 
-    # The agents have Consul's ports, and need the rules no more.
+    # The agents now listen on Consul's ports, so the redirect rules are no longer needed.
     for host in hosts:
         host.until_succeeds("test $(ss -Hltun '( sport = 8500 or sport = 8600 )' | wc -l) = 3")
         host.run(go_back)
     relaying.wait(TIMEOUT)
-    load.goes_on()
+    load.check_progress()
     assert shop.poll() is None
     shop.terminate()
     a.until_succeeds("""test "$(curl -s 127.0.0.1:8500/v1/catalog/services | jq -c keys)" = '["db","jobs","new","web"]'""")
 
 
-def test_spring_in_a_container_registers_with_its_own_token_and_its_checks_spare_the_host(alone: Programs) -> None:
+def test_spring_in_a_container_registers_with_its_own_token_and_its_checks_spare_the_host(alone: Processes) -> None:
     host, container = connect(alone, {"host": "172.17.0.1", "container": "172.17.0.2"})
     host.run("roster cert create certs 1=localhost")
     host.start("exec roster serve --node-id 1 --cluster 1=localhost:7500 --data-dir data --certs certs/1")
@@ -183,9 +184,9 @@ def test_spring_in_a_container_registers_with_its_own_token_and_its_checks_spare
     targets = {name: f"http://{name}:8500/readyz" for name in ["127.0.0.1", "localhost", "0.0.0.0", "[::ffff:127.0.0.1]"]}
     checks = [{"CheckID": name, "HTTP": url, "Interval": "1s"} for name, url in targets.items()]
     container.run(f"{call}/service/register -X PUT -d '{json.dumps({'Name': 'shop', 'ID': 'curious', 'Checks': checks})}'")
-    container.until_succeeds(f"test $({call}/checks | grep -o 'may not call the loopback' | wc -l) = {len(targets)}")
+    container.until_succeeds(f"test $({call}/checks | grep -o 'may not use a loopback' | wc -l) = {len(targets)}")
 
-    # No name server answers, so each look-up keeps its thread long after its check has failed.
+    # No name server responds, so each lookup blocks its thread long after its check has failed.
     host.run("nft 'add table ip dead; add chain ip dead dns { type filter hook input priority 0; udp dport 53 drop; }'")
     for number in range(4):
         checks = [{"TCP": f"n{number}-{each}.test:1", "Interval": "1s", "Timeout": "100ms"} for each in range(32)]

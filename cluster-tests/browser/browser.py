@@ -19,8 +19,8 @@ from cluster import TIMEOUT
 
 T = TypeVar("T")
 
-# Console errors that all tests ignore: nodes answer 503 while there is no leader, which can happen on a busy machine.
-# The page then retries.
+# Console errors that all tests ignore: nodes respond with 503 while there is no leader, which can
+# happen on a busy machine. The page then retries.
 ALWAYS_ALLOWED = re.compile(r"/v1/.* status of 503")
 
 ROWS = """
@@ -28,8 +28,8 @@ return [...document.querySelectorAll('table')].filter(table => table.caption.tex
     .flatMap(table => [...table.tBodies[0].rows].map(row => [...row.cells].filter(cell => !cell.matches('.check')).map(cell => cell.textContent.trim())))
 """
 FIGURES = """
-return Object.fromEntries([...document.querySelectorAll('main .figure')].map(figure => [
-    figure.querySelector('dt').textContent, figure.querySelector('dd').textContent]))
+return Object.fromEntries([...document.querySelectorAll('main .stat')].map(stat => [
+    stat.querySelector('dt').textContent, stat.querySelector('dd').textContent]))
 """
 TEXT = "return document.querySelector(arguments[0])?.textContent ?? ''"
 
@@ -62,7 +62,7 @@ class Browser:
         return self.driver.execute_script(script, *arguments)
 
     def until(self, what: str, condition: Callable[[], T], timeout: float = TIMEOUT) -> T:
-        """Waits for a true value of the condition, and returns this value. `what` names the condition in errors."""
+        """Polls the condition until it is truthy, and returns its value. `what` names the condition in errors."""
         waiting = WebDriverWait(self.driver, timeout, poll_frequency=0.1, ignored_exceptions=[StaleElementReferenceException])
         try:
             return waiting.until(lambda _: condition())
@@ -77,8 +77,8 @@ class Browser:
         """Returns the row whose first cell has this text."""
         return next((row for row in self.rows(table) if row[0] == begin), None)
 
-    def figures(self) -> dict[str, str]:
-        """Returns the page's key figures by their captions."""
+    def stats(self) -> dict[str, str]:
+        """Returns the page's stats (labelled values) by caption."""
         return self.run(FIGURES)
 
     def text(self, selector: str = "main") -> str:
@@ -117,7 +117,7 @@ class Browser:
 
     @contextlib.contextmanager
     def script_before_pages(self, source: str) -> Iterator[None]:
-        """Runs a script in each page that is loaded, before the page's own."""
+        """Runs a script in each page that is loaded, before the page's own scripts."""
         script = self.driver.execute_cdp_cmd("Page.addScriptToEvaluateOnNewDocument", {"source": source})
         try:
             yield
@@ -129,7 +129,7 @@ class Browser:
 
     def allow(self, pattern: str) -> None:
         """Allows console errors that this test causes on purpose. The pattern also covers the stale read with which a
-        page repeats a request while there is no leader."""
+        page retries a request while there is no leader."""
         self._allowed.append(re.compile(pattern))
 
     def console(self) -> list[str]:

@@ -45,11 +45,11 @@ APPS: dict[str, tuple[int, tuple[str, ...]]] = {
 SHARDS_OF = ["checkout", "payments", "pricing", "recommendations"]
 MISSING_SHARDS = 60 - sum(APPS[app][0] for app in SHARDS_OF)
 
-# For each kind of host: its number, and the apps that its agent registers.
+# For each kind of host: how many there are, and the apps that their agents register.
 HOSTS = {"batch": (2, ("exports", "invoices", "mailer")), "db": (3, ("pgbouncer", "postgres")), "web": (7, ("images", "nginx", "storefront"))}
 
-# For each app: those that it follows.
-FOLLOWS = {
+# For each app: the apps that it subscribes to.
+SUBSCRIPTIONS = {
     "gateway": ("cart", "checkout", "search"), "checkout": ("payments", "inventory", "pricing"), "cart": ("pricing", "cache"),
     "search": ("cache",), "payments": ("postgres",), "inventory": ("postgres",),
 }  # fmt: skip
@@ -75,15 +75,15 @@ def sample_instances() -> list[Json]:
 
 @contextlib.contextmanager
 def heartbeats(cluster: Cluster, items: list[Json]) -> Iterator[None]:
-    """Sends heartbeats for all instances, a part of them at a time, so that the charts show steady traffic."""
+    """Sends heartbeats for all instances, a fraction at a time, so that the charts show steady traffic."""
     stopped = threading.Event()
 
     def send() -> None:
-        turn = 0
+        batch = 0
         while not stopped.wait(0.1):
-            for item in items[turn % 20 :: 20]:
+            for item in items[batch % 20 :: 20]:
                 cluster.call("PUT", to("apps", item["app"], "instances", item["id"], "heartbeat"))
-            turn += 1
+            batch += 1
 
     sender = threading.Thread(target=send)
     sender.start()
@@ -124,8 +124,8 @@ def fill(cluster: Cluster, items: list[Json]) -> None:
 def start_hosts(cluster: Cluster, directory: str) -> None:
     """Starts an agent for each host. One host has failing checks, one is drained, and one is lost."""
     failing = [
-        {"name": name, "interval": "1s", "command": ["sh", "-c", f"echo {text}; test ! -e {directory}/broken"]}
-        for name, text in (("replication", "340 s behind"), ("disk", "97 % in use"))
+        {"name": name, "interval": "1s", "command": ["sh", "-c", f"echo {output}; test ! -e {directory}/broken"]}
+        for name, output in (("replication", "340 s behind"), ("disk", "97 % in use"))
     ]
     for network, (kind, (count, apps)) in enumerate(HOSTS.items(), start=1):
         for number in range(count):
@@ -139,7 +139,7 @@ def start_hosts(cluster: Cluster, directory: str) -> None:
     postgres = to("apps", "postgres", "instances", "postgres@db-03")
     wait_until("the checks pass", lambda: cluster.get(postgres)["state"] == "up")
     Path(directory, "broken").touch()
-    # An agent changes the text of an unhealthy instance once a minute.
+    # An agent updates the health detail of an unhealthy instance only once a minute.
     wait_until("both checks fail", lambda: "; " in cluster.get(postgres).get("health", {}).get("detail", ""), timeout=120)
     cluster.call("PUT", to("hosts", "web-04", "drain"), {"reason": "a new kernel"})
     wait_until("the host is lost", lambda: all(each["host"] != "web-07" for each in cluster.get("/v1/hosts")["hosts"]))
@@ -149,9 +149,9 @@ def start_hosts(cluster: Cluster, directory: str) -> None:
 def subscribers(cluster: Cluster) -> Iterator[None]:
     http = urllib.request.build_opener(urllib.request.ProxyHandler({}))
     with contextlib.ExitStack() as watches:
-        for own, followed in FOLLOWS.items():
+        for subscriber, watched in SUBSCRIPTIONS.items():
             for number in range(CHANCE.randint(2, 6)):
-                query = f"subscriber={own}-{number + 1:02}&subscriber_app={own}&app=" + "&app=".join(followed)
+                query = f"subscriber={subscriber}-{number + 1:02}&subscriber_app={subscriber}&app=" + "&app=".join(watched)
                 watches.enter_context(http.open(f"{cluster.base('1')}/v1/watch?{query}"))
         yield
 
@@ -208,7 +208,7 @@ def main(directory: Path) -> None:
             browser.open(base, "events")
             take(browser, directory, "events")
             browser.open(base, "cluster")
-            browser.until("the states were compared", lambda: browser.figures()["State hashes"].startswith("equal"))
+            browser.until("the states were compared", lambda: browser.stats()["State hashes"].startswith("equal"))
             take(browser, directory, "cluster")
 
 

@@ -25,7 +25,7 @@ def test_a_big_app_opens_with_few_elements_and_can_be_searched(cluster: Cluster,
         for number in range(INSTANCES)
     ])  # fmt: skip
     browser.open(cluster.base("1"), "apps", "big")
-    assert browser.figures()["up"] == f"{INSTANCES:,}"
+    assert browser.stats()["up"] == f"{INSTANCES:,}"
     assert len(browser.rows("Instances of big")) == 100
     assert browser.elements() < ELEMENTS_MAX
     search = browser.find("main input[type=search]")
@@ -56,14 +56,14 @@ def test_an_expiry_is_shown_although_many_events_of_shards_follow_it(cluster: Cl
     assert "none up; 1 expired in the last 10 min" in browser.row("Apps", "short")
 
 
-def test_large_numbers_have_separators_also_in_texts_from_the_node(cluster: Cluster, browser: Browser) -> None:
+def test_large_numbers_have_separators_even_in_messages_from_the_node(cluster: Cluster, browser: Browser) -> None:
     many = f"{INSTANCES:,}"
     browser.open(cluster.base("1"), "shards", "all")
-    browser.until("all are counted", lambda: browser.figures()["Shards"] == many)
+    browser.until("all are counted", lambda: browser.stats()["Shards"] == many)
     pages = (("shards",), ("shards", "all"), ("apps",), ("apps", "big"), ())
     for page in pages:
         browser.open(cluster.base("1"), *page)
         assert many in browser.text()
-        # The markup keeps the numbers of neighbouring cells apart.
-        texts = re.sub("<[^>]*>", " ", browser.run("return document.querySelector('main').innerHTML"))
-        assert str(INSTANCES) not in texts, f"{page} has a number without separators"
+        # Replace tags with spaces, so that the numbers in neighbouring cells do not run together.
+        text = re.sub("<[^>]*>", " ", browser.run("return document.querySelector('main').innerHTML"))
+        assert str(INSTANCES) not in text, f"{page} has a number without separators"

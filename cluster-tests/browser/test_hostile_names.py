@@ -92,7 +92,7 @@ def test_hosts_show_hostile_names_as_text(cluster: Cluster, browser: Browser) ->
             browser.open(cluster.base("1"), *page)
             assert escaped(name) in browser.text()
             assert_only_text(browser)
-        assert browser.figures()["Address"] == SCRIPT
+        assert browser.stats()["Address"] == SCRIPT
 
 
 def test_events_and_dialogs_show_hostile_names_as_text(cluster: Cluster, browser: Browser) -> None:

@@ -12,13 +12,13 @@ from cluster import LONG, Cluster, running_cluster
 
 PROBLEMS = "Hosts with problems"
 
-# Sets the clock of the pages that open from now on ahead by some minutes.
+# Moves the clock of pages that are opened from now on forward by some minutes.
 LATER = "{ const now = Date.now; Date.now = () => now() + %d * 60_000; }"
 
 
 @pytest.fixture
 def cluster() -> Iterator[Cluster]:
-    """The overview shows all problems of a cluster, so each test has its own."""
+    """Gives each test its own cluster, because the overview shows all problems of a cluster."""
     with running_cluster() as started:
         yield started
 
@@ -37,22 +37,22 @@ def test_a_killed_host_with_200_services_is_one_problem_until_it_is_back(cluster
     browser.open(cluster.base("1"))
     agent.kill()
     lost = [["web-1", "lost: 200 instances of 200 apps expired", "app-001, app-002, app-003 and 196 more"]]
-    own = [["app-001", "none up, 1 unhealthy"]]
-    browser.until("the host is the problem", lambda: problems(browser) == (lost, own))
+    of_apps = [["app-001", "none up, 1 unhealthy"]]
+    browser.until("the host is the problem", lambda: problems(browser) == (lost, of_apps))
 
-    # The page has only the events of the last ten minutes at first.
+    # Initially, the page loads only the events of the last ten minutes.
     for minutes, hosts in ((30, ["web-1"]), (25 * 60, [])):
         with browser.script_before_pages(LATER % minutes):
             browser.open(cluster.base("2" if hosts else "3"))
-            assert [row[0] for row in browser.rows(PROBLEMS)] == hosts and problems(browser)[1] == own
+            assert [row[0] for row in browser.rows(PROBLEMS)] == hosts and problems(browser)[1] == of_apps
             assert not hosts or "198 instances of 198 apps" in browser.text()
 
     browser.open(cluster.base("1"), "hosts", "web-1")
     assert browser.row("Instances that left web-1", "app-199")[2].startswith("expired at")
     browser.open(cluster.base("1"))
     cluster.start_agent("web-1", services[:-1], f"--ttl={LONG}")
-    own = [["app-199", "none up; 1 expired in the last 10 min"], ["app-001", "1 unhealthy"]]
-    browser.until("only what has not returned is a problem", lambda: problems(browser) == ([], own))
+    of_apps = [["app-199", "none up; 1 expired in the last 10 min"], ["app-001", "1 unhealthy"]]
+    browser.until("only what has not returned is a problem", lambda: problems(browser) == ([], of_apps))
 
 
 def test_many_suspect_hosts_take_a_few_rows(cluster: Cluster, browser: Browser) -> None:
@@ -70,9 +70,9 @@ def test_a_host_is_drained_and_resumed_on_its_page(cluster: Cluster, browser: Br
     cluster.add_host("web-2", ["pay", "cart"])
     cluster.register("cart", "elsewhere")
     browser.open(cluster.base("1"), "apps", "pay", "pay@web-2")
-    assert browser.figures()["Host"] == "web-2"
+    assert browser.stats()["Host"] == "web-2"
     browser.find("main a[href^='#/sessions/']").click()
-    browser.until("its session is shown", lambda: browser.figures().get("Name") == "agent")
+    browser.until("its session is shown", lambda: browser.stats().get("Name") == "agent")
     browser.find("main a[href='#/hosts/web-2']").click()
     browser.until("the host is shown", lambda: browser.row("Instances on web-2", "pay"))
     browser.find("[aria-label='Drain this host']").click()

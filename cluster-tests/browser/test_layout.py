@@ -25,8 +25,9 @@ return [...document.querySelectorAll('.scroll')].filter(each => each.scrollWidth
 """
 TOO_WIDE = "return document.documentElement.scrollWidth - document.documentElement.clientWidth"
 
-# Returns texts whose contrast to their background is below WCAG 2 level AA, with their ratios. Colours are painted to
-# a canvas to get their RGB values, because CSS allows many notations.
+# Returns the text nodes whose contrast to their background is below WCAG 2 level AA, with their
+# ratios. Colours are painted to a canvas to get their RGB values, because CSS allows many
+# notations.
 PALE = """
 const context = new OffscreenCanvas(1, 1).getContext('2d', { willReadFrequently: true });
 const painted = colour => {
@@ -132,11 +133,11 @@ def test_the_navigation_stays_visible_on_long_pages(cluster: Cluster, browser: B
 
 
 @pytest.mark.parametrize("scheme", ["light", "dark"])
-def test_all_texts_have_enough_contrast(cluster: Cluster, browser: Browser, scheme: str) -> None:
+def test_all_text_has_enough_contrast(cluster: Cluster, browser: Browser, scheme: str) -> None:
     with browser.colour_scheme(scheme):
         for page in PAGES + SUBJECTS:
             browser.open(cluster.base("1"), *page)
-            assert browser.run(PALE) == [], f"{page} has texts that are hard to read"
+            assert browser.run(PALE) == [], f"{page} has text that is hard to read"
 
 
 def test_the_letter_of_a_shard_being_revoked_has_a_plain_background(cluster: Cluster, browser: Browser) -> None:

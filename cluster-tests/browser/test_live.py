@@ -27,7 +27,7 @@ def test_new_instances_appear_and_expired_ones_disappear(cluster: Cluster, brows
     browser.until("the new instance is shown", lambda: browser.row("Instances of pay", "pay-2"))
     browser.until("the instance without heartbeats is evicted", lambda: browser.row("Instances of pay", "pay-2") is None)
     assert [row[0] for row in browser.rows("Instances of pay")] == ["pay-1"]
-    assert browser.figures()["up"] == "1"
+    assert browser.stats()["up"] == "1"
     assert browser.was_never_reloaded()
 
 
@@ -123,6 +123,6 @@ def test_a_button_keeps_the_focus_while_the_data_around_it_changes(cluster: Clus
     cluster.register("steady", "steady-1")
     browser.open(cluster.base("1"), "apps", "steady", "steady-1")
     browser.run("(window.focused = document.querySelector('[aria-label=\"Drain steady-1\"]')).focus()")
-    age = browser.figures()["Last heartbeat"]
-    browser.until("the age of the last heartbeat changes", lambda: browser.figures()["Last heartbeat"] != age)
+    age = browser.stats()["Last heartbeat"]
+    browser.until("the age of the last heartbeat changes", lambda: browser.stats()["Last heartbeat"] != age)
     assert browser.run("return document.activeElement === window.focused")

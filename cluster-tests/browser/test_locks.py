@@ -85,7 +85,7 @@ def test_a_session_shows_and_ends_what_belongs_to_it(cluster: Cluster, browser: 
     number = session.split(".")[0]
     browser.open(cluster.base("1"), "sessions", number)
     assert [row[:3] for row in browser.rows(f"Belongs to session {number}")] == [["instance", "pay/pay-1", "registered"], ["lock", "report", "holds"]]
-    assert "ago" in browser.figures()["Last heartbeat"]
+    assert "ago" in browser.stats()["Last heartbeat"]
     preview = press_in_dialog(browser, "main button.danger", "Close this session", Keys.TAB)
     assert "1 instance" in preview and "1 lock" in preview
     browser.until("the page says that the session has ended", lambda: "This session has ended" in browser.text())

@@ -12,7 +12,7 @@ from cluster import NODES, Cluster, running_cluster, to, wait_until
 
 # JavaScript that returns the URLs of the page's requests that failed with 503 or 504. A read fails like this after it
 # has waited about five seconds for a leader.
-REFUSED = "return performance.getEntriesByType('resource').filter(each => [503, 504].includes(each.responseStatus)).map(each => each.name)"
+FAILED_REQUESTS = "return performance.getEntriesByType('resource').filter(each => [503, 504].includes(each.responseStatus)).map(each => each.name)"
 
 
 @pytest.fixture
@@ -42,7 +42,7 @@ def test_the_page_stays_live_when_the_leader_is_killed(cluster: Cluster, browser
     assert not browser.find("#banner").is_displayed()
     browser.run("location.hash = '#/cluster'")
     browser.until("the remedy for a lost disk is shown", lambda: "--replace-disk" in browser.text())
-    assert f"node {leader} may have sent one" in browser.text()
+    assert f"node {leader} may have served one" in browser.text()
     cluster.start_node(leader)
     cluster.wait_until_ready(leader)
     browser.until("the cluster is healthy again", lambda: browser.text("#health a") == "Healthy")
@@ -61,7 +61,7 @@ def test_a_cluster_that_had_five_elections_in_five_minutes_is_degraded(cluster: 
 
 def test_a_banner_is_shown_while_the_pages_node_is_down_and_the_page_catches_up(cluster: Cluster, browser: Browser) -> None:
     browser.allow(r"net::ERR_")
-    cluster.register("pay", "kept")
+    cluster.register("pay", "existing")
     browser.open(cluster.base("1"), "events")
     cluster.kill("1")
     browser.until("the banner is shown", lambda: browser.find("#banner").is_displayed())
@@ -71,7 +71,7 @@ def test_a_banner_is_shown_while_the_pages_node_is_down_and_the_page_catches_up(
         "return [...document.querySelectorAll('#banner a')].map(link => link.href)") == [
             f"{cluster.base(node)}/ui/#/events" for node in ("2", "3")])
     # The page still shows the data that it read before.
-    assert is_listed(browser, "kept")
+    assert is_listed(browser, "existing")
     cluster.register("pay", "missed")
     cluster.start_node("1")
     cluster.wait_until_ready("1")
@@ -96,7 +96,7 @@ def test_without_a_quorum_no_page_names_a_leader_and_each_explains_the_consequen
     browser.until("the page reports that there is no leader", lambda: browser.text("#health a") == "No leader")
     assert "health-bad" in browser.find("#health a").get_attribute("class")
     assert f"leader is node {leader}" not in browser.text("#health")
-    assert browser.figures()["Leader"] == "none"
+    assert browser.stats()["Leader"] == "none"
     assert "leader" not in browser.run("return [...document.querySelectorAll('.role')].map(role => role.textContent)")
     banner = browser.text("#banner")
     assert browser.find("#banner").is_displayed()
@@ -124,14 +124,14 @@ def test_without_a_quorum_no_page_names_a_leader_and_each_explains_the_consequen
     assert browser.was_never_reloaded()
 
 
-def test_a_page_that_is_opened_without_a_leader_shows_stale_data_at_once(cluster: Cluster, browser: Browser) -> None:
-    cluster.register("pay", "kept")
+def test_a_page_that_is_opened_without_a_leader_shows_stale_data_immediately(cluster: Cluster, browser: Browser) -> None:
+    cluster.register("pay", "existing")
     page_node, *others = NODES
     for node in others:
         cluster.kill(node)
     browser.open(cluster.base(page_node), "apps", "pay")
-    assert browser.run(REFUSED) == []
-    assert browser.row("Instances of pay", "kept")
+    assert browser.run(FAILED_REQUESTS) == []
+    assert browser.row("Instances of pay", "existing")
     assert "No leader" in browser.text("#banner")
     for node in others:
         cluster.start_node(node)
@@ -139,11 +139,11 @@ def test_a_page_that_is_opened_without_a_leader_shows_stale_data_at_once(cluster
     browser.until("the banner is hidden", lambda: not browser.find("#banner").is_displayed())
 
 
-def test_a_frozen_node_is_shown_as_not_answering_and_then_as_unreachable(cluster: Cluster, browser: Browser) -> None:
+def test_a_frozen_node_is_shown_as_not_responding_and_then_as_unreachable(cluster: Cluster, browser: Browser) -> None:
     browser.open(cluster.base("1"))
     browser.until("the cluster is healthy", lambda: browser.text("#health a") == "Healthy")
     with cluster.frozen("1"):
-        browser.until("the page reports that the node does not answer", lambda: browser.text("#health a") == "No response")
+        browser.until("the page reports that the node does not respond", lambda: browser.text("#health a") == "No response")
         assert browser.text(".big") == "No response"
         browser.until("the seconds are counted", lambda: re.fullmatch(r"for \d+ s", browser.text("#health .since")))
         assert not browser.find("#banner").is_displayed()

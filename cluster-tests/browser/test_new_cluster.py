@@ -1,4 +1,4 @@
-"""All disks are emptied while the dashboard is open, and a new cluster begins at the same addresses."""
+"""All disks are emptied while the dashboard is open, and a new cluster starts at the same addresses."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from cluster import Cluster
 EARLIER_WRITES = 50
 
 
-def test_an_open_page_goes_on_with_the_new_cluster(cluster: Cluster, browser: Browser) -> None:
+def test_an_open_page_continues_with_the_new_cluster(cluster: Cluster, browser: Browser) -> None:
     browser.allow(r"net::ERR_|status of (404|410|503)")
     for number in range(EARLIER_WRITES):
         cluster.register("pay", f"earlier-{number}")

@@ -94,11 +94,11 @@ def test_a_lost_standby_does_not_count_towards_the_majority_and_is_removed(clust
     cluster.kill(lost_voter)
     browser.until("both are unreachable", lambda: list(column(browser, "Role").values()).count("unreachable") == 2)
     assert browser.text("#health a") == "Degraded"
-    assert browser.figures()["Leader"] == f"node {leader}"
+    assert browser.stats()["Leader"] == f"node {leader}"
 
     press(browser, f"Actions for node {standby}", Keys.ENTER, Keys.ARROW_UP, Keys.ENTER)
     browser.until("the dialog is open", lambda: browser.text("dialog h2") == f"Remove node {standby}")
-    # When the dialog opens, the button to cancel has the focus.
+    # When the dialog opens, the cancel button has the focus.
     browser.press(Keys.ENTER)
     browser.until("the dialog is closed", lambda: not browser.text("dialog"))
     assert browser.focused() == f"Actions for node {standby}"

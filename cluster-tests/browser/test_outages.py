@@ -15,7 +15,7 @@ def click(browser: Browser, label: str) -> None:
 
 
 def test_without_disk_space_on_a_majority_the_cluster_is_read_only(cluster: Cluster, browser: Browser) -> None:
-    cluster.register("pay", "kept")
+    cluster.register("pay", "existing")
     leader = cluster.leader()
     browser.open(cluster.base(leader))
     browser.until("the cluster is healthy", lambda: health(browser) == "Healthy")

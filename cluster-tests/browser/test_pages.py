@@ -41,10 +41,10 @@ def test_the_overview_shows_health_nodes_counts_and_the_last_events(cluster: Clu
     browser.open(cluster.base("1"))
     status = cluster.get("/v1/cluster")
     browser.until("the cluster is healthy", lambda: browser.text("#health a") == "Healthy")
-    figures = browser.figures()
-    assert figures["Leader"] == f"node {status['leader']}"
-    assert figures["Assigned"] == "20"
-    assert figures["Workers"] == "3"
+    stats = browser.stats()
+    assert stats["Leader"] == f"node {status['leader']}"
+    assert stats["Assigned"] == "20"
+    assert stats["Workers"] == "3"
     roles = {"1": "follower", "2": "follower", "3": "follower", status["leader"]: "leader"}
     assert [row[:2] for row in browser.rows("Nodes")] == [
         [f"Node {node} this node" if node == "1" else f"Node {node}", roles[node]] for node in NODES]
@@ -59,9 +59,9 @@ def test_the_overview_shows_health_nodes_counts_and_the_last_events(cluster: Clu
     assert override[1] == "changed operator" and override[4].startswith("maintenance, was up")
 
 
-def test_charts_have_a_past_when_the_page_opens(cluster: Cluster, browser: Browser) -> None:
+def test_charts_show_earlier_samples_when_the_page_opens(cluster: Cluster, browser: Browser) -> None:
     def has_three_samples() -> bool:
-        # A sample has no heartbeat rate if no leader answered at that time.
+        # A sample has no heartbeat rate if no leader responded at that time.
         samples = cluster.get("/v1/cluster/samples", node="1")["samples"][-3:]
         return sum(sample.get("heartbeats_per_second") is not None for sample in samples) == 3
 
@@ -76,13 +76,13 @@ def test_charts_have_a_past_when_the_page_opens(cluster: Cluster, browser: Brows
 def test_the_cluster_page_downloads_a_backup_and_shows_the_last_one(cluster: Cluster, browser: Browser, tmp_path: Path) -> None:
     browser.driver.execute_cdp_cmd("Browser.setDownloadBehavior", {"behavior": "allow", "downloadPath": str(tmp_path)})
     browser.open(cluster.base("2"), "cluster")
-    browser.until("there is none", lambda: browser.figures().get("Last backup", "").startswith("none"))
+    browser.until("there is none", lambda: browser.stats().get("Last backup", "").startswith("none"))
     browser.run("document.querySelector('[aria-label=\"Download a backup\"]').click()")
     browser.find("dialog [type=submit]").click()
     [file] = wait_until("the file is saved", lambda: list(tmp_path.glob("roster-????????T??????Z-*.backup")))
     check = subprocess.run([os.environ["ROSTER"], "backup", "check", file], capture_output=True, text=True, check=True)
     assert f"revision {file.stem.split('-')[-1]}," in check.stdout
-    browser.until("it is shown with its node", lambda: "by node 2" in browser.figures()["Last backup"])
+    browser.until("it is shown with its node", lambda: "by node 2" in browser.stats()["Last backup"])
 
 
 def test_the_apps_page_lists_each_app_with_its_counts(cluster: Cluster, browser: Browser) -> None:
@@ -107,7 +107,7 @@ def test_an_apps_page_lists_its_instances_and_filters_them(cluster: Cluster, bro
         head = next(each for each in browser.driver.find_elements("css selector", "th button") if each.text.startswith("Weight"))
         head.click()
     assert {row[6] for row in browser.rows("Instances of pay")[:6]} == {"2"}
-    assert browser.figures()["maintenance"] == "1"
+    assert browser.stats()["maintenance"] == "1"
     browser.find("main input[type=search]").send_keys("zone=z1,weight=2")
     matching = [each["id"] for each in instances if each["zone"] == "z1" and each["weight"] == 2]
     browser.until("the filter is applied", lambda: [row[0] for row in browser.rows("Instances of pay")] == matching)
@@ -124,11 +124,11 @@ def test_an_invalid_filter_is_explained(cluster: Cluster, browser: Browser) -> N
 def test_an_instances_page_shows_its_record_and_its_history(cluster: Cluster, browser: Browser) -> None:
     browser.open(cluster.base("1"), "apps", "pay", "pay-03")
     record = cluster.get(to("apps", "pay", "instances", "pay-03"))
-    figures = browser.figures()
-    assert figures["Address"] == "10.1.0.4:8080"
-    assert figures["Zone"] == record["zone"]
-    assert figures["TTL"] == record["ttl"]
-    assert figures["Incarnation"] == str(record["incarnation"])
+    stats = browser.stats()
+    assert stats["Address"] == "10.1.0.4:8080"
+    assert stats["Zone"] == record["zone"]
+    assert stats["TTL"] == record["ttl"]
+    assert stats["Incarnation"] == str(record["incarnation"])
     assert "maintenance by an operator: a new disk" in browser.text(".warning")
     assert "build" in browser.text(".pairs") and "4703" in browser.text(".pairs")
     history = browser.rows("History of pay-03")
@@ -189,9 +189,9 @@ def test_the_shards_page_shows_the_assignments(cluster: Cluster, browser: Browse
 def test_the_page_of_a_shard_set_shows_the_desired_number_of_workers(cluster: Cluster, browser: Browser) -> None:
     browser.open(cluster.base("3"), "shards", "poll")
     scaling = cluster.get(to("shard-sets", "poll", "scaling"))
-    figures = browser.figures()
-    assert figures["Desired"] == str(scaling["desired"])
-    assert figures["Current"].startswith(str(scaling["current"]))
+    stats = browser.stats()
+    assert stats["Desired"] == str(scaling["desired"])
+    assert stats["Current"].startswith(str(scaling["current"]))
     assert scaling["reason"] in browser.text()
 
 
@@ -236,9 +236,9 @@ def test_the_cluster_page_shows_the_nodes_and_their_roles(cluster: Cluster, brow
         assert row[0] == (f"{node} this node" if node == "2" else node)
         assert row[1] == ("leader" if node == leader else "follower")
         assert row[2] == f"127.0.0.1:{cluster.api[node]}"
-    assert browser.figures()["Cluster id"] == cluster.get("/v1/cluster")["cluster_id"]
+    assert browser.stats()["Cluster id"] == cluster.get("/v1/cluster")["cluster_id"]
     assert "No alarms." in browser.text()
-    browser.until("the states were compared", lambda: browser.figures()["State hashes"].startswith("equal"))
+    browser.until("the states were compared", lambda: browser.stats()["State hashes"].startswith("equal"))
 
 
 def test_the_search_opens_a_single_hit_and_lists_several(cluster: Cluster, browser: Browser) -> None:
@@ -294,4 +294,4 @@ def test_an_ipv6_address_has_brackets_before_its_port(cluster: Cluster, browser:
     browser.open(cluster.base("1"), "events", query="?app=newer&kind=instance")
     assert "at [fd00::1]:8080" in browser.rows("Events")[0][4]
     browser.open(cluster.base("1"), "apps", "newer", "newer-1")
-    assert browser.figures()["Address"] == "[fd00::1]:8080"
+    assert browser.stats()["Address"] == "[fd00::1]:8080"

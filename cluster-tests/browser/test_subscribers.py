@@ -1,4 +1,4 @@
-"""Who depends on an app, and static shards."""
+"""The dashboard's views of an app's subscribers, and of static shards."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ def test_the_subscribers_of_an_app_are_listed_and_drawn(cluster: Cluster, browse
     cluster.register("pay", "b", health={"status": "unhealthy"})
     http = urllib.request.build_opener(urllib.request.ProxyHandler({}))
     with contextlib.ExitStack() as watches:
-        for node, own, followed in [("1", "shop", "pay"), ("2", HOSTILE, "pay"), ("3", "web", "shop"), ("3", "other", "cart")]:
-            query = urlencode({"app": followed, "subscriber_app": own, "subscriber": f"of-{own}"})
+        for node, subscriber, watched in [("1", "shop", "pay"), ("2", HOSTILE, "pay"), ("3", "web", "shop"), ("3", "other", "cart")]:
+            query = urlencode({"app": watched, "subscriber_app": subscriber, "subscriber": f"of-{subscriber}"})
             watches.enter_context(http.open(f"{cluster.base(node)}/v1/watch?{query}"))
         browser.open(cluster.base("1"), "subscribers", "pay")
         browser.until("both are listed", lambda: [row[0] for row in browser.rows("Subscribers of pay")] == [HOSTILE, "shop"])
@@ -34,7 +34,7 @@ def test_the_subscribers_of_an_app_are_listed_and_drawn(cluster: Cluster, browse
         browser.until("all apps are drawn", lambda: set(boxes(browser)) == {"pay", HOSTILE, "shop", "web", "cart", "other"})
         browser.find(".dependencies a.warn").click()
         browser.until("the unhealthy app is open", lambda: browser.rows("Subscribers of pay"))
-    browser.until("they are forgotten", lambda: "Nobody follows this app." in browser.text())
+    browser.until("they are forgotten", lambda: "This app has no subscribers." in browser.text())
 
 
 def test_a_static_shard_links_to_no_instance(cluster: Cluster, browser: Browser) -> None:
@@ -42,7 +42,7 @@ def test_a_static_shard_links_to_no_instance(cluster: Cluster, browser: Browser)
     cluster.call("PUT", to("shard-sets", "jobs"), {"workers": "workers", "shards": ["tenant-a", "tenant-b"]})
     wait_until("the shards are assigned", lambda: cluster.get(to("shard-sets", "jobs"))["counts"]["assigned"] == 2)
     browser.open(cluster.base("1"), "shards", "jobs")
-    browser.until("the set is shown", lambda: "static" in browser.figures().get("Shard apps", ""))
+    browser.until("the set is shown", lambda: "static" in browser.stats().get("Shard apps", ""))
     browser.open(cluster.base("1"), "apps", "workers", "w")
     browser.until("its shards are shown", lambda: "tenant-b" in browser.text())
     assert browser.run("return document.querySelectorAll('a[href*=tenant]').length") == 0

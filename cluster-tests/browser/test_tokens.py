@@ -20,9 +20,9 @@ def cluster() -> Iterator[Cluster]:
 
 
 def create_token(cluster: Cluster, name: str, *grants: str) -> str:
-    text = f"rst_{name}_{'x' * 43}"
-    cluster.call("PUT", to("tokens", name), {"grants": grants, "sha256": hashlib.sha256(text.encode()).hexdigest()})
-    return text
+    secret = f"rst_{name}_{'x' * 43}"
+    cluster.call("PUT", to("tokens", name), {"grants": grants, "sha256": hashlib.sha256(secret.encode()).hexdigest()})
+    return secret
 
 
 def sign_in(browser: Browser, token: str) -> None:

@@ -1,4 +1,4 @@
-"""Starts the clients' programs for a test, and shows their logs if it fails."""
+"""Starts client processes for a test, and shows their logs if it fails."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ def pytest_configure() -> None:
     signal.signal(signal.SIGTERM, signal.default_int_handler)
 
 
-def go(program: str) -> list[str]:
-    return [f"{os.environ['GO_PROGRAMS']}/{program}"]
+def go(binary: str) -> list[str]:
+    return [f"{os.environ['GO_BINARIES']}/{binary}"]
 
 
 def java(main: str, classes: str | None = None) -> list[str]:
@@ -44,13 +44,13 @@ def endpoints(cluster: Cluster, first: str = "1") -> str:
 
 
 def drain(cluster: Cluster, instance: str, wait: str) -> bool:
-    """Drains an instance of the app pay. Returns whether all subscribers have acknowledged, and none is passed over as stalled."""
-    answer = cluster.call("PUT", f"/v1/apps/pay/instances/{instance}/health?wait={wait}", {"status": "draining"})["drain"]
-    return answer["complete"] and not answer["lagging"]
+    """Drains an instance of the app pay. Returns whether all subscribers have acknowledged and none was skipped as stalled."""
+    result = cluster.call("PUT", f"/v1/apps/pay/instances/{instance}/health?wait={wait}", {"status": "draining"})["drain"]
+    return result["complete"] and not result["lagging"]
 
 
 class Driver:
-    """A client in one of the languages. driver.py describes the commands."""
+    """Controls a driver process, which wraps the client of one language. driver.py describes the commands."""
 
     def __init__(self, process: subprocess.Popen[bytes]) -> None:
         self.process = process
@@ -58,18 +58,18 @@ class Driver:
     def begin(self, command: str) -> None:
         self.process.stdin.write(f"{command}\n".encode())
 
-    def has_answered(self, within: float = 0) -> bool:
+    def has_replied(self, within: float = 0) -> bool:
         return bool(select.select([self.process.stdout], [], [], within)[0])
 
-    def answer(self) -> str:
-        assert self.has_answered(TIMEOUT), "the driver does not answer"
+    def reply(self) -> str:
+        assert self.has_replied(TIMEOUT), "the driver does not reply"
         line = self.process.stdout.readline().decode()
         assert line, "the driver has ended"
         return line.strip()
 
     def ask(self, command: str) -> str:
         self.begin(command)
-        return self.answer()
+        return self.reply()
 
     def do(self, *commands: str) -> Driver:
         for command in commands:
@@ -77,7 +77,7 @@ class Driver:
         return self
 
     def until(self, command: str, expected: str) -> None:
-        wait_until(f"`{command}` is answered by {expected!r}", lambda: self.ask(command) == expected)
+        wait_until(f"`{command}` returns {expected!r}", lambda: self.ask(command) == expected)
 
     @contextlib.contextmanager
     def frozen(self) -> Iterator[None]:
@@ -86,13 +86,13 @@ class Driver:
         self.process.send_signal(signal.SIGCONT)
 
 
-class Programs:
+class Processes:
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self.started: list[subprocess.Popen[bytes]] = []
 
     def start(self, command: list[str], nodes: str, output: object = None, **settings: str) -> subprocess.Popen[bytes]:
-        """Starts a program that is a client of these nodes. By default, its output goes to its log."""
+        """Starts a process that is a client of these nodes. By default, its output goes to its log."""
         with open(self.directory / f"{len(self.started)}.log", "w") as log:
             print(command[0], *command[-3:], file=log, flush=True)
             process = subprocess.Popen(
@@ -119,10 +119,10 @@ def cluster() -> Iterator[Cluster]:
 
 
 @pytest.fixture
-def programs(tmp_path: Path) -> Iterator[Programs]:
-    programs = Programs(tmp_path)
-    yield programs
-    for number, process in enumerate(programs.started):
+def processes(tmp_path: Path) -> Iterator[Processes]:
+    processes = Processes(tmp_path)
+    yield processes
+    for number, process in enumerate(processes.started):
         process.kill()
         process.wait()
         first, *lines = (tmp_path / f"{number}.log").read_text().splitlines()

@@ -1,30 +1,30 @@
-"""Lets the conformance suite drive the Python client. Each language has such a program.
+"""Lets the conformance suite drive the Python client. Each language has such a driver.
 
 A driver takes its settings from ROSTER_ENDPOINT, ROSTER_CA_FILE, ROSTER_TOKEN_FILE and ROSTER_ZONE, and belongs to the
-app `driver`. It reads commands, one per line, and answers each with one line: as below, `ok`, or `error CODE TEXT`.
+app `driver`. It reads commands, one per line, and replies to each with one line: as below, `ok`, or `error CODE MESSAGE`.
 Each TTL is 5 s.
 
-    register APP ID PORT        begins a registration with heartbeats
+    register APP ID PORT        starts a registration with heartbeats
     register-if-absent APP ID PORT
     registration                `safe`, `unsafe` or `replaced`
-    drain SECONDS               whether it is complete, and how many subscribers lack it: `false 1`
+    drain SECONDS               whether it is complete, and how many subscribers lag behind: `false 1`
     leave
-    follow APP                  begins a cache of instances
+    subscribe APP               starts a cache of instances
     instances                   their ids
-    old                         whether no node has confirmed the cache for a lease
-    rejected                     whether the cluster rejects the cache
-    choose                      begins a call, and answers with the id of its instance
+    stale                       whether no node has confirmed the cache for a lease
+    rejected                    whether the cluster rejects the cache
+    choose                      starts a call, and replies with the id of its instance
     call-ended
-    unfollow
+    unsubscribe
     lock NAME SECONDS           the fencing token
     lead NAME VALUE             the fencing token
     held                        whether that lock or leadership is held
     release
-    ring APP                    begins to follow a ring
+    ring APP                    starts watching a ring
     owner KEY
-    work SET APP ID JOURNAL     begins a worker, which appends `start|stop ID SHARD TOKEN` to the file JOURNAL. If ID
+    work SET APP ID JOURNAL     starts a worker, which appends `start|stop ID SHARD TOKEN` to the file JOURNAL. If ID
                                 is `clumsy`, its first start and its first stop of each shard fail without any effect.
-                                While the file JOURNAL.SHARD exists, a stop hangs, and has appended `hangs ID SHARD TOKEN`
+                                While the file JOURNAL.SHARD exists, a stop hangs after appending `hangs ID SHARD TOKEN`
     stop-working
 
 The commands of test_go.py and test_java.py are described in those drivers.
@@ -47,28 +47,28 @@ class Driver:
         self.call = contextlib.ExitStack()
 
     def register(self, app, instance, port, if_absent=False):
-        self.kept = self.client.keep_alive(app, instance, Registration("127.0.0.1", int(port), ttl=TTL), if_absent=if_absent)
+        self.keep_alive = self.client.keep_alive(app, instance, Registration("127.0.0.1", int(port), ttl=TTL), if_absent=if_absent)
 
     def register_if_absent(self, app, instance, port):
         self.register(app, instance, port, if_absent=True)
 
     def registration(self):
-        return "replaced" if self.kept.ended is Ended.REPLACED else "safe" if self.kept.is_safe() else "unsafe"
+        return "replaced" if self.keep_alive.ended is Ended.REPLACED else "safe" if self.keep_alive.is_safe() else "unsafe"
 
     def drain(self, seconds):
-        drain = self.kept.drain(int(seconds))
-        return f"{str(drain.complete).lower()} {len(drain.lacking)}"
+        drain = self.keep_alive.drain(int(seconds))
+        return f"{str(drain.complete).lower()} {len(drain.lagging)}"
 
     def leave(self):
-        self.kept.leave()
+        self.keep_alive.leave()
 
-    def follow(self, app):
-        self.cache = self.client.follow_instances(app)
+    def subscribe(self, app):
+        self.cache = self.client.watch_instances(app)
 
     def instances(self):
         return " ".join(instance["id"] for instance in self.cache.instances)
 
-    def old(self):
+    def stale(self):
         return self.cache.is_stale
 
     def rejected(self):
@@ -81,7 +81,7 @@ class Driver:
     def call_ended(self):
         self.call.close()
 
-    def unfollow(self):
+    def unsubscribe(self):
         self.cache.close()
 
     def lock(self, name, seconds):
@@ -99,11 +99,11 @@ class Driver:
         self.holding.release()
 
     def ring(self, app):
-        self.follower = RingWatcher(self.client, app)
-        self.follower.wait_for()
+        self.ring_watcher = RingWatcher(self.client, app)
+        self.ring_watcher.wait_for()
 
     def owner(self, key):
-        return self.follower.view.owner(key) or ""
+        return self.ring_watcher.view.owner(key) or ""
 
     def work(self, name, app, worker, path):
         journal, tokens = os.open(path, os.O_WRONLY | os.O_APPEND), {}
@@ -129,7 +129,7 @@ class Driver:
             os.write(journal, f"stop {worker} {shard} {tokens.pop(shard)}\n".encode())
 
         self.register(app, worker, 0)
-        self.worker = ShardWorker(self.client, name, worker, start=start, stop=stop, lease=self.kept)
+        self.worker = ShardWorker(self.client, name, worker, start=start, stop=stop, lease=self.keep_alive)
 
     def stop_working(self):
         self.worker.stop()
@@ -141,7 +141,7 @@ if __name__ == "__main__":
     for line in sys.stdin:
         command, *arguments = line.rstrip("\n").split(" ")
         try:
-            answer = getattr(driver, command.replace("-", "_"))(*arguments)
+            reply = getattr(driver, command.replace("-", "_"))(*arguments)
         except RosterError as error:
-            answer = f"error {error.code} {error}"
-        print("ok" if answer is None else str(answer).lower() if isinstance(answer, bool) else answer, flush=True)
+            reply = f"error {error.code} {error}"
+        print("ok" if reply is None else str(reply).lower() if isinstance(reply, bool) else reply, flush=True)

@@ -1,4 +1,4 @@
-"""The file to which all workers of a test append what they start and stop."""
+"""The file in which all workers of a test record the shards that they start and stop."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ class Journal:
         self.path.touch()
 
     def died(self, worker: str) -> None:
-        """Records that the process of a worker has ended."""
+        """Records that the process of a worker has exited."""
         with open(self.path, "a") as file:
             file.write(f"died {worker} - 0\n")
 
@@ -23,11 +23,11 @@ class Journal:
         return self.path.with_name(f"journal.{shard}")
 
     def hanging(self) -> list[str]:
-        """Returns the shards whose stops have met an obstacle."""
+        """Returns the shards whose stop has hung on an `obstacle` file."""
         return [line.split()[2] for line in self.path.read_text().split("\n")[:-1] if line.startswith("hangs")]
 
     def holders(self) -> dict[str, str]:
-        """Returns who works on each shard now. Fails if a shard ever had two workers, or its token fell."""
+        """Returns the current worker of each shard. Fails if a shard ever had two workers, or its fencing token decreased."""
         holders: dict[str, str] = {}
         last: dict[str, tuple[int, str]] = {}
         for line in self.path.read_text().split("\n")[:-1]:
@@ -38,7 +38,7 @@ class Journal:
                 assert holders.pop(shard) == worker, line
             elif what == "start":
                 assert shard not in holders, f"{line}, while {holders[shard]} works on it"
-                # A worker whose heartbeats have failed for a while may go on with its token.
+                # A worker whose heartbeats have failed for a while may resume with the same token.
                 assert int(token) > last.get(shard, (0, ""))[0] or (int(token), worker) == last[shard], line
                 holders[shard], last[shard] = worker, (int(token), worker)
         return holders

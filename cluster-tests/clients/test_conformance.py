@@ -1,4 +1,4 @@
-"""The scenarios that the clients of all languages must pass. docs/reference/client-rules.md has the rule of each."""
+"""The scenarios that the clients of all languages must pass. docs/reference/client-rules.md gives the rule behind each."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from pathlib import Path
 import pytest
 
 from cluster import NODES, ApiError, Cluster, RelayedCluster, SecuredCluster, running_cluster, wait_until
-from conftest import LANGUAGES, Driver, Programs, drain, endpoints
+from conftest import LANGUAGES, Driver, Processes, drain, endpoints
 from journal import Journal
 from load_balancer import LoadBalancer
 
 pytestmark = pytest.mark.parametrize("language", LANGUAGES)
 
-# Seconds.
+# In seconds.
 WARM_UP = 8
 
 
@@ -43,9 +43,9 @@ def until_queued(cluster: Cluster, what: str, count: int) -> None:
     wait_until(f"{count} wait for {what}", lambda: cluster.get(f"/v1/{what}")["waiting"] == count)
 
 
-def test_a_drain_waits_for_calls_and_names_a_subscriber_that_hangs(language: str, cluster: Cluster, programs: Programs) -> None:
-    service = programs.driver(language, endpoints(cluster, "1")).do("register pay a 80")
-    caller = programs.driver(language, endpoints(cluster, "2")).do("follow pay")
+def test_a_drain_waits_for_calls_and_names_a_subscriber_that_hangs(language: str, cluster: Cluster, processes: Processes) -> None:
+    service = processes.driver(language, endpoints(cluster, "1")).do("register pay a 80")
+    caller = processes.driver(language, endpoints(cluster, "2")).do("subscribe pay")
     wait_until("all nodes know their subscribers", lambda: not cluster.get("/v1/apps/pay/subscribers")["unresponsive_nodes"])
     assert cluster.get("/v1/dependencies")["dependencies"] == [{"from": "driver", "to": "pay", "subscribers": 1}]
     assert cluster.get("/v1/apps/pay/subscribers")["subscribers"][0]["id"].startswith(f"{socket.gethostname()}-")
@@ -59,15 +59,15 @@ def test_a_drain_waits_for_calls_and_names_a_subscriber_that_hangs(language: str
     with caller.frozen():
         cluster.register("pay", "b")
         assert service.ask("drain 1") == "false 1"
-    caller.do("unfollow")
+    caller.do("unsubscribe")
     assert cluster.get("/v1/apps/pay/subscribers")["subscribers"] == []
     service.do("leave")
     assert not record(cluster, "pay", "a")
 
 
-def test_a_call_that_never_ends_delays_only_the_drain_of_its_instance(language: str, cluster: Cluster, programs: Programs) -> None:
+def test_a_call_that_never_ends_delays_only_the_drain_of_its_instance(language: str, cluster: Cluster, processes: Processes) -> None:
     cluster.register("pay", "a")
-    caller = programs.driver(language, endpoints(cluster)).do("follow pay")
+    caller = processes.driver(language, endpoints(cluster)).do("subscribe pay")
     assert caller.ask("choose") == "a"
     assert drain(cluster, "a", "30s")
     cluster.register("pay", "b")
@@ -76,23 +76,23 @@ def test_a_call_that_never_ends_delays_only_the_drain_of_its_instance(language: 
     assert drain(cluster, "b", "4900ms")
 
 
-def test_a_caller_and_a_drain_leave_a_frozen_node(language: str, cluster: Cluster, programs: Programs) -> None:
+def test_a_caller_and_a_drain_leave_a_frozen_node(language: str, cluster: Cluster, processes: Processes) -> None:
     leader = cluster.leader()
     frozen = next(node for node in NODES if node != leader)
-    service = programs.driver(language, endpoints(cluster, frozen)).do("register pay a 80")
-    caller = programs.driver(language, endpoints(cluster, frozen)).do("follow pay")
+    service = processes.driver(language, endpoints(cluster, frozen)).do("register pay a 80")
+    caller = processes.driver(language, endpoints(cluster, frozen)).do("subscribe pay")
     with cluster.frozen(frozen):
         assert service.ask("drain 10") == "true 0"
         assert caller.ask("instances") == ""
-        newcomer = programs.driver(language, endpoints(cluster, frozen)).do("follow pay")
-        assert newcomer.ask("instances") == ""
+        new_caller = processes.driver(language, endpoints(cluster, frozen)).do("subscribe pay")
+        assert new_caller.ask("instances") == ""
 
 
-def test_instances_are_chosen_by_weight_and_warm_up(language: str, cluster: Cluster, programs: Programs) -> None:
+def test_instances_are_chosen_by_weight_and_warm_up(language: str, cluster: Cluster, processes: Processes) -> None:
     cluster.register("pay", "light", weight=1)
     cluster.register("pay", "heavy", weight=9)
     cluster.register("pay", "starting", health={"status": "starting"})
-    began, caller = time.monotonic(), programs.driver(language, endpoints(cluster)).do("follow pay")
+    began, caller = time.monotonic(), processes.driver(language, endpoints(cluster)).do("subscribe pay")
 
     def shares() -> dict[str, float]:
         return {name: count / 1_000 for name, count in Counter(caller.ask("choose") for _ in range(1_000)).items()}
@@ -108,9 +108,9 @@ def test_instances_are_chosen_by_weight_and_warm_up(language: str, cluster: Clus
     wait_until("it has its whole weight", lambda: shares()["new"] == pytest.approx(0.5, abs=0.03))
 
 
-def test_a_caller_keeps_to_its_zone_as_the_vectors_say(language: str, cluster: Cluster, programs: Programs) -> None:
+def test_a_caller_keeps_to_its_zone_as_the_vectors_say(language: str, cluster: Cluster, processes: Processes) -> None:
     cases = json.loads((Path(__file__).parents[2] / "crates/registry/tests/vectors/zones.json").read_text())
-    callers = {zone: programs.driver(language, endpoints(cluster), ROSTER_ZONE=zone) for zone in {case["zone"] for case in cases}}
+    callers = {zone: processes.driver(language, endpoints(cluster), ROSTER_ZONE=zone) for zone in {case["zone"] for case in cases}}
     cluster.call("PUT", "/v1/cluster/evictions", {"scope": "all", "mode": "suspend", "expires": "1h"})
     for number, case in enumerate(cases):
         cluster.call("PUT", f"/v1/apps/{number}", {"own_zone_first": case["own_zone_first"]})
@@ -120,14 +120,14 @@ def test_a_caller_keeps_to_its_zone_as_the_vectors_say(language: str, cluster: C
     for number, case in enumerate(cases):
         states = [state for _, _, state in case["instances"]]
         wait_until("the states are reached", lambda: [it["state"] for it in cluster.get(f"/v1/apps/{number}/instances")["instances"]] == states)
-        caller = callers[case["zone"]].do(f"follow {number}")
+        caller = callers[case["zone"]].do(f"subscribe {number}")
         assert {caller.ask("choose") for _ in range(100)} == set(case["used"] or [""]), case["name"]
 
 
-def test_the_leader_is_killed(language: str, cluster: Cluster, programs: Programs) -> None:
+def test_the_leader_is_killed(language: str, cluster: Cluster, processes: Processes) -> None:
     leader = cluster.leader()
-    one, other = (programs.driver(language, endpoints(cluster, leader)) for _ in range(2))
-    one.do("register pay a 80", "follow pay")
+    one, other = (processes.driver(language, endpoints(cluster, leader)) for _ in range(2))
+    one.do("register pay a 80", "subscribe pay")
     incarnation, first = record(cluster, "pay", "a")["incarnation"], int(one.ask("lead boss one"))
     cluster.kill(leader)
     cluster.register("pay", "b")
@@ -137,47 +137,47 @@ def test_the_leader_is_killed(language: str, cluster: Cluster, programs: Program
 
     other.begin("lead boss other")
     one.do("release")
-    assert int(other.answer()) > first
+    assert int(other.reply()) > first
     assert cluster.get("/v1/elections/boss")["value"] == "other"
 
 
-def test_all_nodes_are_lost(language: str, cluster: Cluster, programs: Programs) -> None:
-    client = programs.driver(language, endpoints(cluster)).do("register pay a 80", "follow pay")
+def test_all_nodes_are_lost(language: str, cluster: Cluster, processes: Processes) -> None:
+    client = processes.driver(language, endpoints(cluster)).do("register pay a 80", "subscribe pay")
     assert client.ask("lock job 0").isdigit()
     cluster.stop()
     client.until("registration", "unsafe")
     client.until("held", "false")
-    client.until("old", "true")
+    client.until("stale", "true")
     assert client.ask("choose") == "a"
     cluster.start()
-    client.until("old", "false")
+    client.until("stale", "false")
     client.until("registration", "safe")
     cluster.register("pay", "b")
     client.until("instances", "a b")
 
 
-def client_of_one_node(language: str, cluster: Cluster, programs: Programs, node: str, *commands: str) -> Driver:
-    def questions(other: str) -> list[str]:
+def client_of_one_node(language: str, cluster: Cluster, processes: Processes, node: str, *commands: str) -> Driver:
+    def request_counts(other: str) -> list[str]:
         return [line for line in cluster.metrics(other).splitlines() if 'route="/v1/node"' in line]
 
-    before = {other: questions(other) for other in NODES if other != node}
-    client = programs.driver(language, f"127.0.0.1:{cluster.api[node]}").do(*commands)
-    wait_until("the client has asked the others", lambda: all(questions(other) != asked for other, asked in before.items()))
+    before = {other: request_counts(other) for other in NODES if other != node}
+    client = processes.driver(language, f"127.0.0.1:{cluster.api[node]}").do(*commands)
+    wait_until("the client has contacted the others", lambda: all(request_counts(other) != counts for other, counts in before.items()))
     return client
 
 
-def test_the_only_node_that_is_configured_is_cut_off(language: str, programs: Programs) -> None:
+def test_the_only_node_that_is_configured_is_cut_off(language: str, processes: Processes) -> None:
     with running_cluster(RelayedCluster) as cluster:
         cluster.register("pay", "a")
         node = next(node for node in NODES if node != cluster.leader())
-        caller = client_of_one_node(language, cluster, programs, node, "follow pay")
+        caller = client_of_one_node(language, cluster, processes, node, "subscribe pay")
         with cluster.cut_off(node):
             assert drain(cluster, "a", "30s")
-            assert (caller.ask("instances"), caller.ask("old")) == ("", "false")
+            assert (caller.ask("instances"), caller.ask("stale")) == ("", "false")
 
 
-def test_the_only_node_that_is_configured_is_lost(language: str, cluster: Cluster, programs: Programs) -> None:
-    client = client_of_one_node(language, cluster, programs, "1", "register pay a 80", "follow pay")
+def test_the_only_node_that_is_configured_is_lost(language: str, cluster: Cluster, processes: Processes) -> None:
+    client = client_of_one_node(language, cluster, processes, "1", "register pay a 80", "subscribe pay")
     until_heartbeat(cluster)
     cluster.kill("1")
     cluster.register("pay", "b")
@@ -185,48 +185,50 @@ def test_the_only_node_that_is_configured_is_lost(language: str, cluster: Cluste
     assert client.ask("lock job 30").isdigit()
 
 
-def test_one_address_behind_a_proxy_that_ends_silent_connections(language: str, cluster: Cluster, programs: Programs) -> None:
+def test_one_address_behind_a_proxy_that_ends_silent_connections(language: str, cluster: Cluster, processes: Processes) -> None:
     with LoadBalancer(endpoints(cluster), silence=2) as proxy:
-        holder = programs.driver(language, endpoints(cluster)).do("register pay a 80")
+        holder = processes.driver(language, endpoints(cluster)).do("register pay a 80")
         first = int(holder.ask("lock job 0"))
-        waiter = programs.driver(language, proxy.endpoint).do("follow pay")
+        waiter = processes.driver(language, proxy.endpoint).do("subscribe pay")
         assert waiter.ask("lock job 0").startswith("error lock-held")
         waiter.begin("lock job 600")
         until_queued(cluster, "locks/job", 1)
-        programs.driver(language, endpoints(cluster)).begin("lock job 600")
+        processes.driver(language, endpoints(cluster)).begin("lock job 600")
         until_queued(cluster, "locks/job", 2)
-        # The wait is ended every 2 s, for longer than any client retries a call.
+        # The proxy closes the waiting connection every 2 s. This goes on for longer than any client
+        # retries a call.
         silenced = proxy.silenced
-        wait_until("the proxy has ended 8 connections", lambda: proxy.silenced >= silenced + 8)
-        assert not waiter.has_answered()
+        wait_until("the proxy has closed 8 connections", lambda: proxy.silenced >= silenced + 8)
+        assert not waiter.has_replied()
         holder.do("release")
-        assert int(waiter.answer()) > first, "it has kept its place"
+        assert int(waiter.reply()) > first, "it has kept its place"
         # The acknowledgement goes to whichever node the proxy chooses.
         assert holder.ask("drain 30") == "true 0"
         assert waiter.ask("instances") == ""
 
 
-def test_a_duplicate_takes_over(language: str, cluster: Cluster, programs: Programs) -> None:
-    older = programs.driver(language, endpoints(cluster)).do("register pay a 80")
-    newer = programs.driver(language, endpoints(cluster)).do("register pay a 81")
+def test_a_duplicate_takes_over(language: str, cluster: Cluster, processes: Processes) -> None:
+    older = processes.driver(language, endpoints(cluster)).do("register pay a 80")
+    newer = processes.driver(language, endpoints(cluster)).do("register pay a 81")
     older.until("registration", "replaced")
     older.do("leave")
     assert (newer.ask("registration"), record(cluster, "pay", "a")["port"]) == ("safe", 81)
 
 
-def test_a_duplicate_that_registers_only_if_absent_is_rejected(language: str, cluster: Cluster, programs: Programs) -> None:
-    older = programs.driver(language, endpoints(cluster)).do("register-if-absent pay a 80")
-    newer = programs.driver(language, endpoints(cluster))
+def test_a_duplicate_that_registers_only_if_absent_is_rejected(language: str, cluster: Cluster, processes: Processes) -> None:
+    older = processes.driver(language, endpoints(cluster)).do("register-if-absent pay a 80")
+    newer = processes.driver(language, endpoints(cluster))
     assert newer.ask("register-if-absent pay a 81").startswith("error instance-exists")
     assert record(cluster, "pay", "a")["port"] == 80
     older.do("leave")
     newer.do("register-if-absent pay a 81")
 
 
-def test_an_instance_that_was_removed_returns_with_the_changes_of_others(language: str, cluster: Cluster, programs: Programs) -> None:
-    service = programs.driver(language, endpoints(cluster)).do("register pay a 80")
+def test_an_instance_that_was_removed_returns_with_the_changes_of_others(language: str, cluster: Cluster, processes: Processes) -> None:
+    service = processes.driver(language, endpoints(cluster)).do("register pay a 80")
     cluster.call("PATCH", "/v1/apps/pay/instances/a", {"weight": 7, "tags": ["b", "a"]})
-    # One heartbeat may be on its way. The second tells of the change, and the client has read it before the third.
+    # One heartbeat may be in flight. The second one's response reports the change, and the client
+    # has read that before it sends the third.
     for _ in range(3):
         until_heartbeat(cluster)
     cluster.call("DELETE", "/v1/apps/pay/instances/a")
@@ -238,9 +240,9 @@ def test_an_instance_that_was_removed_returns_with_the_changes_of_others(languag
     assert wait_until("it is back", lambda: record(cluster, "pay", "a"))["state"] == "draining"
 
 
-def test_a_new_cluster_begins_at_the_same_addresses(language: str, cluster: Cluster, programs: Programs) -> None:
+def test_a_new_cluster_begins_at_the_same_addresses(language: str, cluster: Cluster, processes: Processes) -> None:
     cluster.register("pay", "gone")
-    client = programs.driver(language, endpoints(cluster)).do("register pay a 80", "follow pay")
+    client = processes.driver(language, endpoints(cluster)).do("register pay a 80", "subscribe pay")
     first = int(client.ask("lock job 0"))
     cluster.recreate()
     client.until("instances", "a")
@@ -248,9 +250,9 @@ def test_a_new_cluster_begins_at_the_same_addresses(language: str, cluster: Clus
     assert int(client.ask("lock job 0")) > first
 
 
-def test_the_changes_that_a_watch_needs_are_compacted(language: str, cluster: Cluster, programs: Programs) -> None:
+def test_the_changes_that_a_watch_needs_are_compacted(language: str, cluster: Cluster, processes: Processes) -> None:
     cluster.register("pay", "gone")
-    client = programs.driver(language, endpoints(cluster)).do("follow pay")
+    client = processes.driver(language, endpoints(cluster)).do("subscribe pay")
     position = cluster.get("/v1/apps/pay/instances")["revision"]
     with client.frozen():
         cluster.stop()
@@ -266,7 +268,7 @@ def test_the_changes_that_a_watch_needs_are_compacted(language: str, cluster: Cl
     client.until("instances", "new")
 
 
-def test_a_token_is_rotated_and_revoked(language: str, programs: Programs, tmp_path: Path) -> None:
+def test_a_token_is_rotated_and_revoked(language: str, processes: Processes, tmp_path: Path) -> None:
     with running_cluster(SecuredCluster) as cluster:
         file = tmp_path / "token"
 
@@ -278,7 +280,7 @@ def test_a_token_is_rotated_and_revoked(language: str, programs: Programs, tmp_p
 
         issue()
         settings = {"ROSTER_TOKEN_FILE": str(file), "ROSTER_CA_FILE": str(cluster.ca_file)}
-        client = programs.driver(language, endpoints(cluster), **settings).do("register pay a 80", "follow pay")
+        client = processes.driver(language, endpoints(cluster), **settings).do("register pay a 80", "subscribe pay")
         assert client.ask("lock other 0").startswith("error forbidden")
         issue()
         cluster.register("pay", "b")
@@ -293,47 +295,47 @@ def test_a_token_is_rotated_and_revoked(language: str, programs: Programs, tmp_p
         cluster.call("DELETE", "/v1/apps/pay/instances/b")
         issue()
         client.until("instances", "a")
-        # The list and the registration come back independently of each other.
+        # The list and the registration recover independently of each other.
         client.until("registration", "safe")
         assert client.ask("rejected") == "false"
 
 
-def test_an_operator_takes_a_lock_away(language: str, cluster: Cluster, programs: Programs) -> None:
-    holder = programs.driver(language, endpoints(cluster))
+def test_an_operator_takes_a_lock_away(language: str, cluster: Cluster, processes: Processes) -> None:
+    holder = processes.driver(language, endpoints(cluster))
     assert holder.ask("lock job 0").isdigit() and holder.ask("held") == "true"
     cluster.call("DELETE", "/v1/locks/job")
     holder.until("held", "false")
 
 
-def test_a_grant_that_is_read_after_the_lease_is_an_error(language: str, cluster: Cluster, programs: Programs) -> None:
-    holder, waiter = (programs.driver(language, endpoints(cluster)) for _ in range(2))
+def test_a_grant_that_is_read_after_the_lease_is_an_error(language: str, cluster: Cluster, processes: Processes) -> None:
+    holder, waiter = (processes.driver(language, endpoints(cluster)) for _ in range(2))
     assert holder.ask("lock job 0").isdigit()
     waiter.begin("lock job 600")
     until_queued(cluster, "locks/job", 1)
     with waiter.frozen():
         holder.do("release")
         assert holder.ask("lock job 600").isdigit(), "the waiter's session has expired"
-    assert waiter.answer().startswith("error")
+    assert waiter.reply().startswith("error")
 
 
-def test_a_ring_has_the_owners_that_the_nodes_compute(language: str, cluster: Cluster, programs: Programs) -> None:
+def test_a_ring_has_the_owners_that_the_nodes_compute(language: str, cluster: Cluster, processes: Processes) -> None:
     for weight, worker in enumerate("abc", 1):
         cluster.register("cache", worker, weight=weight)
     cluster.call("PUT", "/v1/apps/cache/ring", {"seed": 7})
-    client, keys = programs.driver(language, endpoints(cluster)).do("ring cache"), [f"key-{n}" for n in range(50)]
+    client, keys = processes.driver(language, endpoints(cluster)).do("ring cache"), [f"key-{n}" for n in range(50)]
     for leaves in "cb":
         cluster.call("DELETE", f"/v1/apps/cache/instances/{leaves}")
         owners = [it["owners"][0] for it in cluster.call("POST", "/v1/apps/cache/ring/owners", {"keys": keys})["results"]]
         wait_until("the client has the new ring", lambda: [client.ask(f"owner {key}") for key in keys] == owners)
 
 
-def test_workers_hand_shards_over_and_stop_when_they_are_cut_off(language: str, cluster: Cluster, programs: Programs, tmp_path: Path) -> None:
+def test_workers_hand_shards_over_and_stop_when_they_are_cut_off(language: str, cluster: Cluster, processes: Processes, tmp_path: Path) -> None:
     journal = Journal(tmp_path)
     cluster.call("PUT", "/v1/apps/workers", {})
     cluster.call("PUT", "/v1/shard-sets/jobs", {"workers": "workers", "shards": 8})
 
     def worker(name: str, nodes: str) -> Driver:
-        return programs.driver(language, nodes).do(f"work jobs workers {name} {journal.path}")
+        return processes.driver(language, nodes).do(f"work jobs workers {name} {journal.path}")
 
     first = worker("first", endpoints(cluster))
     journal.until_shared(8, ["first"])
@@ -349,25 +351,25 @@ def test_workers_hand_shards_over_and_stop_when_they_are_cut_off(language: str, 
     journal.until_shared(2, ["second"])
 
 
-def test_a_start_or_stop_that_fails_is_repeated_and_no_shard_passes_on_before(language: str, cluster: Cluster, programs: Programs, tmp_path: Path) -> None:
+def test_a_start_or_stop_that_fails_is_retried_and_no_shard_passes_on_before(language: str, cluster: Cluster, processes: Processes, tmp_path: Path) -> None:
     journal = Journal(tmp_path)
     cluster.call("PUT", "/v1/apps/workers", {})
     cluster.call("PUT", "/v1/shard-sets/jobs", {"workers": "workers", "shards": 8})
-    programs.driver(language, endpoints(cluster)).do(f"work jobs workers clumsy {journal.path}")
+    processes.driver(language, endpoints(cluster)).do(f"work jobs workers clumsy {journal.path}")
     journal.until_shared(8, ["clumsy"])
-    programs.driver(language, endpoints(cluster)).do(f"work jobs workers other {journal.path}")
+    processes.driver(language, endpoints(cluster)).do(f"work jobs workers other {journal.path}")
     journal.until_shared(8, ["clumsy", "other"])
 
 
-def test_shards_stop_at_the_same_time_and_a_stop_that_hangs_holds_up_only_its_shard(language: str, cluster: Cluster, programs: Programs, tmp_path: Path) -> None:
+def test_shards_stop_at_the_same_time_and_a_stop_that_hangs_holds_up_only_its_shard(language: str, cluster: Cluster, processes: Processes, tmp_path: Path) -> None:
     journal, shards = Journal(tmp_path), list("abcdefgh")
     cluster.call("PUT", "/v1/apps/workers", {})
     cluster.call("PUT", "/v1/shard-sets/jobs", {"workers": "workers", "shards": shards})
-    programs.driver(language, endpoints(cluster)).do(f"work jobs workers first {journal.path}")
+    processes.driver(language, endpoints(cluster)).do(f"work jobs workers first {journal.path}")
     journal.until_shared(8, ["first"])
     for shard in shards:
         journal.obstacle(shard).touch()
-    second = programs.driver(language, endpoints(cluster)).do(f"work jobs workers second {journal.path}")
+    second = processes.driver(language, endpoints(cluster)).do(f"work jobs workers second {journal.path}")
     wait_until("four shards are stopping", lambda: len(journal.hanging()) == 4)
 
     stuck, *moving = journal.hanging()

@@ -1,4 +1,4 @@
-"""What only the Go client has."""
+"""Features that only the Go client has."""
 
 from __future__ import annotations
 
@@ -8,28 +8,28 @@ import subprocess
 from pathlib import Path
 
 from cluster import Cluster, wait_until
-from conftest import Programs, endpoints
+from conftest import Processes, endpoints
 
 
-def test_a_follower_gets_each_leader_once(cluster: Cluster, programs: Programs) -> None:
-    follower, one, other = (programs.driver("go", endpoints(cluster)) for _ in range(3))
-    assert follower.ask("follow-leader boss last") == "false"
+def test_a_watcher_gets_each_leader_once(cluster: Cluster, processes: Processes) -> None:
+    watcher, one, other = (processes.driver("go", endpoints(cluster)) for _ in range(3))
+    assert watcher.ask("watch-leader boss last") == "false"
     one.ask("lead boss one")
-    assert follower.answer() == "true one"
+    assert watcher.reply() == "true one"
     other.begin("lead boss other")
     wait_until("the other one is a candidate", lambda: cluster.get("/v1/elections/boss")["waiting"] == 1)
     one.do("release")
-    assert follower.answer() == "true other"
-    other.answer()
+    assert watcher.reply() == "true other"
+    other.reply()
     other.do("release")
-    assert follower.answer() == "false"
+    assert watcher.reply() == "false"
     one.ask("lead boss last")
-    assert follower.answer() == "ok"
+    assert watcher.reply() == "ok"
 
 
-def test_a_drain_waits_until_a_borrowed_list_is_given_back(cluster: Cluster, programs: Programs) -> None:
-    service = programs.driver("go", endpoints(cluster)).do("register pay a 80")
-    caller = programs.driver("go", endpoints(cluster)).do("follow pay")
+def test_a_drain_waits_until_a_borrowed_list_is_given_back(cluster: Cluster, processes: Processes) -> None:
+    service = processes.driver("go", endpoints(cluster)).do("register pay a 80")
+    caller = processes.driver("go", endpoints(cluster)).do("subscribe pay")
     wait_until("all nodes know their subscribers", lambda: not cluster.get("/v1/apps/pay/subscribers")["unresponsive_nodes"])
     caller.do("borrow")
     assert service.ask("drain 1") == "false 1"
@@ -42,7 +42,7 @@ def test_a_stranger_gets_both_modules_from_a_new_home(tmp_path: Path) -> None:
     module = "github.com/Some-One/roster/clients/go"
     downloads = subprocess.check_output(["go", "env", "GOMODCACHE"], text=True).strip() + "/cache/download"
     settings = {
-        # Go takes our modules with git, and the others from what run-tests has downloaded.
+        # Go fetches our modules with git, and takes the others from what run-tests has downloaded.
         "GOPRIVATE": module, "GOPROXY": f"file://{downloads}", "GOSUMDB": "off",
         "GOMODCACHE": str(tmp_path / "modules"), "GOFLAGS": "-modcacherw", "GIT_CONFIG_GLOBAL": str(tmp_path / "git"),
     }  # fmt: skip

@@ -1,4 +1,4 @@
-"""What only the Java client has: interrupts, watches, listeners, and the log of the JDK."""
+"""Features that only the Java client has: interrupts, watches, listeners, and the JDK's log."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import secrets
 from pathlib import Path
 
 from cluster import NODES, Cluster, SecuredCluster, running_cluster, wait_until
-from conftest import Programs, drain, endpoints
+from conftest import Processes, drain, endpoints
 
 
 def issue_token(cluster: Cluster, file: Path) -> str:
@@ -19,8 +19,8 @@ def issue_token(cluster: Cluster, file: Path) -> str:
     return token
 
 
-def test_an_interrupt_ends_a_wait_and_the_thread_can_still_clean_up(cluster: Cluster, programs: Programs) -> None:
-    client = programs.driver("java", endpoints(cluster))
+def test_an_interrupt_ends_a_wait_and_the_thread_can_still_clean_up(cluster: Cluster, processes: Processes) -> None:
+    client = processes.driver("java", endpoints(cluster))
     assert client.ask("lock job 0").isdigit()
     client.begin("aside lock job 600")
     wait_until("it waits", lambda: cluster.get("/v1/locks/job")["waiting"] == 1)
@@ -32,18 +32,18 @@ def test_an_interrupt_ends_a_wait_and_the_thread_can_still_clean_up(cluster: Clu
     with contextlib.ExitStack() as frozen:
         for node in NODES:
             frozen.enter_context(cluster.frozen(node))
-        client.begin("aside follow pay")
+        client.begin("aside subscribe pay")
         assert "interrupted" in client.ask("interrupt")
 
 
-def test_the_log_of_the_jdk_has_neither_the_token_nor_the_secret_of_a_session(programs: Programs, tmp_path: Path) -> None:
+def test_the_log_of_the_jdk_has_neither_the_token_nor_the_secret_of_a_session(processes: Processes, tmp_path: Path) -> None:
     with running_cluster(SecuredCluster) as cluster:
         token = issue_token(cluster, tmp_path / "token")
         (tmp_path / "logging").write_text("handlers=java.util.logging.ConsoleHandler\n.level=ALL\njava.util.logging.ConsoleHandler.level=ALL\n")
-        client = programs.driver(
+        client = processes.driver(
             "java", endpoints(cluster), ROSTER_TOKEN_FILE=str(tmp_path / "token"), ROSTER_CA_FILE=str(cluster.ca_file),
             JAVA_TOOL_OPTIONS=f"-Djava.util.logging.config.file={tmp_path}/logging",
-        ).do("follow pay")  # fmt: skip
+        ).do("subscribe pay")  # fmt: skip
         assert client.ask("lock pay 0").isdigit()
         client.do("release")
     log = (tmp_path / "0.log").read_text()
@@ -51,34 +51,34 @@ def test_the_log_of_the_jdk_has_neither_the_token_nor_the_secret_of_a_session(pr
     assert "DELETE /v1/sessions/" in log and not re.search(r"/v1/sessions/\d+\.\w", log)
 
 
-def test_a_rejection_ends_the_wait_for_a_cache_and_has_its_code(programs: Programs, tmp_path: Path) -> None:
+def test_a_rejection_ends_the_wait_for_a_cache_and_has_its_code(processes: Processes, tmp_path: Path) -> None:
     with running_cluster(SecuredCluster) as cluster:
         issue_token(cluster, tmp_path / "token")
-        client = programs.driver("java", endpoints(cluster), ROSTER_TOKEN_FILE=str(tmp_path / "token"), ROSTER_CA_FILE=str(cluster.ca_file))
-        assert client.ask("follow other").startswith("error forbidden")
+        client = processes.driver("java", endpoints(cluster), ROSTER_TOKEN_FILE=str(tmp_path / "token"), ROSTER_CA_FILE=str(cluster.ca_file))
+        assert client.ask("subscribe other").startswith("error forbidden")
         issue_token(cluster, tmp_path / "token")
-        client.do("follow pay")
+        client.do("subscribe pay")
 
 
-def test_a_watch_begins_past_a_frozen_node(cluster: Cluster, programs: Programs) -> None:
+def test_a_watch_begins_past_a_frozen_node(cluster: Cluster, processes: Processes) -> None:
     frozen = min(set(NODES) - {cluster.leader()})
-    client = programs.driver("java", endpoints(cluster, frozen))
+    client = processes.driver("java", endpoints(cluster, frozen))
     with cluster.frozen(frozen):
-        # It has expired before an open watch would give up a silent node.
+        # The instance expires sooner than an established watch would give up on a silent node.
         cluster.register("pay", "a", ttl="12s")
         client.do("watch pay 0")
         assert wait_until("it has a state", lambda: client.ask("heard")) == "1"
 
 
-def test_the_listener_of_a_watch_that_fails_is_called_again(cluster: Cluster, programs: Programs) -> None:
+def test_the_listener_of_a_watch_that_fails_is_called_again(cluster: Cluster, processes: Processes) -> None:
     cluster.register("pay", "a")
-    client = programs.driver("java", endpoints(cluster))
+    client = processes.driver("java", endpoints(cluster))
     client.do("watch pay 2").until("heard", "1")
 
 
-def test_a_listener_that_fails_or_hangs_holds_up_only_drains(cluster: Cluster, programs: Programs, tmp_path: Path) -> None:
+def test_a_listener_that_fails_or_hangs_holds_up_only_drains(cluster: Cluster, processes: Processes, tmp_path: Path) -> None:
     obstacle = tmp_path / "obstacle"
-    caller = programs.driver("java", endpoints(cluster)).do("follow pay", f"listen {obstacle}")
+    caller = processes.driver("java", endpoints(cluster)).do("subscribe pay", f"listen {obstacle}")
     cluster.register("pay", "a")
     caller.until("heard", "a")
 
@@ -93,16 +93,16 @@ def test_a_listener_that_fails_or_hangs_holds_up_only_drains(cluster: Cluster, p
     assert drain(cluster, "a", "30s")
 
 
-def test_listeners_of_an_election_and_of_a_registration_may_hang(cluster: Cluster, programs: Programs, tmp_path: Path) -> None:
+def test_listeners_of_an_election_and_of_a_registration_may_hang(cluster: Cluster, processes: Processes, tmp_path: Path) -> None:
     obstacle = tmp_path / "obstacle"
     obstacle.touch()
-    client = programs.driver("java", endpoints(cluster)).do(f"follow-leader boss {obstacle}")
+    client = processes.driver("java", endpoints(cluster)).do(f"watch-leader boss {obstacle}")
     client.until("heard", "nobody")
     assert client.ask("lead boss one").isdigit()
     client.until("leader", "one")
 
     client.do("register pay a 80", f"on-ended {obstacle}")
-    programs.driver("java", endpoints(cluster)).do("register pay a 81")
+    processes.driver("java", endpoints(cluster)).do("register pay a 81")
     client.until("heard", "stale-incarnation")
     client.until("registration", "replaced")
     client.do("leave")

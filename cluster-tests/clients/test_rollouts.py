@@ -16,16 +16,17 @@ from pathlib import Path
 import pytest
 
 from cluster import NODES, TIMEOUT, ApiError, Cluster, RelayedCluster, running_cluster, wait_until
-from conftest import BOOTS, Programs, endpoints, go, java, spring
+from conftest import BOOTS, Processes, endpoints, go, java, spring
 from journal import Journal
 
-# The time that changes take from the nodes to the callers, in seconds: a far network, or a pause of the caller.
+# Delay between the nodes and the callers, in seconds. It stands for a distant network or a paused
+# caller.
 DELAY = 0.25
 
 
 @contextlib.contextmanager
 def far_from(cluster: Cluster, first: str) -> Iterator[str]:
-    """Yields addresses of the nodes at which all that they send is late."""
+    """Yields the addresses of proxies that delay everything the nodes send."""
 
     def relay(source: socket.socket, target: socket.socket, delay: float) -> None:
         with contextlib.suppress(OSError):
@@ -62,12 +63,12 @@ def state(cluster: Cluster, instance: str) -> str | None:
     return None
 
 
-def roll_out(cluster: Cluster, programs: Programs, count: int, service: Callable[[str], list[str]], caller: list[str], *, until_a_failure: bool = False) -> list[str]:  # fmt: skip
+def roll_out(cluster: Cluster, processes: Processes, count: int, service: Callable[[str], list[str]], caller: list[str], *, until_a_failure: bool = False) -> list[str]:  # fmt: skip
     """Replaces each of `count` services three times, and returns the calls that have failed."""
-    leader, calls = cluster.leader(), programs.directory / "calls"
+    leader, calls = cluster.leader(), processes.directory / "calls"
 
     def start(*names: str) -> list[subprocess.Popen[bytes]]:
-        started = [programs.start(service(name), endpoints(cluster, leader)) for name in names]
+        started = [processes.start(service(name), endpoints(cluster, leader)) for name in names]
         for name in names:
             wait_until(f"{name} is up", lambda: state(cluster, name) == "up", TIMEOUT * len(names))
         return started
@@ -77,7 +78,7 @@ def roll_out(cluster: Cluster, programs: Programs, count: int, service: Callable
 
     running = start(*(f"v0-{number}" for number in range(count)))
     with far_from(cluster, leader) as nodes, open(calls, "a") as output:
-        programs.start(caller, nodes, output)
+        processes.start(caller, nodes, output)
         wait_until("calls are made", lambda: len(lines("ok")) > 20)
         for step in range(3 * count):
             succeeded, old = len(lines("ok")), running.pop(0)
@@ -101,38 +102,38 @@ def roll_out(cluster: Cluster, programs: Programs, count: int, service: Callable
 
 
 @pytest.mark.parametrize("wait", ["30s", "0s"])
-def test_spring_boot_services_lose_calls_only_without_the_wait(wait: str, cluster: Cluster, programs: Programs) -> None:
+def test_spring_boot_services_lose_calls_only_without_the_wait(wait: str, cluster: Cluster, processes: Processes) -> None:
     count = int(os.environ.get("SPRING_SERVICES", 2))
     caller = spring("boot-4", "shop", "shop", "--calls=true")
     service = lambda name: spring(BOOTS[int(name[-1]) % 2], "pay", name, f"--roster.drain-wait={wait}")  # noqa: E731
-    failed = roll_out(cluster, programs, count, service, caller, until_a_failure=True)
+    failed = roll_out(cluster, processes, count, service, caller, until_a_failure=True)
     assert bool(failed) == (wait == "0s"), failed[:5]
 
 
 @pytest.mark.parametrize("wait", ["30s", "0s"])
-def test_ten_grpc_servers_lose_calls_only_without_the_wait(wait: str, cluster: Cluster, programs: Programs) -> None:
-    failed = roll_out(cluster, programs, 10, lambda name: [*go("grpc-server"), "-id", name, "-wait", wait], go("grpc-caller"))
+def test_ten_grpc_servers_lose_calls_only_without_the_wait(wait: str, cluster: Cluster, processes: Processes) -> None:
+    failed = roll_out(cluster, processes, 10, lambda name: [*go("grpc-server"), "-id", name, "-wait", wait], go("grpc-caller"))
     assert bool(failed) == (wait == "0s"), failed[:5]
 
 
 @pytest.mark.parametrize("fault", ["killed", "frozen", "cut off"])
-def test_no_call_fails_while_the_node_of_the_caller_is_broken(fault: str, programs: Programs) -> None:
+def test_no_call_fails_while_the_node_of_the_caller_is_broken(fault: str, processes: Processes) -> None:
     with running_cluster(RelayedCluster) as cluster, contextlib.ExitStack() as broken:
-        leader, calls = cluster.leader(), programs.directory / "calls"
+        leader, calls = cluster.leader(), processes.directory / "calls"
         node = next(node for node in NODES if node != leader)
 
         def start(name: str) -> subprocess.Popen[bytes]:
-            started = programs.start([*go("grpc-server"), "-id", name, "-wait", "30s"], endpoints(cluster, leader))
+            started = processes.start([*go("grpc-server"), "-id", name, "-wait", "30s"], endpoints(cluster, leader))
             wait_until(f"{name} is up", lambda: state(cluster, name) == "up")
             return started
 
-        def calls_go_on() -> None:
+        def wait_for_more_calls() -> None:
             before = calls.read_text().count("ok")
-            wait_until("the calls go on", lambda: calls.read_text().count("ok") > before + 20)
+            wait_until("the calls continue", lambda: calls.read_text().count("ok") > before + 20)
 
         running = [start(f"v0-{number}") for number in range(3)]
-        programs.start(go("grpc-caller"), endpoints(cluster, node), broken.enter_context(open(calls, "a")))
-        calls_go_on()
+        processes.start(go("grpc-caller"), endpoints(cluster, node), broken.enter_context(open(calls, "a")))
+        wait_for_more_calls()
         wait_until("all nodes know their subscribers", lambda: not cluster.get("/v1/apps/pay/subscribers")["unresponsive_nodes"])
         if fault == "killed":
             cluster.kill(node)
@@ -142,24 +143,24 @@ def test_no_call_fails_while_the_node_of_the_caller_is_broken(fault: str, progra
             old.terminate()
             assert old.wait(TIMEOUT) == 0, "its drain is complete"
             start(f"v1-{number}")
-            calls_go_on()
+            wait_for_more_calls()
         assert cluster.get("/v1/apps/pay/subscribers")["unresponsive_nodes"] == [node]
     assert "failed" not in calls.read_text()
 
 
-def test_a_java_client_of_grpc_loses_no_call(cluster: Cluster, programs: Programs) -> None:
+def test_a_java_client_of_grpc_loses_no_call(cluster: Cluster, processes: Processes) -> None:
     service = lambda name: [*go("grpc-server"), "-id", name, "-wait", "30s", "-graceful"]  # noqa: E731
-    assert roll_out(cluster, programs, 2, service, java("GrpcCaller")) == []
+    assert roll_out(cluster, processes, 2, service, java("GrpcCaller")) == []
 
 
-def test_workers_in_go_and_java_share_64_static_shards_under_kills(cluster: Cluster, programs: Programs, tmp_path: Path) -> None:
+def test_workers_in_go_and_java_share_64_static_shards_under_kills(cluster: Cluster, processes: Processes, tmp_path: Path) -> None:
     journal, workers, chance = Journal(tmp_path), {}, random.Random(53)
     cluster.call("PUT", "/v1/apps/workers", {})
     cluster.call("PUT", "/v1/shard-sets/jobs", {"workers": "workers", "shards": 64})
 
     def add(language: str) -> None:
-        name = f"{language}-{len(programs.started)}"
-        workers[name] = programs.driver(language, endpoints(cluster)).do(f"work jobs workers {name} {journal.path}")
+        name = f"{language}-{len(processes.started)}"
+        workers[name] = processes.driver(language, endpoints(cluster)).do(f"work jobs workers {name} {journal.path}")
 
     for language in ["go", "java"] * 2:
         add(language)
@@ -170,7 +171,8 @@ def test_workers_in_go_and_java_share_64_static_shards_under_kills(cluster: Clus
         process.kill()
         process.wait()
         journal.died(name)
-        # The new worker gets shards from those that live on, while the dead one still has its own.
+        # The new worker gets shards from the surviving workers, while the dead one still holds its
+        # shards.
         add(language)
         if step == 1:
             cluster.kill(cluster.leader())

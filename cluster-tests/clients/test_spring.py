@@ -1,4 +1,4 @@
-"""The starter, in applications on the oldest and the newest Spring Boot that it supports."""
+"""The Spring Boot starter, in applications on the oldest and the newest supported Spring Boot."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 from cluster import NODES, TIMEOUT, Cluster, free_ports, wait_until
-from conftest import BOOTS, Programs, endpoints, go, spring
+from conftest import BOOTS, Processes, endpoints, go, spring
 from test_rollouts import state
 
 Serve = Callable[[str], int]
@@ -24,7 +24,7 @@ Serve = Callable[[str], int]
 
 @pytest.fixture
 def serve(tmp_path: Path) -> Iterator[Serve]:
-    """Starts web servers that answer /name with their name, and returns their ports."""
+    """Yields a function that starts a web server and returns its port. The server responds to /name with its name."""
 
     def start(name: str) -> int:
         (tmp_path / name).mkdir()
@@ -40,12 +40,12 @@ def serve(tmp_path: Path) -> Iterator[Serve]:
 
 
 def elsewhere(app: str, port: int, number: int = 0) -> str:
-    """Returns the setting by which another DiscoveryClient, Spring's simple one, knows an instance."""
+    """Returns the setting that adds an instance to another DiscoveryClient, Spring's SimpleDiscoveryClient."""
     return f"--spring.cloud.discovery.client.simple.instances.{app}[{number}].uri=http://127.0.0.1:{port}"
 
 
 def get(port: int, path: str) -> str:
-    """Returns the text of the response, or of the failure."""
+    """Returns the response body, or the error message if the request fails."""
     http = urllib.request.build_opener(urllib.request.ProxyHandler({}))
     try:
         return http.open(f"http://127.0.0.1:{port}{path}", timeout=TIMEOUT).read().decode()
@@ -54,7 +54,7 @@ def get(port: int, path: str) -> str:
 
 
 @pytest.mark.parametrize("boot", BOOTS)
-def test_a_service_finds_others_and_reports_its_readiness(boot: str, cluster: Cluster, programs: Programs, serve: Serve, tmp_path: Path) -> None:  # fmt: skip
+def test_a_service_finds_others_and_reports_its_readiness(boot: str, cluster: Cluster, processes: Processes, serve: Serve, tmp_path: Path) -> None:  # fmt: skip
     [port], disk = free_ports(1), tmp_path / "disk"
     disk.mkdir()
     readiness = ["--management.endpoint.health.group.readiness.include=diskSpace", f"--management.health.diskspace.path={disk}"]
@@ -62,7 +62,7 @@ def test_a_service_finds_others_and_reports_its_readiness(boot: str, cluster: Cl
     moving = serve("moving")
     calls = [elsewhere("stock", serve("old")), elsewhere("stock", moving, 1), "--spring.cloud.loadbalancer.retry.enabled=true"]
     cluster.register("stock", "moving", ip="127.0.0.1", port=moving, health={"status": "starting"})
-    service = programs.start(spring(boot, "pay", "a", f"--server.port={port}", *calls, *readiness, *times), endpoints(cluster))
+    service = processes.start(spring(boot, "pay", "a", f"--server.port={port}", *calls, *readiness, *times), endpoints(cluster))
     wait_until("it is up", lambda: state(cluster, "a") == "up")
     assert cluster.get("/v1/apps/pay/instances/a")["port"] == port
     assert get(port, "/services") == "[pay, stock]"
@@ -76,7 +76,7 @@ def test_a_service_finds_others_and_reports_its_readiness(boot: str, cluster: Cl
     cluster.call("PUT", "/v1/apps/stock/instances/moving/health", {"status": "healthy"})
     wait_until("the app is called where it has moved", lambda: called() == {"moving"})
 
-    # Nearly all calls go to a dead instance first, and Spring repeats each only once.
+    # Nearly all calls go to a dead instance first, and Spring retries each only once.
     cluster.register("stock", "dead", ip="127.0.0.1", port=free_ports(1)[0], weight=1_000)
     wait_until("the dead instance is known", lambda: get(port, "/instances/stock") == "[dead, moving]")
     assert called() == {"moving"}
@@ -96,7 +96,7 @@ def test_a_service_finds_others_and_reports_its_readiness(boot: str, cluster: Cl
     get(port, "/indicator/error")
     until_unhealthy("a health indicator has thrown NoClassDefFoundError")
     get(port, "/indicator/hangs")
-    until_unhealthy("a health indicator has not answered within 2000 ms")
+    until_unhealthy("a health indicator has not responded within 2000 ms")
     get(port, "/readiness/REFUSING_TRAFFIC")
     until_unhealthy("readiness is OUT_OF_SERVICE")
     get(port, "/readiness/ACCEPTING_TRAFFIC")
@@ -110,18 +110,18 @@ def test_a_service_finds_others_and_reports_its_readiness(boot: str, cluster: Cl
             outage.enter_context(cluster.frozen(node))
         service.terminate()
         assert service.wait(TIMEOUT) == 143
-    log = (programs.directory / "0.log").read_text()
-    for step in ["a deregistration", "the end of its subscriptions"]:
-        assert f"Stopping without {step}: no node of Roster has answered in time" in log
+    log = (processes.directory / "0.log").read_text()
+    for step in ["deregistering", "unsubscribing"]:
+        assert f"Stopping without {step}: no Roster node responded in time" in log
 
 
 @pytest.mark.parametrize("boot", BOOTS)
-def test_a_gateway_has_a_route_to_each_app(boot: str, cluster: Cluster, programs: Programs, serve: Serve) -> None:
+def test_a_gateway_has_a_route_to_each_app(boot: str, cluster: Cluster, processes: Processes, serve: Serve) -> None:
     [port] = free_ports(1)
     cluster.register("early", "a", ip="127.0.0.1", port=serve("early"))
     cluster.call("PUT", "/v1/apps/empty", {})
     settings = [f"--server.port={port}", "--roster.register=false", elsewhere("stock", serve("old"))]
-    programs.start(spring(boot, "edge", "a", *settings, profile="gateway"), endpoints(cluster))
+    processes.start(spring(boot, "edge", "a", *settings, profile="gateway"), endpoints(cluster))
     wait_until("an app in Roster has a route", lambda: get(port, "/early/name") == "early")
     assert get(port, "/stock/name") == "old"
 
@@ -132,12 +132,12 @@ def test_a_gateway_has_a_route_to_each_app(boot: str, cluster: Cluster, programs
 
 
 @pytest.mark.parametrize("boot", BOOTS)
-def test_a_service_with_only_a_grpc_server_listens_until_it_is_drained(boot: str, cluster: Cluster, programs: Programs) -> None:
-    service = programs.start(spring(boot, "pay", "a", "--roster.drain-wait=60s", profile="grpc"), endpoints(cluster))
+def test_a_service_with_only_a_grpc_server_listens_until_it_is_drained(boot: str, cluster: Cluster, processes: Processes) -> None:
+    service = processes.start(spring(boot, "pay", "a", "--roster.drain-wait=60s", profile="grpc"), endpoints(cluster))
     wait_until("it is up", lambda: state(cluster, "a") == "up")
-    port, calls = cluster.get("/v1/apps/pay/instances/a")["port"], programs.directory / "calls"
+    port, calls = cluster.get("/v1/apps/pay/instances/a")["port"], processes.directory / "calls"
     with open(calls, "a") as output:
-        caller = programs.start(go("grpc-caller"), endpoints(cluster), output)
+        caller = processes.start(go("grpc-caller"), endpoints(cluster), output)
     wait_until("it is called", lambda: "ok" in calls.read_text().split("\n"))
 
     caller.send_signal(signal.SIGSTOP)
@@ -150,10 +150,10 @@ def test_a_service_with_only_a_grpc_server_listens_until_it_is_drained(boot: str
     assert state(cluster, "a") is None
 
 
-def test_first_calls_wait_together_while_no_node_answers(cluster: Cluster, programs: Programs, serve: Serve) -> None:
+def test_first_calls_wait_together_while_no_node_responds(cluster: Cluster, processes: Processes, serve: Serve) -> None:
     [port] = free_ports(1)
     cluster.register("stock", "new", ip="127.0.0.1", port=serve("new"))
-    programs.start(spring("boot-4", "pay", "a", f"--server.port={port}", elsewhere("stock", serve("old"))), endpoints(cluster))
+    processes.start(spring("boot-4", "pay", "a", f"--server.port={port}", elsewhere("stock", serve("old"))), endpoints(cluster))
     wait_until("it is up", lambda: state(cluster, "a") == "up")
 
     with ThreadPoolExecutor(9) as threads, contextlib.ExitStack() as outage:
@@ -163,7 +163,8 @@ def test_first_calls_wait_together_while_no_node_answers(cluster: Cluster, progr
         calls = [threads.submit(get, port, "/call/stock") for _ in range(8)]
         assert found.result() == "[stock]"
         next(as_completed(calls))
-        # A call that now began an attempt of its own would get the instance in Roster.
+        # If a waiting call now started its own attempt, it would get the instance that is
+        # registered in Roster.
         outage.close()
     assert [call.result() for call in calls] == ["old"] * 8
     wait_until("Roster's instance is called", lambda: get(port, "/call/stock") == "new")

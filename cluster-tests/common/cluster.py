@@ -1,4 +1,4 @@
-"""A cluster of three real nodes, which `roster dev` starts, and requests to fill and to read it."""
+"""A cluster of three real nodes, started by `roster dev`, with helpers to write and read its data."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ T = TypeVar("T")
 
 NODES = ("1", "2", "3")
 
-# Default time limit for a condition, in seconds.
+# Default timeout for a condition, in seconds.
 TIMEOUT = 60.0
 
 # An election timeout long enough that a busy machine causes no elections.
@@ -41,8 +41,8 @@ LONG = "24h"
 # Number of instances in one batch request.
 BATCH = 5_000
 
-# Each process takes its ports from a block of this size. They are below those that `roster dev` and the kernel pick,
-# and above those that browsers reject.
+# Each process takes its ports from a block of this size. The blocks lie below the ports that
+# `roster dev` and the kernel pick, and above the ports that browsers block.
 BLOCK = 250
 BLOCKS = range(11_000, 20_000, BLOCK)
 
@@ -51,7 +51,7 @@ NETLINK_SOCK_DIAG, SOCK_DIAG_BY_FAMILY, NLM_F_REQUEST = 4, 20, 1
 
 
 class ApiError(Exception):
-    """An error answer of the API."""
+    """An error response from the API."""
 
     def __init__(self, status: int, problem: Json) -> None:
         super().__init__(f"{status} {problem}")
@@ -60,12 +60,12 @@ class ApiError(Exception):
 
 
 def wait_until(what: str, condition: Callable[[], T | None], timeout: float = TIMEOUT) -> T:
-    """Waits for a true value of the condition, and returns this value. `what` names the condition in errors."""
+    """Polls the condition until it is truthy, and returns its value. `what` names the condition in errors."""
     until = time.monotonic() + timeout
     while time.monotonic() < until:
-        answer = condition()
-        if answer:
-            return answer
+        value = condition()
+        if value:
+            return value
         time.sleep(0.1)
     raise AssertionError(f"timed out after {timeout:.0f} seconds waiting until {what}")
 
@@ -115,14 +115,14 @@ class Cluster:
         return process
 
     def start(self) -> None:
-        """Starts all nodes again."""
+        """Restarts all nodes after they were stopped."""
         for node in NODES:
             self.start_node(node)
         for node in NODES:
             self.wait_until_ready(node)
 
     def start_node(self, node: str, *settings: str) -> None:
-        """Starts a node again that was killed."""
+        """Restarts a node that was killed."""
         self._running[node] = self._spawn(*self._commands[node], *settings).pid
 
     def join(self, node: str) -> None:
@@ -160,7 +160,7 @@ class Cluster:
 
     @contextlib.contextmanager
     def frozen(self, node: str) -> Iterator[None]:
-        """Stops a node like a machine that hangs: its connections stay open, but it does not answer."""
+        """Pauses a node like a machine that hangs: its connections stay open, but it does not respond."""
         pid = self._running.pop(node)
         os.kill(pid, signal.SIGSTOP)
         try:
@@ -174,7 +174,7 @@ class Cluster:
             self.kill(node)
 
     def close(self) -> None:
-        """Ends all processes. The kernel ends those of `roster dev` with it."""
+        """Kills all processes. When `roster dev` exits, the kernel kills its nodes."""
         for process in self._processes:
             process.kill()
             process.wait()
@@ -190,7 +190,7 @@ class Cluster:
         return f"http://127.0.0.1:{self.api[node]}"
 
     def leader(self) -> str:
-        """Waits for a running leader and returns its node."""
+        """Waits for a running leader and returns its id."""
         return wait_until("the cluster has a running leader", self._leader)
 
     def _leader(self) -> str | None:
@@ -199,7 +199,7 @@ class Cluster:
 
     def call(self, method: str, path: str, body: Json | None = None, node: str | None = None) -> Any:
         """Sends a request to a running node and returns the response. Retries while the cluster has no leader, which
-        can happen on a busy machine; all requests of the tests are safe to repeat."""
+        can happen on a busy machine; all requests of the tests are safe to retry."""
         until = time.monotonic() + TIMEOUT
         while True:
             status, text = self._send(node or next(iter(self._running)), method, path, body)
@@ -210,12 +210,12 @@ class Cluster:
             time.sleep(0.1)
 
     def _send(self, node: str, method: str, path: str, body: Json | None = None) -> tuple[int, bytes]:
-        """Returns the status and the text of a node's response."""
+        """Sends one request to a node, and returns the status and the body of the response."""
         connection = self._connect(node)
         with contextlib.closing(connection):
             connection.request(method, path, None if body is None else json.dumps(body), {"Content-Type": "application/json"})
-            answer = connection.getresponse()
-            return answer.status, answer.read()
+            response = connection.getresponse()
+            return response.status, response.read()
 
     def _connect(self, node: str) -> http.client.HTTPConnection:
         return http.client.HTTPConnection("127.0.0.1", self.api[node], timeout=30)
@@ -239,14 +239,14 @@ class Cluster:
             assert not rejected, f"{len(rejected)} registrations rejected, such as {rejected[0]}"
 
     def add_host(self, host: str, apps: list[str], address: str = "10.0.0.1", ttl: str = LONG) -> None:
-        """Opens the session of an agent that sends no heartbeats, with an instance of each app."""
+        """Opens a session like an agent's, with an instance of each app, but sends no heartbeats for it."""
         session = self.call("POST", "/v1/sessions", {"ttl": ttl, "name": "agent", "host": {"name": host, "address": address}})
         for app in apps:
             body = {"ip": address, "port": 8080, "hostname": host, "session": session["session"]}
             self.call("PUT", to("apps", app, "instances", f"{app}@{host}"), body)
 
     def start_agent(self, host: str, services: list[Json], *options: str) -> subprocess.Popen[bytes]:
-        """Starts an agent, and waits until its host has these services. Each has the keys of the agent's file."""
+        """Starts an agent, and waits until its host has these services. Each service uses the keys of the agent's config file."""
         file = self._directory / f"{host}.toml"
         file.write_text(f"service = {toml(services)}")
         nodes = ",".join(map(self.base, NODES))
@@ -280,7 +280,7 @@ class SecuredCluster(Cluster):
 
 
 class RelayedCluster(Cluster):
-    """Nodes that call each other through relays, which can cut one off while its clients still reach it."""
+    """Nodes that connect to each other through relays, so that a node can be cut off while its clients still reach it."""
 
     def __init__(self, roster: str, directory: Path) -> None:
         super().__init__(roster, directory)
@@ -296,7 +296,7 @@ class RelayedCluster(Cluster):
 
     @contextlib.contextmanager
     def cut_off(self, node: str) -> Iterator[None]:
-        """Holds up all that this node and the others send to each other."""
+        """Holds back all traffic between this node and the others."""
         pid, self._cut_off = self._running.pop(node), node
         try:
             yield
@@ -360,7 +360,7 @@ def listen(port: int) -> socket.socket | None:
 
 
 def own_ports() -> Iterator[int]:
-    """Yields the free ports of a block in turn. Its first port stays in use, so that no other process takes the block."""
+    """Yields the free ports of a block in order. The block's first port stays bound, so that no other process takes the block."""
     with next(filter(None, map(listen, BLOCKS))) as claim:
         first = claim.getsockname()[1]
         for port in itertools.cycle(range(first + 1, first + BLOCK)):
@@ -386,13 +386,13 @@ def free_row(count: int) -> int:
 
 
 def end_with_parent() -> None:
-    """Makes the kernel kill this process when its parent ends, even if the parent is killed."""
+    """Makes the kernel kill this process when its parent exits, even if the parent is killed."""
     ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
 
 
 @contextlib.contextmanager
 def running_cluster(kind: type[Cluster] = Cluster) -> Iterator[Cluster]:
-    """Runs a cluster. The environment variable ROSTER is the path of the program `roster`."""
+    """Runs a cluster. The environment variable ROSTER is the path of the `roster` binary."""
     with tempfile.TemporaryDirectory(prefix="cluster-", ignore_cleanup_errors=True) as directory:
         with contextlib.closing(kind(os.environ["ROSTER"], Path(directory))) as cluster:
             yield cluster

@@ -1,8 +1,8 @@
-# Common start of the scripts that test Roster with other programs. Their first argument is the program `roster`.
+# Shared preamble of the scripts that test Roster with other software. Their first argument is the `roster` binary.
 #
-# Sets `root`, `here` (the script's directory), `roster` and `work` (a temporary directory). What a script starts ends
-# with it. Tools are installed once, in the directory roster-tests of the user's cache. A script that
-# lacks one exits with 77, as in automake.
+# Sets `root`, `here` (the script's directory), `roster` and `work` (a temporary directory). Processes that a script
+# starts are killed when it exits. Tools are installed once, in the directory roster-tests of the user's cache. If a
+# tool is missing, the script exits with 77, as in automake.
 
 me=$(basename "$0")
 here=$(cd "$(dirname "$0")" && pwd)
@@ -17,7 +17,7 @@ if [[ -n $roster ]]; then
 fi
 
 work=$(mktemp -d)
-# Maven ends before the JVM's optimizing compiler would pay off.
+# Maven exits before the JVM's optimizing compiler would pay off.
 export MAVEN_OPTS="-XX:+UseSerialGC -XX:TieredStopAtLevel=1 ${MAVEN_OPTS:-}"
 
 finish() {
@@ -28,7 +28,7 @@ finish() {
 trap finish EXIT
 trap 'exit 130' HUP INT TERM
 
-# Runs a command in the background and waits for it, so that a signal to the script ends it at once.
+# Runs a command in the background and waits for it, so that a signal to the script stops it immediately.
 interruptible() {
     "$@" &
     wait $!
@@ -40,23 +40,23 @@ cannot_run() {
 }
 
 needs_roster() {
-    [[ -n $roster ]] || { echo "$me: name the program to test: $me target/debug/roster" >&2; exit 2; }
+    [[ -n $roster ]] || { echo "$me: pass the binary to test: $me target/debug/roster" >&2; exit 2; }
 }
 
-# needs PROGRAM...
+# needs COMMAND...: exits unless all of these commands are on the PATH.
 needs() {
-    local program
-    for program; do
-        command -v "$program" >/dev/null || cannot_run "$program is not on the PATH; install it"
+    local tool
+    for tool; do
+        command -v "$tool" >/dev/null || cannot_run "$tool is not on the PATH; install it"
     done
 }
 
-# Runs a command while no other script installs a tool.
+# Runs a command under the lock that keeps other scripts from installing tools at the same time.
 alone() {
     flock --close "$tools/lock" "$@"
 }
 
-# needs_from_debian PROGRAM=PACKAGE...: as root on Debian, installs the packages of the programs that are missing.
+# needs_from_debian COMMAND=PACKAGE...: as root on Debian, installs the packages of the commands that are missing.
 needs_from_debian() {
     local wanted missing=()
     for wanted; do
@@ -103,13 +103,13 @@ create_python() {
     unset PYTHONDONTWRITEBYTECODE
 }
 
-# copy_of_repository DIRECTORY: copies the files that git does not ignore, with the changes that are not committed.
+# copy_of_repository DIRECTORY: copies the files that git does not ignore, including uncommitted changes.
 copy_of_repository() {
     git -C "$root" ls-files -z --cached --others --exclude-standard |
         tar --create --directory "$root" --ignore-failed-read --null --files-from - | tar --extract --directory "$1"
 }
 
-# Runs Python with cluster.py, by which it starts nodes.
+# Runs Python with cluster.py, which starts nodes, on its import path.
 run_python() {
     ROSTER=$roster TMPDIR=$work PYTHONPATH=$root/cluster-tests/common:${PYTHONPATH:-} interruptible "$python" "$@"
 }
@@ -119,7 +119,7 @@ start_cluster() {
     local log
     log=$(mktemp -p "$work")
     "$roster" dev --api-port 0 --no-agent --log warn "$@" >"$log" 2>&1 &
-    # `roster dev` prints the addresses when all nodes are ready, or ends.
+    # Wait until `roster dev` prints the addresses, which it does when all nodes are ready, or until it exits.
     until grep -q 'Stop with Ctrl-C' "$log"; do
         kill -0 $! 2>/dev/null || { echo "$me: roster dev exited:" >&2; cat "$log" >&2; exit 1; }
         sleep 0.1

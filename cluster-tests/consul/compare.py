@@ -37,11 +37,11 @@ def call(base, method, path, body=None):
     data = None if body is None else json.dumps(body).encode()
     headers = {"Content-Type": "application/json", "Accept-Encoding": "gzip"}
     try:
-        with http.open(urllib.request.Request(base + path, data, headers, method=method), timeout=PATIENCE) as answer:
-            text = answer.read()
-            if answer.headers["Content-Encoding"] == "gzip":
+        with http.open(urllib.request.Request(base + path, data, headers, method=method), timeout=PATIENCE) as response:
+            text = response.read()
+            if response.headers["Content-Encoding"] == "gzip":
                 text = gzip.decompress(text)
-            return answer.status, answer.headers, json.loads(text or "null")
+            return response.status, response.headers, json.loads(text or "null")
     except urllib.error.HTTPError as error:
         return error.code, error.headers, None
 
@@ -53,7 +53,7 @@ def write(base, method, path, body=None):
 
 
 def change(chance, consul, roster, live):
-    """Registers, changes or removes an instance in both. In Consul, it is a node with one service and its check."""
+    """Registers, changes or removes an instance in both registries. In Consul, it is a node with one service and its check."""
     app = chance.choice(APPS)
     name = f"{app.lower()}-{chance.randrange(4)}"
     path = f"/v1/apps/{app}/instances/{name}"
@@ -83,7 +83,7 @@ def change(chance, consul, roster, live):
     write(consul, "PUT", "/v1/catalog/register", {"Node": name, "Address": ip, "Service": service, "Check": check})
 
 
-def question(chance):
+def random_query(chance):
     app = chance.choice([str.lower, str.upper, str])(chance.choice([*APPS, "missing"]))
     path = chance.choice([
         f"health/service/{app}", f"health/service/{app}", f"catalog/service/{app}", f"health/checks/{app}",
@@ -98,7 +98,7 @@ def expected_to_differ(path):
 
 
 def comparable(value):
-    """Removes the order of lists, the values of indexes, the kinds of emptiness, and what Consul lists about itself."""
+    """Normalizes a response: removes list order, index values, differences between empty values, and Consul's own service."""
     if isinstance(value, dict):
         return {
             key: isinstance(item, int) if key in ("CreateIndex", "ModifyIndex") else comparable(item)
@@ -123,14 +123,14 @@ def compare(consul, roster, seed):
     chance, live, differences = random.Random(seed), set(), {}
     for _ in range(ROUNDS):
         change(chance, consul, roster, live)
-        for path in (question(chance) for _ in range(READS_PER_ROUND)):
+        for path in (random_query(chance) for _ in range(READS_PER_ROUND)):
             theirs, ours = seen(consul, path), seen(roster, path)
             if theirs != ours and not expected_to_differ(path):
                 differences[path] = theirs, ours
     for path in sorted(differences, key=len)[:8]:
-        theirs, ours = (json.dumps(answer, sort_keys=True) for answer in differences[path])
+        theirs, ours = (json.dumps(response, sort_keys=True) for response in differences[path])
         print(f"GET {path}\n  Consul: {theirs}\n  Roster: {ours}")
-    print(f"seed {seed}: {len(differences)} of {ROUNDS * READS_PER_ROUND} answers differ")
+    print(f"seed {seed}: {len(differences)} of {ROUNDS * READS_PER_ROUND} responses differ")
     return 1 if differences else 0
 
 

@@ -1,7 +1,7 @@
 """Sends the same generated registrations, reports and restarts to an agent of Consul and to one of Roster, and compares their
-answers field by field. The arguments are the address of a new node with the datacentre `east`, and a seed.
+responses field by field. The arguments are the address of a new node with the datacentre `east`, and a seed.
 
-It fails on a difference that docs/guides/from-consul.md does not list, and on a line there that it has not seen.
+It fails on any difference that docs/guides/from-consul.md does not list, and on any listed difference that did not occur.
 """
 
 import contextlib
@@ -19,11 +19,12 @@ from pathlib import Path
 from cluster import end_with_parent, free_ports, wait_until
 from compare import PATIENCE, http, is_ready
 
-MANUAL = Path(__file__).parents[2] / "docs/guides/from-consul.md"
+GUIDE = Path(__file__).parents[2] / "docs/guides/from-consul.md"
 ROUNDS = 150
 RESTART_EVERY = 50
 
-# A service is removed after this many changes, since Roster holds back one that flaps.
+# A service is removed after this many changes, since Roster delays the updates of a service that
+# flaps.
 CHANGES_MAX = 5
 
 HOST = "host-1"
@@ -43,8 +44,8 @@ ROUTES = """
 
 
 def rows(heading):
-    """Returns the cells of the table below a heading of the manual."""
-    section = MANUAL.read_text().split(f"## {heading}\n")[1].split("\n#")[0]
+    """Returns the cells of the table below a heading of the guide."""
+    section = GUIDE.read_text().split(f"## {heading}\n")[1].split("\n#")[0]
     return [line.strip("| ").split(" | ") for line in section.splitlines() if line.startswith("| `")]
 
 
@@ -53,7 +54,7 @@ def quoted(cell):
 
 
 def is_listed(row, field, theirs, ours):
-    """A cell is `absent`, or has JSON, or else words, which stand for any text, number, list or object."""
+    """Returns whether a table row covers this difference. A cell is `absent`, JSON, or prose, which matches any string, number, list or object."""
 
     def fits(cell, value):
         if cell.startswith("absent") or value is ABSENT:
@@ -84,18 +85,18 @@ class Agent:
         """Returns the status, and the body as JSON or else as text."""
         request = urllib.request.Request(f"{self.base}/v1/{path}", body and json.dumps(body).encode(), method=method)
         try:
-            answer = http.open(request, timeout=PATIENCE)
+            response = http.open(request, timeout=PATIENCE)
         except urllib.error.HTTPError as error:
-            answer = error
-        with answer:
-            text = answer.read().decode()
+            response = error
+        with response:
+            text = response.read().decode()
         with contextlib.suppress(ValueError):
-            return answer.status, json.loads(text)
-        return answer.status, text
+            return response.status, json.loads(text)
+        return response.status, text
 
 
 class Writes:
-    """Generates the writes, and knows which services and checks they have left."""
+    """Generates the writes, and tracks which services and checks exist as a result."""
 
     def __init__(self, seed):
         self.chance, self.changes, self.kinds = random.Random(seed), {}, {}
@@ -105,8 +106,9 @@ class Writes:
         return {name: self.chance.choice(values) for name, values in choices.items() if self.chance.random() < 0.5}
 
     def check(self, service, place):
-        # Consul first runs a check at a random time within its interval, and so never here. It would keep the status of a TTL
-        # check that becomes another, so each place keeps its kind.
+        # Consul first runs a check at a random time within its interval, so it never runs these. It
+        # would keep the status of a TTL check that changes to another kind, so each `place` always
+        # has the same kind.
         closed, rarely = "127.0.0.1:1", {"Interval": "8000h"}
         ttl = {"TTL": "1h", **self.some(Status=["passing", "critical"])}
         http = {"HTTP": f"http://{closed}/health", **self.some(Method=["POST"], Header=[{"A": ["b"]}], TLSSkipVerify=[True])}
@@ -117,7 +119,7 @@ class Writes:
         )  # fmt: skip
 
     def fields(self):
-        """Returns some of the fields that a service has at an agent and in the catalogue."""
+        """Returns a random subset of the service fields that both the agent's API and the catalogue accept."""
         return self.some(
             Address=["", "127.0.0.7", "::1", "db.example"],
             Port=[0, 80, 65535],
@@ -130,7 +132,8 @@ class Writes:
     def service(self, service):
         one, two = (self.check(service, "numbered") for _ in range(2))
         return {"ID": service, "Name": NAMES[IDS.index(service) % len(NAMES)]} | self.fields() | self.some(
-            # With it, Consul may undo a change of tags: see findings/consul-undoes-new-tags.sh.
+            # With this setting, Consul may undo a change of tags: see
+            # findings/consul-undoes-new-tags.sh.
             EnableTagOverride=[False, self.changes[service] == 1],
             Kind=[""],
             Connect=[None, {"Native": False}],
@@ -140,7 +143,7 @@ class Writes:
         )
 
     def outside(self):
-        """Returns a path and a body for the catalogue. Its node ends with the last service, as it does in Roster."""
+        """Returns the path and body of a catalogue write. The node is removed with its last service, as in Roster."""
         pick, node = self.chance.choice, {"Node": OUTSIDE} | self.some(Datacenter=["east", ""])
         service = pick(OUTSIDE_IDS)
         if service in self.outside_ids and self.chance.random() < 0.3:
@@ -161,7 +164,7 @@ class Writes:
         )  # fmt: skip
 
     def next(self, checks):
-        """Returns a path and a body. `checks` is the response of `agent/checks`."""
+        """Returns the path and body of the next write. `checks` is the response of `agent/checks`."""
         if self.chance.random() < 0.2:
             return self.outside()
         path, body = self.of_agent(checks)
@@ -172,7 +175,8 @@ class Writes:
         service = pick(IDS)
         changes = self.changes[service] = self.changes.get(service, 0) + 1
         self.kinds.setdefault(service, {})
-        # During a maintenance, Consul would end it for this parameter, and ignore a new reason.
+        # During maintenance, Consul would end the maintenance because of this parameter, and would
+        # ignore a new reason.
         is_in_maintenance = f"_service_maintenance:{service}" in checks
         replaces = not is_in_maintenance and self.chance.random() < 0.3
         enable = "false" if is_in_maintenance else pick(["true", "true&reason=disk", "false"])
@@ -212,14 +216,14 @@ def reads():
 
 
 def worst_of_each_service(checks):
-    """The catalogue has one check for each service. That of the host itself has the id ""."""
+    """Returns the worst check of each service, as the catalogue has only one. The host's own check has the id ""."""
     rank = ["passing", "warning", "critical", "maintenance"].index
     ranked = sorted(checks, key=lambda it: rank("maintenance" if it["Type"] == "maintenance" else it["Status"]))
     return {check["ServiceID"]: check for check in ranked if check["ServiceID"] != "consul"}
 
 
 def by_name(route, body):
-    """Turns lists without an order into objects, and leaves out the service that Consul registers for itself."""
+    """Turns unordered lists into objects, and omits the service that Consul registers for itself."""
     match route, body:
         case "catalog/services", dict():
             return {name: sorted(tags) for name, tags in body.items() if name != "consul"}
@@ -241,7 +245,7 @@ def by_name(route, body):
 
 
 def named(field, key, value):
-    """Returns the name of a field in the manual, which has the kind of a check and nothing for the id of a service."""
+    """Returns a field's name in the guide, where a check's id is replaced by its kind and a service's id is omitted."""
     if isinstance(value, dict) and "CheckID" in value:
         of_service = "Check" if field.startswith("agent/") else "WorstCheck"
         key = "Serf" if not key else "Maintenance" if value["CheckID"].startswith("_") else of_service
@@ -264,11 +268,11 @@ def differences(field, theirs, ours):
 
 
 def compare_reads(consul, roster, listed, seen):
-    """Returns the differences that are not `listed`, and adds the lines for the others to `seen`."""
+    """Returns the differences that are not `listed`. For the listed ones, adds their table rows to `seen`."""
     unlisted = {}
     for route, rest in reads():
-        answers = [agent.call("GET", route + rest) for agent in (consul, roster)]
-        (their_status, theirs), (our_status, ours) = answers
+        responses = [agent.call("GET", route + rest) for agent in (consul, roster)]
+        (their_status, theirs), (our_status, ours) = responses
         found = list(differences(f"{route}.status", their_status, our_status))
         if their_status != 404 or not isinstance(theirs, str):
             found += differences(route, by_name(route, theirs), by_name(route, ours))
@@ -295,7 +299,7 @@ def compare(consul, roster, seed):
             done.append("a restart")
             checks = [check for check in consul.call("GET", "agent/checks")[1].values() if check["Type"] == "ttl"]
             for agent in consul, roster:
-                # Consul keeps only a status that was reported.
+                # Consul persists only a status that was reported.
                 for check in checks:
                     agent.call("PUT", f"agent/check/update/{check['CheckID']}", {"Status": check["Status"], "Output": "again"})
                 agent.stop()
@@ -303,19 +307,19 @@ def compare(consul, roster, seed):
         else:
             path, body = writes.next(consul.call("GET", "agent/checks")[1])
             done.append(f"PUT {path} {json.dumps(body)}")
-            answers = [agent.call("PUT", path, body) for agent in (consul, roster)]
-            if answers[0] != answers[1] or answers[0][0] != 200:
-                sys.exit(f"compare: {done[-1]}\n  Consul: {answers[0]}\n  Roster: {answers[1]}")
+            responses = [agent.call("PUT", path, body) for agent in (consul, roster)]
+            if responses[0] != responses[1] or responses[0][0] != 200:
+                sys.exit(f"compare: {done[-1]}\n  Consul: {responses[0]}\n  Roster: {responses[1]}")
         try:
-            # Both agents tell their catalogue of a change after they have answered.
+            # Both agents update their catalogue only after they have responded.
             wait_until("the responses agree", agree)
         except (AssertionError, TimeoutError):
-            sys.exit("\n".join(["compare: after", *done[-8:], "these answers differ:", *unlisted.values()]))
+            sys.exit("\n".join(["compare: after", *done[-8:], "these responses differ:", *unlisted.values()]))
     return [" | ".join(row) for number, row in enumerate(listed) if number not in seen]
 
 
 def wrong_routes(roster):
-    """Returns the routes that are served although the manual says that they are not, and the reverse."""
+    """Returns the routes that are served although the guide says that they are not, and the reverse."""
     listed = tuple(name for row in rows("Routes that are not served") for name in quoted(row[0]))
     return [route for route in ROUTES if ("not Consul" in str(roster.call("GET", route)[1])) != route.startswith(listed)]
 
@@ -339,8 +343,8 @@ def main(node, seed="1"):
             consul.stop()
             roster.stop()
     if unseen or routes:
-        sys.exit("\n".join([f"compare: {MANUAL.name} is wrong about", *unseen, *routes]))
-    print(f"seed {seed}: after each of {ROUNDS} changes, the agents differ only as {MANUAL.name} says")
+        sys.exit("\n".join([f"compare: {GUIDE.name} is wrong about", *unseen, *routes]))
+    print(f"seed {seed}: after each of {ROUNDS} changes, the agents differ only as {GUIDE.name} says")
 
 
 if __name__ == "__main__":

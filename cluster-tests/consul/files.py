@@ -1,4 +1,4 @@
-"""Gives the directory consul.d to Consul's agent and to Roster's, and fails if their services or checks differ, also after a
+"""Loads the directory consul.d into Consul's agent and into Roster's, and fails if their services or checks differ, including after a
 change and SIGHUP. The argument is the address of a node.
 """
 
@@ -20,7 +20,7 @@ def seen(port):
     """Returns the fields of the services of an agent, and of their checks."""
     services, checks = (call(f"http://127.0.0.1:{port}", "GET", f"/v1/agent/{path}")[2] for path in ("services", "checks"))
     for service in services.values():
-        # Consul adds the service's own address under these.
+        # Consul adds the service's own address under these tags.
         for tag in ("lan_ipv4", "wan_ipv4"):
             (service.get("TaggedAddresses") or {}).pop(tag, None)
     found = {(id, field): service.get(field) or None for id, service in services.items() for field in FIELDS}

@@ -142,7 +142,7 @@ func watches(roster node, client *api.Client) error {
 	return nil
 }
 
-// describe returns the result of a watch as text, without the instances of cart, which an earlier step has registered.
+// describe formats the result of a watch as a string. It omits the instances of cart, which an earlier step registered.
 func describe(found any) string {
 	var kind string
 	var names []string
@@ -175,15 +175,15 @@ func otherApps(roster node, client *api.Client) error {
 	if err != nil {
 		return err
 	}
-	answered := make(chan *api.QueryMeta, 1)
+	returned := make(chan *api.QueryMeta, 1)
 	go func() {
 		blocking := api.QueryOptions{WaitIndex: before.LastIndex, WaitTime: 2 * time.Second}
 		_, after, _ := client.Health().Service("cart", "", false, &blocking)
-		answered <- after
+		returned <- after
 	}()
 	for changes := 0; ; changes++ {
 		select {
-		case after := <-answered:
+		case after := <-returned:
 			if after == nil || after.LastIndex != before.LastIndex || changes == 0 {
 				return fmt.Errorf("%+v became %+v after %d changes of another app", before, after, changes)
 			}
@@ -206,7 +206,7 @@ func manyReaders(roster node, client *api.Client) error {
 	for reader := range readers {
 		go func() {
 			blocking := api.QueryOptions{WaitIndex: before.LastIndex}
-			// The checks of all apps take another way through the node than the instances of one.
+			// Listing the checks of all apps takes a different code path in the node than listing one app's instances.
 			if reader%2 == 0 {
 				found, _, err := client.Health().Service("cart", "", false, &blocking)
 				if err == nil && len(found) != 4 {
@@ -255,25 +255,25 @@ func (n node) call(method, path, body string) error {
 	if err != nil {
 		return err
 	}
-	answer, err := http.DefaultClient.Do(request)
+	response, err := http.DefaultClient.Do(request)
 	if err != nil {
 		return err
 	}
-	defer answer.Body.Close()
-	if answer.StatusCode >= 300 {
-		return fmt.Errorf("%s %s: %s", method, path, answer.Status)
+	defer response.Body.Close()
+	if response.StatusCode >= 300 {
+		return fmt.Errorf("%s %s: %s", method, path, response.Status)
 	}
 	return nil
 }
 
 // watchers returns the number of watches and blocked queries on the node.
 func (n node) watchers() (count int) {
-	answer, err := http.Get(n.base + "/metrics")
+	response, err := http.Get(n.base + "/metrics")
 	if err != nil {
 		return 0
 	}
-	defer answer.Body.Close()
-	metrics, _ := io.ReadAll(answer.Body)
+	defer response.Body.Close()
+	metrics, _ := io.ReadAll(response.Body)
 	_, value, _ := strings.Cut(string(metrics), "\nroster_watchers ")
 	_, _ = fmt.Sscan(value, &count)
 	return count

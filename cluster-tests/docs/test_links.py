@@ -1,4 +1,4 @@
-"""Whatever names a page finds it: links, the index, the book, and messages and comments in the code."""
+"""Every reference to a page resolves: links, the index, the book, and messages and comments in the code."""
 
 import os
 import re
@@ -6,7 +6,7 @@ import subprocess
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
-# A page, and perhaps one of its sections: docs/operating/operations.md, "Restore"
+# Matches a page, optionally with one of its sections: docs/operating/operations.md, "Restore"
 MENTION = re.compile(r'(docs/[\w/.-]+\.md)(?:#([\w-]+)|`?,?\s+\(?\\?"([A-Z][^"]*?)\\?")?')
 
 
@@ -17,7 +17,7 @@ def files():
 
 
 def follow_links(pages, *options):
-    """A link to a directory needs a README there, because the book and the package cannot show a directory."""
+    """Checks the links of these pages. A linked directory needs a README, because the book and the package cannot show a directory."""
     lychee = subprocess.run(["lychee", "--offline", "--no-progress", "--include-fragments", *options, *pages], capture_output=True, text=True)
     assert pages and lychee.returncode == 0, lychee.stdout + lychee.stderr
 
@@ -41,7 +41,8 @@ def test_each_page_is_in_the_index():
 def test_pages_and_sections_that_the_code_names_exist():
     missing = []
     for file in files():
-        # A string in Rust may go on in the next line, and a URL names somebody else's page.
+        # Join Rust strings that continue on the next line, and drop URLs, which name external
+        # pages.
         text = re.sub(r"\\\n *|https?://\S+", "", file.read_text(errors="replace"))
         for page, anchor, title in MENTION.findall(text):
             if not (ROOT / page).exists():

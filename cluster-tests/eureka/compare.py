@@ -7,7 +7,6 @@ import difflib
 import http.client
 import json
 import random
-import re
 import subprocess
 import sys
 import time
@@ -36,7 +35,7 @@ OWN_VALUES = {
 
 
 class Calls:
-    """Generates calls as (method, path, body). Few names and times are used, so that the calls often meet."""
+    """Generates calls as (method, path, body). Few names and times are used, so that the calls often affect the same instance."""
 
     def __init__(self, seed):
         self.random = random.Random(seed)
@@ -144,7 +143,7 @@ def from_xml(element):
 
 
 def comparable(value, name=""):
-    """Removes the order of lists, and the differences that the docs list."""
+    """Normalizes a response: removes list order, and the differences that the docs list."""
     if name in OWN_VALUES:
         return type(value).__name__
     if isinstance(value, list):
@@ -161,23 +160,23 @@ def comparable(value, name=""):
 def call(base, method, path, record=None, form="json"):
     """Returns the status of the response, and the type and content of a successful read."""
     port, prefix = base
-    # XML is what a client gets that does not ask for a format.
+    # A client that does not ask for a format gets XML.
     headers, body = {"Accept": "application/json"} if form == "json" else {}, None
     if record:
         headers["Content-Type"] = f"application/{form}"
         body = (json.dumps({"instance": record}) if form == "json" else as_xml("instance", record)).encode()
     with contextlib.closing(http.client.HTTPConnection("127.0.0.1", port, timeout=120)) as connection:
         connection.request(method, prefix + path, body, headers)
-        answer = connection.getresponse()
-        content = answer.read()
-    if method != "GET" or answer.status != 200:
-        return {"status": answer.status}
-    if answer.headers.get_content_type() == "application/xml":
+        response = connection.getresponse()
+        content = response.read()
+    if method != "GET" or response.status != 200:
+        return {"status": response.status}
+    if response.headers.get_content_type() == "application/xml":
         root = ElementTree.fromstring(content)
         if root.tag == "instance" and root.findtext("status") in ("OUT_OF_SERVICE", "UNKNOWN"):
             root.find("status").text = "DOWN"
         return {"status": 200, "xml": comparable({root.tag: from_xml(root)})}
-    return {"status": 200, answer.headers.get_content_type(): comparable(json.loads(content))}
+    return {"status": 200, response.headers.get_content_type(): comparable(json.loads(content))}
 
 
 def after_delta(base):
@@ -196,8 +195,8 @@ def after_delta(base):
 
 def require_equal(of_eureka, of_roster, what):
     if of_eureka != of_roster:
-        texts = [json.dumps(answer, indent=1, sort_keys=True).splitlines() for answer in (of_eureka, of_roster)]
-        difference = "\n".join(difflib.unified_diff(*texts, "Eureka", "Roster", lineterm=""))
+        lines = [json.dumps(response, indent=1, sort_keys=True).splitlines() for response in (of_eureka, of_roster)]
+        difference = "\n".join(difflib.unified_diff(*lines, "Eureka", "Roster", lineterm=""))
         sys.exit(f"compare: the responses differ after these calls:\n{what}\n{difference}")
 
 
@@ -205,7 +204,7 @@ def compare(eureka_port, roster_port, seed):
     calls, eureka, done = Calls(seed), (eureka_port, "/eureka/"), []
     for _ in range(CALLS):
         method, path, record = calls.next()
-        # A parameter that Eureka does not know, as jQuery adds one against caches.
+        # A parameter that Eureka does not know, like the one jQuery adds to bypass caches.
         path += calls.random.choice(["", "", "&_=1" if "?" in path else "?_=1"]) if "/metadata" not in path else ""
         form = calls.random.choice(["json", "xml"])
         # Netflix's own packaging has this API at /eureka/v2/, and Spring's at /eureka/.
@@ -242,7 +241,8 @@ def main(node, seed="1"):
         f"--server.port={port}",
         "--server.address=127.0.0.1",
         "--logging.level.root=error",
-        # One server without peers, whose lists show each change at once, and whose instances do not expire.
+        # One server without peers, whose lists show each change immediately, and whose instances do
+        # not expire.
         "--eureka.instance.hostname=127.0.0.1",
         f"--eureka.client.service-url.defaultZone=http://127.0.0.1:{port}/eureka/",
         "--eureka.client.register-with-eureka=false",
@@ -253,7 +253,7 @@ def main(node, seed="1"):
     ]
     java = ["java", "-Xmx300m", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "demo.Server"]
     eureka = subprocess.Popen(java + settings, preexec_fn=end_with_parent)
-    wait_until("Eureka answers", lambda: is_ready(eureka, port), 600)
+    wait_until("Eureka responds", lambda: is_ready(eureka, port), 600)
     compare(port, int(node.rpartition(":")[2]), int(seed))
 
 

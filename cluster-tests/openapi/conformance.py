@@ -40,17 +40,17 @@ def main() -> int:
 
 def valid_document(cluster: Cluster) -> Any:
     """Returns the OpenAPI document after checking that it is valid and the same on all nodes."""
-    texts = {read(cluster, node, "/openapi.json") for node in NODES}
-    assert len(texts) == 1, "the nodes serve different documents"
-    document = json.loads(texts.pop())
+    bodies = {read(cluster, node, "/openapi.json") for node in NODES}
+    assert len(bodies) == 1, "the nodes serve different documents"
+    document = json.loads(bodies.pop())
     OpenAPIV31SpecValidator(document).validate()
     print(f"the document is valid: {len(document['paths'])} paths", flush=True)
     return document
 
 
 def read(cluster: Cluster, node: str, path: str) -> bytes:
-    with urllib.request.urlopen(cluster.base(node) + path, timeout=TIMEOUT) as answer:
-        return bytes(answer.read())
+    with urllib.request.urlopen(cluster.base(node) + path, timeout=TIMEOUT) as response:
+        return bytes(response.read())
 
 
 def fill(cluster: Cluster) -> list[str]:

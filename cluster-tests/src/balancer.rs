@@ -13,13 +13,13 @@ use tokio::time::sleep;
 use crate::cluster::READY_WITHIN;
 use crate::{ports, simulation};
 
-/// The way in which the balancer ends a connection that was idle for too long. A connection is idle
-/// while it carries no data, even if a request on it waits for a response.
+/// How the balancer handles a connection that has been idle for too long. A connection is idle
+/// while it carries no data, even if a request on it is waiting for a response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Silent {
-    /// Both sides are closed, as by a proxy.
+    /// The balancer closes its connections to both the client and the server, as a proxy would.
     Closed,
-    /// Data is dropped without notice to either side, as by a firewall that has forgotten the
+    /// Data is dropped without notifying either side, like a firewall that has forgotten the
     /// connection.
     Dropped,
 }
@@ -33,15 +33,15 @@ pub struct Balancer {
 }
 
 impl Balancer {
-    /// Starts listening. A connection that carries no data for `silence` is closed or dropped, as
-    /// `then` specifies.
+    /// Starts listening. The `silence` argument is the idle timeout, and `then` specifies whether a
+    /// connection that exceeds it is closed or silently dropped.
     pub async fn start(nodes: Vec<SocketAddr>, silence: Duration, then: Silent) -> Self {
-        let own = if simulator::is_running() {
+        let bind_address = if simulator::is_running() {
             simulator::network::address(simulation::CLIENTS, fastrand::u16(1..))
         } else {
             (ports::own_host(), 0).into()
         };
-        let listener = roster_world::listen(own).expect("a free port");
+        let listener = roster_world::listen(bind_address).expect("a free port");
         let address = listener.local_addr().expect("an address");
         let silenced = Arc::new(AtomicUsize::new(0));
         let count = silenced.clone();
@@ -62,7 +62,7 @@ impl Balancer {
         Self { address, silenced, _task: JoinSet::from_iter([accepting]) }
     }
 
-    /// Returns the number of connections that were closed or dropped because they were silent.
+    /// Returns the number of connections that were closed or dropped because they were idle.
     pub fn silenced(&self) -> usize {
         self.silenced.load(Ordering::Relaxed)
     }
@@ -75,12 +75,12 @@ async fn relay(
     then: Silent,
     silenced: &AtomicUsize,
 ) {
-    let mut asked = [0; 16 * 1024];
-    let mut responded = [0; 16 * 1024];
+    let mut request = [0; 16 * 1024];
+    let mut response = [0; 16 * 1024];
     loop {
         let passed = tokio::select! {
-            read = client.read(&mut asked) => pass_on(read, &asked, &mut node).await,
-            read = node.read(&mut responded) => pass_on(read, &responded, &mut client).await,
+            read = client.read(&mut request) => pass_on(read, &request, &mut node).await,
+            read = node.read(&mut response) => pass_on(read, &response, &mut client).await,
             () = sleep(silence) => break,
         };
         if passed.is_none() {
@@ -93,8 +93,8 @@ async fn relay(
     }
 }
 
-/// Forwards the result of a read into `bytes` to the other side of the connection. Returns `None`
-/// once either side has closed the connection.
+/// Forwards the data that was just read into `bytes` to the other side of the connection. Returns
+/// `None` once either side has closed the connection.
 async fn pass_on(
     read: std::io::Result<usize>,
     bytes: &[u8],

@@ -13,7 +13,7 @@ use crate::client::{ApiResponse, CallError, CallResult, Client, NodeClient, inst
 use crate::seed::Seed;
 use crate::watch::{WatchHistory, Write};
 
-/// Apps whose objects are changed.
+/// The apps that the test clients write to.
 pub const APPS: [&str; 3] = ["ads", "orders", "pay"];
 
 /// Number of instance ids that each client uses in each app.
@@ -25,10 +25,10 @@ const ON_A_SESSION: usize = 5;
 /// Request timeout, which limits how long a dead node can hold up a client.
 const NODE_TIMEOUT: Duration = Duration::from_millis(1_000);
 
-/// Pause of a client between two changes.
+/// How long a client pauses between two changes.
 const PAUSE: Duration = Duration::from_millis(5);
 
-/// The running clients.
+/// A handle to the running churn clients.
 pub struct Churn {
     stop: Arc<AtomicBool>,
     tasks: JoinSet<()>,

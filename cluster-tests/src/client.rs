@@ -39,7 +39,8 @@ pub struct ApiResponse {
     pub status: u16,
     pub revision: u64,
     pub consistency: Option<String>,
-    /// The `ETag` of a response with a single object, for `If-Match`.
+    /// The `ETag` header, for use in `If-Match`. Only present if the response contains a single
+    /// object.
     pub etag: Option<String>,
     /// The index for Consul's blocking queries.
     pub consul_index: Option<String>,
@@ -61,7 +62,8 @@ impl ApiResponse {
 pub enum CallError {
     /// The request had no effect and will have none.
     NotApplied(Problem),
-    /// The request may have taken effect, or may still do so, at most once.
+    /// The request may have taken effect already, or may take effect later. It is never applied
+    /// more than once.
     Unknown(Problem),
 }
 
@@ -77,7 +79,7 @@ pub struct Problem {
 }
 
 impl Problem {
-    pub(crate) fn unanswered(code: &str, cause: impl fmt::Debug) -> Self {
+    pub(crate) fn without_response(code: &str, cause: impl fmt::Debug) -> Self {
         let code = code.into();
         let detail = format!("{cause:?}");
         Self { status: None, code, detail, body: Value::Null, retry_after: None }
@@ -105,11 +107,12 @@ impl CallError {
 
     /// Creates the error for a request that could not connect or got no complete response.
     pub fn from_transport_error(e: &reqwest::Error) -> Self {
-        let problem = Problem::unanswered(if e.is_timeout() { "no-response" } else { "broken" }, e);
+        let problem =
+            Problem::without_response(if e.is_timeout() { "no-response" } else { "broken" }, e);
         if e.is_connect() { Self::NotApplied(problem) } else { Self::Unknown(problem) }
     }
 
-    fn responded(status: u16, headers: &HeaderMap, text: &str) -> Self {
+    fn from_response(status: u16, headers: &HeaderMap, text: &str) -> Self {
         let body: Value = serde_json::from_str(text).unwrap_or(Value::Null);
         let str_field = |name: &str| body[name].as_str().unwrap_or_default().to_owned();
         let nothing = body["outcome"] == "none" || (400..500).contains(&status);
@@ -139,10 +142,11 @@ pub type CallResult = Result<ApiResponse, CallError>;
 #[derive(Clone, Debug)]
 pub struct Client {
     http: reqwest::Client,
-    /// In a simulation, `http` only builds the requests, and these connections carry them.
+    /// In a simulation, the connections that carry the requests. The `http` client is then only
+    /// used to build the requests.
     simulated: Option<Connections>,
     credentials: Option<Credentials>,
-    /// A token that is sent without TLS.
+    /// A bearer token that is sent even without TLS.
     token: Option<String>,
     endpoints: Arc<BTreeMap<u64, SocketAddr>>,
     timeout: Duration,
@@ -155,7 +159,7 @@ pub struct Credentials {
     pub token: String,
 }
 
-/// Reads the CAs in a file.
+/// Reads CA certificates from a PEM file.
 pub fn read_cas(file: &Path) -> RootCertStore {
     let mut cas = RootCertStore::empty();
     for ca in CertificateDer::pem_file_iter(file).expect("CAs") {
@@ -212,13 +216,14 @@ impl Client {
         Self { http, simulated, ..self.clone() }
     }
 
-    /// Returns a copy with another request timeout.
+    /// Returns a copy with a different request timeout.
     #[must_use]
     pub fn with_timeout(&self, timeout: Duration) -> Self {
         Self { timeout, ..self.clone() }
     }
 
-    /// Returns a copy that sends this token, also without TLS.
+    /// Returns a copy of this client that authenticates with `token`. The token is sent even on
+    /// connections without TLS.
     #[must_use]
     pub fn with_token(&self, token: Option<String>) -> Self {
         Self { token, ..self.clone() }
@@ -252,7 +257,7 @@ impl NodeClient<'_> {
         let response = self.begin(request).await?;
         let status = response.status();
         let headers = response.headers().clone();
-        let text = self.text_of(response).await?;
+        let text = self.read_body(response).await?;
         Ok(ApiResponse {
             status: status.as_u16(),
             revision: header(&headers, REVISION).and_then(|r| r.parse().ok()).unwrap_or(0),
@@ -271,22 +276,23 @@ impl NodeClient<'_> {
         }
         let status = response.status().as_u16();
         let headers = response.headers().clone();
-        let text = self.text_of(response).await?;
-        Err(CallError::responded(status, &headers, &text))
+        let text = self.read_body(response).await?;
+        Err(CallError::from_response(status, &headers, &text))
     }
 
-    /// Reads a whole body. The timeout of a simulated request has ended with the headers.
-    async fn text_of(&self, response: Response) -> Result<String, CallError> {
+    /// Reads the whole response body. Applies its own timeout, because the timeout of a simulated
+    /// request only covers the headers.
+    async fn read_body(&self, response: Response) -> Result<String, CallError> {
         match tokio::time::timeout(self.client.timeout, response.text()).await {
             Ok(text) => text.map_err(|e| CallError::from_transport_error(&e)),
-            Err(late) => Err(CallError::Unknown(Problem::unanswered(
+            Err(late) => Err(CallError::Unknown(Problem::without_response(
                 "no-response",
                 format!("in the body: {late}"),
             ))),
         }
     }
 
-    /// Sends a request; returns the response as soon as its headers are there.
+    /// Sends a request and returns the response as soon as its headers arrive, whatever its status.
     pub async fn response(&self, request: RequestBuilder) -> Result<Response, CallError> {
         match &self.client.simulated {
             Some(connections) => connections.send(request.build().expect("a request")).await,
@@ -302,7 +308,7 @@ impl NodeClient<'_> {
         self.send(self.request(Method::DELETE, path)).await
     }
 
-    /// Sends a PUT that succeeds only if the object's version is still `tag`.
+    /// Sends a conditional PUT, which succeeds only if the object's `ETag` still equals `tag`.
     pub async fn put_if(&self, path: &str, tag: &str, body: &impl Serialize) -> CallResult {
         self.send(self.request(Method::PUT, path).header("if-match", tag).json(body)).await
     }
@@ -341,7 +347,7 @@ impl NodeClient<'_> {
     pub async fn list(&self, app: &str) -> Result<(u64, Vec<InstanceView>), CallError> {
         let response = self.get(&format!("/v1/apps/{app}/instances?limit=10000")).await?;
         let list: InstanceList = response.parse();
-        assert_eq!(list.next_cursor, None, "one page should do");
+        assert_eq!(list.next_cursor, None, "the list should fit on one page");
         Ok((response.revision, list.instances))
     }
 
@@ -360,7 +366,8 @@ impl NodeClient<'_> {
         }
     }
 
-    /// Returns the shards of an app's instances and their revision, from a watch's initial state.
+    /// Reads an app's shards from the initial state of a watch. Returns the revision of that state
+    /// and the shards.
     pub async fn shards(&self, app: &str) -> Result<(u64, Vec<ShardView>), CallError> {
         let mut watch = Stream::open(self, &format!("app={app}&kind=shard"), Form::Lines).await?;
         let mut shards = Vec::new();
@@ -377,8 +384,8 @@ impl NodeClient<'_> {
         }
     }
 
-    /// Reads all events that match `query`, the oldest first. A busy node can need many pages for
-    /// few events.
+    /// Reads all events that match `query`, oldest first. On a busy node, even a few events can
+    /// span many pages.
     pub async fn events(&self, query: &str) -> Result<Vec<Value>, CallError> {
         let mut events = Vec::new();
         let mut cursor = String::new();
@@ -407,8 +414,8 @@ fn header(headers: &HeaderMap, name: impl AsHeaderName) -> Option<String> {
 }
 
 /// Parses a duration such as `10s`.
-pub(crate) fn millis(text: &str) -> Millis {
-    parse_millis(text).expect("a duration")
+pub(crate) fn millis(duration: &str) -> Millis {
+    parse_millis(duration).expect("a duration")
 }
 
 pub fn instance(app: &str, id: &str) -> String {

@@ -23,14 +23,15 @@ use crate::process::NodeProcess;
 use crate::simulation::{self, Disk, Network};
 use crate::wait::until;
 
-/// Time limit for a cluster to become ready, on a busy machine with a debug build.
+/// Timeout for a cluster to become ready. It allows for a debug build on a busy machine.
 pub const READY_WITHIN: Duration = Duration::from_secs(60);
 
-/// Time limit for a node to exit after SIGTERM.
+/// Timeout for a node to exit after SIGTERM.
 const STOPS_WITHIN: Duration = Duration::from_secs(15);
 
-/// With this filter, nodes log every eviction and deregistration on its own line, even if there are
-/// many at the same time. The checks in `history` read these lines.
+/// The log filter for test nodes. It makes them log every eviction and deregistration on its own
+/// line, even if there are many at the same time. The checks in the `history` module read these
+/// lines.
 pub(crate) const LOG_FILTER: &str = "info,roster_server::logging::eviction_log=debug";
 
 /// Number of log lines per node shown when a test fails.
@@ -39,7 +40,7 @@ const LINES_SHOWN: usize = 40;
 /// The admin token that [`Cluster::create_token`] creates.
 pub const TOKEN: &str = "rst_ops_AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA";
 
-/// Returns the request that creates [`TOKEN`].
+/// Returns the request body that creates [`TOKEN`].
 fn token_body() -> Value {
     let sha256 = "92836b13d3175b4ca5d263ddea55e475aa9c355b16a1ecdf3852441617087994";
     json!({"grants": ["admin *"], "sha256": sha256})
@@ -63,7 +64,8 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// Plans three nodes with the default settings. A simulation does not need `binary`.
+    /// Creates a plan for three nodes with the default settings. `binary` is ignored in a
+    /// simulation.
     pub fn new(binary: impl Into<PathBuf>) -> Self {
         Self {
             binary: binary.into(),
@@ -83,7 +85,8 @@ impl Plan {
         self
     }
 
-    /// Gives the nodes other ids, and so other hosts than those of another simulated cluster.
+    /// Numbers the nodes starting from `id`. In a simulation, a node's id determines which host it
+    /// runs on. Give two simulated clusters different ids to keep them on separate hosts.
     #[must_use]
     pub fn first_id(mut self, id: u64) -> Self {
         self.first_id = id;
@@ -103,8 +106,8 @@ impl Plan {
         self
     }
 
-    /// Makes nodes write a snapshot after every `entries` log entries. They keep a fifth as many in
-    /// the log.
+    /// Sets the number of log entries between snapshots. After writing a snapshot, a node retains
+    /// `entries / 5` entries in its log.
     #[must_use]
     pub fn snapshot_every(self, entries: u64) -> Self {
         self.set("--snapshot-every", entries)
@@ -125,7 +128,7 @@ impl Plan {
         self
     }
 
-    /// Adds this time to each round trip between the simulated nodes.
+    /// Adds this latency to each round trip between the simulated nodes.
     #[must_use]
     pub fn apart(mut self, round_trip: Duration) -> Self {
         assert!(simulator::is_running(), "only a simulated network can be slowed down");
@@ -168,30 +171,32 @@ impl Plan {
     }
 }
 
-/// Nodes with their directories and processes. Dropping it kills the processes and removes the directories.
+/// A test cluster: its nodes with their directories and processes. Dropping it kills the processes
+/// and removes the directories.
 pub struct Cluster {
     plan: Plan,
     dir: TempDir,
     environment: Vec<(&'static str, OsString)>,
     nodes: Vec<Node>,
-    /// `None` for real processes.
+    /// The simulated network, or `None` if the nodes are real processes.
     network: Option<Network>,
-    /// Credentials of the clients; `None` if the nodes require neither TLS nor a token.
+    /// The credentials that clients use. `None` if the nodes require neither TLS nor a token.
     credentials: Option<Credentials>,
-    /// The token of simulated clients, which have no TLS.
+    /// The access token for clients in a simulation. Simulated clients need only a token, because
+    /// they do not use TLS.
     token: Option<String>,
 }
 
-/// A running command. Dropping it kills the process.
-pub struct Program(NodeProcess);
+/// A `roster` command running in the background. Dropping it kills the process.
+pub struct BackgroundProcess(NodeProcess);
 
-impl Program {
+impl BackgroundProcess {
     pub fn log(&self) -> String {
         self.0.log()
     }
 }
 
-impl Drop for Program {
+impl Drop for BackgroundProcess {
     fn drop(&mut self) {
         self.0.kill();
         self.0.wait();
@@ -205,7 +210,7 @@ struct Node {
     data: PathBuf,
     /// Value of `--join`, for a node that is not on the `--cluster` list.
     joins: Option<String>,
-    /// Has the log and the history of a simulated node.
+    /// The disk that holds the log and the history of a simulated node.
     disk: Disk,
     /// All processes that were started for this node, the oldest first.
     processes: Vec<NodeProcess>,
@@ -234,8 +239,8 @@ impl Cluster {
         self.credentials = Some(credentials);
     }
 
-    /// Creates certificates for all nodes with `roster cert create`, in a directory with this name.
-    /// `more` are further arguments.
+    /// Creates certificates for all nodes with `roster cert create`, in a directory called `name`.
+    /// The arguments in `more` are appended to the command.
     pub fn create_certificates(&self, name: &str, more: &[&str]) -> PathBuf {
         let dir = self.dir.path().join(name);
         let hosts = self.nodes.iter().map(|node| format!("{}={}", node.id, node.api.ip()));
@@ -246,7 +251,8 @@ impl Cluster {
         dir
     }
 
-    /// Returns a `roster` command that has no settings of this user, and ends with this thread.
+    /// Builds a `roster` command that ignores the current user's configuration. A process spawned
+    /// from this command exits when the calling thread exits.
     fn command(&self) -> Command {
         let mut command = Command::new(&self.plan.binary);
         command.args(["run-for", &std::process::id().to_string(), "--"]).arg(&self.plan.binary);
@@ -258,7 +264,7 @@ impl Cluster {
         command
     }
 
-    /// Returns the temporary directory, which has the nodes' data directories and logs.
+    /// Returns the temporary directory that contains the nodes' data directories and logs.
     pub fn dir(&self) -> &Path {
         self.dir.path()
     }
@@ -270,18 +276,18 @@ impl Cluster {
         command.output().await.expect("the binary starts")
     }
 
-    /// Starts a `roster` command that goes on beside this cluster, such as an agent.
-    pub fn spawn(&self, arguments: &[&str]) -> Program {
+    /// Starts a `roster` command, such as an agent, in the background against this cluster.
+    pub fn spawn(&self, arguments: &[&str]) -> BackgroundProcess {
         let mut command = self.command();
         command.args(arguments).env("ROSTER_ENDPOINT", self.endpoints(0));
         if let Some(Credentials { ca_file, token }) = &self.credentials {
             command.env("ROSTER_CA_FILE", ca_file).env("ROSTER_TOKEN", token);
         }
         let log = NamedTempFile::new_in(self.dir()).and_then(|file| Ok(file.keep()?.1));
-        Program(NodeProcess::spawn(command, log.expect("a file")))
+        BackgroundProcess(NodeProcess::spawn(command, log.expect("a file")))
     }
 
-    /// Creates [`TOKEN`], which has all rights. Uses the admin socket of a node.
+    /// Creates the admin token [`TOKEN`] through the admin socket of node `id`.
     pub async fn create_token(&self, id: u64) {
         let socket = reqwest::Client::builder()
             .tls_backend_preconfigured(tls_config(RootCertStore::empty()))
@@ -293,8 +299,8 @@ impl Cluster {
         assert!(response.status().is_success(), "{:?}", response.text().await);
     }
 
-    /// Creates [`TOKEN`] at simulated nodes that still allow unauthenticated requests, and makes the
-    /// clients of this cluster send it.
+    /// Creates [`TOKEN`] in a simulated cluster, and makes the cluster's clients send it. Call this
+    /// while the nodes still accept unauthenticated requests.
     pub async fn use_token(&mut self) {
         self.client().at(1).put("/v1/tokens/ops", &token_body()).await.expect("created");
         self.converged().await;
@@ -305,8 +311,8 @@ impl Cluster {
         self.node(id).api
     }
 
-    /// Returns the nodes' addresses as a list for the client, beginning with the node at index
-    /// `first`.
+    /// Returns the nodes' API addresses as a comma-separated endpoint list, starting with the node
+    /// at index `first`.
     pub fn endpoints(&self, first: usize) -> String {
         let mut addresses: Vec<_> = self.nodes.iter().map(|node| node.api.to_string()).collect();
         let count = addresses.len();
@@ -350,16 +356,16 @@ impl Cluster {
         entries.join(",")
     }
 
-    /// Starts an additional node, which joins the cluster through the address of the node
-    /// `through`. Returns its id.
+    /// Starts an additional node and returns its id. The new node joins the cluster by contacting
+    /// the node whose id is `through`.
     pub fn join(&mut self, through: u64) -> u64 {
         let id = self.add_node(through);
         self.start(id, &[]);
         id
     }
 
-    /// Picks addresses for an additional node, which will join the cluster through the node
-    /// `through`. Returns its id.
+    /// Picks addresses for an additional node and returns its id, but does not start it. Once
+    /// started, the new node joins the cluster by contacting the node whose id is `through`.
     pub fn add_node(&mut self, through: u64) -> u64 {
         self.prepare_node(Some(self.peer(through).to_string()))
     }
@@ -388,8 +394,8 @@ impl Cluster {
         id
     }
 
-    /// Empties the disk of a stopped node, and starts the node. It joins the cluster through the
-    /// node `through`.
+    /// Empties a stopped node's disk and starts the node again. It rejoins the cluster by
+    /// contacting the node whose id is `through`.
     pub fn replace_disk(&mut self, id: u64, through: u64) {
         self.wipe(id);
         self.node_mut(id).joins = Some(self.peer(through).to_string());
@@ -410,12 +416,14 @@ impl Cluster {
         }
     }
 
-    /// Starts a node that is not running, with `more` arguments for this process only.
+    /// Starts a node that is not running. The additional arguments in `more` apply to this start
+    /// only.
     pub fn start(&mut self, id: u64, more: &[&str]) {
         self.start_with(id, &self.usual(id), more);
     }
 
-    /// Makes nodes that start after this call run `binary`, another version of Roster.
+    /// Switches to a different Roster binary. This affects only nodes that are started after this
+    /// call.
     pub fn use_binary(&mut self, binary: &Path) {
         self.plan.binary = binary.to_owned();
     }
@@ -428,7 +436,7 @@ impl Cluster {
         self.start_with(id, &settings, &[]);
     }
 
-    /// Returns the settings that every process of a node is started with.
+    /// Returns the flags that are passed to a node on every start.
     fn usual(&self, id: u64) -> Vec<(&'static str, String)> {
         let node = self.node(id);
         let mut settings = vec![
@@ -450,7 +458,7 @@ impl Cluster {
     fn start_with(&mut self, id: u64, usual: &[(&str, String)], more: &[&str]) {
         let plan = &self.plan;
         let node = self.node(id);
-        assert!(!node.is_running, "node {id} runs already");
+        assert!(!node.is_running, "node {id} is already running");
         let usual = usual.iter().flat_map(|(flag, value)| [*flag, value]);
         let planned = plan.settings.iter().chain(plan.own_settings.get(&id).into_iter().flatten());
         let arguments = usual.chain(planned.map(String::as_str)).chain(more.iter().copied());
@@ -480,8 +488,8 @@ impl Cluster {
         self.node(id).processes.last().filter(|_| self.runs(id)).expect("it runs")
     }
 
-    /// Waits until all running nodes are ready; returns an error if one lost its port to another
-    /// process.
+    /// Waits until all running nodes are ready. Returns an error if a node could not bind its port
+    /// because another process took it.
     async fn wait_ready(&mut self) -> Result<(), String> {
         let client = self.client();
         let ids: Vec<_> = self.ids().into_iter().filter(|id| self.runs(*id)).collect();
@@ -491,7 +499,7 @@ impl Cluster {
                     let log = self.last_log(*id);
                     assert!(
                         log.contains("cannot listen on"),
-                        "node {id} ended with {status}:\n{log}"
+                        "node {id} exited with {status}:\n{log}"
                     );
                     return Ok(Err(log));
                 }
@@ -504,14 +512,14 @@ impl Cluster {
         .await
     }
 
-    /// Waits until every running node is ready, and has answered a linearizable read.
+    /// Waits until every running node is ready and has served a linearizable read.
     pub async fn ready(&mut self) {
         if let Err(lost) = self.wait_ready().await {
             panic!("port in use: {lost}");
         }
         let client = self.client();
         for id in self.ids().into_iter().filter(|id| self.runs(*id)) {
-            until(&format!("node {id} answers a read"), READY_WITHIN, async || {
+            until(&format!("node {id} serves a read"), READY_WITHIN, async || {
                 match client.at(id).get("/v1/apps?limit=1").await {
                     // A secured cluster may have no token yet.
                     Err(rejected) if rejected.code() == "unauthenticated" => Ok(()),
@@ -522,8 +530,8 @@ impl Cluster {
         }
     }
 
-    /// Returns the exit status of a node's process if it has just ended. The node can then be
-    /// started again.
+    /// Returns the exit status of a node's process if it has exited since the last call. The node
+    /// can then be started again.
     pub fn ended(&mut self, id: u64) -> Option<ExitStatus> {
         let node = self.node_mut(id);
         let status = node.processes.last_mut().filter(|_| node.is_running)?.exit_status()?;
@@ -531,10 +539,10 @@ impl Cluster {
         Some(status)
     }
 
-    /// Waits until a node exits by itself; returns its exit status and its log.
+    /// Waits until a node exits on its own, and returns its exit status and its log.
     pub async fn ends(&mut self, id: u64, limit: Duration) -> (ExitStatus, String) {
-        let status = until(&format!("node {id} ends"), limit, async || {
-            self.ended(id).ok_or("it still runs")
+        let status = until(&format!("node {id} exits"), limit, async || {
+            self.ended(id).ok_or("it is still running")
         })
         .await;
         (status, self.last_log(id))
@@ -545,12 +553,12 @@ impl Cluster {
         self.node(id).processes.last().expect("it was started").log()
     }
 
-    /// Returns the logs of all processes of a node, the oldest first.
+    /// Returns a node's logs, one for each time it was started, oldest first.
     pub fn logs(&self, id: u64) -> Vec<String> {
         self.node(id).processes.iter().map(NodeProcess::log).collect()
     }
 
-    /// Kills a node (SIGKILL). A simulated one also loses a part of what it has not synced.
+    /// Kills a node (SIGKILL). A simulated node also loses some of its unsynced writes.
     pub fn kill(&mut self, id: u64) {
         self.process(id).kill();
         self.node_mut(id).wait_for_end();
@@ -563,7 +571,8 @@ impl Cluster {
         running.iter().for_each(|id| self.node_mut(*id).wait_for_end());
     }
 
-    /// Kills a simulated node with its host, so that its connections stay open for the others.
+    /// Kills a simulated node and powers off its host, so that its peers still see their
+    /// connections as open.
     pub fn cut_power(&mut self, id: u64) {
         self.process(id).cut_power();
         self.node_mut(id).wait_for_end();
@@ -578,22 +587,23 @@ impl Cluster {
     pub async fn stop(&mut self, id: u64) {
         self.terminate(id);
         let (status, log) = self.ends(id, STOPS_WITHIN).await;
-        assert!(status.success(), "node {id} ended with {status}:\n{log}");
+        assert!(status.success(), "node {id} exited with {status}:\n{log}");
     }
 
-    /// Pauses a node (SIGSTOP), and waits until all its threads stand still.
+    /// Pauses a node (SIGSTOP), and waits until all its threads have stopped.
     pub fn pause(&self, id: u64) {
         self.process(id).pause();
     }
 
-    /// Makes the threads that serve a node's clients stand still, or lets them go on. Its other
-    /// threads run meanwhile. Needs [`Plan::may_stall`].
+    /// Stalls or resumes the threads that serve a node's clients. The node's other threads keep
+    /// running. Requires [`Plan::may_stall`].
     pub fn stall_clients(&self, id: u64, is_stalled: bool) {
         self.stall(self.pid(id), is_stalled);
     }
 
-    /// Makes all nodes stand still in the middle of loading a snapshot of some megabytes, or lets
-    /// them go on. Needs [`Plan::may_stall`].
+    /// Stalls or resumes snapshot loading on all nodes. Loading stalls only after part of the
+    /// snapshot has been read, so the test needs a snapshot of at least several megabytes. Requires
+    /// [`Plan::may_stall`].
     pub fn stall_loading(&self, is_stalled: bool) {
         self.stall("snapshots", is_stalled);
     }
@@ -611,28 +621,29 @@ impl Cluster {
 
     /// Removes the data of a node that is not running.
     pub fn wipe(&self, id: u64) {
-        assert!(!self.runs(id), "node {id} still runs");
+        assert!(!self.runs(id), "node {id} is still running");
         fs::remove_dir_all(&self.node(id).data).expect("its data is removed");
     }
 
-    /// Waits until all running nodes outside `except` agree on the leader; returns its id.
+    /// Waits until all running nodes other than those in `except` agree on the leader, and returns
+    /// the leader's id.
     pub async fn leader_except(&self, except: &[u64]) -> u64 {
         let client = self.client().with_timeout(Duration::from_secs(1));
-        let asked: Vec<_> =
+        let nodes: Vec<_> =
             self.ids().into_iter().filter(|id| self.runs(*id) && !except.contains(id)).collect();
         until("all nodes agree on a leader", READY_WITHIN, async || {
-            let mut known = Vec::new();
-            for id in &asked {
+            let mut reports = Vec::new();
+            for id in &nodes {
                 let status = client.at(*id).node().await.map_err(|e| e.to_string())?;
-                known.push((status.leader.clone(), status.role, status.id));
+                reports.push((status.leader.clone(), status.role, status.id));
             }
-            let leader = known.first().and_then(|(leader, ..)| leader.clone());
-            let leads = known
+            let leader = reports.first().and_then(|(leader, ..)| leader.clone());
+            let leads = reports
                 .iter()
                 .any(|(_, role, id)| *role == Role::Leader && Some(id) == leader.as_ref());
             match leader.and_then(|id| id.parse().ok()) {
-                Some(id) if leads && known.iter().all(|(l, ..)| *l == known[0].0) => Ok(id),
-                _ => Err(format!("{known:?}")),
+                Some(id) if leads && reports.iter().all(|(l, ..)| *l == reports[0].0) => Ok(id),
+                _ => Err(format!("{reports:?}")),
             }
         })
         .await
@@ -666,10 +677,10 @@ impl Cluster {
 
     fn show_logs(&self) {
         for node in &self.nodes {
-            for (life, text) in (1..).zip(self.logs(node.id)) {
-                let lines: Vec<_> = text.lines().collect();
+            for (life, log) in (1..).zip(self.logs(node.id)) {
+                let lines: Vec<_> = log.lines().collect();
                 let from = lines.len().saturating_sub(LINES_SHOWN);
-                println!("--- node {}, life {life} (the last of {} lines)", node.id, lines.len());
+                println!("--- node {}, run {life} (the last of {} lines)", node.id, lines.len());
                 lines[from..].iter().for_each(|line| println!("{line}"));
             }
         }

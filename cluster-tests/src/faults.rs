@@ -36,8 +36,7 @@ pub fn zero_a_sector(file: &Path) {
     fs::write(file, bytes).expect("it is written");
 }
 
-/// Copies the files of a directory and its subfolders to a new directory, as a snapshot of the machine
-/// would.
+/// Recursively copies a directory to a new location, as a snapshot of the machine would.
 pub fn copy_dir(from: &Path, to: &Path) {
     fs::create_dir_all(to).unwrap_or_else(|e| panic!("{}: {e}", to.display()));
     for path in files_in(from) {
@@ -50,8 +49,8 @@ pub fn copy_dir(from: &Path, to: &Path) {
     }
 }
 
-/// Returns environment variables with which a part of a process stands still while its
-/// [`stall_file`] exists.
+/// Returns the environment variables that let a test pause some of a node's threads. The threads
+/// stay paused while the corresponding [`stall_file`] exists.
 pub fn stalls(dir: &Path) -> [(&'static str, OsString); 2] {
     let library = preload(dir, "stalls", include_str!("stalls.c"));
     [("LD_PRELOAD", library.into()), ("ROSTER_TEST_STALL", stall_file(dir, "").into())]
@@ -69,6 +68,6 @@ pub fn preload(dir: &Path, name: &str, source: &str) -> PathBuf {
     fs::write(&file, source).expect("the source is written");
     let mut cc = Command::new("cc");
     cc.args(["-shared", "-fPIC", "-o"]).args([&library, &file]).arg("-ldl");
-    assert!(cc.status().expect("cc starts").success(), "{} is not compiled", file.display());
+    assert!(cc.status().expect("cc starts").success(), "cannot compile {}", file.display());
     library
 }

@@ -1,5 +1,6 @@
-//! Thousands of sessions that send heartbeats independently of each other, on the schedule of the
-//! real client. While the cluster is slow or unavailable, all of them keep trying.
+//! Simulates thousands of sessions that send heartbeats independently of each other. The sessions
+//! use the same heartbeat schedule as Roster's client library. They all keep retrying while the
+//! cluster is slow or unavailable.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -23,17 +24,17 @@ use crate::seed::Seed;
 const CONNECTIONS: usize = 2_500;
 
 /// Number of sessions opened concurrently. More would overload the nodes and starve the heartbeats
-/// of sessions that are open already.
+/// of sessions that are already open.
 const OPENED_AT_ONCE: usize = 64;
 
-/// Request timeout of a heartbeat. Longer than the nodes' own timeout, so that their error answer
+/// Request timeout of a heartbeat. Longer than the nodes' own timeout, so that their error response
 /// arrives first.
 const RESPONSE_WITHIN: Duration = Duration::from_secs(3);
 
 /// Length of the time slots in which requests are counted.
 pub const SLOT: Duration = Duration::from_millis(100);
 
-/// Number of slots in which heartbeats are counted, enough for five minutes.
+/// Number of heartbeat counters. Each counter covers 100 ms, so together they cover five minutes.
 const SLOTS: usize = 3_000;
 
 /// A running fleet of sessions.
@@ -46,10 +47,11 @@ struct Shared {
     client: Client,
     connections: Semaphore,
     begun: Instant,
-    /// Number of heartbeats sent in each time slot of length [`SLOT`] since `begun`.
+    /// Number of heartbeats sent in each time slot. Each slot lasts for [`SLOT`], and the first
+    /// slot starts at `self.begun`.
     calls: Vec<AtomicU64>,
     acknowledged: AtomicU64,
-    /// Errors of sessions that have expired.
+    /// The errors returned for sessions that have expired.
     lost: Mutex<Vec<String>>,
     stop: AtomicBool,
 }
@@ -81,7 +83,8 @@ impl Fleet {
         self.shared.acknowledged.load(Ordering::Relaxed)
     }
 
-    /// Returns the errors of sessions that expired although they kept sending heartbeats.
+    /// Returns an error message for each session that expired even though it kept sending
+    /// heartbeats.
     pub fn lost(&self) -> Vec<String> {
         self.shared.lost.lock().expect("no panic meanwhile").clone()
     }
@@ -92,7 +95,8 @@ impl Fleet {
         self.shared.slot()
     }
 
-    /// Returns the number of heartbeats sent in each of these time slots, each [`SLOT`] long.
+    /// Returns the number of heartbeats sent in each time slot of the range `slots`. The duration
+    /// of a slot is [`SLOT`].
     pub fn calls(&self, slots: std::ops::Range<usize>) -> Vec<u64> {
         self.shared.calls[slots].iter().map(|calls| calls.load(Ordering::Relaxed)).collect()
     }
@@ -160,7 +164,7 @@ impl HeartbeatLoad {
             let sent = Instant::now();
             match self.heartbeat().await {
                 Ok(terms) => {
-                    self.schedule.responded(terms.heartbeat_interval.duration(), sent.elapsed());
+                    self.schedule.succeeded(terms.heartbeat_interval.duration(), sent.elapsed());
                     (self.ttl, self.renewed_at) = (terms.ttl.duration(), sent);
                 }
                 Err(failed) if failed.status() == Some(404) => {

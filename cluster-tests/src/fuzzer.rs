@@ -1,11 +1,14 @@
-//! The fuzzer. One seed decides a simulated cluster, its clients, and what happens to them.
+//! The cluster fuzzer. A single seed determines a simulated cluster, its clients, and the faults
+//! that hit them.
 //!
-//! A run may begin with a calm time. The **safety phase** is a series of rounds. In each, a few `faults` begin, the `operator` may
-//! change the cluster, and then the faults end. Meanwhile the `clients`, the `agents` and the `edge` work. The `checker` compares
-//! all that they see, and all that the nodes show to the `probe`, with the invariants and with a
-//! `model`. The **liveness phase** follows without faults.
+//! A run may start with a calm period, which has no faults. The **safety phase** is a series of
+//! rounds. In each round, the fuzzer injects a few faults (`faults`), may perform an operator
+//! action (`operator`), and then removes the faults. The workloads in the `clients`, `agents` and
+//! `edge` modules keep running throughout. The checker (`checker`) verifies everything that these
+//! workloads see against the invariants and a reference model (`model`). It does the same for the
+//! internal events that the nodes report (`probe`). The **liveness phase** follows, without faults.
 //!
-//! A failure's message begins with the name of the invariant in ARCHITECTURE.md.
+//! A failure message starts with the name of the violated invariant in ARCHITECTURE.md.
 
 mod agents;
 mod checker;
@@ -16,6 +19,7 @@ mod liveness;
 mod model;
 mod operator;
 mod probe;
+pub mod rare_marks;
 mod setup;
 mod shrink;
 
@@ -44,32 +48,36 @@ use probe::Probe;
 use setup::{Setup, Shape};
 pub use shrink::shrink;
 
-/// The number of rounds in the safety phase; a crowd has half as many.
+/// The number of rounds in the safety phase. A run with [`Shape::Crowd`] has half as many.
 const ROUNDS: usize = 6;
 
-/// The faults of a few rounds outlast the steady client's TTL, and the lease of subscribers.
+/// The range of durations for the occasional long round of fault injection, in milliseconds. These
+/// faults last longer than the session TTL of the well-behaved test client (see `clients::steady`).
+/// They also last longer than the lease of a subscriber (a client that watches an app).
 const LONG_ROUND_MS: RangeInclusive<u64> = 9_000..=20_000;
 
-/// Time limit for all that has to happen when there are no faults.
+/// Timeout for any condition that must be reached once the faults have ended.
 const RECOVERS_WITHIN: Duration = Duration::from_secs(60);
 
-/// The same beside a node that stays broken, which may pause all TTLs for a minute (rule 5).
+/// The timeout to use instead of [`RECOVERS_WITHIN`] if a node has a permanent fault. It is longer
+/// because the leader may stop counting down session TTLs for up to a minute while a node fails to
+/// serve heartbeats (rule 5 in ARCHITECTURE.md).
 const RECOVERS_BESIDE_BROKEN_WITHIN: Duration = Duration::from_secs(90);
 
-/// Interval at which ended nodes are noticed, and conditions are probed.
+/// How often the fuzzer checks for exited nodes and polls conditions.
 const TICK: Duration = Duration::from_millis(100);
 
-/// Time limit of the fuzzer's own requests, which no fault of the network affects.
-const ASKS_FOR: Duration = Duration::from_secs(1);
+/// Timeout for the fuzzer's own requests, which are not affected by network faults.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A seed, and the parts of its run that are left out.
+/// A fuzzer input: a seed, and the parts of its run to skip.
 #[derive(Clone, Debug, Default)]
 pub struct Case {
     pub seed: u64,
     pub without: BTreeSet<String>,
 }
 
-/// Shows the arguments of `cargo xtask fuzz` that run it.
+/// Formats the case as the arguments to `cargo xtask fuzz` that run it.
 impl Display for Case {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let without = Vec::from_iter(self.without.iter().map(String::as_str)).join(",");
@@ -79,9 +87,11 @@ impl Display for Case {
 
 pub struct Outcome {
     pub run: Run,
-    /// The rounds, faults, operations, jobs and small limits that the run has had, by name.
+    /// The names of everything that the fuzzer included in this run: its rounds of fault injection,
+    /// the faults, the operator actions, the client workloads, and the limits that it lowered.
     pub parts: Vec<String>,
-    /// The parts that were to be left out, and that the run has not come to.
+    /// The names of the faults, operations and other parts that the run was told to skip
+    /// ([`Case::without`]), but that never came up during the run.
     pub unmet: Vec<String>,
     pub reached: BTreeSet<Mark>,
 }
@@ -95,8 +105,8 @@ impl Outcome {
 
 pub fn run(case: &Case) -> Outcome {
     let probe = Probe::new(case.clone());
-    let own = probe.clone();
-    let main = || own.clone().apart("fuzzer", async { Fuzzer::start(own).await.run().await });
+    let shared = probe.clone();
+    let main = || shared.clone().apart("fuzzer", async { Fuzzer::start(shared).await.run().await });
     let mut run = simulator::run(case.seed, main);
     run.failure = run.failure.map(|it| it.replacen("assertion `left == right` failed: ", "", 1));
     Outcome { run, parts: probe.parts(), unmet: probe.unmet(), reached: probe.reached() }
@@ -104,21 +114,23 @@ pub fn run(case: &Case) -> Outcome {
 
 struct Fuzzer {
     setup: Setup,
-    /// What this run draws its faults and operations from.
+    /// The kinds of faults that this run chooses from.
     kinds_of_faults: Vec<DrawFault>,
     actions: Vec<Action>,
     cluster: Cluster,
-    /// The nodes that should run, with the further arguments for their next start.
+    /// The nodes that should be running, each with the extra arguments for its next start.
     members: BTreeMap<u64, Vec<String>>,
-    /// The nodes whose removal was asked for.
+    /// The nodes whose removal has been requested.
     leaving: BTreeSet<u64>,
-    /// The nodes that went back to an earlier release. Only they can be too old for the cluster.
+    /// The nodes that were rolled back to an earlier release. Such a node may exit if its binary is
+    /// too old for the cluster. Other nodes must never exit for that reason.
     gone_back: BTreeSet<u64>,
-    /// The nodes that stay broken to the end, and what keeps them so. They are no `members`.
+    /// The nodes that stay broken until the end of the run, with the faults that keep them broken.
+    /// They are not in `members`.
     broken: BTreeMap<u64, Faults>,
-    /// The node that was last seen leading.
+    /// The most recently observed leader.
     leader: u64,
-    /// `None` while there are no faults.
+    /// The active faults of the current round, or `None` between rounds.
     faults: Option<Faults>,
     clients: Clients,
     agents: Agents,
@@ -162,7 +174,8 @@ impl Fuzzer {
             .put("/v1/shard-sets/poll", json!({"workers": "workers", "apps": ["pay", "a"]}))
             .await;
         fuzzer.put("/v1/shard-sets/steady", json!({"workers": setup::STEADY, "shards": 3})).await;
-        // Random writes put these instances into every state, so they make wayward workers.
+        // Random writes put these apps' instances into every state, so they serve as misbehaving
+        // workers.
         for app in ["b", setup::QUIET] {
             fuzzer.put(&format!("/v1/apps/{app}"), json!({"self_preservation": true})).await;
             fuzzer.put(&format!("/v1/apps/{app}/ring"), json!({})).await;
@@ -179,7 +192,7 @@ impl Fuzzer {
         fuzzer.clients.start_missing();
         fuzzer.clients.start_auditor();
         if fuzzer.setup.has_agents && fuzzer.probe.has("agents") {
-            let token = fuzzer.setup.has_tokens().then(|| setup::token_text(setup::PLAIN));
+            let token = fuzzer.setup.has_tokens().then(|| setup::token_secret(setup::PLAIN));
             let nodes = Vec::from_iter(fuzzer.members.keys().chain(fuzzer.broken.keys()).copied());
             fuzzer.agents = Agents::start(token, &nodes, &fuzzer.checker, &fuzzer.probe);
         }
@@ -241,21 +254,22 @@ impl Fuzzer {
     }
 
     fn client(&self) -> Client {
-        self.cluster.client().with_token(self.setup.operator_token()).with_timeout(ASKS_FOR)
+        self.cluster.client().with_token(self.setup.operator_token()).with_timeout(REQUEST_TIMEOUT)
     }
 
     fn any_member(&self) -> u64 {
         *fastrand::choice(self.members.keys()).expect("a member")
     }
 
-    /// Returns any member, but more often the leader or the oldest one, which are special.
+    /// Returns a random member, biased towards the leader and the oldest member, which have special
+    /// roles.
     fn favourite_member(&self) -> u64 {
         let oldest = *self.members.keys().next().expect("a member");
         let leader = Some(self.leader).filter(|id| self.members.contains_key(id));
         any([leader.unwrap_or(oldest), oldest, self.any_member()])
     }
 
-    /// Lets time pass, and watches the nodes meanwhile.
+    /// Sleeps for `span` while supervising the nodes.
     async fn pass(&mut self, span: Duration) {
         let end = now() + span;
         while let Some(left) = end.checked_sub(now()).filter(|left| !left.is_zero()) {
@@ -264,7 +278,9 @@ impl Fuzzer {
         }
     }
 
-    /// Waits for something that has to happen without faults. `what` begins with the invariant.
+    /// Polls until a condition holds, and panics on timeout. Use it for conditions that must
+    /// eventually hold when no faults are active. The description `what` must start with the
+    /// invariant's name.
     async fn until<T, E: Display>(
         &mut self,
         what: &str,
@@ -286,14 +302,14 @@ impl Fuzzer {
         }
     }
 
-    /// Sends a PUT until it succeeds.
+    /// Sends a PUT, retrying until it succeeds.
     async fn put(&mut self, path: &str, body: serde_json::Value) {
         let put = async |it: &Self| it.client().at(it.any_member()).put(path, &body).await;
         self.until(&format!("L5: PUT {path} has to succeed"), put).await;
     }
 
-    /// Acts as a service manager: notices nodes that have ended, and starts them again unless a
-    /// fault keeps them down.
+    /// Acts as a service manager: detects nodes that have exited, and restarts them unless faults
+    /// are active.
     fn supervise(&mut self) {
         for id in self.cluster.ids() {
             let Some(status) = self.cluster.ended(id) else { continue };
@@ -305,14 +321,14 @@ impl Fuzzer {
                 Some(2) if self.checker.is_too_old(id) => {
                     assert!(
                         self.gone_back.remove(&id),
-                        "S24: the level was raised beyond node {id}"
+                        "S24: the cluster version was raised above what node {id} supports"
                     );
                     self.probe.set_outdated(id, false);
                 }
                 Some(2) if self.leaving.contains(&id) => drop(self.members.remove(&id)),
                 _ => {
                     let output = self.cluster.last_log(id);
-                    panic!("L5: node {id} has stopped with {status}: {:?}", output.lines().last());
+                    panic!("L5: node {id} exited with {status}: {:?}", output.lines().last());
                 }
             }
         }
@@ -325,7 +341,8 @@ impl Fuzzer {
         self.agents.set_nodes(self.members.keys().chain(self.broken.keys()));
     }
 
-    /// Asks the nodes that answer at once which of them leads.
+    /// Updates `self.leader` by querying all members. Members that do not respond immediately are
+    /// ignored.
     async fn survey(&mut self) {
         let client = self.client().with_timeout(Duration::from_millis(10));
         let ask = async |id: &u64| Some((client.at(*id).node().await.ok()?, *id));
@@ -336,8 +353,8 @@ impl Fuzzer {
         self.supervise();
     }
 
-    /// Waits until all members trust their logs and answer linearizable reads, and as many
-    /// of them vote as should.
+    /// Waits until every member serves linearizable reads and has recovered any log entries that it
+    /// may have lost. Also waits until the cluster has the expected number of voters.
     async fn settle(&mut self) {
         self.until("L5: all nodes have to work", async |it: &Self| {
             let client = it.client();
@@ -345,7 +362,7 @@ impl Fuzzer {
                 |id: u64, response: CallResult| response.map_err(|e| format!("node {id}: {e}"));
             for &id in it.members.keys() {
                 if it.cluster.disk(id).has_unverified_log() {
-                    return Err(format!("node {id} doubts its log"));
+                    return Err(format!("node {id} has an unverified log"));
                 }
                 describe(id, client.at(id).get("/v1/apps?limit=1").await)?;
                 let view: ClusterView =
@@ -353,12 +370,12 @@ impl Fuzzer {
                 let ids = view.nodes.iter().filter_map(|node| node.id.parse::<u64>().ok());
                 let voters =
                     Vec::from_iter(view.nodes.iter().filter(|it| it.votes).map(|it| &it.id));
-                // The leader adds no voter that would make their number even.
+                // The leader does not add a voter if that would make the number of voters even.
                 let enough = view.voters.min((view.nodes.len() - 1) | 1)..=view.voters;
                 let ids = ids.filter(|id| !it.broken.contains_key(id));
                 if !ids.clone().eq(it.members.keys().copied()) || !enough.contains(&voters.len()) {
                     let ids = Vec::from_iter(ids);
-                    return Err(format!("node {id} says that {voters:?} of {ids:?} vote"));
+                    return Err(format!("node {id} reports voters {voters:?} among {ids:?}"));
                 }
             }
             Ok(())
@@ -368,8 +385,12 @@ impl Fuzzer {
     }
 }
 
-/// Swarm testing: leaves out a random half of the kinds, and makes a few of the rest frequent. What
-/// one kind prevents, or needs to happen often, then gets its turn. At times this is repeated.
+/// Selects the kinds of faults or jobs for one run (swarm testing). Drops a random half of `kinds`,
+/// and duplicates a few of the rest to make them more frequent. Occasionally repeats this process
+/// on the result.
+///
+/// This exposes bugs that would be masked by one of the kinds, or that only appear when one kind
+/// occurs often.
 fn swarm<T: Clone>(kinds: &[T]) -> Vec<T> {
     let copies = |kind: &T| vec![kind.clone(); any([0, 0, 0, 0, 1, 1, 1, 4])];
     let drawn = Vec::from_iter(kinds.iter().flat_map(copies));
@@ -384,7 +405,7 @@ fn any_ms(range: RangeInclusive<u64>) -> Duration {
     Duration::from_millis(fastrand::u64(range))
 }
 
-/// Returns a time in which a message, an election or a timeout takes its course.
+/// Returns a random short duration, comparable to a message delay, an election or a timeout.
 fn any_short_time() -> Duration {
     any_ms(0..=any([10, 100, 1_000]))
 }

@@ -1,7 +1,13 @@
-//! Checks that the cluster keeps acknowledged registrations, and that a lock has one holder at a
-//! time. The checks are named after the invariants in ARCHITECTURE.md: S1 linearizable reads, S2
-//! revisions never go back, S4 no premature eviction, S6 evicted exactly once, S7 durable, S9 same
-//! state, S14 one leader per term.
+//! Checks that the cluster does not lose acknowledged registrations, and that a lock has one holder
+//! at a time. The checks are named after these invariants in ARCHITECTURE.md:
+//!
+//! - S1: reads are linearizable.
+//! - S2: revisions never decrease.
+//! - S4: no instance is evicted prematurely.
+//! - S6: an instance is evicted exactly once.
+//! - S7: acknowledged writes are durable.
+//! - S9: all nodes have identical state.
+//! - S14: each term has at most one leader.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -56,12 +62,12 @@ struct Inner {
     incarnations: BTreeMap<Incarnation, Lease>,
     /// Times at which writes were acknowledged.
     writes: Vec<Instant>,
-    /// The instance that each acknowledged write registered or updated, by the write's revision.
+    /// Maps the revision of each acknowledged write to the instance that was registered or updated.
     written: BTreeMap<u64, Incarnation>,
     reads: Vec<Read>,
     /// Times during which clients held locks, by lock and fencing token.
     held: BTreeMap<(String, u64), Range<Instant>>,
-    /// By log index: the first hash of the replicated state that any node reported, and that node.
+    /// The first state hash reported for each log index, with the node that reported it.
     hashes: BTreeMap<u64, (Hex, String)>,
 }
 
@@ -88,8 +94,9 @@ struct Read {
     found: Option<InstanceView>,
 }
 
-/// The time at which a request was sent, on two clocks: the monotonic `at` is for durations, and
-/// `wall` is for comparison with the timestamps in the nodes' logs.
+/// The time at which a request was sent, according to two clocks. The monotonic time `at` is used
+/// to compute durations. The wall-clock time `wall` is compared with the timestamps in the nodes'
+/// logs.
 #[derive(Clone, Copy, Debug)]
 pub struct Sent {
     pub at: Instant,
@@ -111,7 +118,8 @@ impl History {
         self.0.lock().expect("no test task panicked meanwhile")
     }
 
-    /// Records that a registration sent at `sent` was acknowledged now.
+    /// Records that a registration has just been acknowledged. The `sent` argument is the time at
+    /// which the request was sent.
     pub fn registered(&self, registered: &RegisteredView, sent: Sent) -> Incarnation {
         let incarnation = Incarnation {
             app: registered.app.clone(),
@@ -122,8 +130,8 @@ impl History {
         let mut inner = self.lock();
         inner.writes.push(Instant::now());
         // `incarnation` is the revision that created the instance, and `revision` is that of the
-        // acknowledged attempt. They differ if an earlier attempt took effect but got no response, so
-        // record both writes.
+        // acknowledged attempt. They differ if an earlier attempt took effect but got no response,
+        // so record both writes.
         for revision in [registered.incarnation.0, registered.revision.0] {
             inner.written.insert(revision, incarnation.clone());
         }
@@ -131,8 +139,8 @@ impl History {
         incarnation
     }
 
-    /// Reads an instance at a node, and records the response for [`History::check`]. Returns whether
-    /// the instance exists, or the error if the node could not answer.
+    /// Reads an instance from a node, and records the response for [`History::check`]. Returns
+    /// whether the instance exists, or the error if the request failed.
     pub async fn read(
         &self,
         client: &Client,
@@ -157,7 +165,8 @@ impl History {
         Ok(is_present)
     }
 
-    /// Records that a heartbeat sent at `sent` was acknowledged.
+    /// Records that a heartbeat was acknowledged. The `sent` argument is the time at which the
+    /// request was sent.
     pub fn renewed(&self, incarnation: &Incarnation, sent: Sent) {
         if let Some(known) = self.lock().incarnations.get_mut(incarnation) {
             known.sent = sent;
@@ -171,7 +180,8 @@ impl History {
         }
     }
 
-    /// Records that a client held a lock, from the response to its acquire until it sent the release.
+    /// Records the period during which a client held a lock. The period starts when the client
+    /// received the response to its acquire request, and ends when it sent the release request.
     pub fn held(&self, lock: &str, fencing_token: u64, during: Range<Instant>) {
         let earlier = self.lock().held.insert((lock.into(), fencing_token), during);
         assert!(earlier.is_none(), "two holders of {lock} got the fencing token {fencing_token}");
@@ -215,7 +225,7 @@ impl History {
         let client = cluster.client();
         for id in cluster.ids().into_iter().filter(|id| cluster.runs(*id)) {
             let (revision, listed) = client.at(id).list_all().await.expect("a list");
-            // Instances go on expiring, and a node may log a removal only after it shows it.
+            // Instances keep expiring, and a removal may be visible in reads before it is logged.
             let what = format!("S7: node {id} has each acknowledged registration, or its removal");
             until(&what, READY_WITHIN, async || {
                 let mut removals = logged_removals(cluster);
@@ -239,14 +249,15 @@ impl History {
             let is_same = earlier.0.0 == later.0.0;
             assert!(
                 !is_same || earlier.1.end <= later.1.start,
-                "two at once: {earlier:?} {later:?}"
+                "overlapping lock holders: {earlier:?} {later:?}"
             );
         }
     }
 
-    /// Checks that every read, even if it found nothing, shows the result of all writes up to its
-    /// revision (invariant S1). Also checks that this revision is at least as high as any that was
-    /// acknowledged before the read (invariant S2).
+    /// Checks two invariants for every read, including reads that found nothing:
+    ///
+    /// - S1: The read reflects all writes up to the read's revision.
+    /// - S2: The read's revision is not lower than any revision acknowledged before the read.
     fn check_reads(&self, removals: &[Removal]) {
         let inner = self.lock();
         // For each instance, the revisions at which it changed, each with the incarnation that
@@ -274,11 +285,11 @@ impl History {
             let is_known = found.is_none_or(|found| inner.written.contains_key(&found));
             assert!(
                 found == expected || !is_known,
-                "S1: node {node} answered {read:?}, but the last change up to then was {last:?}"
+                "S1: node {node} returned {read:?}, but the last change up to then was {last:?}"
             );
         }
         let missed = inner.reads.iter().filter(|read| read.found.is_none()).count();
-        println!("{} reads fit the writes, {missed} of them found nothing", inner.reads.len());
+        println!("{} reads match the writes, {missed} of them found nothing", inner.reads.len());
     }
 
     /// Checks that no instance expired within its TTL after an acknowledged heartbeat (invariant
@@ -297,8 +308,9 @@ impl History {
         }
     }
 
-    /// Returns an acknowledged registration that is not in `listed`, although it was neither evicted
-    /// nor deregistered (invariant S7).
+    /// Returns a lost registration, if there is one (invariant S7). A registration is lost if it
+    /// was acknowledged and never evicted or deregistered, but is missing from the `listed`
+    /// instances.
     fn lost(&self, listed: &[InstanceView], removals: &[Removal]) -> Option<Incarnation> {
         let removed: BTreeSet<_> = removals.iter().map(|removal| &removal.incarnation).collect();
         let mut missing = self.missing(listed).into_iter();
@@ -306,7 +318,7 @@ impl History {
         missing.find(|it| !inner.incarnations[it].deregistering && !removed.contains(it))
     }
 
-    /// Returns the instances whose registration was acknowledged, but that are not in `listed`.
+    /// Returns the acknowledged registrations that are missing from the `listed` instances.
     pub fn missing(&self, listed: &[InstanceView]) -> Vec<Incarnation> {
         let present: BTreeSet<_> =
             listed.iter().map(|i| (i.app.as_str(), i.id.as_str(), i.incarnation.0)).collect();
@@ -334,7 +346,7 @@ pub fn check_once(removals: &[Removal]) {
     }
 }
 
-/// Checks in the log files of all nodes that no term had two leaders (invariant S14).
+/// Reads the log files of all nodes, and checks that no term had two leaders (invariant S14).
 pub fn check_leaders(cluster: &Cluster) {
     #[derive(Deserialize)]
     struct Line {
@@ -355,7 +367,7 @@ pub fn check_leaders(cluster: &Cluster) {
 pub fn logged_removals(cluster: &Cluster) -> Vec<Removal> {
     let mut found = Vec::new();
     for node in cluster.ids() {
-        // A node that heals itself starts again without a new log file.
+        // A node that heals itself restarts without creating a new log file.
         let logs = cluster.logs(node).join("\n");
         for (process, log) in logs.split(r#""starting node""#).skip(1).enumerate() {
             found.extend(log.lines().filter_map(|line| parse_removal(node, process, line)));
@@ -364,8 +376,8 @@ pub fn logged_removals(cluster: &Cluster) -> Vec<Removal> {
     found
 }
 
-/// Waits until the nodes have logged at least `count` instance removals, and returns all of them. A
-/// node may log a removal only after its clients have seen it.
+/// Waits until the nodes have logged at least `count` instance removals, and returns all of them.
+/// Waiting is necessary because clients may see a removal before the node logs it.
 pub async fn wait_for_removals(cluster: &Cluster, count: usize) -> Vec<Removal> {
     until(&format!("{count} removals are logged"), READY_WITHIN, async || {
         let removals = logged_removals(cluster);

@@ -1,18 +1,23 @@
 //! Runs and checks whole clusters: in simulated time, or as real processes with real sockets and
 //! disks.
 //!
-//! - [`cluster`] starts, stops, pauses and kills nodes. It does so in a [`simulation`] if the test is
-//!   [`simulated`], which adds faults of the network, the disks and the clocks. The [`fuzzer`] draws
-//!   clusters, clients and faults from a seed.
+//! - [`cluster`] starts, stops, pauses and kills nodes. If the test is [`simulated`], the nodes run
+//!   in a [`simulation`], which can also inject network, disk and clock faults. The [`fuzzer`]
+//!   generates clusters, clients and faults from a seed.
 //! - For real processes, [`faults`] damages files, and [`ports`] finds free addresses.
 //! - [`balancer`] puts one address in front of several nodes.
-//! - [`client`] sends single requests to one node; [`load`], [`churn`] and [`fleet`] generate
-//!   continuous traffic; [`locks`] and [`sets`] cover locks, elections and shard sets; [`xds`] calls an agent.
-//! - [`history`] checks that acknowledged registrations are kept, [`watch`] that all watch streams
-//!   tell one history, [`rings`] that each version (epoch) of a ring has one assignment.
-//! - [`workers`] work on shards or under a lock, and check that no two do so on the same one.
-//! - [`metrics`] reads `/metrics`, [`wait`] waits for conditions, [`seed`] makes random choices
-//!   reproducible.
+//! - [`client`] sends single requests to one node.
+//! - [`load`], [`churn`] and [`fleet`] generate continuous traffic.
+//! - [`locks`] sends lock and election requests, and [`sets`] sends shard set requests.
+//! - [`xds`] is an xDS client that connects to agents.
+//! - [`history`] checks that acknowledged registrations are not lost.
+//! - [`watch`] checks that all watch streams agree on one history.
+//! - [`rings`] checks that all nodes report the same key owners for each version of a hash ring.
+//! - [`workers`] runs processes that work on shards or under a lock, and checks that no two of them
+//!   hold the same shard or lock.
+//! - [`metrics`] reads `/metrics`.
+//! - [`wait`] waits for conditions.
+//! - [`seed`] makes random choices reproducible.
 //!
 //! The scenarios are in `tests/`. They check nodes only from the outside: through their responses,
 //! their logs and the files in their data directories.

@@ -1,6 +1,6 @@
 //! Clients that keep working during faults: writers register new instances, readers read these
 //! instances, renewers register once and then send heartbeats, and lockers compete for a lock. Each
-//! tries the next node when one does not answer.
+//! client tries the next node when a node does not respond.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -15,33 +15,35 @@ use crate::history::{History, Incarnation, Sent};
 use crate::locks::{acquire, release};
 use crate::seed::Seed;
 
-/// Request timeout; clients then go on to the next node.
+/// Request timeout, after which a client tries the next node.
 const NODE_TIMEOUT: Duration = Duration::from_millis(1_000);
 
-/// Pause between two attempts, and between two writes of a writer.
+/// How long a client pauses between consecutive writes, and before it retries a failed request.
+/// Also how long a client holds a lock.
 const PAUSE: Duration = Duration::from_millis(5);
 
-/// TTL of the writers' instances and of the lockers' sessions. They get no heartbeats, so it must
+/// TTL for the instances that the writers register, and for the sessions of the clients that
+/// compete for the lock. No heartbeats are sent for these instances and sessions, so the TTL must
 /// be longer than any test.
 const WRITTEN_TTL: &str = "10m";
 
-/// Time for which a locker waits for the lock before it asks another node.
+/// How long a client waits for the lock before it tries another node.
 const LOCK_WAIT: &str = "500ms";
 
 #[derive(Clone, Debug)]
 pub struct Shape {
     pub app: String,
     pub writers: usize,
-    /// Number of clients that poll for the writers' instances. Each reader follows one writer, so
+    /// Number of clients that poll for the writers' instances. Each reader tracks one writer, so
     /// there must not be more readers than writers.
     pub readers: usize,
     pub renewers: usize,
     pub renewer_ttl: Duration,
-    /// Number of clients that compete for a lock, which has the name of the app.
+    /// Number of clients that compete for a lock, which is named after the app.
     pub lockers: usize,
 }
 
-/// The running clients.
+/// A handle to the running load clients.
 pub struct Load {
     stop: Arc<AtomicBool>,
     heartbeats: Arc<AtomicU64>,
@@ -84,7 +86,7 @@ impl Load {
         self.heartbeats.load(Ordering::Relaxed)
     }
 
-    /// Waits until each client has completed its current request.
+    /// Stops the clients, and waits until each has completed its current request.
     pub async fn stop(mut self) {
         self.stop.store(true, Ordering::Relaxed);
         while let Some(ended) = self.tasks.join_next().await {
@@ -115,8 +117,8 @@ impl LoadClient {
         }
     }
 
-    /// Reads a writer's instances in the order of their registration. Polls each instance until it
-    /// exists, then goes on to the next.
+    /// Reads the instances that the test client number `writer` registers, in registration order.
+    /// Retries each read until the instance is found, then moves on to the next instance.
     async fn read(mut self, app: String, writer: usize) {
         let nodes = self.client.ids();
         let mut count = 1;
@@ -131,15 +133,15 @@ impl LoadClient {
 
     async fn keep_alive(mut self, app: String, renewer: usize, ttl: Duration) {
         let id = format!("k{renewer}");
-        let ttl_text = humantime::format_duration(ttl).to_string();
-        let Some(incarnation) = self.register(&app, &id, &ttl_text).await else { return };
+        let formatted_ttl = humantime::format_duration(ttl).to_string();
+        let Some(incarnation) = self.register(&app, &id, &formatted_ttl).await else { return };
         while self.is_running() {
             self.heartbeat(&incarnation).await;
             sleep(ttl / 8).await;
         }
     }
 
-    /// Acquires and releases a lock again and again, with a session that outlasts any test.
+    /// Acquires and releases a lock in a loop, using a session that outlasts any test.
     async fn lock(mut self, lock: String, locker: usize) {
         let Some(session) = self.open_session(&format!("{lock}-{locker}")).await else { return };
         while self.is_running() {
@@ -185,7 +187,7 @@ impl LoadClient {
         None
     }
 
-    /// Registers an instance; repeating a registration is harmless.
+    /// Registers an instance, retrying on other nodes. Retrying a registration is harmless.
     async fn register(&mut self, app: &str, id: &str, ttl: &str) -> Option<Incarnation> {
         for node in self.nodes() {
             let sent = Sent::now();
@@ -217,8 +219,11 @@ impl LoadClient {
         None
     }
 
-    /// Waits before the next attempt. Returns `None` if the load stops. Panics if the node rejected
-    /// the request, because another node would reject it, too.
+    /// Handles a failed request by waiting before the next attempt. Returns `None` if the load
+    /// generator has been stopped.
+    ///
+    /// Panics if the node responded with a status below 500. Retrying such a request is pointless,
+    /// because every node would reject it.
     async fn failed(&self, node: u64, failed: &CallError) -> Option<()> {
         assert!(failed.status().is_none_or(|status| status >= 500), "node {node}: {failed}");
         sleep(PAUSE).await;

@@ -12,7 +12,8 @@ use crate::client::{CallError, CallResult, Client, NodeClient, millis};
 use crate::cluster::Cluster;
 use crate::wait::until;
 
-/// Time limit for a waiter or an event to become visible.
+/// How long to wait for a lock request to appear in a lock's queue, or for an event to appear in
+/// the event history.
 const SEEN_WITHIN: Duration = Duration::from_secs(20);
 
 /// Opens a session and returns its id. Sends no heartbeats, so the session expires after `ttl`.
@@ -47,7 +48,7 @@ pub async fn release(at: &NodeClient<'_>, lock: &str, fencing_token: u64) -> Cal
     post(at, &format!("/v1/locks/{lock}/release"), &body).await
 }
 
-/// Resigns as the leader elected under a fencing token.
+/// Resigns from an election. The fencing token identifies the leader that is resigning.
 pub async fn resign(at: &NodeClient<'_>, election: &str, fencing_token: u64) -> CallResult {
     let body = ResignBody { fencing_token: Some(Integer(fencing_token)), session: None };
     post(at, &format!("/v1/elections/{election}/resign"), &body).await
@@ -68,16 +69,17 @@ pub async fn wait_for_queue_length(at: &NodeClient<'_>, path: &str, count: u64) 
     .await;
 }
 
-/// Returns the number before the dot in a session id. Events and lists show only this part.
+/// Returns the number before the dot in a session id. Events and list responses show only this
+/// part.
 pub fn session_number(id: &str) -> &str {
     id.split_once('.').map_or(id, |(number, _)| number)
 }
 
-/// A change of one lock request or candidacy.
+/// A change to one lock request or election candidacy.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct QueueEvent {
     pub revision: u64,
-    /// `put` for a put event. For a delete event, its reason, such as `expired`.
+    /// The string `put` for a put event, or the reason (such as `expired`) for a delete event.
     pub what: String,
     pub session: String,
     pub fencing_token: Option<u64>,
@@ -86,19 +88,19 @@ pub struct QueueEvent {
 impl QueueEvent {
     /// Parses an event about a lock or an election.
     pub fn of(event: &Value) -> Self {
-        let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
+        let string = |value: &Value| value.as_str().unwrap_or_default().to_owned();
         let deleted = event["event"] == "delete";
         Self {
             revision: event["revision"].as_u64().expect("a revision"),
-            what: text(&event[if deleted { "reason" } else { "event" }]),
-            session: text(&event["value"]["session"]),
+            what: string(&event[if deleted { "reason" } else { "event" }]),
+            session: string(&event["value"]["session"]),
             fencing_token: event["value"]["fencing_token"].as_u64(),
         }
     }
 }
 
-/// Waits until the event history satisfies `is_enough`; returns it, the oldest event first. `query`
-/// is `lock=NAME` or `election=NAME`.
+/// Waits until the event history satisfies the predicate `is_enough`, and returns the events,
+/// oldest first. `query` is `lock=NAME` or `election=NAME`.
 pub async fn queue_events(
     at: &NodeClient<'_>,
     query: &str,
@@ -112,7 +114,8 @@ pub async fn queue_events(
     .await
 }
 
-/// Checks that all nodes have the same state hash and the same events about one lock or election.
+/// Checks that all nodes have the same state hash, and that they report the same events for the
+/// lock or election that `query` selects.
 pub async fn all_nodes_agree(cluster: &Cluster, client: &Client, query: &str) {
     let statuses = cluster.converged().await;
     let hashes: Vec<_> = statuses.iter().map(|status| &status.state_hash).collect();
@@ -126,6 +129,6 @@ pub async fn all_nodes_agree(cluster: &Cluster, client: &Client, query: &str) {
         })
         .await;
         let first = first.get_or_insert_with(|| events.clone());
-        assert_eq!(events, *first, "node {node} has other events");
+        assert_eq!(events, *first, "node {node} has different events");
     }
 }

@@ -1,4 +1,4 @@
-//! Parses the OpenMetrics text of `/metrics`.
+//! Parses the OpenMetrics output of `/metrics`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -32,7 +32,7 @@ impl Metrics {
 
     pub fn read(text: &str) -> Self {
         let mut metrics = Self::default();
-        assert!(text.ends_with("# EOF\n"), "incomplete answer: {text}");
+        assert!(text.ends_with("# EOF\n"), "incomplete response: {text}");
         for line in text.lines().filter(|line| *line != "# EOF") {
             match line.strip_prefix("# ") {
                 Some(metadata) => metrics.describe(metadata),

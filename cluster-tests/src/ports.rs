@@ -11,9 +11,9 @@ pub fn own_host() -> IpAddr {
     let count = CLUSTERS.fetch_add(1, Ordering::Relaxed);
     let mixed = (std::process::id() << 7).wrapping_add(count).wrapping_mul(0x9e37_79b1) >> 8;
     let [_, a, b, c] = mixed.to_be_bytes();
-    let own = IpAddr::V4(Ipv4Addr::new(127, a, b, c.clamp(2, 250)));
-    match TcpListener::bind((own, 0)) {
-        Ok(_) => own,
+    let candidate = IpAddr::V4(Ipv4Addr::new(127, a, b, c.clamp(2, 250)));
+    match TcpListener::bind((candidate, 0)) {
+        Ok(_) => candidate,
         Err(_) => IpAddr::V4(Ipv4Addr::LOCALHOST),
     }
 }

@@ -1,5 +1,5 @@
-//! One process of a node, real or simulated. Real ones are signalled by their pid, so that a signal
-//! cannot hit other processes.
+//! A node's process, which is either real or simulated. Signals are sent to real processes by pid,
+//! so that they cannot hit any other process.
 
 use std::fs::{self, File};
 use std::os::unix::process::ExitStatusExt;
@@ -33,7 +33,7 @@ impl NodeProcess {
         Self::Simulated { process: simulator::spawn(id, &format!("node {id}"), main), stop }
     }
 
-    /// Returns the id of a real process.
+    /// Returns the operating system's process id. Panics if the process is simulated.
     pub fn id(&self) -> u32 {
         let Self::Real { child, .. } = self else { panic!("the process is simulated") };
         child.id()
@@ -67,7 +67,7 @@ impl NodeProcess {
         }
     }
 
-    /// Returns once all threads of the process stand still.
+    /// Pauses the process, and returns once all its threads have stopped.
     pub fn pause(&self) {
         match self {
             Self::Real { child, .. } => {
@@ -86,7 +86,7 @@ impl NodeProcess {
         }
     }
 
-    /// Returns once a killed process is gone.
+    /// Waits until a killed process has exited.
     pub fn wait(&mut self) {
         if let Self::Real { child, .. } = self {
             child.wait().expect("it is gone");

@@ -14,14 +14,14 @@ use crate::client::{CallError, Client, NodeClient};
 use crate::seed::Seed;
 use crate::watch::EventRun;
 
-/// Request timeout; readers then go on to another node.
+/// Request timeout, after which a reader tries another node.
 const NODE_TIMEOUT: Duration = Duration::from_millis(1_000);
 
-/// Pause of a reader between two requests.
+/// How long a reader pauses between two requests.
 const PAUSE: Duration = Duration::from_millis(5);
 
-/// Number of keys in one request for owners.
-const KEYS_ASKED: usize = 40;
+/// Number of keys whose owners are looked up in one request.
+const KEYS_PER_REQUEST: usize = 40;
 
 /// Collects the responses of all readers of a test. Cheap to clone.
 #[derive(Clone, Debug, Default)]
@@ -31,9 +31,10 @@ pub struct RingHistory(Arc<Mutex<Seen>>);
 struct Seen {
     /// First ring description seen for each app and epoch, with the name of the client that saw it.
     rings: BTreeMap<(String, u64), (Value, String)>,
-    /// First owners seen for each app, epoch and key, with the name of the client that saw them.
+    /// The first response to each ring lookup, indexed by `(app, ring epoch, key)`. Each value
+    /// holds the workers that own the key, and the name of the client that received the response.
     owners: BTreeMap<(String, u64, String), (Value, String)>,
-    /// Number of compared answers.
+    /// Number of responses compared so far.
     responses: usize,
 }
 
@@ -60,7 +61,7 @@ impl RingHistory {
         );
     }
 
-    /// Checks that the owners of keys equal those in earlier answers with the same epoch.
+    /// Checks that each key has the same owners as in earlier responses with the same ring epoch.
     fn owned(&self, who: &str, app: &str, keys: &[String], response: &Value) {
         let epoch = epoch_of(response);
         let results = response["results"].as_array().expect("results");
@@ -79,8 +80,9 @@ impl RingHistory {
         }
     }
 
-    /// Checks that the ring descriptions from a watch equal earlier ones with the same epoch. Also
-    /// checks that each epoch equals the revision of its event.
+    /// Checks the ring updates that a watch received. A ring's epoch (version) must equal the
+    /// revision of the update event. Any two copies of a ring with the same epoch must be
+    /// identical.
     pub fn record_run(&self, run: &EventRun) {
         for (revision, events) in &run.revisions {
             for event in events.iter().filter(|event| event["event"] == "put") {
@@ -91,12 +93,12 @@ impl RingHistory {
         }
     }
 
-    /// Returns all epochs (versions) seen of an app's ring, in ascending order.
+    /// Returns all observed epochs (versions) of an app's ring, in ascending order.
     pub fn epochs(&self, app: &str) -> Vec<u64> {
         self.lock().rings.keys().filter(|(of, _)| of == app).map(|(_, epoch)| *epoch).collect()
     }
 
-    /// Returns the number of compared answers.
+    /// Returns the number of responses compared so far.
     pub fn responses(&self) -> usize {
         self.lock().responses
     }
@@ -117,7 +119,7 @@ impl RingHistory {
     }
 }
 
-/// Returns the ring's epoch from a ring description or from a response about owners.
+/// Returns the ring's epoch from a ring description or from the response to an owner lookup.
 pub fn epoch_of(response: &Value) -> u64 {
     response["epoch"].as_u64().unwrap_or_else(|| panic!("there is no epoch in {response}"))
 }
@@ -155,7 +157,8 @@ pub fn keys(count: usize) -> Vec<String> {
     (0..count).map(|i| format!("key-{i}")).collect()
 }
 
-/// Clients that continuously request rings and owners from all nodes.
+/// Clients that continuously query all nodes for hash rings and for the instances that own given
+/// keys.
 pub struct RingReaders {
     stop: Arc<AtomicBool>,
     tasks: JoinSet<()>,
@@ -228,7 +231,7 @@ impl Reader {
             self.ring_history.described(&who, app, &description);
             description
         } else {
-            let keys = keys(KEYS_ASKED);
+            let keys = keys(KEYS_PER_REQUEST);
             let response = owners(&at, app, &keys, Some(2)).await?;
             self.ring_history.owned(&who, app, &keys, &response);
             response

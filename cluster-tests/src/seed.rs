@@ -5,8 +5,8 @@
 pub struct Seed(u64);
 
 impl Seed {
-    /// Takes the seed from the environment, else at random, and prints it. In a simulation, it
-    /// follows from the simulation's seed.
+    /// Creates a generator from `ROSTER_TEST_SEED`, or from a random seed if that is unset, and
+    /// prints the seed. In a simulation, the seed is derived from the simulation's seed instead.
     pub fn from_env(test: &str) -> Self {
         if simulator::is_running() {
             return Self(fastrand::u64(..));

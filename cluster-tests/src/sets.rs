@@ -1,4 +1,4 @@
-//! Requests for shard sets.
+//! Helper functions that call the shard set API.
 
 use roster_client::Revision;
 use roster_wire::assignment::{
@@ -27,7 +27,7 @@ pub async fn put_set(at: &NodeClient<'_>, set: &str, workers: &str, apps: &[&str
 pub async fn shards(at: &NodeClient<'_>, set: &str) -> Result<Vec<SetShardView>, CallError> {
     let path = format!("/v1/shard-sets/{set}/shards?deleted=true&limit=10000");
     let list: SetShardList = at.get(&path).await?.parse();
-    assert_eq!(list.next_cursor, None, "one page should do");
+    assert_eq!(list.next_cursor, None, "the list should fit on one page");
     Ok(list.shards)
 }
 

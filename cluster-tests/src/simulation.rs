@@ -1,7 +1,8 @@
 //! Runs tests in the [`simulator`], with the same code for nodes and clients as in production.
 //!
-//! Node `n` runs on host `n`, and the test on the host [`CLIENTS`]. A node's Raft log and history
-//! are in memory, on its [`Disk`]. Its identity and snapshots are real files.
+//! Node `n` runs on host `n`. The test itself runs on the host [`CLIENTS`]. Each node stores its
+//! Raft log and event history on a simulated, in-memory [`Disk`]. The node's identity and snapshots
+//! are stored in real files.
 
 mod connections;
 mod disk;
@@ -39,18 +40,20 @@ pub use simulator::network::HeldRequest;
 
 use crate::cluster::LOG_FILTER;
 
-/// Stands for the test's own clients where the id of a node is expected.
+/// The id of the simulated host on which the test's clients run. Pass it in place of a node id to
+/// refer to the clients.
 pub const CLIENTS: u64 = simulator::MAIN_HOST;
 
 const TLS_PORT: u16 = 7443;
 
-/// Shown to the fuzzer by a node that ends because it cannot heal its disk.
+/// An event reported to the fuzzer when a node exits because it cannot repair its damaged disk.
 pub(crate) struct Unfit;
 
-/// Shown to the fuzzer by a node that ends because its binary is too old.
+/// An event reported to the fuzzer when a node exits because its binary is too old.
 pub(crate) struct TooOld;
 
-/// Logs as `--log-format json` does, but with the true time, whatever a node's clock shows.
+/// Sets up logging in the format of `--log-format json`. Timestamps use the true simulated time,
+/// regardless of a node's clock offset.
 fn start_logging() {
     let time: fn(&mut format::Writer<'_>) -> fmt::Result = |line| {
         let now = simulator::is_running().then(simulator::clocks::true_time);
@@ -58,13 +61,15 @@ fn start_logging() {
     };
     let lines = tracing_subscriber::fmt().with_max_level(LevelFilter::TRACE).with_target(false);
     let lines = lines.json().flatten_event(true).with_span_list(false).with_timer(time);
-    // To look into a failure, replay it with more lines: logging changes nothing that happens.
+    // To investigate a failure, replay it with a more verbose filter. Logging does not affect the
+    // run.
     let filter = std::env::var("ROSTER_LOG").unwrap_or_default();
     let filter = roster_server::logging::filter(format!("{LOG_FILTER},{filter}").trim_matches(','));
     lines.with_writer(|| ProcessOutput).finish().with(filter.expect("a filter")).init();
 }
 
-/// Passes whole log lines to the simulated process that writes them.
+/// A log writer that appends each line to the captured output of the current simulated process.
+/// Each write must be a whole line.
 struct ProcessOutput;
 
 impl Write for ProcessOutput {
@@ -85,8 +90,8 @@ pub(crate) fn addresses(id: u64) -> [SocketAddr; 2] {
     [7400, 7500].map(|port| network::address(id, port))
 }
 
-/// Returns a directory for `--certs`. It has one certificate for all nodes, which is valid whatever
-/// their clocks say.
+/// Returns a directory for `--certs`. It contains one certificate shared by all nodes, which is
+/// valid regardless of their clock offsets.
 pub fn certificates() -> String {
     let dir = simulator::dir().join("certs");
     if !dir.exists() {
@@ -99,16 +104,18 @@ pub fn certificates() -> String {
         let node = CertificateParams::new(["node.roster".to_owned()]).expect("a name");
         let pem = node.signed_by(&key, &Issuer::new(ca, ca_key)).expect("it is signed").pem();
         fs::create_dir(&dir).expect("a directory");
-        for (name, text) in [("ca.crt", ca_pem), ("tls.crt", pem), ("tls.key", key.serialize_pem())]
+        for (name, contents) in
+            [("ca.crt", ca_pem), ("tls.crt", pem), ("tls.key", key.serialize_pem())]
         {
-            fs::write(dir.join(name), text).expect("it is written");
+            fs::write(dir.join(name), contents).expect("it is written");
             fs::set_permissions(dir.join(name), PermissionsExt::from_mode(0o600)).expect("its own");
         }
     }
     dir.display().to_string()
 }
 
-/// The main function of a node: `roster serve`, on one runtime instead of three.
+/// The main function of a simulated node. It runs `roster serve` on a single tokio runtime, whereas
+/// a real node uses three.
 pub(crate) async fn serve(arguments: Vec<String>, disk: Disk, stop: CancellationToken) -> Exit {
     #[derive(Parser)]
     #[command(no_binary_name = true)]
@@ -123,9 +130,11 @@ pub(crate) async fn serve(arguments: Vec<String>, disk: Disk, stop: Cancellation
     // Nothing may depend on the machine that runs the test.
     config.threads = ThreadCounts { core: 1, clients: 1, background: 1 };
     config.connections_max = 50_000;
-    // A Unix socket cannot be simulated. The node goes without one if it cannot create it.
+    // Unix sockets cannot be simulated. Use a path that cannot be created, so that the node runs
+    // without an admin socket.
     config.admin_socket = config.data_dir.join("identity.json/admin.sock");
-    // The tests' clients have no TLS here. A node that requires it serves them at its usual port.
+    // Simulated test clients do not use TLS. If the node requires TLS, serve plain HTTP on its
+    // usual port and move TLS to another port.
     if serve.settings.certs.is_some() && serve.settings.allow_unauthenticated != Some(true) {
         config.listen_plain = Some(config.listen);
         config.listen.set_port(TLS_PORT);
@@ -147,15 +156,17 @@ pub(crate) async fn serve(arguments: Vec<String>, disk: Disk, stop: Cancellation
     }
 }
 
-/// From now on, holds up each task of a node for `span` when it gets to the `may_stall!` with this
-/// text. A scenario can call this once.
-pub fn stall_at(node: u64, text: &str, span: Duration) {
-    let place = marks().find(|it| it.text == text).expect("the place is marked");
-    install(StandsStill { node, place, span });
+/// Pauses any task on `node` for the duration `span` each time the task reaches a given point in
+/// the code. The point is marked by a `may_stall!` macro call with the given `label`. A scenario
+/// can call this function only once.
+pub fn stall_at(node: u64, label: &str, span: Duration) {
+    let place = marks().find(|it| it.text == label).expect("a may_stall! has this label");
+    install(StallProbe { node, place, span });
 }
 
-/// Gives the `limit!` whose expression ends with `name` a small value on all nodes. A scenario can call
-/// either this or [`stall_at`].
+/// Overrides a limit on all nodes with the value `to`. The limit must be wrapped in the `limit!`
+/// macro, and the source text of the macro's argument must end with `name`. A scenario can call
+/// either this function or [`stall_at`], but not both.
 pub fn shrink(name: &'static str, to: u8) {
     install(Shrunk(name, to));
 }
@@ -168,26 +179,28 @@ impl Probe for Shrunk {
     }
 }
 
-struct StandsStill {
+struct StallProbe {
     node: u64,
     place: Mark,
     span: Duration,
 }
 
-impl Probe for StandsStill {
+impl Probe for StallProbe {
     fn stall(&self, place: Mark) -> Option<Stall> {
         let is_meant = place == self.place && simulator::host() == self.node;
         is_meant.then(|| Box::pin(tokio::time::sleep(self.span)) as Stall)
     }
 }
 
-/// The hosts on which the next release is installed: the same code, with a level that is one higher.
-/// Change it only for nodes that do not run.
+/// The set of hosts that simulate running the next release of Roster. These hosts run the same
+/// code, but their cluster version is higher by one. Add or remove a host only while its node is
+/// stopped.
 #[derive(Clone, Default)]
 pub struct NextRelease(Arc<Mutex<BTreeSet<u64>>>);
 
 impl NextRelease {
-    /// A scenario can call either this or [`stall_at`].
+    /// Installs the next release on `hosts`. A scenario can call either this function or
+    /// [`stall_at`], but not both.
     pub fn on(hosts: impl IntoIterator<Item = u64>) -> Self {
         let release = Self(Arc::new(Mutex::new(hosts.into_iter().collect())));
         install(release.clone());
@@ -214,7 +227,7 @@ pub struct Network {
 }
 
 impl Network {
-    /// Adds `round_trip` to the time from each request between nodes to its response.
+    /// Creates a network that adds the given latency to each round trip between nodes.
     pub(crate) fn new(round_trip: Duration) -> Self {
         let is_between_nodes = |from, to| from != CLIENTS && to != CLIENTS;
         let distance = network::impair(Impairment::Delay(round_trip / 2), is_between_nodes);
@@ -229,13 +242,13 @@ impl Network {
         *self.partition.lock() = Some(network::impair(Impairment::Cut, is_cut));
     }
 
-    /// Resets the connections between two nodes (TCP RST), and drops the data that is on its way.
+    /// Resets the connections between two nodes (TCP RST), and drops the data in flight.
     pub fn reset(&self, a: u64, b: u64) {
         network::reset(a, b);
     }
 
-    /// Holds up the next request from `caller` to `node` that contains `text`.
-    pub fn hold_request(&self, caller: u64, node: u64, text: &str) -> HeldRequest {
-        network::hold_request(caller, node, text)
+    /// Holds back the next request from `caller` to `node` that contains `pattern`.
+    pub fn hold_request(&self, caller: u64, node: u64, pattern: &str) -> HeldRequest {
+        network::hold_request(caller, node, pattern)
     }
 }

@@ -1,6 +1,6 @@
-/* LD_PRELOAD library for a node. A part of it stands still while a file exists, whose name is
- * ROSTER_TEST_STALL and a suffix: the process id for its client threads, or "snapshots" for reading a
- * snapshot beyond the first megabyte. */
+/* LD_PRELOAD library that stalls part of a node while a control file exists. The file's path is
+ * $ROSTER_TEST_STALL plus a suffix. If the suffix is the node's process id, the threads that serve
+ * clients stall. If it is "snapshots", snapshot reads stall after the first megabyte. */
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <stdio.h>

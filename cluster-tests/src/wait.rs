@@ -1,19 +1,18 @@
-//! Waits for conditions, with a deadline and a message that names the missing condition.
+//! Waits for conditions, with a timeout and a failure message that names the unmet condition.
 
 use std::fmt::Display;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-/// Interval between two probes.
+/// Interval between two polls.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Maximum interval between two probes. A long wait probes less often, to put less load on the
-/// nodes.
+/// Maximum interval between two polls. A long wait polls less often, to put less load on the nodes.
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Probes until `probe` returns `Ok`, and returns its value; panics with the last `Err` after
-/// `limit`.
+/// Polls `probe` until it returns `Ok`, and returns that value. Panics with the last error after
+/// `limit` has elapsed.
 pub async fn until<T, E: Display>(
     what: &str,
     limit: Duration,
@@ -31,7 +30,7 @@ pub async fn until<T, E: Display>(
     }
 }
 
-/// Probes during all of `span`, at least once; panics at the first `Err`.
+/// Polls `probe` for the whole of `span`, and at least once. Panics on the first error.
 pub async fn holds_throughout<E: Display>(
     what: &str,
     span: Duration,

@@ -1,8 +1,8 @@
-//! Watches over plain HTTP.
+//! Plain HTTP clients for the watch API, and checks on the events that these clients receive.
 //!
-//! [`Stream`] reads the lines of one watch. [`Listener`] checks that they are in order and complete
-//! (invariant S10 in ARCHITECTURE.md). [`WatchHistory`] checks that all listeners, lists and
-//! writers of a test saw the same history.
+//! [`Stream`] reads the lines of one watch. [`Listener`] checks that the lines are in order and
+//! complete (invariant S10 in ARCHITECTURE.md). [`WatchHistory`] checks that all watch events, list
+//! responses and write responses in a test are consistent with a single history.
 
 mod history;
 mod listener;
@@ -23,14 +23,14 @@ use crate::client::{CallError, NodeClient, Problem};
 pub use history::{Checked, WatchHistory, Write};
 pub use listener::{EventRun, Interest, Listener, Snapshot};
 
-/// Time limit for a node to begin a stream.
+/// Timeout for a node to start a stream.
 const BEGINS_WITHIN: Duration = Duration::from_secs(10);
 
 /// Request timeout of a stream, longer than any test.
 const STREAM_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Receive buffer in bytes. It is so small that the node's data soon backs up if the client does
-/// not read.
+/// Size of a deliberately small receive buffer, in bytes. If the client stops reading, data soon
+/// backs up on the node.
 const SMALL_BUFFER: u32 = 4 * 1024;
 
 /// One line of a watch.
@@ -38,7 +38,8 @@ const SMALL_BUFFER: u32 = 4 * 1024;
 pub enum Line {
     InitialStateBegin(u64),
     InitialStateEnd(u64),
-    /// A change, or an object of the initial state.
+    /// An event that reports either a change or, while the initial state is being sent, an existing
+    /// object.
     Event(Event),
     Bookmark(u64),
     Lagging(u64),
@@ -50,11 +51,11 @@ pub enum Line {
     Forbidden,
 }
 
-/// A `put` or `delete` event. `object` is the event's JSON without its field `more`.
+/// A `put` or `delete` event. `object` holds the event's JSON, with the `more` field removed.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Event {
     pub revision: u64,
-    /// Another event of the same revision follows.
+    /// Whether another event of the same revision follows.
     pub more: bool,
     pub object: Value,
 }
@@ -86,7 +87,7 @@ impl Line {
                 let more = more == Some(Value::Bool(true));
                 Self::Event(Event { revision, more, object })
             }
-            _ => panic!("an unknown line: {text}"),
+            _ => panic!("unknown watch line: {text}"),
         }
     }
 }
@@ -112,7 +113,8 @@ pub struct Stream {
     source: Source,
     form: Form,
     buffer: Vec<u8>,
-    /// Set during the initial state, where Server-Sent Events have no ids.
+    /// True while the initial state is being received. Server-Sent Events have no ids during this
+    /// phase.
     in_snapshot: bool,
 }
 
@@ -122,8 +124,8 @@ enum Source {
 }
 
 impl Stream {
-    /// Opens a watch; `query` is for example `app=pay&from=812`. Returns an error if the node
-    /// rejects.
+    /// Opens a watch with a query such as `app=pay&from=812`. Returns an error if the node rejects
+    /// the request.
     pub async fn open(at: &NodeClient<'_>, query: &str, form: Form) -> Result<Self, CallError> {
         Self::open_after(at, query, form, None).await
     }
@@ -146,7 +148,7 @@ impl Stream {
         }
         match timeout(BEGINS_WITHIN, at.begin(request)).await {
             Ok(response) => Ok(Self::of(Source::Http(response?), form)),
-            Err(late) => Err(CallError::NotApplied(Problem::unanswered("no-response", late))),
+            Err(late) => Err(CallError::NotApplied(Problem::without_response("no-response", late))),
         }
     }
 
@@ -212,9 +214,9 @@ impl Stream {
                     continue;
                 }
                 match line.split_once(": ") {
-                    Some(("event", text)) => name = Some(text.to_owned()),
-                    Some(("id", text)) => id = Some(text.parse().expect("an id is a revision")),
-                    Some(("data", text)) => data = Some(text.to_owned()),
+                    Some(("event", value)) => name = Some(value.to_owned()),
+                    Some(("id", value)) => id = Some(value.parse().expect("an id is a revision")),
+                    Some(("data", value)) => data = Some(value.to_owned()),
                     Some(_) | None => panic!("not a line of an event: {line:?}"),
                 }
             }
@@ -249,15 +251,16 @@ impl Stream {
         self.until(b"\n").await
     }
 
-    /// Reads up to the next delimiter `end`. Consumes the delimiter and returns the text before it.
+    /// Reads up to the next delimiter `end`. Consumes the delimiter and returns the string before
+    /// it.
     async fn until(&mut self, end: &[u8]) -> Result<String, End> {
         let mut scanned = 0;
         loop {
             let found = position(&self.buffer[scanned..], end);
             if let Some(at) = found {
-                let text = self.buffer[..scanned + at].to_vec();
+                let bytes = self.buffer[..scanned + at].to_vec();
                 self.buffer.drain(..scanned + at + end.len());
-                return Ok(String::from_utf8(text).expect("text"));
+                return Ok(String::from_utf8(bytes).expect("valid UTF-8"));
             }
             scanned = (self.buffer.len() + 1).saturating_sub(end.len());
             let more = self.source.read().await?;
@@ -276,8 +279,9 @@ async fn connect_small(address: SocketAddr) -> std::io::Result<Box<dyn Socket>> 
     Ok(Box::new(socket.connect(address).await?))
 }
 
-/// Returns the position of `end`. For a single byte, uses a search that is fast even in debug
-/// builds, since some tests read hundreds of thousands of lines.
+/// Returns the position of the delimiter `end` in `bytes`. A single-byte delimiter is found with a
+/// search that is fast even in debug builds, because some tests read hundreds of thousands of
+/// lines.
 fn position(bytes: &[u8], end: &[u8]) -> Option<usize> {
     let [end] = end else { return bytes.windows(end.len()).position(|part| part == end) };
     let upto = (&mut &*bytes).skip_until(*end).expect("bytes in memory can be read");

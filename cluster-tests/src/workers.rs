@@ -1,5 +1,6 @@
-//! Simulated processes that work on shards or under a lock, through the Rust client. The test fails
-//! as soon as two of them work on the same one (invariants S11 and S16 in ARCHITECTURE.md).
+//! Simulated processes that use the Rust client to process shards, or to do work while holding a
+//! lock. The test fails as soon as two processes use the same shard or lock at the same time
+//! (invariants S11 and S16 in ARCHITECTURE.md).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,36 +22,36 @@ use crate::wait::until;
 /// TTL of a worker's registration or session.
 pub const TTL: Duration = Duration::from_secs(2);
 
-/// Interval between two pieces of work.
+/// Interval between two units of work.
 const WORK_EVERY: Duration = Duration::from_millis(20);
 
-/// Number of pieces of work after which a holder releases its lock.
+/// Number of units of work after which a holder releases its lock.
 const PIECES_PER_HOLD: usize = 4;
 
-/// Each process has a host of its own, from this one on.
+/// The host of the first worker. Each further worker gets the next host.
 const FIRST_HOST: Host = 100;
 
-/// The time from a process's start of work on a shard or lock until its stop.
+/// A period during which a process holds a shard or a lock and does work with it.
 #[derive(Debug, Default)]
 struct Hold {
     object: String,
     fencing_token: u64,
     host: Host,
     has_ended: bool,
-    /// The process is dead or frozen, so another one may start.
+    /// Whether the process is dead or frozen, so that another process may take over.
     is_excused: bool,
-    /// The process may also go on working after that.
+    /// Whether the process may keep working after another process has taken over.
     may_overlap: bool,
     pieces: usize,
 }
 
-/// All holds of a test, in the order of their starts.
+/// All periods in which a worker held a shard or lock during a test, ordered by start time.
 type Holds = Arc<Mutex<Vec<Hold>>>;
 
-/// Starts workers, and knows what they have done.
+/// Starts worker processes and records their work.
 #[derive(Clone)]
 pub struct Workers {
-    /// The addresses of the nodes, in several orders.
+    /// Endpoint lists for the workers. Each lists all nodes, starting with a different one.
     endpoints: Vec<String>,
     started: u64,
     holds: Holds,
@@ -72,7 +73,7 @@ impl Workers {
         self.start(move |client, work, stop| work_on_shards(client, work, stop, settings.clone()))
     }
 
-    /// Starts a process that acquires and releases a lock again and again.
+    /// Starts a process that acquires and releases a lock in a loop.
     pub fn start_on_lock(&mut self, lock: &'static str) -> Worker {
         self.start(move |client, work, _| work_under_lock(client, work, lock))
     }
@@ -94,19 +95,19 @@ impl Workers {
         Worker { process, work, stop }
     }
 
-    /// Returns the fencing tokens of all holds of a shard or lock so far, the oldest first.
+    /// Returns the fencing tokens under which a shard or lock has been held so far, oldest first.
     pub fn fencing_tokens(&self, object: &str) -> Vec<u64> {
         let holds = self.holds.lock();
         holds.iter().filter(|hold| hold.object == object).map(|hold| hold.fencing_token).collect()
     }
 
-    /// Returns the number of pieces of work that were done.
+    /// Returns the total units of work done by all workers.
     pub fn pieces(&self) -> usize {
         self.holds.lock().iter().map(|hold| hold.pieces).sum()
     }
 }
 
-/// One process.
+/// A handle to one worker process.
 pub struct Worker {
     process: Process,
     work: Work,
@@ -114,13 +115,14 @@ pub struct Worker {
 }
 
 impl Worker {
-    /// Returns the shards or the lock that it has started on and not stopped, with their fencing
+    /// Returns the shards or the lock that the worker is currently working on, with their fencing
     /// tokens.
     pub fn held(&self) -> BTreeMap<String, u64> {
         self.work.held()
     }
 
-    /// Allows it to go on with what it holds now, after others have started on that.
+    /// Allows the worker to keep working on its current shards or lock after other workers take
+    /// them over.
     pub fn allow_overlap(&self) {
         self.work.for_each_hold(|hold| (hold.is_excused, hold.may_overlap) = (true, true));
     }
@@ -130,8 +132,9 @@ impl Worker {
         self.process.kill();
     }
 
-    /// Freezes it until `others_take_over` is done, and then waits until it has stopped on all that
-    /// it held. It is cut off meanwhile, so only its own clock can tell it to stop.
+    /// Freezes the worker until the future `others_take_over` completes. Then resumes the worker,
+    /// and waits until it has stopped work on everything it held. The worker is cut off from the
+    /// network throughout, so it can only tell from its own clock that it must stop.
     pub async fn freeze_while(&self, others_take_over: impl Future<Output = ()>) {
         let host = self.work.host;
         let _cut = impair(Impairment::Cut, move |from, to| from == host || to == host);
@@ -148,15 +151,16 @@ impl Worker {
         .await;
     }
 
-    /// Asks a worker of a shard set to stop and deregister, and waits until it has.
+    /// Asks a worker of a shard set to stop and deregister, and waits until it has exited.
     pub async fn leave(self) {
         self.stop.cancel();
         until("it exits", READY_WITHIN, async || self.process.exit_code().ok_or("it runs")).await;
-        assert_eq!(self.held(), BTreeMap::new(), "it has left without stopping");
+        assert_eq!(self.held(), BTreeMap::new(), "the worker left without stopping its work");
     }
 }
 
-/// Records and checks the work of one process.
+/// Records which locks or shards a worker process holds, and checks for conflicts with earlier
+/// holders.
 #[derive(Clone)]
 struct Work {
     host: Host,
@@ -171,20 +175,22 @@ impl Work {
             let is_over = earlier.has_ended || earlier.is_excused;
             let is_older = earlier.fencing_token < fencing_token
                 || (earlier.fencing_token, earlier.host) == (fencing_token, host);
-            assert!(is_over && is_older, "{host} begins with {fencing_token} despite {earlier:?}");
+            assert!(is_over && is_older, "{host} got token {fencing_token} despite {earlier:?}");
         }
         let object = object.into();
         holds.push(Hold { object, fencing_token, host, ..Hold::default() });
     }
 
-    /// Does a piece of work on all that the process holds, as at a store that checks fencing tokens.
+    /// Does one unit of work on each shard or lock that this process holds. Panics if one of them
+    /// already has a newer holder, unless the two holders are allowed to overlap. This imitates a
+    /// store that enforces fencing tokens.
     fn do_piece(&self) {
         let mut holds = self.holds.lock();
         for at in 0..holds.len() {
             let [hold, later @ ..] = &mut holds[at..] else { break };
             if hold.host == self.host && !hold.has_ended {
                 let newer = later.iter().find(|it| it.object == hold.object);
-                assert!(newer.is_none() || hold.may_overlap, "{hold:?} goes on after {newer:?}");
+                assert!(newer.is_none() || hold.may_overlap, "{hold:?} continues after {newer:?}");
                 hold.pieces += 1;
             }
         }
@@ -194,7 +200,7 @@ impl Work {
         self.for_each_hold(|hold| hold.has_ended = hold.object == object);
     }
 
-    /// Changes the holds of the process that have not ended.
+    /// Applies `change` to the record of each shard or lock that the process currently holds.
     fn for_each_hold(&self, change: impl FnMut(&mut Hold)) {
         let mut holds = self.holds.lock();
         holds.iter_mut().filter(|hold| hold.host == self.host && !hold.has_ended).for_each(change);
@@ -202,8 +208,8 @@ impl Work {
 
     fn held(&self) -> BTreeMap<String, u64> {
         let holds = self.holds.lock();
-        let own = holds.iter().filter(|hold| hold.host == self.host && !hold.has_ended);
-        own.map(|hold| (hold.object.clone(), hold.fencing_token)).collect()
+        let active = holds.iter().filter(|hold| hold.host == self.host && !hold.has_ended);
+        active.map(|hold| (hold.object.clone(), hold.fencing_token)).collect()
     }
 }
 

@@ -1,6 +1,6 @@
 //! One team cannot hurt another (invariant L6 in ARCHITECTURE.md).
 //!
-//! The attack takes all cores. It is a test program of its own, so that no other test runs beside it.
+//! The attack uses all cores, so it has a test binary of its own: no other test runs alongside it.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -23,45 +23,46 @@ use tokio::net::TcpSocket;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-/// The quotas that the hostile team must meet, and the time limit for that.
+/// The quotas that the hostile team must hit, and how long that may take.
 const QUOTAS: [&str; 4] = ["objects", "connections", "watches", "bytes_in_flight"];
 const MET_WITHIN: Duration = Duration::from_secs(120);
 
-/// The time for which slow attackers keep a connection. It is longer than the other team's TTLs.
+/// How long slow attackers hold a connection open. This is longer than the other team's TTLs.
 const SLOWLY: Duration = Duration::from_secs(20);
 
-/// The four tokens of the hostile team, and that of the other team.
+/// The hostile team's four tokens, followed by the other team's token.
 const WRITER: &str = "rst_writer_hostile";
 const READER: &str = "rst_reader_hostile";
 const WATCHER: &str = "rst_watcher_hostile";
 const POWERLESS: &str = "rst_none_hostile";
 const DECENT: &str = "rst_b_decent";
 
-/// The nodes' settings. A token gets a quarter of the last three.
+/// The nodes' settings. Each token may use a quarter of each of the last three limits.
 const STATE_MIB: u64 = 64;
 const CONNECTIONS: u64 = 1_200;
 const WATCHERS: u64 = 480;
 const IN_FLIGHT_MIB: u64 = 64;
 
-/// The sum in docs/operating/security.md for these settings, without the 832 MiB of caches for lists and
-/// idempotency keys, and the large bodies and lists of each core, which this test does not have.
+/// The memory bound that docs/operating/security.md gives for these settings. It leaves out what
+/// this test does not use: the 832 MiB of caches for lists and idempotency keys, and the per-core
+/// memory for large bodies and lists.
 const MEMORY_MIB: u64 = 384 + 4 * STATE_MIB + 3 * IN_FLIGHT_MIB + (CONNECTIONS + WATCHERS) / 4;
 
-/// The costliest filter: each requirement goes through all metadata.
+/// The most expensive filter: each requirement scans all metadata.
 const FILTER: &str = "!a,!b,!c,!d,!e,!f,!g,!h,!i,!j,!k,!l,!m,!n,!o,!p";
 
-/// The start of an HTTP/2 connection, with the head of a frame that never ends.
+/// The start of an HTTP/2 connection, with the header of a frame that is never completed.
 const UNFINISHED_FRAME: &[u8] =
     b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0\0\x40\0\0\0\0\0\0\x01";
 
-/// Held by the test whose attack runs.
+/// Held during an attack, so that only one attack runs at a time.
 static CORES: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
 
 /// The hostile team, which uses the nodes' ports without TLS.
 #[derive(Default)]
 struct Hostile {
     tasks: JoinSet<()>,
-    /// The quotas that rejections have named.
+    /// The quotas named in the rejections received so far.
     rejections: Arc<Mutex<BTreeSet<String>>>,
     is_over: AtomicBool,
 }
@@ -82,15 +83,15 @@ fn send(line: &str, body: &Value) -> Vec<u8> {
     request(WRITER, line, body.len(), body.as_bytes())
 }
 
-/// The largest metadata, in as many entries as possible.
+/// Returns metadata of the maximum size, split into as many entries as possible.
 fn metadata(round: u64) -> Value {
     (0..256).map(|key| (format!("{key:x}"), json!(format!("{round:060}")))).collect()
 }
 
 impl Hostile {
-    /// Starts `count` clients. Each sends a request, reads the begin of the response or, if `reads`,
-    /// all that comes, and starts again after `pause`.
-    fn repeat(
+    /// Starts `count` clients. Each one sends a request, reads the start of the response (all of it
+    /// if `reads` is set), and starts over after `pause`.
+    fn flood(
         &mut self,
         (count, to): (usize, SocketAddr),
         (pause, reads): (Duration, bool),
@@ -109,13 +110,13 @@ impl Hostile {
                         socket.set_recv_buffer_size(4096)?;
                         let stream = stream.insert(socket.connect(to).await?);
                         stream.write_all(&request).await?;
-                        let mut begin = vec![0; 4096];
-                        let length = stream.read(&mut begin).await?;
-                        let text = String::from_utf8_lossy(&begin[..length]);
+                        let mut buffer = vec![0; 4096];
+                        let length = stream.read(&mut buffer).await?;
+                        let text = String::from_utf8_lossy(&buffer[..length]);
                         let named = text.split("its quota ").skip(1);
                         let named = named.filter_map(|rest| Some(rest.split_once('=')?.0.into()));
                         rejections.lock().expect("not poisoned").extend(named);
-                        while reads && stream.read(&mut begin).await? > 0 {}
+                        while reads && stream.read(&mut buffer).await? > 0 {}
                         std::io::Result::Ok(())
                     };
                     drop(timeout(pause.max(READY_WITHIN / 2), exchange).await);
@@ -125,19 +126,19 @@ impl Hostile {
         }
     }
 
-    /// Ends the attack when it has met these quotas, and has been at that strength for one whole round.
+    /// Ends the attack once it has hit these quotas and then kept up that load for one full round.
     async fn end_at(&self, quotas: &[&str]) {
-        until("the hostile team has met its quotas", MET_WITHIN, async || {
+        until("the hostile team has hit its quotas", MET_WITHIN, async || {
             let met = self.rejections.lock().expect("not poisoned");
             let all = quotas.iter().all(|quota| met.contains(*quota));
-            all.then_some(()).ok_or_else(|| format!("it has met only {met:?} of {quotas:?}"))
+            all.then_some(()).ok_or_else(|| format!("it has hit only {met:?} of {quotas:?}"))
         })
         .await;
         sleep(SLOWLY).await;
         self.is_over.store(true, Ordering::Relaxed);
     }
 
-    /// Returns the nodes in turn, until the attack has ended.
+    /// Cycles through the nodes until the attack has ended.
     fn while_it_lasts(&self, nodes: Vec<u64>) -> impl Iterator<Item = u64> {
         nodes.into_iter().cycle().take_while(|_| !self.is_over.load(Ordering::Relaxed))
     }
@@ -146,53 +147,53 @@ impl Hostile {
         let slowly = SLOWLY;
         let again = Duration::from_secs(2);
         let watch = format!("/v1/watch?app=a-hot&filter={FILTER}");
-        self.repeat((150, plain), (slowly, true), move |_| get(WRITER, &watch));
-        // On a slow machine, the quota of background threads rejects most filters first. These
-        // watches need none of those threads, so they always meet the quota of watches.
-        self.repeat((150, plain), (slowly, true), |_| get(WATCHER, "/v1/watch?app=a-hot"));
-        self.repeat((1, plain), (again, false), |round| {
+        self.flood((150, plain), (slowly, true), move |_| get(WRITER, &watch));
+        // On a slow machine, the background thread quota rejects most filters first. These watches
+        // do not use background threads, so they always hit the watch quota.
+        self.flood((150, plain), (slowly, true), |_| get(WATCHER, "/v1/watch?app=a-hot"));
+        self.flood((1, plain), (again, false), |round| {
             send("PUT /v1/apps/a-hot/instances/one", &json!({"metadata": metadata(round)}))
         });
-        self.repeat((1, plain), (again, false), move |round| {
+        self.flood((1, plain), (again, false), move |round| {
             let app = |n| json!({"op": "register", "app": format!("a-{round}-{n}"), "id": "i", "ttl": "1h"});
             send("POST /v1/instances:batch", &json!({"items": Vec::from_iter((0..500).map(app))}))
         });
         for line in ["PUT /v1/apps/a-hot/instances/one/heartbeat", "POST /v1/sessions"] {
             let unfinished = Arc::new(request(POWERLESS, line, 1 << 20, &vec![b' '; 1_000_000]));
-            self.repeat((25, plain), (slowly, false), move |_| unfinished.to_vec());
+            self.flood((25, plain), (slowly, false), move |_| unfinished.to_vec());
         }
         let list = "/v1/health/service/a-big?passing=1";
-        self.repeat((100, plain), (slowly, false), |_| get(READER, list));
-        self.repeat((250, plain), (slowly, false), |_| get(READER, "/v1/apps/a-big"));
+        self.flood((100, plain), (slowly, false), |_| get(READER, list));
+        self.flood((250, plain), (slowly, false), |_| get(READER, "/v1/apps/a-big"));
         let frame = [UNFINISHED_FRAME, &[0; 16_000]].concat();
-        self.repeat((300, plain), (slowly, false), move |_| frame.clone());
-        self.repeat((300, peer), (slowly, false), |_| Vec::new());
+        self.flood((300, plain), (slowly, false), move |_| frame.clone());
+        self.flood((300, peer), (slowly, false), |_| Vec::new());
     }
 
-    /// Sends small requests that mean much work for all nodes.
+    /// Sends small requests that cause a lot of work on all nodes.
     fn give_work(&mut self, [first, second, third]: [SocketAddr; 3]) {
         let slowly = (SLOWLY, true);
         let again = (Duration::from_secs(1), false);
         for shards in [1, STATIC_SHARDS_MAX] {
             let set = json!({"workers": "a-big", "shards": shards});
-            self.repeat((10, first), again, move |_| send("PUT /v1/shard-sets/a-set", &set));
+            self.flood((10, first), again, move |_| send("PUT /v1/shard-sets/a-set", &set));
         }
         let apps: String = (0..1_000).map(|number| format!("app=a-{number}&")).collect();
         for number in 0..120 {
             let wide = format!("/v1/watch?{apps}subscriber_app=a-{number}");
-            self.repeat((1, second), slowly, move |_| get(READER, &wide));
+            self.flood((1, second), slowly, move |_| get(READER, &wide));
         }
-        self.repeat((20, first), again, |_| get(READER, "/v1/dependencies"));
+        self.flood((20, first), again, |_| get(READER, "/v1/dependencies"));
         for number in 0..1_000 {
             let deaf = format!("/v1/watch?app=a-hot&subscriber={number}");
-            self.repeat((1, third), slowly, move |_| get(WATCHER, &deaf));
+            self.flood((1, third), slowly, move |_| get(WATCHER, &deaf));
         }
         let drain = "PUT /v1/apps/a-hot/instances/one/health?wait=20s";
-        self.repeat((300, second), slowly, |_| send(drain, &json!({"status": "draining"})));
+        self.flood((300, second), slowly, |_| send(drain, &json!({"status": "draining"})));
     }
 }
 
-/// Starts a secured cluster. Returns it with each node's port without TLS, and the decent client.
+/// Starts a secured cluster. Also returns each node's plaintext port and the well-behaved client.
 async fn start(
     connections: u64,
     watchers: u64,
@@ -221,14 +222,14 @@ async fn start(
     cluster.ready().await;
     cluster.create_token(1).await;
     let admin = cluster.client().with_timeout(READY_WITHIN);
-    for (name, text, grants) in [
+    for (name, secret, grants) in [
         ("writer", WRITER, json!(["operate a-*"])),
         ("reader", READER, json!(["read a-*"])),
         ("watcher", WATCHER, json!(["read a-*"])),
         ("none", POWERLESS, json!([])),
         ("b", DECENT, json!(["join b-*"])),
     ] {
-        let sha256 = format!("{:x}", Sha256::digest(text));
+        let sha256 = format!("{:x}", Sha256::digest(secret));
         let token = json!({"grants": grants, "sha256": sha256, "quotas": {"objects": 5_000}});
         admin.at(1).put(&format!("/v1/tokens/{name}"), &token).await.expect("created");
     }
@@ -248,7 +249,7 @@ async fn start(
 async fn a_team_works_undisturbed_beside_one_that_tries_to_use_up_everything() {
     let _alone = CORES.lock().await;
     let (cluster, plain, decent) = start(CONNECTIONS, WATCHERS, IN_FLIGHT_MIB).await;
-    let own = decent.at(1).register("b-pay", "a", "15s").await.expect("registered");
+    let registered = decent.at(1).register("b-pay", "a", "15s").await.expect("registered");
     let session = locks::session(&decent.at(1), "b", "15s").await;
     let acquire = decent.at(1).request(Method::POST, "/v1/locks/b-lock/acquire");
     let held = decent.at(1).send(acquire.json(&json!({"session": session}))).await;
@@ -261,7 +262,9 @@ async fn a_team_works_undisturbed_beside_one_that_tries_to_use_up_everything() {
     let nodes = || hostile.while_it_lasts(cluster.ids());
     let heartbeats = async {
         for at in nodes().map(|id| decent.at(id)) {
-            at.heartbeat("b-pay", "a", own.incarnation).await.expect("the instance is renewed");
+            at.heartbeat("b-pay", "a", registered.incarnation)
+                .await
+                .expect("the instance is renewed");
             let renew = at.request(Method::PUT, &format!("/v1/sessions/{session}/heartbeat"));
             at.send(renew).await.expect("the session is renewed");
             sleep(Duration::from_secs(1)).await;
@@ -292,10 +295,10 @@ async fn a_team_works_undisturbed_beside_one_that_tries_to_use_up_everything() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_team_writes_and_drains_beside_one_whose_small_requests_mean_much_work() {
+async fn a_team_writes_and_drains_beside_one_whose_small_requests_cause_much_work() {
     let _alone = CORES.lock().await;
     let (cluster, plain, decent) = start(8_000, 8_000, 512).await;
-    let own = decent.at(1).register("b-pay", "a", "15s").await.expect("registered");
+    let registered = decent.at(1).register("b-pay", "a", "15s").await.expect("registered");
     let term = decent.at(1).node().await.expect("a status").term;
 
     let mut hostile = Hostile::default();
@@ -303,8 +306,8 @@ async fn a_team_writes_and_drains_beside_one_whose_small_requests_mean_much_work
     let nodes = || hostile.while_it_lasts(cluster.ids());
     let heartbeats = async {
         for at in nodes().map(|id| decent.at(id)) {
-            // Unoptimized, a large write takes longer than a heartbeat waits.
-            drop(at.heartbeat("b-pay", "a", own.incarnation).await);
+            // In an unoptimized build, a large write takes longer than the timeout of a heartbeat.
+            drop(at.heartbeat("b-pay", "a", registered.incarnation).await);
             sleep(Duration::from_secs(1)).await;
         }
     };
@@ -312,7 +315,7 @@ async fn a_team_writes_and_drains_beside_one_whose_small_requests_mean_much_work
         for (round, at) in nodes().map(|id| decent.at(id)).enumerate() {
             at.register("b-new", &round.to_string(), "1h").await.expect("registered");
             let drain = format!("/v1/apps/b-new/instances/{round}/health?wait=1m");
-            let drained = at.put(&drain, &json!({"status": "draining"})).await.expect("answered");
+            let drained = at.put(&drain, &json!({"status": "draining"})).await.expect("a response");
             assert_eq!(drained.json()["drain"]["complete"], true, "{}", drained.json());
             sleep(Duration::from_secs(1)).await;
         }

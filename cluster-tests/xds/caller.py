@@ -1,4 +1,4 @@
-"""caller.py TARGET: makes one call after the other, and prints `ok NAME` or `failed …` for each. The other languages do the same."""
+"""caller.py TARGET: makes calls in a loop, and prints `ok NAME` or `failed …` for each. The callers in other languages do the same."""
 
 import sys
 import time

@@ -25,7 +25,7 @@ CALLERS = {
     "python": [sys.executable, HERE / "caller.py"],
     "node": ["node", f"{BUILT}/node/caller.js"],
     "go": [f"{BUILT}/go/caller"],
-    "java": ["java", "-Xmx128m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", "-cp", f"{BUILT}/java:{BUILT}/java/target/dependency/*", "Caller"],
+    "java": ["java", "-Xmx128m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", "-cp", f"{BUILT}/java:{BUILT}/java/target/dependency/*", "XdsClient"],
 }
 
 
@@ -35,7 +35,7 @@ def pytest_configure() -> None:
 
 
 def example(language: str) -> str:
-    """Returns the block of docs/guides/xds.md that is in this language."""
+    """Returns the code block of docs/guides/xds.md that is in this language."""
     return re.search(rf"```{language}\n(.*?)```", (HERE / "../../docs/guides/xds.md").read_text(), re.DOTALL)[1]
 
 
@@ -63,7 +63,7 @@ class Host:
         self.directory, self.cluster = directory, cluster
         self.xds, self.dns = free_ports(2)
         self.started: list[subprocess.Popen[bytes]] = []
-        # Each with the file of its outcomes.
+        # Each caller's process, with the file that records the outcomes of its calls.
         self.callers: dict[str, tuple[subprocess.Popen[bytes], Path]] = {}
 
     def start(self, *command: object, output: Path | None = None, **settings: str) -> subprocess.Popen[bytes]:
@@ -122,7 +122,7 @@ class Host:
         return {name: file.read_text().split("\n")[:-1] for name, (_, file) in self.callers.items()}
 
     def next_calls(self, count: int) -> dict[str, Counter[str]]:
-        """Returns the outcomes of calls that begin from now on, by their callers."""
+        """Waits for calls that start from now on, and returns their outcomes by caller."""
         begin = {name: len(lines) + 1 for name, lines in self.outcomes().items()}
         wait_until("the calls go on", lambda: all(len(lines) >= begin[name] + count for name, lines in self.outcomes().items()))
         return {name: Counter(lines[begin[name] :][:count]) for name, lines in self.outcomes().items()}

@@ -1,7 +1,7 @@
-"""server.py NAME PORT: a gRPC server that answers each call with its name, as a StringValue.
+"""server.py NAME PORT: a gRPC server that responds to each call with its name, as a StringValue.
 
-After SIGTERM it does not send its callers away, which would hide a drain that has ended too soon. It fails each new call
-for a second, and exits.
+After SIGTERM it does not tell its callers to go away, because that would hide a drain that completed too early.
+Instead it fails each new call for a second, and then exits.
 """
 
 import signal

@@ -1,4 +1,4 @@
-"""Callers that have nothing of Roster call servers that have nothing of it either."""
+"""Tests xDS with callers and servers that contain no Roster code."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def test_servers_are_replaced_three_times_without_a_failed_call(kind: str, host:
 
     @contextlib.contextmanager
     def without_agent(how: signal.Signals):
-        """Lasts for as long as a drain waits for a subscriber without callers, and more."""
+        """Takes the agent down for longer than a drain waits for a subscriber without callers."""
         nonlocal agent
         agent.send_signal(how)
         agent.wait(TIMEOUT)
@@ -85,13 +85,15 @@ def test_weights_and_zones_count_and_odd_instances_spoil_no_list(kind: str, host
     assert host.failures() == {}
     streams = [it for it in cluster.get("/v1/apps/pay/subscribers")["subscribers"] if it["protocol"] == "xds"]
     assert [it["app"] for it in streams] == ["shop"] * len(host.callers)
-    assert {it["detail"] for it in streams} == {"leaves out 2 without an IP address and a port: by-name, no-port"}
+    assert {it["detail"] for it in streams} == {
+        "xDS omits 2 instance(s) that lack an IP address or a port: by-name, no-port"
+    }
 
 
 def test_callers_move_to_another_datacenter_and_back(kind: str, host: Host) -> None:
     def ports_in_dns(name: str) -> set[int]:
-        answer = dns.query.tcp(dns.message.make_query(f"{name}.consul", "SRV"), "127.0.0.1", TIMEOUT, host.dns)
-        return {record.port for records in answer.answer for record in records}
+        response = dns.query.tcp(dns.message.make_query(f"{name}.consul", "SRV"), "127.0.0.1", TIMEOUT, host.dns)
+        return {record.port for records in response.answer for record in records}
 
     with running_cluster(SecuredCluster) as far:
         token, ports = f"rst_dc1_{'A' * 43}", {name: host.server(name) for name in ("far-1", "far-2")}

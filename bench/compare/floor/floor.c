@@ -1,6 +1,6 @@
-// The floor of a node's CPU time: one thread and no parser. It answers whatever it reads with one fixed
-// response. Only a registration of the app "alone" is first synced to the disks of a majority of three
-// such nodes, of which the first always leads.
+// A minimal server that gives a lower bound for a node's CPU time. It has one thread and no parser, and sends the same
+// fixed response to every request. The one exception is a registration in the app "alone", which is first replicated
+// and synced to disk on two of three nodes. The first node is always the leader.
 //
 // Usage: floor PORT FILE NUMBER PEER_PORT_1 PEER_PORT_2 PEER_PORT_3
 #include <arpa/inet.h>
@@ -14,10 +14,10 @@
 
 enum { EVENTS = 64, NODES = 3, LEADER = 0, FILE_BYTES = 4 << 20 };
 
-// What nodes send each other, and write to their files.
+// A message that nodes send to each other and write to their files.
 struct message {
     enum { FORWARD, APPEND, APPENDED, COMMITTED } kind;
-    // The node and the socket at which the client waits.
+    // The node that the client is connected to, and the client's socket on that node.
     int node, client;
     int index;
     char padding[284];
@@ -71,7 +71,7 @@ static void store(struct message message) {
     checked(fdatasync(file), "floor: cannot sync");
 }
 
-static void answer(int client) { send(client, response, sizeof response - 1, MSG_NOSIGNAL); }
+static void respond(int client) { send(client, response, sizeof response - 1, MSG_NOSIGNAL); }
 
 static void handle(struct message message) {
     if (message.kind == FORWARD && own != LEADER) {
@@ -86,7 +86,7 @@ static void handle(struct message message) {
         tell(LEADER, message, APPENDED);
     } else if (message.kind == COMMITTED || message.index > committed) {
         committed = message.index;
-        message.node == own ? answer(message.client) : tell(message.node, message, COMMITTED);
+        message.node == own ? respond(message.client) : tell(message.node, message, COMMITTED);
     }
 }
 
@@ -94,7 +94,7 @@ int main(int argc, char **argv) {
     static char page[4096];
     if (argc != 4 + NODES)
         return 2;
-    // A sync of a file that grows would also have to write its size.
+    // Preallocate the file, because syncing a growing file would also have to write its size.
     file = checked(open(argv[2], O_CREAT | O_WRONLY, 0600), "floor: cannot open its file");
     for (int at = 0; at < FILE_BYTES; at += sizeof page)
         checked(write(file, page, sizeof page), "floor: cannot write");
@@ -117,7 +117,7 @@ int main(int argc, char **argv) {
             else if (memcmp(request, replicated, sizeof replicated - 1) == 0)
                 handle((struct message){FORWARD, own, ready});
             else
-                answer(ready);
+                respond(ready);
         }
     }
 }

@@ -17,8 +17,9 @@ use crate::connection::{Endpoint, Request};
 use crate::load::Load;
 use crate::requests::{PAGE, batch, heartbeats_after};
 
-/// Number of instances in one batched registration, as `roster instance register --file` sends them.
-const REGISTERED_AT_ONCE: usize = 5_000;
+/// Number of instances in one batched registration. `roster instance register --file` uses the same
+/// batch size.
+const BATCH_SIZE: usize = 5_000;
 
 /// Number of connections that send batched registrations, enough to keep the nodes busy.
 pub const WRITERS: usize = 3;
@@ -39,7 +40,7 @@ const READERS: usize = 4;
 /// The instances that are registered so far.
 #[derive(Clone, Default)]
 pub struct Fleet {
-    /// One heartbeat for each instance.
+    /// One heartbeat request for each instance.
     heartbeats: Arc<Vec<Request>>,
 }
 
@@ -50,11 +51,10 @@ impl Fleet {
 
     /// Registers instances until there are `size`, and returns how long that took.
     pub async fn grow_to(&mut self, size: usize, nodes: &[Endpoint]) -> Result<Duration, String> {
-        let firsts = (self.size()..size).step_by(REGISTERED_AT_ONCE);
-        // The bodies are made and the responses parsed outside of the measured time.
-        let batches: Vec<Request> = firsts
-            .map(|first| registrations(first..size.min(first + REGISTERED_AT_ONCE)))
-            .collect();
+        let firsts = (self.size()..size).step_by(BATCH_SIZE);
+        // The bodies are built and the responses parsed outside of the measured time.
+        let batches: Vec<Request> =
+            firsts.map(|first| registrations(first..size.min(first + BATCH_SIZE))).collect();
         let batches = Mutex::new(batches.into_iter());
         let next = || batches.lock().next();
         let begun = Instant::now();
@@ -78,24 +78,24 @@ impl Fleet {
         Ok(took)
     }
 
-    /// Returns the heartbeat of a random instance.
+    /// Returns a heartbeat request for a random instance.
     pub fn any_heartbeat(&self) -> Request {
         self.heartbeats[fastrand::usize(..self.size())].clone()
     }
 
-    /// Returns a load whose every call is the heartbeat of a random instance.
+    /// Returns a benchmark workload in which each request is a heartbeat for a random instance.
     pub fn heartbeats(&self) -> Load {
         let fleet = self.clone();
         Load::new("heartbeats", MANY, Arc::new(move |_, _| fleet.any_heartbeat()))
     }
 }
 
-/// Counts the members of the fleet with a linearizable read.
+/// Counts the fleet's instances with a linearizable read.
 pub async fn count(node: &Endpoint) -> Result<usize, String> {
     Ok(apps(node).await?.iter().map(|app| app.counts.total() as usize).sum())
 }
 
-/// Reads all members of the fleet with linearizable reads, and returns their number.
+/// Reads all of the fleet's instances with linearizable reads, and returns how many there are.
 pub async fn read_all(node: &Endpoint) -> Result<usize, String> {
     let apps = apps(node).await?;
     let readers = apps.chunks(apps.len().div_ceil(READERS).max(1)).map(async |apps| {
@@ -130,7 +130,8 @@ fn registrations(numbers: Range<usize>) -> Request {
     }))
 }
 
-/// Returns realistic metadata: some is the same for many instances, most is not.
+/// Returns realistic instance metadata. A few values are shared by many instances, but most are
+/// not.
 fn metadata(number: usize) -> Value {
     let mut random = fastrand::Rng::with_seed(number as u64);
     json!({
@@ -153,7 +154,7 @@ mod tests {
     fn each_instance_has_the_exact_amount_of_metadata() {
         for number in [0, 7, 999_999, 1_000_000] {
             let entries: BTreeMap<String, String> =
-                serde_json::from_value(metadata(number)).expect("texts");
+                serde_json::from_value(metadata(number)).expect("strings");
             let bytes: usize = entries.iter().map(|(key, value)| key.len() + value.len()).sum();
             assert_eq!(bytes, METADATA_BYTES, "{entries:?}");
         }

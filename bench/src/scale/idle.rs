@@ -23,8 +23,8 @@ pub async fn memory_when_idle(servers: &Servers) -> Vec<u64> {
     servers.memory()
 }
 
-/// Waits until the servers have finished earlier work, such as the snapshot after registrations,
-/// whose CPU time must not count towards the next load. Gives up after [`REST_WITHIN`].
+/// Waits until the servers are idle, or until [`REST_WITHIN`] has elapsed. This keeps the CPU time
+/// of earlier work, such as a snapshot triggered by registrations, out of the next measurement.
 pub async fn wait_until_idle(servers: &Servers) {
     let begun = Instant::now();
     while begun.elapsed() < REST_WITHIN {

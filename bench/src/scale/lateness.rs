@@ -1,6 +1,6 @@
-//! Measures the delay with which silent instances are evicted: the time from the end of their TTL
-//! until a watcher on another node is notified. The TTL starts when the last acknowledged heartbeat
-//! is sent.
+//! Measures how late instances are evicted after they stop sending heartbeats. The delay runs from
+//! the end of an instance's TTL until a watcher on another node is notified. The TTL is counted
+//! from the time at which the last acknowledged heartbeat was sent.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use crate::requests::heartbeat;
 use crate::servers::{NODES, Servers};
 
 /// Number of instances that are registered together and then left to expire.
-const AT_ONCE: usize = 25;
+const ROUND_SIZE: usize = 25;
 
 /// The shortest TTL that Roster accepts.
 const TTL: Duration = Duration::from_secs(1);
@@ -38,15 +38,15 @@ pub async fn evictions(servers: &Servers, count: usize) -> Result<Vec<f64>, Stri
     let mut late = Vec::new();
     while late.len() < count {
         let first = fastrand::usize(1..1 << 30);
-        let numbers = first..first + AT_ONCE.min(count - late.len());
+        let numbers = first..first + ROUND_SIZE.min(count - late.len());
         late.extend(round(servers, numbers).await?);
     }
     late.sort_by(f64::total_cmp);
     Ok(late)
 }
 
-/// For each node, a map from an instance's number to the time at which the watcher on that node saw
-/// the instance's eviction.
+/// The times at which each node's watcher saw the evictions. There is one map per node, keyed by
+/// instance number.
 type Seen = Arc<[Mutex<std::collections::BTreeMap<usize, Instant>>; NODES]>;
 
 async fn round(servers: &Servers, numbers: Range<usize>) -> Result<Vec<f64>, String> {
@@ -54,7 +54,7 @@ async fn round(servers: &Servers, numbers: Range<usize>) -> Result<Vec<f64>, Str
     let (woken, mut wakeups) = mpsc::unbounded_channel();
     let mut watchers = JoinSet::new();
     for (node, endpoint) in servers.nodes.iter().enumerate() {
-        let lines = follow(endpoint, numbers.clone()).await?;
+        let lines = open_watch(endpoint, numbers.clone()).await?;
         watchers.spawn(note(lines, node, seen.clone(), woken.clone()));
     }
     let mut instances = JoinSet::new();
@@ -76,8 +76,8 @@ async fn round(servers: &Servers, numbers: Range<usize>) -> Result<Vec<f64>, Str
                 }
             }
         };
-        let time_limit = end.saturating_duration_since(Instant::now()) + EVICTION_TIMEOUT;
-        let at = timeout(time_limit, notified).await.map_err(|_| {
+        let max_wait = end.saturating_duration_since(Instant::now()) + EVICTION_TIMEOUT;
+        let at = timeout(max_wait, notified).await.map_err(|_| {
             format!(
                 "an instance was not evicted within {} s after its TTL",
                 EVICTION_TIMEOUT.as_secs()
@@ -91,11 +91,12 @@ async fn round(servers: &Servers, numbers: Range<usize>) -> Result<Vec<f64>, Str
     Ok(late)
 }
 
-/// Watches the instances with these numbers, and skips the initial state.
-async fn follow(node: &Endpoint, numbers: Range<usize>) -> Result<Lines, String> {
+/// Watches the instances of the apps named `late-N`, for each N in `numbers`. Skips the watch's
+/// initial state.
+async fn open_watch(node: &Endpoint, numbers: Range<usize>) -> Result<Lines, String> {
     let apps: String = numbers.map(|number| format!("&app=late-{number}")).collect();
     let watch = Request::get(format!("/v1/watch?kind=instance{apps}"));
-    let mut lines = node.connect().await?.follow(&watch).await?;
+    let mut lines = node.connect().await?.stream(&watch).await?;
     while !lines.next().await?.contains("initial-state-end") {}
     Ok(lines)
 }
@@ -112,7 +113,7 @@ async fn note(mut lines: Lines, node: usize, seen: Seen, woken: mpsc::UnboundedS
     }
 }
 
-/// Returns the number of the instance whose deletion this line of a watch reports.
+/// Parses a line from a watch. If it reports a deleted instance, returns that instance's number.
 fn deleted(line: &str) -> Option<usize> {
     let event =
         serde_json::from_str(line).ok().filter(|event: &EventView| event.action == Action::Delete);

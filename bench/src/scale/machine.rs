@@ -14,10 +14,10 @@ pub struct Machine {
     processor: String,
     memory_gib: f64,
     kernel: String,
-    /// File system of the servers' data.
+    /// Type of the file system that holds the servers' data.
     file_system: String,
     dir: String,
-    /// Load average of the last minute before the benchmarks.
+    /// One-minute load average just before the benchmarks started.
     pub load_before: f64,
 }
 

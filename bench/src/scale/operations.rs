@@ -1,4 +1,4 @@
-//! Measures what operators do: a backup under load, its restore, and the replacement of a disk.
+//! Measures operator tasks: a backup under load, its restore, and the replacement of a disk.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -16,7 +16,7 @@ use crate::scale::idle::wait_until_idle;
 use crate::scale::outage::{wait_for_fleet, write};
 use crate::servers::{NODES, Servers};
 
-/// Time limit for a backup, and for a node with a new disk to become a voter.
+/// Timeout for a backup, and for a node with a new disk to become a voter.
 const TIME_MAX: Duration = Duration::from_secs(600);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -27,12 +27,12 @@ pub struct Backup {
     pub bytes: u64,
     pub seconds: f64,
     pub writes_per_second: f64,
-    /// The mean of the rates before and after the backup.
+    /// The mean of the write rates before and after the backup.
     pub usual_writes_per_second: f64,
 }
 
-/// Runs `roster backup` while [`MANY`] clients write. They also write for `duration` before and after
-/// it.
+/// Runs `roster backup` while [`MANY`] clients write. The clients also write for `duration` before
+/// and after the backup, to provide a baseline.
 ///
 /// First restarts the nodes with periodic snapshots turned off. A snapshot slows writes more than a
 /// backup does, so it would distort the write rate measured before, during or after the backup.
@@ -80,8 +80,8 @@ async fn run_backup(servers: &Servers) -> Result<PathBuf, String> {
     }
 }
 
-/// Empties all disks and restores a backup. Returns the seconds from the start of the nodes until a
-/// linearizable read counts all instances.
+/// Wipes all disks and restores a backup. Returns the restore time in seconds, measured from
+/// starting the nodes until a linearizable read finds all instances.
 pub async fn restore(servers: &mut Servers, backup: &Path, fleet: usize) -> Result<f64, String> {
     servers.cluster.kill_all();
     servers.cluster.ids().into_iter().for_each(|node| servers.cluster.wipe(node));
@@ -93,7 +93,8 @@ pub async fn restore(servers: &mut Servers, backup: &Path, fleet: usize) -> Resu
     Ok(begun.elapsed().as_secs_f64())
 }
 
-/// Empties the disk of a follower. Returns the seconds from its start until it is a voter again.
+/// Empties a follower's disk and starts the node again. Returns the seconds from that start until
+/// the node is a voter again.
 pub async fn replace_disk(servers: &mut Servers) -> Result<f64, String> {
     servers.ensure_up().await;
     wait_until_idle(servers).await;

@@ -1,5 +1,6 @@
-//! Measures the effect of killed nodes and of leadership transfers: the time without writes or
-//! heartbeats until a new leader serves, and the time until a restarted node serves reads.
+//! Measures outages caused by killed nodes and leadership transfers. This includes how long writes
+//! and heartbeats fail until a new leader takes over, and how long a restarted node takes to serve
+//! reads.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -14,19 +15,19 @@ use crate::connection::{Endpoint, Request};
 use crate::scale::fleet;
 use crate::servers::{NODES, Servers};
 
-/// Pause between a response and the next request of a probe, which is a task that sends requests
-/// continuously to detect outages.
+/// How long a probe pauses between a response and its next request. A probe is a task that sends
+/// requests continuously to detect outages.
 const PROBE_EVERY: Duration = Duration::from_millis(2);
 
-/// Time to wait for a response before the next node is tried. A request that was lost with the
-/// leader may never be answered.
+/// Time to wait for a response before the next node is tried. A request that is in flight when the
+/// leader is killed may never get a response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Maximum duration of an outage. A longer outage fails the measurement.
 const OUTAGE_MAX: Duration = Duration::from_secs(60);
 
-/// Time for which measuring continues after a leadership transfer, so that an outage just after the
-/// transfer counts too.
+/// How long to keep measuring after a leadership transfer, in order to catch an outage that starts
+/// just after the transfer.
 const AFTER_TRANSFER: Duration = Duration::from_millis(200);
 
 /// Maximum time for a node to load its state.
@@ -45,8 +46,8 @@ pub fn write(number: usize) -> Request {
     ))
 }
 
-/// Kills the leader repeatedly and returns how long no request succeeded each time, in seconds,
-/// sorted.
+/// Kills the leader repeatedly. Returns the sorted outage durations in seconds, one per kill. An
+/// outage is the time during which no request succeeded.
 pub async fn after_kills(
     servers: &mut Servers,
     kills: usize,
@@ -79,8 +80,8 @@ async fn after_kill(servers: &mut Servers, probe: &Probe) -> Result<f64, String>
     Ok(first.saturating_duration_since(last).as_secs_f64())
 }
 
-/// Transfers the leadership repeatedly and returns the longest time without a successful request
-/// during each transfer, in seconds, sorted.
+/// Transfers leadership repeatedly. Returns the sorted outage durations in seconds, one per
+/// transfer. An outage is the longest time without a successful request.
 pub async fn during_transfers(
     servers: &mut Servers,
     transfers: usize,
@@ -104,7 +105,8 @@ pub async fn during_transfers(
     Ok(outages)
 }
 
-/// Returns the longest time between two successful calls, from before `work` until after it.
+/// Runs `work` and measures the longest outage, which is the longest time without a successful
+/// probe request. The measurement covers the whole run of `work`, plus some time before and after.
 async fn longest_outage(
     probed: &mut Probed,
     work: impl Future<Output = Result<(), String>>,
@@ -128,7 +130,8 @@ async fn longest_outage(
     }
 }
 
-/// A channel with the latest successful call of the tasks that [`start_probes`] starts.
+/// A channel that holds the most recent successful call made by any probe task (see
+/// [`start_probes`]).
 type Probed = watch::Receiver<Option<Call>>;
 
 /// Starts one task per node that sends requests continuously. The tasks end when the returned
@@ -151,8 +154,8 @@ struct Call {
     responded: Instant,
 }
 
-/// Sends requests continuously, and moves to the next node after a failure. Publishes successful
-/// calls in `acknowledged`, which all tasks that run this function share.
+/// Sends requests continuously, and moves to the next node after a failure. Publishes each
+/// successful call to the `acknowledged` channel, which all probe tasks share.
 async fn probe_steadily(
     nodes: Vec<Endpoint>,
     first: usize,
@@ -187,7 +190,8 @@ async fn probe_steadily(
 pub struct Restart {
     /// Time until the node reports the correct number of instances in a linearizable read.
     pub counted: f64,
-    /// Time until a client has downloaded all instances from the node. Includes `counted`.
+    /// Time from the restart until a client has downloaded all instances from the node. The
+    /// download starts after the node has reported the correct number of instances.
     pub read: f64,
 }
 

@@ -6,7 +6,7 @@ import org.kiwiproject.consul.model.agent.ImmutableRegistration;
 import org.kiwiproject.consul.model.agent.Registration;
 import org.kiwiproject.consul.option.Options;
 
-/** Registers with the agent at a port by Kiwi's client, and prints what each kind of read returns. */
+/** Uses Kiwi's client to register with the agent at the given port, and prints what each kind of read returns. */
 class Kiwi {
     public static void main(String[] arguments) throws Exception {
         var consul = Consul.builder().withUrl("http://127.0.0.1:" + arguments[0]).build();

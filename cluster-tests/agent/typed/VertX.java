@@ -8,7 +8,7 @@ import io.vertx.ext.consul.ServiceOptions;
 import java.util.List;
 import java.util.Map;
 
-/** Registers with the agent at a port by Vert.x' client, and prints what each kind of read returns. */
+/** Uses the Vert.x client to register with the agent at the given port, and prints what each kind of read returns. */
 class VertX {
     public static void main(String[] arguments) {
         var vertx = Vertx.vertx();
@@ -36,7 +36,7 @@ class VertX {
         await(consul.deregisterService("pay-1"));
     }
 
-    static <T> T await(Future<T> answer) {
-        return answer.toCompletionStage().toCompletableFuture().join();
+    static <T> T await(Future<T> future) {
+        return future.toCompletionStage().toCompletableFuture().join();
     }
 }

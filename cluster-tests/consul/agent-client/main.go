@@ -1,7 +1,7 @@
 // A client in Go for cluster-tests/agent.
 //
 //	go-client resolve DNS_ADDRESS NAME    prints the addresses that Go's resolver finds by SRV
-//	go-client register AGENT_ADDRESS      goes through a service's life with HashiCorp's client
+//	go-client register AGENT_ADDRESS      runs through a service's life cycle with HashiCorp's client
 package main
 
 import (

@@ -1,4 +1,4 @@
-// 9-web.json comes later, and replaces it.
+// 9-web.json is loaded later, and replaces this definition.
 service {
   name = "web"
   port = 1

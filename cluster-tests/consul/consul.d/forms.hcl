@@ -1,4 +1,4 @@
-/* Forms that a parser of HCL 2 reads with another meaning, or not at all. */
+/* Syntax that an HCL 2 parser would interpret differently, or reject. */
 services {
   name = "texts"
   port = 0443

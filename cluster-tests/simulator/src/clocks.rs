@@ -1,4 +1,5 @@
-//! The clocks of the hosts. All are true unless a test says otherwise.
+//! The clocks of the simulated hosts. Every clock is accurate unless a test sets an offset or
+//! drift.
 
 use std::time::{Duration, SystemTime};
 
@@ -9,13 +10,14 @@ const START: Duration = Duration::from_secs(1_767_225_600);
 
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Clock {
-    /// How far the wall clock is ahead.
+    /// Offset of the wall clock from the true time, in milliseconds. Positive means ahead.
     pub offset_ms: i64,
-    /// How much faster the monotonic clock runs, in parts per million.
+    /// Drift of the monotonic clock relative to the true time, in parts per million. A positive
+    /// value means that the clock runs fast.
     pub drift_ppm: i64,
 }
 
-/// Returns what a true wall clock shows.
+/// Returns the simulated wall time, without any host's clock offset.
 pub fn true_time() -> SystemTime {
     SystemTime::UNIX_EPOCH + START + now()
 }
@@ -25,7 +27,8 @@ pub fn set_offset(host: Host, offset_ms: i64) {
     with(|simulation| simulation.clocks.entry(host).or_default().offset_ms = offset_ms);
 }
 
-/// Makes a host's monotonic clock run faster by so many parts per million; slower if negative.
+/// Makes a host's monotonic clock run `drift_ppm` parts per million faster, or slower if the value
+/// is negative.
 pub fn set_drift(host: Host, drift_ppm: i64) {
     with(|simulation| simulation.clocks.entry(host).or_default().drift_ppm = drift_ppm);
 }

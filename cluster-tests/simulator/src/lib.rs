@@ -1,17 +1,17 @@
-//! Runs many processes on one thread, in simulated time. One seed decides all that happens, so a
-//! run can be repeated exactly.
+//! A deterministic simulator that runs many processes on one thread, in simulated time. A single
+//! seed determines everything that happens, so a run can be replayed exactly.
 //!
-//! - Each [`Process`] has a tokio runtime of its own, whose clock is paused. The simulator advances
-//!   them in turn, a millisecond at a time. Computing takes no time.
+//! - Each [`Process`] has its own tokio runtime with a paused clock. The simulator advances the
+//!   processes one after another, in steps of one millisecond. Computation takes no simulated time.
 //! - A process reaches clocks, sockets and threads through [`roster_world`], which the simulator
 //!   implements.
-//! - [`network`] is the TCP between the hosts, and [`clocks`] has their clocks.
+//! - [`network`] simulates TCP between the hosts, and [`clocks`] simulates their clocks.
 //!
-//! [`run`] begins a run, and [`simulated`] makes a test one. Functions about processes, clocks and
-//! the network must be called from inside it.
+//! [`run`] starts a simulation, and [`simulated`] runs a test inside one. The functions for
+//! processes, clocks and the network must be called from inside a simulation.
 //!
-//! turmoil works in the same way. But it cannot pause a process or let its clock drift, and its TCP
-//! does not send lost data again, so that no request would ever arrive late.
+//! The turmoil crate takes the same approach, but it cannot pause a process or make its clock
+//! drift. Its TCP also does not retransmit lost data, so a request could never arrive late.
 
 pub mod clocks;
 pub mod network;
@@ -42,34 +42,35 @@ use process::{Executor, ProcessState};
 /// A machine. Host `n` has the address `127.0.1.n`.
 pub type Host = u64;
 
-/// The host of the function that [`run`] is given.
+/// The host that executes the `main` function passed to [`run`].
 pub const MAIN_HOST: Host = 0;
 const MAIN_NAME: &str = "test";
 
-/// The resolution of simulated time, which is that of tokio's timers.
+/// The resolution of simulated time. It matches the resolution of tokio's timers.
 const STEP: Duration = Duration::from_millis(1);
 
-/// Simulated time after which a run counts as hanging.
+/// A run that lasts this long in simulated time is considered hung, and fails.
 const TIME_MAX: Duration = Duration::from_secs(2 * 60 * 60);
 
-/// The futures of a debug build are large.
+/// Stack size of the simulation thread. It is generous because futures are large in debug builds.
 const STACK_BYTES: usize = 32 << 20;
 
 /// The result of a [`run`].
 #[derive(Debug)]
 pub struct Run {
-    /// The simulated time that has passed.
+    /// The duration of the run, in simulated time.
     pub lasted: Duration,
     pub trace: Trace,
-    /// The message of the first panic in any task of any process, which has ended the run.
+    /// The reason why the run failed, usually the message of the first panic in any task of any
+    /// process. `None` if the run passed.
     pub failure: Option<String>,
 }
 
-/// All that the processes of a run share.
+/// The state shared by all processes of a run.
 struct Simulation {
     now: Duration,
     processes: Vec<ProcessState>,
-    /// The process that is running at this moment.
+    /// The process that is currently executing.
     current: Process,
     network: Network,
     clocks: BTreeMap<Host, Clock>,
@@ -91,7 +92,8 @@ pub fn is_running() -> bool {
     SIMULATION.with_borrow(Option::is_some)
 }
 
-/// Returns the true time since the start of the run. `Instant`s are only good within one process.
+/// Returns the simulated time since the start of the run, unaffected by clock drift. Use it to
+/// compare times across processes, because an `Instant` is only valid within one process.
 pub fn now() -> Duration {
     with(|simulation| simulation.now)
 }
@@ -101,12 +103,13 @@ pub fn host() -> Host {
     with(|simulation| simulation.processes[simulation.current.index()].host)
 }
 
-/// Returns a real directory that is removed after the run. The trace does not show its name.
+/// Returns a temporary directory on the real file system, which is removed after the run. Its path
+/// is masked in the trace.
 pub fn dir() -> PathBuf {
     with(|simulation| simulation.dir.path().to_owned())
 }
 
-/// Runs `main` as the first process, until it ends or anything panics.
+/// Runs a simulation with `main` as its first process, until `main` returns or any task panics.
 pub fn run<F>(seed: u64, main: impl FnOnce() -> F + Send) -> Run
 where
     F: Future<Output = ()> + 'static,
@@ -120,7 +123,8 @@ where
     })
 }
 
-/// Makes panics visible that tokio would keep in the handle of their task.
+/// Installs a panic hook that records the first panic. Otherwise tokio would hide a panic in the
+/// `JoinHandle` of its task.
 fn record_panics() {
     static HOOK: Once = Once::new();
     HOOK.call_once(|| {
@@ -134,7 +138,7 @@ fn record_panics() {
 }
 
 fn drive<F: Future<Output = ()> + 'static>(seed: u64, main: impl FnOnce() -> F) -> Run {
-    // A directory in memory needs no time for its fsyncs.
+    // Prefer a directory in memory, where fsync is instant.
     let dir = TempDir::with_prefix_in("simulation-", "/dev/shm");
     let dir = dir.or_else(|_| TempDir::with_prefix("simulation-")).expect("a directory");
     fastrand::seed(seed);
@@ -160,7 +164,7 @@ fn drive<F: Future<Output = ()> + 'static>(seed: u64, main: impl FnOnce() -> F) 
             break None;
         }
         if now() >= TIME_MAX {
-            break Some(format!("the run has not ended within {TIME_MAX:?} of simulated time"));
+            break Some(format!("the run did not finish within {TIME_MAX:?} of simulated time"));
         }
         with(|simulation| {
             simulation.now += STEP;
@@ -169,7 +173,7 @@ fn drive<F: Future<Output = ()> + 'static>(seed: u64, main: impl FnOnce() -> F) 
     };
     let (lasted, trace) =
         with(|simulation| (simulation.now, std::mem::take(&mut simulation.trace)));
-    // Destructors still use the simulation, so it goes last.
+    // Destructors still use the simulation, so drop it last.
     drop(executors);
     drop(with(|simulation| {
         simulation.processes.iter_mut().map(ProcessState::take_main).collect::<Vec<_>>()

@@ -1,5 +1,5 @@
-//! The network between the hosts, and its faults. A packet takes a millisecond unless its route is
-//! impaired.
+//! The simulated network between the hosts, and its faults. A packet takes one millisecond to
+//! arrive unless its route is impaired.
 
 mod tcp;
 
@@ -17,7 +17,7 @@ pub fn address(host: Host, port: u16) -> SocketAddr {
     (Ipv4Addr::new(127, 0, 1, host.try_into().expect("at most 256 hosts")), port).into()
 }
 
-/// Gives a name to a host. With `None`, look-ups of the name fail again.
+/// Makes `name` resolve to `host`. Passing `None` removes the name, so that lookups fail again.
 pub fn set_name(name: &str, host: Option<Host>) {
     with(|simulation| match host {
         Some(host) => simulation.network.names.insert(name.into(), host),
@@ -25,7 +25,7 @@ pub fn set_name(name: &str, host: Option<Host>) {
     });
 }
 
-/// Returns the address of `HOST:PORT`.
+/// Resolves a `HOST:PORT` string to a socket address.
 pub(crate) fn look_up(authority: &str) -> Option<SocketAddr> {
     authority.parse().ok().or_else(|| {
         let (name, port) = authority.rsplit_once(':')?;
@@ -34,22 +34,23 @@ pub(crate) fn look_up(authority: &str) -> Option<SocketAddr> {
     })
 }
 
-/// A fault of a route.
+/// A network fault on the route from one host to another.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Impairment {
-    /// No packet arrives. TCP sends it again, so it may arrive long after the fault has ended.
+    /// All packets are dropped. TCP retransmits them, so they may arrive long after the fault has
+    /// ended.
     Cut,
-    /// This share of the packets is lost, and sent again.
+    /// This fraction of the packets is dropped, and later retransmitted.
     Loss(f64),
-    /// Each packet takes this much longer.
+    /// Each packet is delayed by this duration.
     Delay(Duration),
-    /// Each packet takes a random time up to this much longer.
+    /// Each packet is delayed by a random duration up to this maximum.
     Jitter(Duration),
-    /// New connections are refused, as by a firewall.
+    /// New connections are refused, as a firewall would do.
     Rejection,
 }
 
-/// An [`Impairment`] in force. Dropping this value ends it.
+/// A guard for an active [`Impairment`]. Dropping the guard removes the impairment.
 #[derive(Debug)]
 #[must_use]
 pub struct Impaired(u64);
@@ -72,31 +73,33 @@ impl Drop for Impaired {
     }
 }
 
-/// Resets both ends of the connections between two hosts, and drops the data that is on its way.
+/// Resets both ends of every connection between two hosts, and drops the data in flight.
 pub fn reset(a: Host, b: Host) {
     with(|simulation| simulation.network.reset(a, b));
 }
 
-/// Waits for a request that is to be held up. The network's side of a [`HeldRequest`].
+/// A rule that tells the simulated network which request to intercept for a [`HeldRequest`]. Once a
+/// request matches, the rule also records the socket that sent it.
 #[derive(Debug)]
 struct Trap {
     route: (Host, Host),
-    text: String,
-    /// The socket that has sent the request.
+    pattern: String,
+    /// The socket that sent the matching request, once there is one.
     caught: Option<SocketId>,
-    /// The number of packets of that socket that may pass.
+    /// The number of packets from the `caught` socket that may still be delivered.
     passes: usize,
 }
 
-/// A request that the network holds up, with all that follows it on its connection. Dropping this
-/// value lets everything pass.
+/// A guard for a request that the network holds back, together with all later data on the same
+/// connection. Dropping the guard releases the data.
 #[derive(Debug)]
 #[must_use]
 pub struct HeldRequest(u64);
 
-/// Holds up the next request from `caller` to `called` that contains `text`.
-pub fn hold_request(caller: Host, called: Host, text: &str) -> HeldRequest {
-    let trap = Trap { route: (caller, called), text: text.into(), caught: None, passes: 0 };
+/// Holds back the next request that contains `pattern` and is sent from the host `caller` to the
+/// host `called`.
+pub fn hold_request(caller: Host, called: Host, pattern: &str) -> HeldRequest {
+    let trap = Trap { route: (caller, called), pattern: pattern.into(), caught: None, passes: 0 };
     with(|simulation| {
         let id = simulation.network.next_id();
         simulation.network.traps.insert(id, trap);
@@ -109,15 +112,15 @@ impl HeldRequest {
         with(|simulation| act(simulation.network.traps.get_mut(&self.0).expect("it is set")))
     }
 
-    /// Waits until the request was sent.
+    /// Waits until a matching request has been sent and intercepted.
     pub async fn caught(&self) {
         while self.trap(|trap| trap.caught.is_none()) {
             sleep(STEP).await;
         }
     }
 
-    /// Lets the request pass, but not what follows it. So the called host does not learn yet
-    /// whether the caller has given up.
+    /// Delivers the request, but keeps holding back later data on its connection. The receiving
+    /// host therefore cannot tell yet whether the caller has given up.
     pub fn deliver(&self) {
         self.trap(|trap| trap.passes = 1);
     }

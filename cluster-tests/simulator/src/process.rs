@@ -1,4 +1,4 @@
-//! Processes, and the runtimes that run them.
+//! Simulated processes and their tokio runtimes.
 
 use std::cell::Cell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -14,19 +14,19 @@ use tokio::time::{advance, sleep};
 use crate::world::SimulatedWorld;
 use crate::{Host, STEP, with};
 
-/// The way in which the main function of a process ends.
+/// How the main function of a simulated process exits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Exit {
     Code(u8),
-    /// The process loses its tasks and sockets and begins again, as after `exec`.
+    /// The process loses its tasks and sockets and starts again, like after `exec`.
     Restart,
 }
 
 /// The exit code of a killed process, as shells report it.
 const KILLED: u8 = 137;
 
-/// Computing takes no time, so a task that waits for a time without sleeping would never end. This
-/// many polls in one step fail the run.
+/// The maximum number of task polls in one step before the run fails. Computation takes no
+/// simulated time, so a task that busy-waits for a deadline would otherwise spin forever.
 const POLLS_MAX: u32 = 200_000;
 
 thread_local! {
@@ -81,12 +81,12 @@ impl Process {
         with(|simulation| act(&mut simulation.processes[self.0]))
     }
 
-    /// Ends the process, as SIGKILL does. Its host closes its connections.
+    /// Kills the process, like SIGKILL. Its host closes its connections.
     pub fn kill(self) {
         self.end(Exit::Code(KILLED));
     }
 
-    /// Ends the process and silences its host, so that nobody learns of it.
+    /// Kills the process and powers off its host, so that peers are not notified.
     pub fn cut_power(self) {
         let host = self.state(|state| state.host);
         with(|simulation| simulation.network.power_off(host));
@@ -100,8 +100,8 @@ impl Process {
         with(|simulation| simulation.network.close_all_of(self));
     }
 
-    /// Stops the process, as SIGSTOP does. Its clocks go on, and its host still accepts connections
-    /// and data.
+    /// Suspends the process, like SIGSTOP. Its clocks keep running, and its host still accepts
+    /// connections and data.
     pub fn pause(self) {
         self.state(|state| state.is_paused = true);
     }
@@ -110,7 +110,7 @@ impl Process {
         self.state(|state| state.is_paused = false);
     }
 
-    /// Returns the exit code once the process has ended.
+    /// Returns the exit code, or `None` if the process has not exited.
     pub fn exit_code(self) -> Option<u8> {
         match self.state(|state| state.exit)? {
             Exit::Code(code) => Some(code),
@@ -124,20 +124,20 @@ impl Process {
     }
 }
 
-/// The tasks of a process.
+/// The runtime and the tasks of one process.
 pub(crate) struct Executor {
     process: Process,
     world: Arc<SimulatedWorld>,
-    /// `None` only while this value is dropped.
+    /// The task set and its runtime. `None` only while the executor is being dropped.
     tasks: Option<(LocalSet, Runtime)>,
-    /// The time by which the runtime's clock is behind that of the host.
+    /// How far the runtime's clock lags behind the host's clock.
     owed: Duration,
 }
 
-/// Advances all processes by one step. `executors` has a place for each process.
+/// Advances all processes by one step. `executors` holds one slot per process.
 pub(crate) fn step_all(executors: &mut Vec<Option<Executor>>) {
     executors.resize_with(with(|simulation| simulation.processes.len()), || None);
-    // In the order of their starts: a killed process is gone before its successor begins.
+    // Step in start order, so that a killed process is dropped before its successor starts.
     for (process, executor) in (0..).map(Process).zip(executors) {
         match process.state(|state| state.exit) {
             None => executor.get_or_insert_with(|| Executor::start(process)).step(),
@@ -157,7 +157,7 @@ impl Executor {
         runtime.enable_time().start_paused(true).rng_seed(seed).on_before_task_poll(|task| {
             POLLS.set(POLLS.get() + 1);
             let place = task.spawned_at();
-            assert!(POLLS.get() < POLLS_MAX, "tasks run without end, such as that from {place}");
+            assert!(POLLS.get() < POLLS_MAX, "busy loop detected; last task spawned at {place}");
         });
         let runtime = runtime.build().expect("a runtime");
         let host = process.state(|state| state.host);
@@ -187,12 +187,12 @@ impl Executor {
             if !missed.is_zero() {
                 advance(missed).await;
             }
-            // A paused clock advances only when no task has anything left to do.
+            // A paused clock advances only when all tasks are idle.
             sleep(STEP).await;
         };
         POLLS.set(0);
         let step = || roster_world::enter(self.world.clone(), || tasks.block_on(runtime, step));
-        // The panic hook has recorded a panic, which ends the run.
+        // Ignore panics here: the panic hook has already recorded them, which ends the run.
         drop(catch_unwind(AssertUnwindSafe(step)));
     }
 }
@@ -211,7 +211,8 @@ impl Drop for Executor {
         with(|simulation| {
             // Destructors may have opened connections.
             simulation.network.close_all_of(self.process);
-            // tokio drops tasks in an order that depends on their ids, which all threads share.
+            // Discard what destructors logged. It is not deterministic, because tokio drops tasks
+            // in an order that depends on task ids, which are shared by all threads.
             simulation.trace.lines.truncate(lines);
         });
     }

@@ -1,4 +1,4 @@
-//! The record of a run.
+//! The trace of a run: log lines and a digest of the network traffic.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -6,14 +6,15 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 
 use crate::with;
 
-/// A failure shows this many lines of each kind, and so much of each line.
+/// The number of lines that a failure report shows from each category (see [`Trace::about`]).
 const LINES_SHOWN: usize = 30;
+/// A failure report truncates lines to this many characters.
 const LINE_CHARS_MAX: usize = 400;
 
 /// All lines that the processes have logged, and a digest of the time and order of all packets.
 #[derive(Clone, Debug, Default)]
 pub struct Trace {
-    /// Each line begins with the time in seconds, and the name of its process.
+    /// The log lines. Each starts with the simulated time in seconds and the name of the process.
     pub lines: Vec<String>,
     packets: DefaultHasher,
 }
@@ -34,9 +35,17 @@ impl Trace {
         }
     }
 
-    /// Returns the lines that may explain a failure: the last ones, and before them those that have
-    /// a name or a long number of its `message`, and those of the main process and of any that it
-    /// names. If it says that something is so "since 1.5s", also such lines up to just after then.
+    /// Returns the trace lines most likely to explain the failure `message`.
+    ///
+    /// The result contains the last lines of the trace. It also contains the most recent lines
+    /// that:
+    ///
+    /// - mention a path-like name or a long number from the message,
+    /// - were logged by the main process, or
+    /// - were logged by a process that is mentioned in the message.
+    ///
+    /// If the message contains a time such as "since 1.5s", more lines are added. They are selected
+    /// in the same way, as if the trace had ended shortly after that time.
     pub fn about(&self, message: &str) -> String {
         let words = message.split(|c: char| !c.is_alphanumeric() && !"/-_.:".contains(c));
         let is_subject = |word: &&str| {
@@ -45,7 +54,7 @@ impl Trace {
         };
         let subjects =
             Vec::from_iter(words.map(|word| word.trim_end_matches(['.', ':'])).filter(is_subject));
-        // The API has an instance `a/1` in its paths as `a/instances/1`.
+        // The instance `a/1` appears in API paths as `a/instances/1`.
         let paths = Vec::from_iter(subjects.iter().map(|it| it.replacen('/', "/instances/", 1)));
         let is_about = |line: &str| {
             subjects
@@ -73,10 +82,11 @@ impl Trace {
     }
 }
 
-/// Returns the time with which a text begins: a number of seconds, or a `Duration` as it is printed.
-fn seconds(text: &str) -> Option<f64> {
-    let text = text.trim_start();
-    let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit() && c != '.')?);
+/// Parses the time at the start of a string, in seconds. Accepts a plain number of seconds or the
+/// `Debug` format of a `Duration`.
+fn seconds(input: &str) -> Option<f64> {
+    let input = input.trim_start();
+    let (number, unit) = input.split_at(input.find(|c: char| !c.is_ascii_digit() && c != '.')?);
     let units = [("ms", 1e-3), ("µs", 1e-6), ("ns", 1e-9)];
     let scale = units.iter().find(|(name, _)| unit.starts_with(name)).map_or(1.0, |it| it.1);
     Some(number.parse::<f64>().ok()? * scale)

@@ -1,4 +1,4 @@
-//! The world of a simulated process.
+//! The [`World`] implementation that gives a simulated process its clocks, sockets and threads.
 
 use std::future::{poll_fn, ready};
 use std::io;
@@ -22,7 +22,8 @@ pub(crate) struct SimulatedWorld {
 }
 
 impl SimulatedWorld {
-    /// Call this on the runtime of the process.
+    /// Creates the simulated environment (clocks, sockets and threads) for a process. Must be
+    /// called on that process's runtime.
     pub fn new(host: Host, process: Process) -> Self {
         Self { host, process, started: Instant::now() }
     }

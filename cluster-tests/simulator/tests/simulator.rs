@@ -1,4 +1,4 @@
-//! The simulator does what the tests that rely on it expect.
+//! Tests of the simulator behaviour that the simulated cluster tests rely on.
 
 use std::io::{self, ErrorKind};
 use std::time::Duration;
@@ -16,7 +16,7 @@ fn passes<F: Future<Output = ()> + 'static>(test: impl FnOnce() -> F + Send) {
     assert_eq!(simulator::run(1, test).failure, None);
 }
 
-/// Starts a process that sends back all that it gets.
+/// Starts a process that echoes everything it receives.
 async fn echo_server() -> Process {
     let server = simulator::spawn(SERVER, "echo", || async {
         let port = roster_world::listen(address(SERVER, 7)).expect("a free port");
@@ -34,7 +34,7 @@ async fn connect() -> io::Result<Box<dyn Socket>> {
     roster_world::connect(&[address(SERVER, 7)], SECOND).await
 }
 
-async fn respond(socket: &mut Box<dyn Socket>) -> Result<u8, ErrorKind> {
+async fn read_reply(socket: &mut Box<dyn Socket>) -> Result<u8, ErrorKind> {
     let response = timeout(5 * SECOND, socket.read_u8()).await;
     response.map_err(|_| ErrorKind::WouldBlock)?.map_err(|e| e.kind())
 }
@@ -46,26 +46,26 @@ fn a_partition_is_silent_and_its_data_arrives_when_it_has_ended() {
         let mut socket = connect().await.expect("it listens");
         let partition = impair(Impairment::Cut, |_, to| to == SERVER);
         socket.write_u8(42).await.expect("the buffer takes it");
-        assert_eq!(respond(&mut socket).await, Err(ErrorKind::WouldBlock));
+        assert_eq!(read_reply(&mut socket).await, Err(ErrorKind::WouldBlock));
         assert_eq!(connect().await.expect_err("no response").kind(), ErrorKind::TimedOut);
         drop(partition);
-        assert_eq!(respond(&mut socket).await, Ok(42));
+        assert_eq!(read_reply(&mut socket).await, Ok(42));
     });
 }
 
 #[test]
-fn a_killed_process_closes_its_connections_and_rejects_new_ones() {
+fn a_killed_process_closes_its_connections_and_refuses_new_ones() {
     passes(|| async {
         let server = echo_server().await;
         let mut socket = connect().await.expect("it listens");
         server.kill();
-        assert_eq!(respond(&mut socket).await, Err(ErrorKind::UnexpectedEof));
+        assert_eq!(read_reply(&mut socket).await, Err(ErrorKind::UnexpectedEof));
         assert_eq!(connect().await.expect_err("it is dead").kind(), ErrorKind::ConnectionRefused);
     });
 }
 
 #[test]
-fn a_killed_process_has_no_last_words() {
+fn a_killed_process_logs_nothing_from_its_destructors() {
     struct LastWords;
     impl Drop for LastWords {
         fn drop(&mut self) {
@@ -93,22 +93,22 @@ fn a_power_failure_is_noticed_only_when_the_host_is_back() {
         let mut socket = connect().await.expect("it listens");
         server.cut_power();
         socket.write_u8(42).await.expect("the buffer takes it");
-        assert_eq!(respond(&mut socket).await, Err(ErrorKind::WouldBlock));
+        assert_eq!(read_reply(&mut socket).await, Err(ErrorKind::WouldBlock));
         echo_server().await;
-        assert_eq!(respond(&mut socket).await, Err(ErrorKind::ConnectionReset));
+        assert_eq!(read_reply(&mut socket).await, Err(ErrorKind::ConnectionReset));
     });
 }
 
 #[test]
-fn a_paused_process_gets_connections_and_answers_when_it_resumes() {
+fn a_paused_process_accepts_connections_and_responds_when_it_resumes() {
     passes(|| async {
         let server = echo_server().await;
         server.pause();
         let mut socket = connect().await.expect("its host accepts");
         socket.write_u8(42).await.expect("the buffer takes it");
-        assert_eq!(respond(&mut socket).await, Err(ErrorKind::WouldBlock));
+        assert_eq!(read_reply(&mut socket).await, Err(ErrorKind::WouldBlock));
         server.resume();
-        assert_eq!(respond(&mut socket).await, Ok(42));
+        assert_eq!(read_reply(&mut socket).await, Ok(42));
     });
 }
 
@@ -119,18 +119,18 @@ fn a_held_request_can_be_delivered_without_what_follows_it() {
         let mut socket = connect().await.expect("it listens");
         let held = hold_request(simulator::MAIN_HOST, SERVER, "a");
         socket.write_u8(b'a').await.expect("the buffer takes it");
-        assert_eq!(respond(&mut socket).await, Err(ErrorKind::WouldBlock));
+        assert_eq!(read_reply(&mut socket).await, Err(ErrorKind::WouldBlock));
         socket.write_u8(b'b').await.expect("the buffer takes it");
         held.deliver();
-        assert_eq!(respond(&mut socket).await, Ok(b'a'));
-        assert_eq!(respond(&mut socket).await, Err(ErrorKind::WouldBlock));
+        assert_eq!(read_reply(&mut socket).await, Ok(b'a'));
+        assert_eq!(read_reply(&mut socket).await, Err(ErrorKind::WouldBlock));
         drop(held);
-        assert_eq!(respond(&mut socket).await, Ok(b'b'));
+        assert_eq!(read_reply(&mut socket).await, Ok(b'b'));
     });
 }
 
 #[test]
-fn the_clock_of_a_process_drifts_and_goes_on_during_a_pause() {
+fn the_clock_of_a_process_drifts_and_keeps_running_during_a_pause() {
     passes(|| async {
         clocks::set_drift(SERVER, 100_000);
         let sleeper = simulator::spawn(SERVER, "sleeper", || async {
@@ -166,7 +166,7 @@ fn a_task_that_never_sleeps_fails_the_run() {
         });
         sleep(SECOND).await;
     });
-    assert!(run.failure.expect("it fails").starts_with("tasks run without end"));
+    assert!(run.failure.expect("it fails").starts_with("busy loop detected"));
 }
 
 #[test]

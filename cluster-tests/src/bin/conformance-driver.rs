@@ -1,5 +1,5 @@
-//! Lets the conformance suite in `cluster-tests/clients/` drive the Rust client. `driver.py` there
-//! describes the commands.
+//! Lets the conformance suite in `cluster-tests/clients/` drive the Rust client. The commands are
+//! documented in `driver.py` in that directory.
 
 use std::collections::BTreeSet;
 use std::error::Error;
@@ -35,7 +35,7 @@ struct Driver {
     worker: Option<ShardWorker>,
 }
 
-/// Appends a line to a file whenever work begins or ends.
+/// Appends a line to a file whenever work on a shard starts or stops.
 struct Journal {
     file: File,
     path: String,
@@ -100,12 +100,12 @@ impl Driver {
                 return Ok(format!("{} {}", drain.complete, drain.lagging.len()));
             }
             ["leave"] => some(self.registration.take())?.leave().await?,
-            ["follow", app] => self.cache = Some(client.follow_instances(app).await?),
+            ["subscribe", app] => self.cache = Some(client.watch_instances(app).await?),
             ["instances"] => {
                 let instances = some(self.cache.as_ref())?.instances();
                 return Ok(Vec::from_iter(instances.iter().map(|it| it.id.as_str())).join(" "));
             }
-            ["old"] => return Ok(some(self.cache.as_ref())?.is_stale().to_string()),
+            ["stale"] => return Ok(some(self.cache.as_ref())?.is_stale().to_string()),
             ["rejected"] => {
                 return Ok(some(self.cache.as_ref())?.rejection().is_some().to_string());
             }
@@ -114,7 +114,7 @@ impl Driver {
                 return Ok(self.chosen.as_ref().map(|it| it.id.to_string()).unwrap_or_default());
             }
             ["call-ended"] => self.chosen = None,
-            ["unfollow"] => some(self.cache.take())?.close().await?,
+            ["unsubscribe"] => some(self.cache.take())?.close().await?,
             ["lock", name, seconds] => {
                 let wait = Duration::from_secs(seconds.parse()?);
                 let settings = LockSettings { session, wait, ..LockSettings::default() };
@@ -132,7 +132,7 @@ impl Driver {
                 return Ok((!self.is_lost).to_string());
             }
             ["release"] => some(self.lock.take())?.release().await?,
-            ["ring", app] => self.ring = Some(client.follow_ring(app).await?),
+            ["ring", app] => self.ring = Some(client.watch_ring(app).await?),
             ["owner", key] => {
                 let view = some(self.ring.as_ref())?.view();
                 return Ok(view.owner(key.as_bytes()).unwrap_or_default().into());

@@ -1,4 +1,4 @@
-//! Runs seeds of the fuzzer, on all cores.
+//! The fuzzer's command line. Runs seeds in parallel, on all cores by default.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -11,55 +11,55 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use clap::Parser;
-use cluster_tests::fuzzer::{self, Case};
+use cluster_tests::fuzzer::{self, Case, rare_marks};
 use parking_lot::Mutex;
 use roster_probes::simulation::{Mark, marks};
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// A seed takes seconds. One that takes this long has probably met a loop that never yields.
+/// The real time after which a seed is reported as stuck. A seed normally takes seconds, so one
+/// that takes this long is probably in a loop that never yields.
 const STUCK_AFTER: Duration = Duration::from_secs(300);
 
-/// Lists the marks that a few seeds need not reach.
-const MANUAL: &str = include_str!("../../../docs/internals/simulation.md");
-
-/// Simulates whole clusters with clients and faults, and checks the invariants of ARCHITECTURE.md
+/// Simulate whole clusters with clients and faults, and check the invariants in ARCHITECTURE.md
 #[derive(Parser)]
 struct Arguments {
-    /// One seed, or a range such as 0..100 [default: random ones, until one fails]
+    /// A seed, or a range of seeds such as 0..100 [default: random seeds until one fails]
     #[arg(value_parser = seeds)]
     seeds: Option<Range<u64>>,
-    /// Leave out these parts of the run, as the report of a failure names them
+    /// Skip these parts of the run, such as round2 or fault3.1. The names of the parts are shown in
+    /// failure reports
     #[arg(long, value_delimiter = ',', value_name = "PART,…")]
     without: Vec<String>,
-    /// Fail if the seeds miss a mark that docs/internals/simulation.md does not list as rare
+    /// Fail unless every sometimes! and may_stall! call is reached by at least one seed. Calls
+    /// listed in rare_marks.rs are exempt. Also fail if that file lists a call that does not exist
     #[arg(long)]
     require_marks: bool,
-    /// Print for each mark how many seeds have reached it
+    /// Print how many seeds reached each mark (each sometimes! or may_stall! probe)
     #[arg(long)]
     marks: bool,
-    /// Go on after a failure, and print only one line for each
+    /// Continue after a failure, and print only one line per failing seed
     #[arg(long)]
     keep_going: bool,
     /// Run each seed twice, and fail if the traces differ
     #[arg(long)]
     twice: bool,
-    /// Print the whole trace of each seed; ROSTER_LOG=debug makes it longer
+    /// Print the full trace of each seed; set ROSTER_LOG=debug for more detail
     #[arg(long)]
     trace: bool,
-    /// Number of seeds that run at the same time [default: the number of cores]
+    /// Number of seeds to run in parallel [default: the number of cores]
     #[arg(long, short)]
     jobs: Option<NonZero<usize>>,
 }
 
-fn seeds(text: &str) -> Result<Range<u64>, Box<dyn Error + Send + Sync>> {
-    let seeds = match text.split_once("..") {
+fn seeds(argument: &str) -> Result<Range<u64>, Box<dyn Error + Send + Sync>> {
+    let seeds = match argument.split_once("..") {
         Some((first, end)) => first.parse()?..end.parse()?,
-        None => text.parse().map(|seed: u64| seed..seed.saturating_add(1))?,
+        None => argument.parse().map(|seed: u64| seed..seed.saturating_add(1))?,
     };
     if seeds.is_empty() {
-        return Err("this range has no seed; its end must be above its beginning".into());
+        return Err("the range is empty; its end must be greater than its start".into());
     }
     Ok(seeds)
 }
@@ -69,13 +69,13 @@ struct Totals {
     passed: u64,
     failed: u64,
     simulated: Duration,
-    /// The number of seeds that have reached each mark.
+    /// For each call site of `sometimes!` or `may_stall!`, the number of seeds that reached it.
     reached: BTreeMap<Mark, u64>,
 }
 
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
-    // A report has the message of its panic.
+    // Silence panic output, because the failure report includes the panic message.
     if !arguments.trace {
         std::panic::set_hook(Box::new(|_| {}));
     }
@@ -86,8 +86,8 @@ fn main() -> ExitCode {
     let totals = Mutex::<Totals>::default();
     let began = Instant::now();
     let take = || {
-        let goes_on = arguments.keep_going || totals.lock().failed == 0;
-        Some(next.fetch_add(1, Ordering::Relaxed)).filter(|seed| goes_on && seeds.contains(seed))
+        let continues = arguments.keep_going || totals.lock().failed == 0;
+        Some(next.fetch_add(1, Ordering::Relaxed)).filter(|seed| continues && seeds.contains(seed))
     };
     thread::scope(|scope| {
         for _ in 0..jobs {
@@ -104,18 +104,27 @@ fn main() -> ExitCode {
     if failed == 0 && has_marks { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-/// Prints the marks that no seed has reached. Returns false if one of them is required.
+/// Prints two kinds of problem with `sometimes!` and `may_stall!` calls:
+///
+/// - calls that no seed reached,
+/// - entries in `rare_marks.rs` (the list of rarely reached calls) that match no call.
+///
+/// With `--require-marks`, returns false if there is any problem. Calls that are listed in
+/// `rare_marks.rs` do not have to be reached.
 fn report_marks(reached: &BTreeMap<Mark, u64>, arguments: &Arguments) -> bool {
     let mut all = Vec::from_iter(marks());
     all.sort_by_key(|mark| (mark.file, mark.text));
-    let (_, rare) = MANUAL.split_once("\n## Rare marks").expect("the page has that section");
     let mut is_complete = true;
+    for label in rare_marks::labels().filter(|label| all.iter().all(|mark| mark.text != *label)) {
+        println!("NO SUCH MARK: {label} (update cluster-tests/src/fuzzer/rare_marks.rs)");
+        is_complete = false;
+    }
     for mark @ Mark { text, file } in all {
-        match reached.get(&mark) {
-            Some(count) if arguments.marks => println!("{count:5} seeds: {text} ({file})"),
-            Some(_) => {}
-            None if rare.contains(text) => println!("not reached, and known as rare: {text}"),
-            None => {
+        match (reached.get(&mark), rare_marks::reason(text)) {
+            (Some(count), _) if arguments.marks => println!("{count:5} seeds: {text} ({file})"),
+            (Some(_), _) => {}
+            (None, Some(reason)) => println!("not reached, known to be rare: {text} ({reason})"),
+            (None, None) => {
                 println!("NOT REACHED: {text} ({file})");
                 is_complete = false;
             }
@@ -136,7 +145,7 @@ fn run(seed: u64, arguments: &Arguments, totals: &Mutex<Totals>) {
         println!("{}", outcome.run.trace.lines.join("\n"));
     }
     if !outcome.unmet.is_empty() {
-        eprintln!("--without: seed {seed} has not come to {}", outcome.unmet.join(", "));
+        eprintln!("--without: seed {seed} never reached {}", outcome.unmet.join(", "));
     }
     let is_first_failure = {
         let mut totals = totals.lock();
@@ -157,21 +166,21 @@ fn run(seed: u64, arguments: &Arguments, totals: &Mutex<Totals>) {
     }
     println!("{report}");
     if !arguments.trace && !arguments.twice {
-        println!("\nLooking for a smaller run that fails in the same way; Ctrl-C stops that.");
+        println!("\nLooking for a smaller run that fails in the same way; press Ctrl-C to stop.");
         let (smallest, outcome) = fuzzer::shrink(case, outcome, |case| println!("  {case}"));
         let report = outcome.report(&smallest).expect("it has failed");
-        println!("\n{report}\nThe smallest run has: {}", outcome.parts.join(", "));
+        println!("\n{report}\nParts of the smallest run: {}", outcome.parts.join(", "));
     }
 }
 
-/// Prints a hint unless the result is dropped in time.
+/// Prints a debugging hint if the returned guard is not dropped within [`STUCK_AFTER`].
 fn watch_for_hang(seed: u64) -> mpsc::Sender<()> {
     let (running, ended) = mpsc::channel();
     thread::spawn(move || {
         if ended.recv_timeout(STUCK_AFTER) == Err(RecvTimeoutError::Timeout) {
             eprintln!(
-                "seed {seed} has been running for {STUCK_AFTER:?}. If a task never yields, a \
-                 debugger shows it in the thread \"seed {seed}\" of process {}",
+                "seed {seed} has been running for {STUCK_AFTER:?}. To find a task that never \
+                 yields, attach a debugger to process {} and inspect the thread \"seed {seed}\"",
                 std::process::id()
             );
         }

@@ -1,13 +1,13 @@
-//! The `roster` program for tests: the process ends with the test that started it, even if that
-//! test is killed. Cargo gives a test the paths of its own package's programs only, so this one
-//! links the library of the package `roster`.
+//! The `roster` binary for tests. The process exits with the test that started it, even if that
+//! test is killed. Cargo only gives a test the paths of binaries in its own package, so this
+//! wrapper links the `roster` library.
 
 fn main() -> std::process::ExitCode {
     #[cfg(target_os = "linux")]
     if let Err(e) =
         rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::KILL))
     {
-        eprintln!("roster-under-test: cannot tie its life to the test: {e}");
+        eprintln!("roster-under-test: cannot set the parent death signal: {e}");
     }
     roster::main()
 }

@@ -1,5 +1,6 @@
-//! Hosts with an agent, whose services fail, return and change. Beside the faults of the nodes, each
-//! agent is restarted, killed, frozen, doubled, cut off and drained (S21, S22, L8).
+//! Simulates hosts that run an agent, to test invariants S21, S22 and L8. The services on these
+//! hosts fail, recover and change. While the fuzzer injects faults into the cluster nodes, it also
+//! restarts, kills, freezes, duplicates, partitions and drains each agent.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,7 +21,7 @@ use tokio::task::spawn_local;
 use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::checker::{ASKED_EVERY, Checker, Departure, RESPONSES_WITHIN};
+use super::checker::{Checker, Departure, QUERY_INTERVAL, QUERY_TIMEOUT};
 use super::model::{Key, Record, is_serving};
 use super::probe::Probe;
 use super::setup::DATACENTER;
@@ -32,52 +33,61 @@ pub const APP: &str = "on-hosts";
 
 const HOSTS: [Host; 2] = [106, 107];
 const DUPLICATE_HOST: Host = 108;
-/// All services have it, so a question gets the same response with it and without.
+/// A tag that all services have. Filtering a query by this tag must not change the result.
 const TAG: &str = "Tagged";
 const AGENT_PORT: u16 = 8500;
 const TOKEN_PORT: u16 = 8501;
 const TTL: Duration = Duration::from_secs(8);
 
-/// The ids of the services, with their ports. Only the first two ever fail or change. The last one
-/// registers itself, with a token if the run has any, and reports for a TTL check.
+/// The ids and ports of the services on each host. Only the first two services ever fail or change.
+///
+/// The last service registers itself through the agent and reports its own health by updating a TTL
+/// check. That service sends an access token if authentication is enabled for the run.
 const SERVICES: [(&str, u16); 5] =
-    [("fickle", 1), ("changing", 2), ("steady", 3), (TWINNED, 4), (REPORTING, 5)];
-const TWINNED: &str = "twinned";
+    [("fickle", 1), ("changing", 2), ("steady", 3), (DUPLICATED, 4), (REPORTING, 5)];
+const DUPLICATED: &str = "duplicated";
 const REPORTING: &str = "reporting";
 
-/// The port of a service that each host puts into the catalogue, for one node that they share.
+/// The port of an external service. Both hosts register this service through the Consul catalogue
+/// API, under the same Consul node name.
 const OUTSIDE_PORT: u16 = 6;
 
-/// The roles of a duplicate that may replace the service, and of one that must not.
+/// The role name for a duplicate agent that is allowed to take over the original agent's service.
 const RIVAL: &str = "rival";
+/// The `role` setting for a second agent that registers the same service id as the original agent.
+/// An agent with this role is expected never to replace the original registration.
 const BYSTANDER: &str = "bystander";
 
-/// The longest absence of an agent that no check and no caller may notice.
+/// An agent outage up to this long must not be visible to health checks or callers.
 const UNNOTICED: Duration = Duration::from_millis(2_500);
 
-/// The longest time after which the cluster gets a health: the agent repeats a write for so long.
+/// The maximum delay before a health change reaches the cluster. The agent retries a write for this
+/// long.
 const LATE_BY: Duration = Duration::from_secs(20);
 
-/// Services by their hosts and ports.
+/// A set of services, identified by host and port.
 type Targets = BTreeSet<(Host, u16)>;
 
-/// The hosts of a run, if it has any.
+/// The agent hosts of a run. Empty if the run has no agents.
 #[derive(Default)]
 pub struct Agents(Vec<Rc<Machine>>);
 
 struct Machine {
     host: Host,
     token: Option<String>,
-    /// The present members.
+    /// The current cluster members.
     nodes: RefCell<Vec<u64>>,
-    /// By the id of the service.
-    services: RefCell<BTreeMap<&'static str, Program>>,
-    /// Tells the agent to stop for a restart.
+    /// The state of each service, by service id.
+    services: RefCell<BTreeMap<&'static str, ServiceState>>,
+    /// When true, the agent shuts down so that it can be restarted.
     restarts: Cell<bool>,
-    /// The time since which its agent has run, but for short absences; `None` during a longer one.
+    /// The time at which the agent last recovered from a long outage, or zero if there was none.
+    /// `None` during a long outage. An outage is long if the agent is killed or frozen for more
+    /// than `UNNOTICED`.
     present_since: Cell<Option<Duration>>,
-    /// The services that its agent has last given by DNS and to a client of Consul, without a tag and a
-    /// datacentre, and with them.
+    /// The agent's latest response to each of four queries. The first two entries are for a DNS
+    /// query and a Consul query that specify only the service. The last two are for queries that
+    /// also specify a tag and a datacentre.
     responses: RefCell<[Option<Targets>; 4]>,
     has_faults: Cell<bool>,
     is_calm: Cell<bool>,
@@ -86,11 +96,11 @@ struct Machine {
 }
 
 #[derive(Clone, Debug, Default)]
-struct Program {
+struct ServiceState {
     is_broken: bool,
     is_removed: bool,
     version: u32,
-    /// The last time at which it was broken or removed.
+    /// The last time the service failed, recovered, or was changed or removed.
     was_unfit: Option<Duration>,
 }
 
@@ -101,7 +111,8 @@ impl Agents {
                 host,
                 token: token.clone(),
                 nodes: nodes.to_vec().into(),
-                services: BTreeMap::from(SERVICES.map(|(id, _)| (id, Program::default()))).into(),
+                services: BTreeMap::from(SERVICES.map(|(id, _)| (id, ServiceState::default())))
+                    .into(),
                 restarts: false.into(),
                 present_since: Some(Duration::ZERO).into(),
                 responses: RefCell::default(),
@@ -111,7 +122,7 @@ impl Agents {
                 probe: probe.clone(),
             });
             machine.spawn(host, "services", Machine::run_services);
-            spawn_local(probe.apart(&format!("faults of {host}"), machine.clone().suffer()));
+            spawn_local(probe.apart(&format!("faults of {host}"), machine.clone().inject_faults()));
             spawn_local(probe.apart(&format!("changes of {host}"), machine.clone().churn()));
             spawn_local(machine.clone().check_departures());
             machine
@@ -129,9 +140,10 @@ impl Agents {
 }
 
 impl Fuzzer {
-    /// L8: the cluster and the responses of each agent have exactly the healthy services, as they are now.
+    /// Checks that the cluster and every agent report exactly the services that are currently
+    /// healthy (invariant L8).
     pub(super) async fn check_agents(&mut self) {
-        // A session may have no room for all services.
+        // With a reduced limit, a session may not be able to hold all services.
         if self.agents.0.is_empty() || self.probe.has_shrunk("SESSION_ATTACHMENTS_MAX") {
             return;
         }
@@ -139,7 +151,7 @@ impl Fuzzer {
             let path = format!("/v1/hosts/{}/drain", machine.name());
             self.until("L8: a host has to be resumed", async |it: &Self| {
                 if !machine.is_calm.get() {
-                    return Err("its last fault goes on".into());
+                    return Err("its last fault is still active".into());
                 }
                 it.client().at(it.any_member()).delete(&path).await.map_err(|e| e.to_string())
             })
@@ -152,7 +164,7 @@ impl Fuzzer {
                 expected.insert(format!("{}@outside 0", machine.name()));
                 targets.insert((machine.host, OUTSIDE_PORT));
                 for (id, port) in SERVICES {
-                    let Program { is_broken, is_removed, version, .. } =
+                    let ServiceState { is_broken, is_removed, version, .. } =
                         machine.services.borrow()[id];
                     if !is_broken && !is_removed {
                         expected.insert(format!("{id}@{} {version}", machine.name()));
@@ -172,13 +184,13 @@ impl Fuzzer {
                 return Err(format!("the cluster has {listed:?}, not {expected:?}"));
             }
             let is_wrong = |it: &&Rc<Machine>| {
-                it.answers.borrow().iter().any(|it| it.as_ref() != Some(&targets))
+                it.responses.borrow().iter().any(|it| it.as_ref() != Some(&targets))
             };
             it.agents.0.iter().find(is_wrong).map_or(Ok(()), |wrong| {
                 Err(format!(
-                    "{} answers {:?}, not {targets:?}",
+                    "{} returns {:?}, not {targets:?}",
                     wrong.name(),
-                    wrong.answers.borrow()
+                    wrong.responses.borrow()
                 ))
             })
         })
@@ -209,7 +221,9 @@ impl Machine {
         })
     }
 
-    /// A restored cluster has the first nodes again.
+    /// Starts an agent that is configured with the addresses of the current cluster members and of
+    /// node 1. If the cluster is later restored from a backup, node ids start at 1 again. The agent
+    /// then needs node 1's address to reach the restored cluster.
     fn start_agent(&self, settings: Settings, services: Vec<Service>) -> Agent {
         let mut nodes =
             Vec::from_iter(BTreeSet::from_iter(self.nodes.borrow().iter().copied().chain([1])));
@@ -221,7 +235,7 @@ impl Machine {
     }
 
     fn plain_client(&self, nodes: impl IntoIterator<Item = (u64, SocketAddr)>) -> Client {
-        Client::new(nodes.into_iter().collect()).with_timeout(RESPONSES_WITHIN)
+        Client::new(nodes.into_iter().collect()).with_timeout(QUERY_TIMEOUT)
     }
 
     fn definition(id: &str, port: u16, version: u32, checked: SocketAddr) -> Service {
@@ -245,7 +259,8 @@ impl Machine {
         Settings::new(self.name(), address(self.host, 0).ip().to_string())
     }
 
-    /// Runs the agent, gives it each change of its file, and asks it about the app.
+    /// Runs the agent, and updates it whenever this machine's service definitions change. Also
+    /// repeatedly queries the agent for the instances of the test app ([`APP`]).
     async fn run_agent(self: Rc<Self>) {
         let data_dir = Some(simulator::dir().join(self.name()));
         let mut file = self.file();
@@ -254,7 +269,7 @@ impl Machine {
         let server = consul::Server::new(&agent);
         let port = server.listen(address(self.host, AGENT_PORT)).expect("it listens");
         server.listen_with_tokens(address(self.host, TOKEN_PORT)).expect("it listens");
-        let asking = async {
+        let querying = async {
             let port = self.plain_client([(0, port)]);
             loop {
                 let responses = [
@@ -263,11 +278,11 @@ impl Machine {
                     resolve(&zone, &format!("tagged.{APP}.service.{DATACENTER}")).await,
                     passing(&port, &format!("&tag={TAG}&dc={DATACENTER}")).await,
                 ];
-                *self.answers.borrow_mut() = responses;
-                sleep(ASKED_EVERY).await;
+                *self.responses.borrow_mut() = responses;
+                sleep(QUERY_INTERVAL).await;
             }
         };
-        let following = async {
+        let reloading = async {
             while !self.restarts.take() {
                 if file != self.file() {
                     file = self.file();
@@ -277,12 +292,13 @@ impl Machine {
             }
         };
         tokio::select! {
-            () = following => agent.stop_for_restart().await,
-            never = asking => never,
+            () = reloading => agent.stop_for_restart().await,
+            never = querying => never,
         }
     }
 
-    /// Keeps the ports of the healthy services open, and finds out which nodes work for this host.
+    /// Simulates this host's services by listening on the port of each healthy service. Also
+    /// monitors which nodes this host can reach.
     async fn run_services(self: Rc<Self>) {
         spawn_local(self.clone().report());
         spawn_local(self.clone().register_outside());
@@ -308,8 +324,12 @@ impl Machine {
         self.plain_client([(0, address(self.host, port))]).with_timeout(TTL)
     }
 
-    /// Repeats its registration, since a restored cluster may lack it. Both hosts give the node their own
-    /// address, so each changes the other's service, too.
+    /// Registers an external service (one without an agent) through Consul's catalog API. The
+    /// registration is repeated because a cluster that was restored from a backup may have lost it.
+    ///
+    /// Both simulated hosts register their services under the same Consul node. Each registration
+    /// sets the Consul node's address to the IP address of the registering host. A registration by
+    /// one host therefore also changes the other host's service.
     async fn register_outside(self: Rc<Self>) {
         let client = self.caller_at(AGENT_PORT);
         let ip = self.settings().ip;
@@ -321,23 +341,25 @@ impl Machine {
         }
     }
 
-    /// S22: a wrong secret gets nothing, whatever state the agent and the nodes are in.
+    /// Checks that a request with a wrong secret is always rejected, whatever the state of the
+    /// agent and the nodes (invariant S22).
     async fn intrude(self: Rc<Self>) {
         let client = self.caller_at(TOKEN_PORT).with_token(Some("rst_plain_wrong".into()));
         loop {
             let response = client.at(0).get("/v1/agent/services").await;
-            assert!(response.is_err(), "S22: an agent has served a wrong token: {response:?}");
+            assert!(response.is_err(), "S22: an agent accepted a wrong token: {response:?}");
             sleep(any_ms(0..=4_000)).await;
         }
     }
 
-    /// Acts as the service that registers itself, only once.
+    /// Simulates a service that registers itself with the agent. The service registers once, and
+    /// then periodically reports its TTL health check as passing.
     async fn report(self: Rc<Self>) {
         let port = if self.token.is_some() { TOKEN_PORT } else { AGENT_PORT };
         let client = self.caller_at(port).with_token(self.token.clone());
         let service = json!({"Name": APP, "ID": REPORTING, "Port": 5, "Meta": {"v": "0"}, "Tags": [TAG], "Check": {"TTL": "8s"}});
         while client.at(0).put("/v1/agent/service/register", &service).await.is_err() {
-            sleep(ASKED_EVERY).await;
+            sleep(QUERY_INTERVAL).await;
         }
         loop {
             drop(client.at(0).put(&format!("/v1/agent/check/pass/service:{REPORTING}"), &()).await);
@@ -352,12 +374,12 @@ impl Machine {
             let response = client.at(node).get(&instance("none", "it")).await;
             let has_responded = response.is_err_and(|it| it.status() == Some(404));
             self.checker.surveyed_from(self.host, node, sent, has_responded);
-            sleep(ASKED_EVERY).await;
+            sleep(QUERY_INTERVAL).await;
         }
     }
 
-    /// Lets one thing after the other happen to the host.
-    async fn suffer(self: Rc<Self>) {
+    /// Runs the agent, and injects random faults on its host one at a time.
+    async fn inject_faults(self: Rc<Self>) {
         let start = || self.spawn(self.host, "agent", Self::run_agent);
         let mut agent = start();
         loop {
@@ -405,14 +427,15 @@ impl Machine {
                     });
                     sleep(span).await;
                 }
-                "duplicate" => self.double(span).await,
+                "duplicate" => self.run_duplicate(span).await,
                 _ => self.drain(span).await,
             }
             self.present_since.set(self.present_since.get().or(Some(now())));
         }
     }
 
-    /// Lets services fail, return and change, whatever happens to the agent.
+    /// At random intervals, breaks, repairs, updates or removes one of this machine's services.
+    /// This happens independently of the faults that are injected into the agent.
     async fn churn(self: Rc<Self>) {
         loop {
             sleep(any_ms(0..=6_000)).await;
@@ -432,9 +455,14 @@ impl Machine {
         }
     }
 
-    /// Runs a second agent with the name of this host and one of its services. That is healthy elsewhere,
-    /// or never healthy, or has the same address and ends before its probation.
-    async fn double(self: &Rc<Self>, span: Duration) {
+    /// Runs a duplicate agent, which uses this host's name and registers one of the same services.
+    /// One of three cases is chosen at random:
+    ///
+    /// - The duplicate service has a different address and is healthy.
+    /// - The duplicate service has a different address and is never healthy.
+    /// - The duplicate service has the same address. Its agent exits before the service has been
+    ///   healthy for long enough to replace the original registration.
+    async fn run_duplicate(self: &Rc<Self>, span: Duration) {
         let elsewhere = address(DUPLICATE_HOST, 4).ip();
         let here = address(self.host, 4);
         let (role, ip, checked, span) = any([
@@ -446,7 +474,7 @@ impl Machine {
         let duplicate = self.spawn(DUPLICATE_HOST, role, move |machine| async move {
             let settings = Settings { role: role.into(), ip: ip.to_string(), ..machine.settings() };
             let agent =
-                machine.start_agent(settings, vec![Self::definition(TWINNED, 4, 99, checked)]);
+                machine.start_agent(settings, vec![Self::definition(DUPLICATED, 4, 99, checked)]);
             sleep(span).await;
             if !is_killed {
                 agent.stop().await;
@@ -457,7 +485,9 @@ impl Machine {
         }
     }
 
-    /// Either request may fail, so the host may stay drained to the end.
+    /// Sends a request to drain the host (take it out of service) and waits for `span`. Then, in
+    /// three out of four cases, sends a request to resume the host. Either request may fail. The
+    /// host may therefore stay drained until the end of the run.
     async fn drain(&self, span: Duration) {
         let node = *fastrand::choice(&*self.nodes.borrow()).expect("a node");
         let client = self.plain_client([(node, addresses(node)[0])]).with_token(self.token.clone());
@@ -470,7 +500,7 @@ impl Machine {
         }
     }
 
-    /// S21: each time that a service of this host leaves, there is a reason.
+    /// Checks that no instance of this host leaves service without a valid reason (invariant S21).
     async fn check_departures(self: Rc<Self>) {
         let mut checked = 0;
         let suffix = format!("@{}", self.name());
@@ -480,7 +510,8 @@ impl Machine {
                 let Some(id) = departure.id.strip_suffix(&suffix) else { continue };
                 assert!(
                     self.probe.starves_clients() || self.may_depart(id, &departure),
-                    "S21: a healthy service on a host in touch with a majority is missing: {departure:?}"
+                    "S21: a healthy service is missing although its host reaches a majority: \
+                     {departure:?}"
                 );
             }
         }
@@ -492,9 +523,9 @@ impl Machine {
             session.as_ref().is_some_and(|it| it.starts_with(role))
         };
         let is_recent = |time: Duration| now() < time + LATE_BY;
-        let program = self.services.borrow()[id].clone();
+        let service = self.services.borrow()[id].clone();
         let was_unfit =
-            program.is_broken || program.is_removed || program.was_unfit.is_some_and(is_recent);
+            service.is_broken || service.is_removed || service.was_unfit.is_some_and(is_recent);
         let was_away =
             self.present_since.get().is_none_or(|since| !since.is_zero() && is_recent(since));
         let is_handed_over = departure.still_serves && !is_of(to, BYSTANDER);
@@ -511,7 +542,7 @@ fn listen(address: SocketAddr) -> AbortOnDropHandle<()> {
     AbortOnDropHandle::new(tokio::spawn(async move { while listener.accept().await.is_ok() {} }))
 }
 
-/// Returns the targets of a name in the zone.
+/// Resolves a name in the agent's DNS zone, and returns the targets of its SRV records.
 pub(super) async fn resolve(zone: &Zone, name: &str) -> Option<Targets> {
     let mut query = Message::query();
     let name = Name::from_ascii(format!("{name}.roster.")).expect("a name");
@@ -525,7 +556,8 @@ pub(super) async fn resolve(zone: &Zone, name: &str) -> Option<Targets> {
     Message::from_vec(&response).ok()?.answers.iter().map(|record| target(&record.data)).collect()
 }
 
-/// Returns the same as a client of Consul gets it.
+/// Queries the agent's Consul API for the app's services that pass their health checks. The
+/// parameters in `more` are appended to the query string.
 async fn passing(port: &Client, more: &str) -> Option<Targets> {
     let path = format!("/v1/health/service/{APP}?passing{more}");
     let list = port.at(0).get(&path).await.ok()?.json();

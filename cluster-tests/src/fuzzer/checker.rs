@@ -1,6 +1,7 @@
-//! Checks the S invariants with all that the `nodes` do, with the `writes` that clients send and what
-//! they and their `watches` see, and that nobody is kept waiting while all is `calm`. Each check is made
-//! as soon as it can be, so a run ends at its violation.
+//! Checks the safety invariants (those whose names start with S in ARCHITECTURE.md). The checker
+//! sees everything that the nodes do, every write that clients send, and every response and watch
+//! event that clients receive. It also checks that no client waits too long while there are no
+//! faults. Each check runs as early as possible, so a run ends at the moment of the violation.
 
 mod callers;
 mod calm;
@@ -24,97 +25,111 @@ use simulator::clocks::true_time;
 use simulator::{Host, now};
 
 use super::model::{
-    ApiResponse, Author, Entry, Key, Lock, Model, Owner, Patch, Record, Records, Reply, Write,
+    Author, Entry, Key, Lock, Model, ModelResult, Owner, Patch, Record, Records, Reply, Write,
     difference,
 };
 use super::setup::DRIFT_PPM_MAX;
 use crate::simulation::Disk;
-pub use callers::{ASKED_EVERY, RESPONSES_WITHIN};
+pub use callers::{QUERY_INTERVAL, QUERY_TIMEOUT};
 pub use departures::Departure;
 
-/// Shared by all processes of a run. Cheap to clone.
+/// The invariant checker, shared by all processes of a run. Cheap to clone.
 #[derive(Clone)]
 pub struct Checker(Arc<Mutex<Seen>>);
 
 #[derive(Default)]
 struct Seen {
     leader_lease: Duration,
-    /// The agreed order, by revision. That of a restored cluster follows.
+    /// The committed log, by revision. The entries of a restored cluster follow those of the
+    /// original one.
     log: BTreeMap<u64, Step>,
     disks: BTreeMap<Host, Disk>,
-    /// The id of each node's disk, and those of all disks that a membership has made a voter.
+    /// The id of each node's disk.
     disk_ids: BTreeMap<Host, String>,
+    /// The disk ids of all nodes that are or have been Raft voters.
     voting_disks: BTreeSet<String>,
-    /// By caller and called node: the times from which and until which answers have kept coming.
+    /// For each pair of nodes (sender and receiver): the start and end of the latest period in
+    /// which the receiver responded without interruption.
     contacts: BTreeMap<(Host, Host), (Duration, Duration)>,
-    /// By node: the time at which a heartbeat was sent that is the last known to have got through it.
+    /// For each node, the send time of the latest successful heartbeat that went through that node.
+    /// A heartbeat is not recorded if it is unknown which node received it.
     passed: BTreeMap<Host, Duration>,
     /// The last revision that each node has applied since its start.
     applied: BTreeMap<Host, u64>,
-    /// The nodes that have stopped because they cannot heal their disk.
+    /// The nodes that exited because they could not repair their damaged disk.
     unfit: BTreeSet<Host>,
-    /// The nodes that have stopped because the cluster has a higher level than they.
+    /// The nodes that exited because they do not support the cluster version.
     too_old: BTreeSet<Host>,
-    /// By term: its leader, and the time at which that began to count TTLs.
+    /// The leader of each term.
     leaders: BTreeMap<u64, Host>,
+    /// For each term: the time at which the leader started the TTL timers.
     leases_opened: BTreeMap<u64, Duration>,
-    /// The highest revision of any response, or that a node has applied and so could answer with.
+    /// The highest revision that a client may have seen. A revision counts as soon as a node has
+    /// applied it or returned it in a response.
     newest: u64,
-    /// The times of the restores, in microseconds. Revisions of later clusters are above them.
+    /// The times at which the cluster was restored from a backup, in microseconds since 1970. A
+    /// restored cluster uses this timestamp to initialize its revision counter, so its revisions
+    /// are greater than the timestamp.
     restores: Vec<u64>,
-    /// The revision of the backup that was last restored, and the grace period that was set.
+    /// The revision of the most recently restored backup, and the grace period set for that
+    /// restore.
     backup: Option<(u64, Option<Duration>)>,
-    /// By session.
+    /// The lease of each session, by session number.
     leases: BTreeMap<u64, Lease>,
-    /// For each lock, shard and key: the highest fencing token that was used, and by whom.
+    /// For each lock, shard and key: the highest fencing token used so far, and the client that
+    /// used it.
     holders: BTreeMap<String, (u64, String)>,
-    /// All watches, also those of killed clients.
+    /// All watches, including those of killed clients.
     watches: Vec<watches::Watch>,
     /// The highest revision that each subscriber has acknowledged.
     acknowledged: BTreeMap<String, u64>,
-    /// The events of each revision, as the first watch of everything has got them.
+    /// The events of each revision, as first received by an unfiltered watch.
     events: BTreeMap<u64, Vec<Value>>,
     drains: Vec<watches::Drain>,
-    callers: callers::Callers,
-    /// The same for each host with an agent.
-    hosts: BTreeMap<Host, callers::Callers>,
-    /// By [`Write::name`].
+    callers: callers::CallerObservations,
+    /// For each host with an agent: which nodes it can reach.
+    hosts: BTreeMap<Host, callers::CallerObservations>,
+    /// The requests sent for each write, keyed by [`Write::name`].
     sent: BTreeMap<String, writes::Sent>,
     /// The time at which paused nodes were last resumed.
     resumed: Duration,
-    /// The time since which all nodes work, and no fault hits them.
+    /// The start of the current calm period, if any. In a calm period, all nodes are healthy and no
+    /// fault is active.
     calm_since: Option<Duration>,
-    /// The time for which a reader of changes may have to wait for the history on disk.
+    /// Extra response time that the checker allows when a client reads recent changes. Such a read
+    /// may have to wait until the changes have been written to the history on disk.
     waits_for_history: Duration,
-    /// The last time at which each job of each client has succeeded.
+    /// The time at which each client job last succeeded.
     progress: BTreeMap<String, Duration>,
 }
 
-/// An entry of the agreed order, and the state after it.
+/// An entry of the committed log, and the state after applying it.
 #[derive(Clone)]
 struct Step {
-    /// As the first node has applied it; `None` for the state with which a cluster begins.
+    /// The entry's log id, and the resulting catalogue on the first node that applied the entry.
+    /// `None` if this step is a cluster's initial state.
     applied: Option<(LogId, Catalog)>,
     time: Duration,
     write: Write,
-    response: ApiResponse,
+    response: ModelResult,
     model: Model,
-    /// Shared with the step before if they are the same.
+    /// The model's records after the entry. Shared with the previous step if they are unchanged.
     records: Arc<Records>,
 }
 
-/// What clients were promised about a session.
+/// The guarantees that clients have been given about a session's lifetime.
 #[derive(Debug, Default)]
 struct Lease {
     /// The time at which the last acknowledged heartbeat was sent.
     renewed: Option<Duration>,
-    /// The time until which a client relies on it.
+    /// The time until which a client relies on the session being alive.
     relied_on: Duration,
-    /// True if its client sends heartbeats to a majority of the nodes, all the time.
+    /// Whether the session's client continuously sends heartbeats to a majority of the nodes.
     is_steady: bool,
-    /// The only node to which its client sends heartbeats, all the time.
+    /// The node that receives all of the session's heartbeats, if the client continuously sends
+    /// them to a single node.
     loyal_to: Option<Host>,
-    /// The time of its eviction, and its TTL then.
+    /// The time of the session's eviction, and its TTL at that time.
     evicted: Option<(Duration, Duration)>,
 }
 
@@ -135,7 +150,8 @@ impl Lease {
     }
 }
 
-/// Returns the true time in which the fastest clock advances by `span`.
+/// Returns the shortest real duration that a clock can measure as `span`, given the maximum clock
+/// drift.
 fn shortest(span: Duration) -> Duration {
     span.mul_f64(1.0 - DRIFT_PPM_MAX as f64 / 1e6)
 }
@@ -145,7 +161,8 @@ impl Seen {
         self.restores.partition_point(|restore| *restore <= revision)
     }
 
-    /// Returns each change of a record after a revision, with its own revision.
+    /// Returns every record change that is newer than the given revision, together with the
+    /// revision of the change.
     fn changes(&self, after: u64) -> impl Iterator<Item = (u64, &Record)> {
         let steps = self.log.range(after..).zip(self.log.range(after..).skip(1));
         let steps = steps.filter(|((before, old), (revision, new))| {
@@ -158,7 +175,8 @@ impl Seen {
         })
     }
 
-    /// Returns whether a token has its grants at this revision or a later one.
+    /// Returns whether `token` exists and has any grants (permissions) at `revision` or at a later
+    /// revision.
     fn is_granted(&self, token: &str, revision: u64) -> bool {
         let mut since = self.log.range(revision..).map(|(_, it)| &it.model.tokens).peekable();
         since.peek().is_none() || since.any(|all| all.get(token).is_some_and(|it| it.has_grants))
@@ -166,17 +184,21 @@ impl Seen {
 }
 
 impl Seen {
-    /// Returns whether a request for a lock was rejected `during` these revisions, or has left the
-    /// queue. A waiter that gives up is told of the holder at a later revision. Whoever shares its
-    /// owner can end its wait, or take its place.
-    fn has_kept_out(
+    /// Returns whether a lock request was rejected or left the queue at any revision in the given
+    /// range.
+    ///
+    /// Checking a single revision is not enough, for two reasons. First, when a client stops
+    /// waiting, its response can come from a later revision than the one at which it left the
+    /// queue. Second, another request from the same owner can cancel or replace the waiting
+    /// request.
+    fn was_lock_denied(
         &self,
         request: &Write,
         lock: &Lock,
         owner: &Owner,
         during: RangeInclusive<u64>,
     ) -> bool {
-        let got = |step: &Step, response: ApiResponse| {
+        let got = |step: &Step, response: ModelResult| {
             step.write == *request && step.response == response
         };
         let has_left = |step: &Step| match &step.write {
@@ -194,17 +216,19 @@ impl Checker {
         Self(Arc::new(Mutex::new(Seen { leader_lease, ..Seen::default() })))
     }
 
-    /// Returns the highest revision that any client may have been told.
+    /// Returns the highest revision that any client may have seen.
     pub fn newest(&self) -> u64 {
         self.0.lock().newest
     }
 
-    /// Returns the newest state, from which clients take the names and numbers for their requests.
+    /// Returns the latest state of the model. Clients use it to build requests that refer to
+    /// existing objects.
     pub fn model(&self) -> Model {
         self.0.lock().log.values().next_back().map(|step| step.model.clone()).unwrap_or_default()
     }
 
-    /// Returns whether a node has stopped because no leader lets it heal its disk.
+    /// Returns whether a node has exited because its disk is damaged and it found no leader to
+    /// recover the data from.
     pub fn is_unfit(&self, node: Host) -> bool {
         self.0.lock().unfit.contains(&node)
     }
@@ -213,12 +237,13 @@ impl Checker {
         self.0.lock().too_old.contains(&node)
     }
 
-    /// Returns the number of restores that came before the cluster with this revision.
+    /// Returns the number of restores that preceded this revision.
     pub fn generation(&self, revision: u64) -> usize {
         self.0.lock().generation(revision)
     }
 
-    /// Records that all nodes are lost, and that new ones begin with the backup of this revision.
+    /// Records that all nodes were lost, and that a new cluster starts from the backup taken at
+    /// revision `backup`.
     pub fn restored(&self, backup: u64, grace: Option<Duration>) {
         let since_1970 = true_time().duration_since(SystemTime::UNIX_EPOCH).expect("it is later");
         let mut seen = self.0.lock();
@@ -228,7 +253,8 @@ impl Checker {
         seen.voting_disks.clear();
     }
 
-    /// Checks the revision of a response. `known` is [`Self::newest`] from before its request.
+    /// Checks that a response's revision is not older than any revision seen before the request was
+    /// sent. `known` is the value that [`Self::newest`] returned at that time.
     pub fn responded(&self, request: &str, known: u64, revision: u64) {
         let mut seen = self.0.lock();
         let invariant = if seen.generation(known) < seen.restores.len() { "S15" } else { "S2" };
@@ -236,15 +262,18 @@ impl Checker {
         seen.newest = seen.newest.max(revision);
     }
 
-    /// Checks that a response is that of this write at the last of the revisions `during` its request. A
-    /// node may also answer from the state of that revision, if the write would be rejected or change
-    /// nothing.
+    /// Checks the response to a write against the model.
+    ///
+    /// `during` runs from the newest revision known when the request was sent to the revision in
+    /// the response. The log entry at the response's revision must normally contain this write.
+    /// However, a write that is rejected or changes nothing needs no log entry. In that case, the
+    /// response only has to match the state at that revision.
     pub fn wrote(
         &self,
         write: &Write,
         token: Option<&str>,
         during: RangeInclusive<u64>,
-        response: &ApiResponse,
+        response: &ModelResult,
     ) {
         let seen = self.0.lock();
         let revision = *during.end();
@@ -265,7 +294,7 @@ impl Checker {
                 true
             }
             (Write::Acquire { lock, by, .. }, Err(Code::LockHeld)) => {
-                seen.has_kept_out(write, lock, by, during)
+                seen.was_lock_denied(write, lock, by, during)
             }
             (
                 Write::Patch(Patch { key, health: Some(health), .. }),
@@ -279,7 +308,7 @@ impl Checker {
             }
             (_, Ok(_)) => false,
             (_, Err(_)) => {
-                // The token may have lost its grants after the node has looked at them.
+                // The token may have lost its grants after the node checked them.
                 let token =
                     token.filter(|it| model.tokens.get(*it).is_some_and(|it| it.has_grants));
                 let author = token.map(|name| Author { name: name.into(), known_at: revision });
@@ -290,7 +319,7 @@ impl Checker {
                     term: 0,
                     time_ms: 0,
                     author,
-                    repeatable: None,
+                    idempotency: None,
                     call: 0,
                     write,
                     postponed: [].into(),
@@ -305,7 +334,8 @@ impl Checker {
         );
     }
 
-    /// Checks that a read has returned the `wanted` records as of its revision.
+    /// Checks that a read returned the same records as the model has at the read's revision. Only
+    /// records that match the `wanted` filter are compared.
     pub fn read(
         &self,
         request: &str,
@@ -313,7 +343,7 @@ impl Checker {
         wanted: impl Fn(&Record) -> bool,
         found: &Records,
     ) {
-        // The first state of a cluster is known once it has an entry.
+        // A cluster's initial state is not known until the cluster has applied an entry.
         let Some(records) = self.records(revision) else { return };
         if let Some(wrong) = difference(&records, wanted, found) {
             panic!("S1: for {request} at revision {revision}, {wrong}");
@@ -324,7 +354,8 @@ impl Checker {
         Some(self.0.lock().log.get(&revision)?.records.clone())
     }
 
-    /// Checks that a list of the changes after a revision has the `wanted` ones up to its own.
+    /// Checks that a response listing changes is complete. Every record that matches the `wanted`
+    /// filter and changed in the revision range `(after, upto]` must be in the set `found`.
     pub fn read_changes(
         &self,
         request: &str,
@@ -336,11 +367,12 @@ impl Checker {
         let mut changes = seen.changes(after).take_while(|(revision, _)| *revision <= upto);
         if let Some((revision, record)) = changes.find(|(_, it)| wanted(it) && !found.contains(it))
         {
-            panic!("S10: {request} lacks the change of {record} at revision {revision}");
+            panic!("S10: {request} is missing the change of {record} at revision {revision}");
         }
     }
 
-    /// Checks that a token that was served at this revision had its grants then.
+    /// Checks that a request served at `revision` was authorized. The check fails if the request's
+    /// access token has no permissions at `revision` and none at any later revision.
     pub fn served(&self, request: &str, token: &str, revision: u64) {
         assert!(
             self.0.lock().is_granted(token, revision),
@@ -348,8 +380,9 @@ impl Checker {
         );
     }
 
-    /// Returns what is certain about a session to a client that knows the newest response: the model
-    /// of that revision, and the time before which the session does not expire.
+    /// Returns the expected state at the newest revision that any client may have seen, and the
+    /// earliest time at which `session` can expire. A client that has received the latest response
+    /// can rely on both values.
     pub fn certain(&self, session: u64) -> Option<(Model, Duration)> {
         let seen = self.0.lock();
         let model = seen.log.get(&seen.newest)?.model.clone();
@@ -368,38 +401,44 @@ impl Checker {
         lease.check(session);
     }
 
-    /// Records that a heartbeat which was sent at this time is acknowledged.
+    /// Records that a heartbeat sent at time `sent` was acknowledged.
     pub fn renewed(&self, session: u64, sent: Duration) {
         self.promise(session, |lease| lease.renewed = lease.renewed.max(Some(sent)));
         let seen = &mut *self.0.lock();
         seen.passed.extend(seen.leases[&session].loyal_to.map(|node| (node, sent)));
     }
 
-    /// The same for a heartbeat that names only an instance, if that has had one session from the
-    /// first of these revisions to the second.
+    /// Records an acknowledged heartbeat for an instance, by calling [`Self::renewed`] for the
+    /// instance's session.
+    ///
+    /// Does nothing unless the instance had the same session before the request (at revision
+    /// `known`) and at the time of the response (at revision `responded`).
     pub fn renewed_instance(&self, key: &Key, (known, responded): (u64, u64), sent: Duration) {
         let session_at = |at| Some(self.0.lock().log.get(&at)?.model.instances.get(key)?.session);
         let session = session_at(known).filter(|it| Some(*it) == session_at(responded.max(known)));
         session.inspect(|session| self.renewed(*session, sent));
     }
 
-    /// Records that a client library takes a session for alive, for `span` from now.
+    /// Records that a client library assumes that the session will stay alive for the given
+    /// duration, starting now.
     pub fn relies_on(&self, session: u64, span: Duration) {
         self.promise(session, |lease| lease.relied_on = now() + shortest(span));
     }
 
-    /// Records that a session gets heartbeats through a majority of the nodes from now on.
+    /// Records that from now on, a session's heartbeats are sent to a majority of the nodes.
     pub fn is_steady(&self, session: u64) {
         self.promise(session, |lease| lease.is_steady = true);
     }
 
-    /// Records that one node gets heartbeats for a session from now on, and did so at this time.
+    /// Records that the client will send all heartbeats for `session` to `node`. Also records
+    /// `sent` as the time at which the session was last renewed.
     pub fn is_loyal(&self, session: u64, node: Host, sent: Duration) {
         self.promise(session, |lease| (lease.loyal_to, lease.renewed) = (Some(node), Some(sent)));
     }
 
-    /// Acts as a store that checks fencing tokens. A client calls this only while it is sure to be
-    /// the holder, so any rejection means that there are two.
+    /// Simulates a write to an external store that checks fencing tokens. A client calls this only
+    /// while it is certain that it holds the lock or shard. A rejected token therefore means that
+    /// there are two holders.
     pub fn work(&self, invariant: &str, object: &str, fencing_token: u64, who: &str) {
         let mut seen = self.0.lock();
         let Some((highest, holder)) =
@@ -420,7 +459,7 @@ impl Checker {
         self.0.lock().progress.entry(job.into()).and_modify(|last| *last = now());
     }
 
-    /// Makes sure that a job counts for [`Self::idle_since`], even if it never succeeds.
+    /// Registers a job so that [`Self::idle_since`] reports it even if it never succeeds.
     pub fn expect_progress(&self, job: &str) {
         self.0.lock().progress.entry(job.into()).or_default();
     }

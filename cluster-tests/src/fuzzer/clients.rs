@@ -1,5 +1,6 @@
-//! The clients: a few processes on hosts of their own, each of which does the jobs of a run again and
-//! again. The jobs in this file use the Rust client library, the others speak `plain` HTTP.
+//! The fuzzer's clients: a few processes, each on its own host, that run the selected jobs in a
+//! loop. The jobs in this file use the Rust client library. Most other jobs use plain
+//! HTTP (see the `plain` module).
 
 mod callers;
 mod drains;
@@ -34,37 +35,41 @@ use tokio::time::{sleep, timeout};
 
 use super::checker::Checker;
 use super::probe::Probe;
-use super::setup::{self, Setup, Shape, token_text};
+use super::setup::{self, Setup, Shape, token_secret};
 use super::{any, any_ms, one_in, swarm};
 use crate::client::{self, instance};
 use crate::simulation::addresses;
 use crate::watch::{Interest, Listener};
 use steady::Held;
 
-/// The hosts that faults hit, and those of the steady client and the auditor.
+/// The client hosts into which faults are injected. The two clients that are exempt from these
+/// faults run on `STEADY_HOST` and `AUDITOR_HOST`.
 pub const HOSTS: [Host; 3] = [101, 102, 103];
 const STEADY_HOST: Host = 104;
 const AUDITOR_HOST: Host = 105;
 
-/// No run has more nodes, counting those that were removed.
+/// An upper bound on the number of nodes in a run, including removed nodes.
 const NODES_MAX: u64 = 16;
 
-/// The number of clients on each host of a crowd.
+/// The number of clients per host in a run with [`Shape::Crowd`].
 const CROWD_PER_HOST: u64 = 33;
 
-/// Pauses grow with the number of jobs, so that all together begin about 60 times per second.
+/// Determines the maximum pause between two runs of a job, which is
+/// `PAUSE_MS_PER_JOB * number of jobs` milliseconds. Because the pause grows with the number of
+/// jobs, the total rate stays at about 60 runs per second.
 const PAUSE_MS_PER_JOB: u64 = 50;
 
-/// The TTL of workers and of the holders of locks.
+/// The TTL of workers and lock holders.
 const TTL: Duration = Duration::from_secs(2);
 
-/// The interval at which a holder uses what it holds.
+/// The interval at which a client simulates work while it holds a lock or shards.
 const WORK_EVERY: Duration = Duration::from_millis(25);
 
-/// The longest time that work takes to stop, which must be less than a fifth of the TTL.
+/// The maximum time that a worker takes to stop working on a shard, in milliseconds. It must be
+/// less than a fifth of the worker's TTL.
 const STOPS_WITHIN_MS: u64 = 300;
 
-/// The time after which a call to a single node is given up.
+/// Timeout for a request to a single node.
 const PATIENCE: Duration = Duration::from_millis(700);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -75,7 +80,7 @@ enum Job {
     Watch,
     Lock,
     Lead,
-    /// One of two sessions that compete for a lock, and give up on slow nodes.
+    /// Competes for a lock with one other session, and gives up on nodes that respond slowly.
     LockImpatiently(u8),
     WorkOnShards,
     JoinRing,
@@ -103,7 +108,7 @@ enum Job {
     GiveUp,
 }
 
-/// The jobs that make sense only together.
+/// Groups of jobs that are selected together, because they are only useful in combination.
 const GROUPS: &[&[Job]] = &[
     &[Job::KeepAlive],
     &[Job::FallSilent],
@@ -132,29 +137,30 @@ const GROUPS: &[&[Job]] = &[
 ];
 
 impl Job {
-    /// Returns whether one client may do this job several times at once.
+    /// Returns whether one client may run several copies of this job concurrently.
     fn may_be_frequent(self) -> bool {
         use Job::{Read, Renew, WatchPlainly, WriteInstances, WriteLocks};
         matches!(self, WriteInstances | WriteLocks | Renew | Read | WatchPlainly)
     }
 
-    /// Returns whether only one client may do this job.
+    /// Returns whether this job must be run by at most one client.
     fn is_single(self) -> bool {
         matches!(self, Self::Dawdle | Self::CompareViews)
     }
 }
 
-/// What all clients of a run have in common.
+/// The state shared by all clients of a run.
 struct Shared {
     token_file: Option<PathBuf>,
-    /// The present members.
+    /// The current cluster members.
     nodes: Mutex<Vec<u64>>,
-    /// The node that the steady client does not reach.
+    /// The node that the client in the `steady` module skips when it sends heartbeats. That client
+    /// sends heartbeats to all other nodes.
     unreached: Option<u64>,
     is_crowd: bool,
-    /// The longest pause between two runs of a job.
+    /// The maximum pause between two runs of a job, in milliseconds.
     pause_ms_max: u64,
-    /// Ends the pauses of all jobs.
+    /// Wakes all jobs that are pausing between runs.
     surge: Notify,
     checker: Checker,
     probe: Probe,
@@ -197,8 +203,9 @@ impl Clients {
         let calls = [Job::Call, Job::Serve, Job::Serve].into_iter().filter(|_| setup.has_callers);
         jobs.insert(STEADY_HOST, vec![steady.into_iter().chain(revoke).chain(calls).collect()]);
         let pause_ms_max = PAUSE_MS_PER_JOB * jobs.values().flatten().flatten().count() as u64;
-        let is_kept = |job: &Job| probe.has(format!("{job:?}").split('(').next().expect("a name"));
-        jobs.values_mut().flatten().for_each(|jobs| jobs.retain(is_kept));
+        let is_enabled =
+            |job: &Job| probe.has(format!("{job:?}").split('(').next().expect("a name"));
+        jobs.values_mut().flatten().for_each(|jobs| jobs.retain(is_enabled));
         log(format!("{:?}", jobs[&HOSTS[0]]));
         let token_file = setup.token_file();
         let checker = checker.clone();
@@ -215,12 +222,14 @@ impl Clients {
         Self { shared, jobs, processes: BTreeMap::new(), starts: 0, auditor: None }
     }
 
-    /// Tells the clients which nodes there are. The Rust client keeps those that it began with.
+    /// Updates the list of nodes that clients use. A running Rust client keeps the list that it
+    /// started with.
     pub fn set_nodes<'a>(&self, nodes: impl Iterator<Item = &'a u64>) {
         *self.shared.nodes.lock() = nodes.copied().collect();
     }
 
-    /// Resumes the paused processes, and starts the missing ones.
+    /// Resumes all paused client processes, and starts a client process on each client host that
+    /// has none.
     pub fn start_missing(&mut self) {
         for (&host, clients) in &self.jobs {
             if let Some(process) = self.processes.get(&host) {
@@ -235,14 +244,14 @@ impl Clients {
                 let nodes = shared.nodes.lock().clone();
                 let token = shared.token_file.clone().map(Token::File);
                 let run = |(number, jobs): (u64, &Vec<Job>)| {
-                    let program = Program::new(
+                    let client = FuzzClient::new(
                         number,
                         format!("{number}.{start}"),
                         &nodes,
                         token.clone(),
                         &shared,
                     );
-                    program.run(jobs.clone())
+                    client.run(jobs.clone())
                 };
                 let running = join_all((host * 100..).zip(&clients).map(run));
                 async {
@@ -254,37 +263,42 @@ impl Clients {
         }
     }
 
-    /// Starts a watch of everything, which no fault of the network affects. Right after it has seen
-    /// a change, any node is often asked, and must not give an older response (S2).
+    /// Starts the auditor, a client that watches everything and is not subject to network faults.
+    /// Right after seeing a change, the auditor often queries a random node. That node must not
+    /// respond with an older revision (invariant S2).
     pub fn start_auditor(&mut self) {
         let shared = self.shared.clone();
         let main = move || {
             let token =
-                shared.token_file.as_ref().map(|_| Token::Text(token_text(setup::OPERATOR)));
-            let program = Program::new(0, "auditor".into(), &Vec::from_iter(1..=9), token, &shared);
-            shared.probe.apart("auditor", Rc::new(program).audit())
+                shared.token_file.as_ref().map(|_| Token::Text(token_secret(setup::OPERATOR)));
+            let client =
+                FuzzClient::new(0, "auditor".into(), &Vec::from_iter(1..=9), token, &shared);
+            shared.probe.apart("auditor", Rc::new(client).audit())
         };
         self.auditor.take().into_iter().for_each(Process::kill);
         self.auditor = Some(simulator::spawn(AUDITOR_HOST, "auditor", main));
     }
 
-    /// Reads the history of each app and lock from both ends, at any node (S10).
+    /// Reads the event history for each app and lock from random nodes, both oldest first and
+    /// newest first, and checks it (invariant S10).
     pub async fn audit_history(&self) {
         let nodes = self.shared.nodes.lock().clone();
-        let program = Program::new(0, "auditor".into(), &nodes, None, &self.shared);
+        let client = FuzzClient::new(0, "auditor".into(), &nodes, None, &self.shared);
         for name in self.shared.checker.names_in_events() {
             for order in ["asc", "desc"] {
-                program.read_history(Interest::app(&name), order, 0, 1_000).await;
+                client.read_history(Interest::app(&name), order, 0, 1_000).await;
             }
         }
     }
 
-    /// Lets all jobs that pause go on at once.
+    /// Wakes all client jobs that are sleeping between requests, so that they send their next
+    /// requests at the same time.
     pub fn surge(&self) {
         self.shared.surge.notify_waiters();
     }
 
-    /// Kills all clients but the steady one, for good.
+    /// Permanently kills all clients, except the one that is exempt from faults (see the `steady`
+    /// module).
     pub fn kill_all(&mut self) {
         HOSTS.iter().filter_map(|host| self.processes.remove(host)).for_each(Process::kill);
     }
@@ -302,22 +316,22 @@ impl Clients {
     }
 }
 
-/// One client.
-struct Program {
-    /// The same after a restart.
+/// A simulated client that runs the fuzzer's jobs.
+struct FuzzClient {
+    /// The client's number, which is stable across restarts.
     number: u64,
-    /// Tells this client from all others, also from earlier ones with its number.
+    /// The client's unique name. Unlike `number`, it changes when the client restarts.
     who: String,
-    /// Knows all nodes, and fails over.
+    /// A Rust client that knows all nodes and fails over between them.
     cluster: Client,
-    /// Each knows one node, and makes one attempt.
+    /// One Rust client per node, each with retries disabled.
     nodes: Vec<Client>,
     plain: client::Client,
     shared: Rc<Shared>,
     checker: Checker,
 }
 
-impl Program {
+impl FuzzClient {
     fn new(
         number: u64,
         who: String,
@@ -350,31 +364,34 @@ impl Program {
         }
     }
 
-    /// Does each job again and again.
+    /// Runs all jobs concurrently, each in an endless loop.
     async fn run(self, jobs: Vec<Job>) {
-        let program = Rc::new(self);
-        let repeat = |(place, &job): (usize, &Job)| {
+        let client = Rc::new(self);
+        let spawn_job = |(place, &job): (usize, &Job)| {
             let copy = jobs[..place].iter().filter(|earlier| **earlier == job).count();
-            let name = format!("{job:?} {copy} of {}", program.who);
-            let probe = &program.shared.probe;
-            let program = program.clone();
+            let name = format!("{job:?} {copy} of {}", client.who);
+            let probe = &client.shared.probe;
+            let client = client.clone();
             spawn_local(probe.apart(&name, async move {
-                program.checker.expect_progress(&program.name(job));
+                client.checker.expect_progress(&client.name(job));
                 loop {
-                    let Shared { pause_ms_max, surge, .. } = &*program.shared;
+                    let Shared { pause_ms_max, surge, .. } = &*client.shared;
                     let pause = any_ms(1..=any([20, *pause_ms_max, *pause_ms_max]));
                     let _ = timeout(pause, surge.notified()).await;
-                    if program.work(job).await.is_some() {
-                        program.progressed(job);
+                    if client.work(job).await.is_some() {
+                        client.progressed(job);
                     }
                 }
             }))
         };
-        join_all(jobs.iter().enumerate().map(repeat)).await;
+        join_all(jobs.iter().enumerate().map(spawn_job)).await;
     }
 
-    /// Returns `Some` for a success. Any call may fail during faults. A job that takes long tells
-    /// of its successes itself.
+    /// Runs a job once, and returns `Some` on success. A job can fail because any request may fail
+    /// while faults are injected.
+    ///
+    /// The caller reports each success to the checker as progress. Long-running jobs report their
+    /// progress to the checker directly.
     async fn work(self: &Rc<Self>, job: Job) -> Option<()> {
         match job {
             Job::Write => self.write().await.ok(),
@@ -403,7 +420,8 @@ impl Program {
             Job::KeepAlive => self.keep_alive().await.ok().and(None),
             Job::FallSilent => self.fall_silent().await.ok().and(None),
             Job::Watch => self.watch().await.ok().and(None),
-            // If a lock has no room in its queue, chance decides who gets it.
+            // If the lock's queue is full, getting the lock is a matter of luck, so a rejection
+            // counts as progress too.
             Job::Lock | Job::Lead => {
                 let is_full = self.hold(job).await.err()?.is(Code::RateLimited);
                 (is_full && self.shared.probe.has_shrunk("LOCK_REQUESTS_MAX")).then_some(())
@@ -414,8 +432,8 @@ impl Program {
         }
     }
 
-    /// At times runs a job several times, shortly after each other and with the same random choices.
-    /// So a node gets a question while it still works on the same one.
+    /// Runs a job once, or occasionally several times in quick succession with the same random
+    /// choices. A node then receives a request while it is still processing an identical one.
     async fn with_duplicates(&self, job: impl AsyncFn() -> Option<()>) -> Option<()> {
         let choices = fastrand::u64(..).to_string();
         let duplicate = async |_| {
@@ -437,7 +455,7 @@ impl Program {
         fastrand::choice(&self.nodes).expect("a node")
     }
 
-    /// Sends a call, and checks the revision of its response.
+    /// Sends a request, and checks the revision of its response.
     async fn send(&self, client: &Client, call: Call) -> Result<ApiResponse, Error> {
         let known = self.checker.newest();
         let response = client.send(call.clone()).await?;
@@ -449,10 +467,11 @@ impl Program {
 
     async fn keep_alive(&self) -> Result<(), Error> {
         let id = format!("kept-{}", self.number);
-        let kept = self.cluster.keep_alive("pay", &id, registration(any_ms(1_000..=3_000))).await?;
+        let instance =
+            self.cluster.keep_alive("pay", &id, registration(any_ms(1_000..=3_000))).await?;
         loop {
-            let left = kept.lease().left();
-            match kept.status() {
+            let left = instance.lease().left();
+            match instance.status() {
                 Status::Alive(registered) if !left.is_zero() => {
                     self.checker.relies_on(session_number(&registered.session), left);
                     self.progressed(Job::KeepAlive);
@@ -464,8 +483,9 @@ impl Program {
         }
     }
 
-    /// Sends frequent heartbeats to one node, and none after the first failure. So the last
-    /// acknowledged one is often the last that a leader has taken.
+    /// Simulates a client that suddenly goes silent. Sends frequent heartbeats to one node, and
+    /// stops at the first failure without retrying. As a result, the last acknowledged heartbeat is
+    /// often also the last one that the leader receives.
     async fn fall_silent(&self) -> Result<(), Error> {
         let node = self.any_node();
         let ttl = Duration::from_secs(1);
@@ -490,7 +510,7 @@ impl Program {
             0..=2 => drop(self.register().await?),
             3 => self.deregister().await?,
             4 => self.write_document().await?,
-            _ => self.repeat_with_key().await?,
+            _ => self.retry_with_key().await?,
         }
         Ok(())
     }
@@ -505,7 +525,7 @@ impl Program {
         self.checker.sends(&mark);
         let response = self.send(self.any_node(), record.call("pay", &id)?).await;
         if response.as_ref().is_err_and(|e| e.outcome() == Outcome::Nothing) {
-            self.checker.must_not_be_applied(&mark, "S1: its error said that it had no effect");
+            self.checker.must_not_be_applied(&mark, "S1: the write was reported as not applied");
         }
         response?.json()
     }
@@ -516,11 +536,11 @@ impl Program {
             .query("incarnation", registered.incarnation);
         self.send(self.any_node(), call).await?;
         let late = self.send(self.any_node(), heartbeat(&registered)).await;
-        assert!(late.is_err(), "S12: a heartbeat of the ended {registered:?} was accepted");
+        assert!(late.is_err(), "S12: a heartbeat for the removed {registered:?} was accepted");
         Ok(())
     }
 
-    /// Writes a document, and reads it back as soon as any node answers.
+    /// Writes a document, and reads it back from the first node that responds.
     async fn write_document(&self) -> Result<(), Error> {
         let path = format!("/v1/apps/pay/documents/of-{}", self.number);
         let put = Call::put(path.clone()).json(&json!(now().as_millis() as u64))?;
@@ -531,7 +551,7 @@ impl Program {
         Ok(())
     }
 
-    async fn repeat_with_key(&self) -> Result<(), Error> {
+    async fn retry_with_key(&self) -> Result<(), Error> {
         let call = Call::post("/v1/sessions".into()).json(&json!({"ttl": "1s"}))?;
         let call = call.idempotency_key(&new_idempotency_key())?;
         let first: OpenedSession = self.cluster.send(call.clone()).await?.json()?;
@@ -541,17 +561,17 @@ impl Program {
         Ok(())
     }
 
-    /// Watches for a while, from the initial state or from a recent revision.
+    /// Watches for a while, starting from the initial state or from a recent revision.
     async fn watch(&self) -> Result<(), Error> {
         let interest = any([Interest::all(), Interest::app("pay")]);
-        let following =
-            self.follow(interest, self.recent_revision().filter(|_| !one_in(4)), || {
+        let watching =
+            self.run_watch(interest, self.recent_revision().filter(|_| !one_in(4)), || {
                 self.progressed(Job::Watch);
             });
-        timeout(any_ms(100..=8_000), following).await.unwrap_or(Ok(()))
+        timeout(any_ms(100..=8_000), watching).await.unwrap_or(Ok(()))
     }
 
-    async fn follow(
+    async fn run_watch(
         &self,
         interest: Interest,
         from: Option<u64>,
@@ -582,12 +602,14 @@ impl Program {
             }
         };
         loop {
-            drop(self.follow(Interest::all(), None, on_change).await);
+            drop(self.run_watch(Interest::all(), None, on_change).await);
             sleep(WORK_EVERY).await;
         }
     }
 
-    /// Asks for something that does not exist, in either way in which nodes confirm their revision.
+    /// Sends a request for a nonexistent instance to a random node. The request is either a read or
+    /// a heartbeat, because nodes use a different mechanism for each to confirm that their state is
+    /// up to date.
     async fn ask_any_node(self: Rc<Self>) {
         let path = instance("none", "it");
         let heartbeat = self.request(Method::PUT, format!("{path}/heartbeat"));
@@ -604,7 +626,7 @@ impl Program {
         } else {
             self.cluster.lead_unless("boss", &session, &self.who, pending::<Error>()).await?
         };
-        // All who are in the queue must get their turn within their wait.
+        // Keep the hold short, so that every waiter gets the lock before its wait times out.
         let span = any_ms(0..=if self.shared.is_crowd { 150 } else { 1_500 });
         let end = now() + span;
         let object = format!("{job:?}");
@@ -618,7 +640,9 @@ impl Program {
         held.release().await
     }
 
-    /// The session outlasts the run, so a hold must end only with its release.
+    /// Acquires and releases a lock in a loop, abandoning any request that a node is slow to
+    /// respond to. The session's TTL is longer than the whole test run, so the client must never
+    /// lose the lock before releasing it.
     async fn lock_impatiently(&self, job: Job) -> Result<(), Error> {
         let settings = SessionSettings {
             name: self.who.clone(),
@@ -628,7 +652,8 @@ impl Program {
         let opened = self.cluster.open_session(&settings).await?;
         let who = self.name(job);
         let generation = self.checker.generation(opened.revision.0);
-        // A restored cluster does not wait for so long a lease.
+        // Use a new lock after a restore, because the restore's grace period is shorter than this
+        // session's TTL.
         let lock = format!("of-{}-{generation}", self.who);
         let post = |action, body| Call::post(format!("/v1/locks/{lock}/{action}")).json(&body);
         loop {
@@ -685,7 +710,8 @@ impl Program {
         worker.leave().await
     }
 
-    /// Joins a ring and leaves it, so that the watches see its epochs change.
+    /// Joins a hash ring and later leaves it, so that the watches receive changes of the ring's
+    /// epoch (version).
     async fn join_ring(&self) -> Result<(), Error> {
         let member =
             self.cluster.keep_alive("ring", &self.number.to_string(), registration(TTL)).await?;
@@ -704,7 +730,7 @@ fn registration(ttl: Duration) -> Registration {
     Registration { ip: "192.0.2.1".into(), port: 1, ttl: Some(ttl), ..Registration::default() }
 }
 
-/// Returns the number of a session, without the code that follows it.
+/// Returns the numeric part of a session id, without the suffix after the dot.
 fn session_number(id: &str) -> u64 {
     id.split('.').next().and_then(|number| number.parse().ok()).expect("a session")
 }

@@ -1,5 +1,10 @@
-//! A host whose callers use xDS and DNS, and in some runs a second cluster, far away, to which its agent
-//! fails over (S20, S23, L9). The agent is restarted, killed, and cut off from either cluster.
+//! Simulates a host on which applications discover services through the xDS and DNS servers of a
+//! Roster agent. In some runs, the agent can fail over from its local cluster to a second, remote
+//! cluster. The fuzzer restarts the agent, kills it, and partitions it from either cluster.
+//!
+//! This tests three invariants from ARCHITECTURE.md. Clients stop using an instance once it has
+//! been taken out of service (S20). The agent fails over only if an app has no local instance that
+//! is up (S23). Clients do fail over when allowed to, and later switch back (L9).
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,29 +22,36 @@ use tokio::task::spawn_local;
 use tokio::time::sleep;
 
 use super::agents::resolve;
-use super::checker::{ASKED_EVERY, Checker};
+use super::checker::{Checker, QUERY_INTERVAL};
 use super::probe::Probe;
 use super::setup::{self, CALLED};
 use super::{Fuzzer, TICK, any, any_ms};
 use crate::client::{Client, instance};
 use crate::cluster::{Cluster, Plan};
 use crate::simulation::addresses;
-use crate::xds::{List, follow};
+use crate::xds::{List, subscribe};
 
 const HOST: Host = 109;
 const XDS_PORT: u16 = 8502;
 
-/// The one node of the far cluster. Its instances have the last number of its address, too.
+/// The host that runs the remote cluster's only node. Instances registered in that cluster also use
+/// this host's address.
 pub const FAR: Host = 201;
 
-/// Both apps may fail over. The first always has an instance at home, and the second at times.
+/// An app that always has an instance in the agent's local cluster. Failover to the remote cluster
+/// is enabled for this app.
 const HOMEBOUND: &str = "homebound";
+/// The name of an app that can fail over to the remote cluster. Its instance in the agent's local
+/// cluster comes and goes during the run.
 const ROAMING: &str = "roaming";
 
-/// The port of their instances at home, and of the far ones that always stay.
+/// The port that the instances of the test apps [`HOMEBOUND`] and [`ROAMING`] use in the agent's
+/// own datacentre. In the remote datacentre, each app has one instance that is never removed. Those
+/// instances also use this port.
 const STAYING: u16 = 1;
 
-/// The time after a fault in which the agent may not have found a node yet. A drain may then pass it over.
+/// The time that the agent is given to reconnect to a node after a fault. During this time, a drain
+/// is allowed to complete without waiting for the agent.
 const FINDS_NODE_WITHIN: Duration = Duration::from_secs(20);
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -58,15 +70,16 @@ pub struct Edge {
     nodes: Vec<u64>,
     token: Option<String>,
     far: Option<(Cluster, Impaired)>,
-    /// What the caller of xDS has, by the name of the app.
+    /// The latest endpoint list that the xDS client has received for each app, keyed by app name.
     lists: RefCell<BTreeMap<String, List>>,
-    /// The hosts that DNS has last given for [`ROAMING`].
+    /// The hosts in the latest DNS response for [`ROAMING`].
     resolved: RefCell<BTreeSet<Host>>,
-    /// The ports of the far servers that have stopped after a complete drain.
+    /// The ports of the remote servers that stopped after a completed drain.
     stopped: RefCell<BTreeSet<u16>>,
-    /// The times at which the agent has lost touch with home, or could find it again.
+    /// The start and end times of all faults that disconnected the agent from its local cluster.
     away: RefCell<Vec<Duration>>,
-    /// The end of the last time without a route to the far cluster.
+    /// The time at which the most recent network partition ends. Only partitions that cut off the
+    /// remote cluster count.
     cut_off_until: Cell<Option<Duration>>,
     restarts: Cell<bool>,
     has_faults: Cell<bool>,
@@ -107,7 +120,7 @@ impl Fuzzer {
         let (lists, resolved, stopped, away) = Default::default();
         let edge = Rc::new(Edge {
             nodes: self.members.keys().chain(self.broken.keys()).copied().collect(),
-            token: self.setup.has_tokens().then(|| setup::token_text(setup::PLAIN)),
+            token: self.setup.has_tokens().then(|| setup::token_secret(setup::PLAIN)),
             far,
             lists,
             resolved,
@@ -120,7 +133,7 @@ impl Fuzzer {
             probe: self.probe.clone(),
         });
         edge.spawn("caller of xDS", Edge::call);
-        spawn_local(self.probe.apart("faults of the edge", edge.clone().suffer()));
+        spawn_local(self.probe.apart("faults of the edge", edge.clone().inject_faults()));
         if has_far_cluster {
             spawn_local(self.probe.apart("far servers", edge.clone().replace_far_servers()));
             spawn_local(self.probe.apart("roaming", edge.clone().come_and_go()));
@@ -128,11 +141,12 @@ impl Fuzzer {
         self.edge = Some(edge);
     }
 
-    /// L9: callers go to the far cluster while home has no instance, and come back.
+    /// Checks that callers fail over to the remote cluster while the home cluster has no instance,
+    /// and then fail back (invariant L9).
     pub(super) async fn check_failover(&mut self) {
         let Some(edge) = self.edge.clone().filter(|it| it.far.is_some()) else { return };
         for host in [FAR, HOST] {
-            self.until("L9: callers have to fail over, and come back", async |it: &Self| {
+            self.until("L9: callers have to fail over, and fail back", async |it: &Self| {
                 edge.set_near(&it.client(), it.any_member(), host == HOST).await;
                 let by_xds = edge.lists.borrow().get(ROAMING).map(hosts);
                 let found = [by_xds, Some(edge.resolved.borrow().clone())];
@@ -195,14 +209,14 @@ impl Edge {
             let targets = resolve(&zone, &format!("{app}.service")).await;
             BTreeSet::from_iter(targets.into_iter().flatten().map(|(host, _)| host))
         };
-        let asking = async {
+        let querying = async {
             while self.far.is_some() {
                 assert!(
                     !ask(HOMEBOUND).await.contains(&FAR),
-                    "S23: DNS has left an instance at home"
+                    "S23: DNS failed over although a home instance is up"
                 );
                 self.resolved.replace(ask(ROAMING).await);
-                sleep(ASKED_EVERY).await;
+                sleep(QUERY_INTERVAL).await;
             }
             std::future::pending::<()>().await;
         };
@@ -213,16 +227,18 @@ impl Edge {
         };
         tokio::select! {
             () = until_restart => agent.stop_for_restart().await,
-            () = asking => {}
+            () = querying => {}
         }
     }
 
-    /// Calls all that its lists have, again and again.
+    /// Simulates an xDS client that subscribes to endpoint lists. Repeatedly checks that the lists
+    /// contain no endpoint that the client must not use, such as a server that was taken out of
+    /// service.
     async fn call(self: Rc<Self>) {
         let names = if self.far.is_some() { &[CALLED, HOMEBOUND, ROAMING][..] } else { &[CALLED] };
         let take = |name, list| drop(self.lists.borrow_mut().insert(name, list));
-        let following =
-            follow(address(HOST, XDS_PORT), names, || any_ms(1..=any([10, 10, 400])), take);
+        let subscription =
+            subscribe(address(HOST, XDS_PORT), names, || any_ms(1..=any([10, 10, 400])), take);
         let calling = async {
             loop {
                 sleep(any_ms(1..=100)).await;
@@ -230,20 +246,21 @@ impl Edge {
             }
         };
         tokio::select! {
-            never = following => match never {},
+            never = subscription => match never {},
             () = calling => {}
         }
     }
 
     fn check(&self, app: &str, list: &List) {
         if app == HOMEBOUND {
-            assert!(!hosts(list).contains(&FAR), "S23: xDS has left an instance at home");
+            assert!(!hosts(list).contains(&FAR), "S23: xDS failed over despite a home instance");
         }
         if app == ROAMING {
             let stopped = list.keys().find(|it| self.stopped.borrow().contains(&it.port()));
-            assert_eq!(stopped, None, "S20: a caller of xDS calls a far server after its drain");
+            assert_eq!(stopped, None, "S20: an xDS caller calls a remote server after its drain");
         }
-        // Nodes with no room for absent subscribers forget one that moves.
+        // If the limit on remembered disconnected subscribers is reduced, a node forgets a
+        // subscriber that switches to another node.
         if app != CALLED
             || self.probe.starves_clients()
             || self.probe.has_shrunk("ABSENT_BYTES_MAX")
@@ -255,19 +272,21 @@ impl Edge {
             let Some(time) = self.checker.stopped_for_good(&format!("{:08x}", ip.to_bits())) else {
                 continue;
             };
-            // If its node fails while an agent is away, nobody knows of its callers.
+            // If the agent's node fails while the agent is disconnected, no node knows about the
+            // agent's callers.
             let was_away =
                 self.away.borrow().iter().any(|at| (*at..*at + FINDS_NODE_WITHIN).contains(&time));
             assert!(
                 was_away,
-                "S20: a caller of xDS calls {address}, whose drain has been complete since {time:?}"
+                "S20: an xDS caller calls {address}, whose drain has been complete since {time:?}"
             );
         }
     }
 
-    async fn suffer(self: Rc<Self>) {
+    async fn inject_faults(self: Rc<Self>) {
         let mut agent = self.spawn("agent of the edge", Self::run_agent);
-        // With only the first kind, every drain at home is checked.
+        // The first kind of fault does not disconnect the agent from the home cluster. In runs with
+        // only that kind, every drain in the home cluster is checked.
         let kinds = &Fault::ALL[..any([1, 2, Fault::ALL.len()])];
         loop {
             sleep(any_ms(0..=8_000)).await;
@@ -318,9 +337,10 @@ impl Edge {
             sleep(any_ms(0..=2_000)).await;
             let drained =
                 at.put(&format!("{path}/health?wait=40s"), &json!({"status": "draining"})).await;
-            let holds_lease =
+            let is_connected =
                 self.cut_off_until.get().is_none_or(|end| end + FINDS_NODE_WITHIN < now());
-            if drained.expect("it has no faults").json()["drain"]["complete"] == true && holds_lease
+            if drained.expect("it has no faults").json()["drain"]["complete"] == true
+                && is_connected
             {
                 self.stopped.borrow_mut().insert(port);
             }
@@ -338,7 +358,8 @@ impl Edge {
         }
     }
 
-    /// Tries once to register or to remove the instance of [`ROAMING`] at home.
+    /// Registers the instance `near` of the app [`ROAMING`] if `is_there` is true, and deregisters
+    /// it otherwise. Does not retry.
     async fn set_near(&self, client: &Client, node: u64, is_there: bool) {
         let at = client.at(node);
         let path = instance(ROAMING, "near");

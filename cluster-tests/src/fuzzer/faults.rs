@@ -1,4 +1,4 @@
-//! The faults of the network, the nodes and the clients.
+//! The faults that the fuzzer injects into the network, the nodes and the clients.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -13,7 +13,8 @@ use tokio_util::task::AbortOnDropHandle;
 use super::{Fuzzer, any, any_ms, any_short_time, clients, one_in};
 use crate::client::{Client, instance};
 
-/// What has to be undone when the faults of a round end, apart from disks and clocks.
+/// The active network faults and fault tasks of a round. Dropping this value ends them. Disk and
+/// clock faults are reset separately.
 #[derive(Default)]
 pub struct Faults {
     impaired: Vec<Impaired>,
@@ -24,30 +25,31 @@ pub struct Faults {
 pub enum Fault {
     /// Impairs the routes between a node and all other nodes. Its clients still reach it.
     Isolate(Impairment),
-    /// Impairs the routes between a node and one other.
+    /// Impairs the routes between a node and one other node.
     Link(Impairment),
-    /// Impairs the routes between a random half of all nodes and clients, and the rest.
+    /// Splits all nodes and clients into two random halves, and impairs the routes between the
+    /// halves.
     Split(Impairment),
-    /// Refuses the connections that a node opens to other nodes, but not theirs to it.
+    /// Rejects a node's outgoing connections to other nodes. Incoming connections still work.
     Firewall,
     Reset,
-    /// Holds up requests of the clients to a node, which gets them when the clients have given up.
+    /// Holds back client requests to a node, and delivers them after the clients have given up.
     HoldRequests,
-    /// Passes the leadership from node to node.
+    /// Transfers leadership back and forth between two nodes.
     Relay,
     Kill,
     Stop,
     Pause,
     PowerFailure,
     PowerFailureOfAll,
-    /// Kills the leader, and cuts the power of another node right after that one has voted.
+    /// Kills the leader, then cuts the power of another node right after that node has voted.
     PowerFailureDuringElection,
     SlowDisk(Duration),
     FullDisk,
     FailingDisk,
     RejectingLog,
     RejectingHistory,
-    /// Lets some tasks of a node, or of all nodes, stand still at their next marked place.
+    /// Stalls some tasks of one node, or of all nodes, at their next `may_stall!` point.
     Stall {
         span: Duration,
         is_everywhere: bool,
@@ -59,10 +61,11 @@ pub enum Fault {
     PauseClient,
 }
 
-/// The longest time for which a task stands still.
+/// The maximum duration of a task stall, in milliseconds.
 pub const STALL_MS_MAX: u64 = 2_500;
 
-/// The most by which a packet between nodes or a sync is slower in a round, apart from its faults.
+/// The maximum baseline latency, in milliseconds, that the fuzzer adds to disk syncs and to packets
+/// between nodes during a round of fault injection. Individual faults can add more.
 const LAG_MS_MAX: u64 = 15;
 
 pub type DrawFault = fn() -> Fault;
@@ -121,7 +124,8 @@ impl Fuzzer {
         self.faults.as_mut().expect("a round has begun")
     }
 
-    /// Makes the nodes a little slow until the faults end, so that more is on its way at any moment.
+    /// Slows the nodes down slightly until the round's faults end, so that more operations are in
+    /// flight at any moment.
     pub(super) fn slow_down(&mut self, round: usize) {
         if self.probe.has(&format!("hiccups{round}")) && !one_in(4) {
             self.probe.begin_hiccups(Duration::from_millis(any([30, 300])));
@@ -137,8 +141,10 @@ impl Fuzzer {
         }
     }
 
-    /// Begins a fault at any node. Often that is the leader, the node that is `operated` on, or one
-    /// that has just reached a rare state. Often many requests are on their way, or follow it at once.
+    /// Injects a random fault into a random node. Three kinds of node are more likely to be chosen:
+    /// the leader, the target of the current operator action (`operated`), and nodes that have just
+    /// reached a rare state. The fault is often timed to come just before or after a burst of
+    /// requests.
     pub(super) async fn begin_fault(&mut self, operated: Option<u64>) {
         let mut fault = fastrand::choice(&self.kinds_of_faults).expect("a kind")();
         let operated = operated.filter(|_| fastrand::bool());
@@ -158,7 +164,7 @@ impl Fuzzer {
         }
     }
 
-    /// Breaks as many nodes for good as the cluster tolerates.
+    /// Permanently breaks as many nodes as the cluster can tolerate.
     pub(super) async fn break_minority(&mut self) {
         for _ in 0..self.setup.voters / 2 {
             self.survey().await;
@@ -236,8 +242,9 @@ impl Fuzzer {
         self.faults().tasks.push(AbortOnDropHandle::new(tokio::spawn(task)));
     }
 
-    /// Waits a moment for a member, or for this one, to reach a rare state. Returns that node, so
-    /// that a fault hits it before its next step.
+    /// Waits briefly for a node to hit a probe in rarely executed code, and returns the node's id.
+    /// The caller can then inject a fault before the node continues. If `only` is set, all other
+    /// nodes are ignored.
     async fn wait_for_rare_state(&self, only: Option<u64>) -> Option<u64> {
         let is_wanted =
             |node: &u64| self.members.contains_key(node) && only.is_none_or(|it| it == *node);
@@ -255,7 +262,8 @@ impl Fuzzer {
         None
     }
 
-    /// Impairs the routes between two groups of hosts, mostly in both directions.
+    /// Injects a network fault between two groups of hosts. With a probability of 1 in 4, the fault
+    /// affects only one direction.
     fn impair(
         &mut self,
         impairment: Impairment,
@@ -293,11 +301,12 @@ impl Fuzzer {
             sleep(Duration::from_millis(1)).await;
         }
         sleep(any_ms(0..=10)).await;
-        log(format!("node {voter} loses its power"));
+        log(format!("node {voter} loses power"));
         self.cut_power(voter);
     }
 
-    /// Sends a write to a paused node and gives up on it. The node must drop it (S19).
+    /// Sends a write to a paused node and then disconnects. The node must drop the write (invariant
+    /// S19).
     async fn abandon_write(&self, node: u64) {
         let mark = format!("abandoned at {:?}", now());
         let body = json!({"ip": "192.0.2.1", "ttl": "1s", "metadata": {"write": mark}});
@@ -309,7 +318,7 @@ impl Fuzzer {
             .await
             .expect_err("it is paused");
         self.checker.must_not_be_applied(&mark, "S19: its client had gone");
-        // The end of the connection is still on its way.
+        // Wait for the connection close to reach the node.
         sleep(Duration::from_millis(2)).await;
     }
 
@@ -333,25 +342,28 @@ impl Fuzzer {
         self.clients.start_missing();
         self.until("S7: a node has to stop after a failed sync", async |it: &Self| {
             let has_failed = |id: &&u64| it.cluster.disk(**id).has_failed();
-            it.members.keys().find(has_failed).map_or(Ok(()), |id| Err(format!("node {id} runs")))
+            it.members.keys().find(has_failed).map_or(Ok(()), |id| Err(format!("node {id} is up")))
         })
         .await;
     }
 }
 
-/// Again and again, holds up requests to a node until many of their clients have given up. The node
-/// gets them a moment before it learns that.
+/// Repeatedly delays requests to a node for so long that many clients give up and disconnect. The
+/// delayed requests are then delivered. The node sees each disconnect just after it has received
+/// the request.
 async fn hold_requests(node: Host) {
-    let texts = ["/acquire", "/acquire", "/release", "/heartbeat", "PUT", "DELETE"];
+    let patterns = ["/acquire", "/acquire", "/release", "/heartbeat", "PUT", "DELETE"];
     loop {
-        let held = clients::HOSTS.map(|host| texts.map(|text| hold_request(host, node, text)));
+        let held =
+            clients::HOSTS.map(|host| patterns.map(|pattern| hold_request(host, node, pattern)));
         sleep(any_ms(500..=2_000)).await;
         held.iter().flatten().for_each(HeldRequest::deliver);
         sleep(any_short_time()).await;
     }
 }
 
-/// Asks two nodes in turn to lead, so that a node's tasks of one term meet its next one.
+/// Transfers leadership back and forth between two nodes. As a result, tasks left over from a
+/// node's previous term are still running when it becomes the leader again.
 async fn relay(client: Client, nodes: [Host; 2]) {
     for node in nodes.into_iter().cycle() {
         let at = client.at(node);

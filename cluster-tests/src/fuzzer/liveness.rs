@@ -1,4 +1,4 @@
-//! What has to work once the faults have ended: the invariants L1 to L5, L8 and L9.
+//! Checks the liveness invariants L1 to L5, L8 and L9 after the faults have ended.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -12,40 +12,45 @@ use simulator::{log, now};
 use super::faults::STALL_MS_MAX;
 use super::model::{Condition, Write};
 use super::setup::STEADY;
-use super::{ASKS_FOR, Fuzzer, one_in};
+use super::{Fuzzer, REQUEST_TIMEOUT, one_in};
 use crate::client::instance;
 use crate::watch::{Form, Stream};
 
-/// The TTL of the instances that send no heartbeats, and the time after it in which they must go.
+/// The TTL of the instances that send no heartbeats.
 const TTL: Duration = Duration::from_secs(1);
+/// The maximum time between an instance's expiry and its eviction.
 const EVICTED_WITHIN: Duration = Duration::from_secs(1);
 
-/// The time after a fault in which TCP sends again what was lost.
+/// The maximum time that TCP takes to retransmit lost data after a fault has ended.
 const RETRANSMITTED_WITHIN: Duration = Duration::from_secs(2);
 
-/// The time for which a node with a full disk misses the writes of the others.
+/// How long a node's disk stays full while the other nodes accept writes.
 const FALLS_BEHIND_FOR: Duration = Duration::from_secs(1);
 
-/// The time in which the clients work without any fault, and the longest for which a task stands still
-/// meanwhile, each second at other places.
+/// The duration of a calm period, in which the clients work without any faults.
 const CALM: Duration = Duration::from_secs(4);
+/// The maximum duration of a task stall during an otherwise fault-free period. Every second, the
+/// fuzzer chooses new places in the code at which tasks stall.
 const CALM_HICCUP: Duration = Duration::from_millis(80);
 
-/// The longest TTL of the clients' sessions, but for those that outlast a run, and the steady ones.
+/// The longest TTL of an ordinary client session, in milliseconds. The limit does not apply to the
+/// client that is exempt from faults (see the `steady` module), or to sessions that are meant to
+/// outlast the run.
 const SHORT_TTL_MS: u64 = 4_000;
 
-/// The number of instances that fall silent together.
+/// The number of instances that expire together in the self-preservation check.
 const MASS: usize = 30;
 
-/// The number of searches, and of watches that nobody reads, beside which a heartbeat must pass.
+/// The number of searches, and of watches, that are started concurrently to put a node under load.
+/// The test never reads from the watches. A heartbeat must still succeed under this load.
 const FLOOD: usize = 20;
 
 impl Fuzzer {
-    /// Checks that the others elect a leader without the last one, in whatever state the faults have
-    /// left them (L5).
+    /// Takes down the most recent leader, and checks that the other nodes elect a new one, whatever
+    /// state the faults left them in (invariant L5).
     pub(super) async fn check_election(&mut self) {
         let lost = self.leader;
-        log(format!("node {lost} stays away until the others have a leader"));
+        log(format!("node {lost} stays down until the others elect a leader"));
         let arguments = self.members.remove(&lost);
         if fastrand::bool() && self.cluster.runs(lost) {
             self.cluster.kill(lost);
@@ -55,8 +60,10 @@ impl Fuzzer {
         self.members.extend(arguments.map(|arguments| (lost, arguments)));
     }
 
-    /// Waits until all nodes are ready, and lets the clients work for a while. Unless a node is broken
-    /// or rejects much, that time is calm.
+    /// Waits until all nodes are ready, then lets the clients work for a while.
+    ///
+    /// The checker treats this time as a fault-free period, unless the fuzzer has permanently
+    /// broken a node or has set a limit so low that the nodes reject many requests.
     pub(super) async fn calm_down(&mut self) {
         self.settle().await;
         for id in Vec::from_iter(self.members.keys().copied()) {
@@ -97,21 +104,22 @@ impl Fuzzer {
         self.check_priority().await;
         self.until("L5: all clients have to work again", async |it: &Self| {
             let idle = it.checker.idle_since(began);
-            idle.map_or(Ok(()), |(job, last)| Err(format!("{job} has not since {last:?}")))
+            idle.map_or(Ok(()), |(job, last)| Err(format!("{job} last succeeded at {last:?}")))
         })
         .await;
         self.check_shards().await;
         self.check_agents().await;
         self.check_failover().await;
         self.clients.kill_all();
-        self.until("L1: what nobody renews has to end", async |it: &Self| {
+        self.until("L1: sessions without heartbeats have to expire", async |it: &Self| {
             it.checker.model().any_ending_within(SHORT_TTL_MS).map_or(Ok(()), Err)
         })
         .await;
         self.end_self_preservation().await;
     }
 
-    /// The suspects go at once if their apps or the operator no longer want them kept (L2).
+    /// Turns self-preservation off, either per app or for the whole cluster. Then checks that the
+    /// expired instances that it was retaining are all evicted (invariant L2).
     async fn end_self_preservation(&mut self) {
         let model = self.checker.model();
         if one_in(3) {
@@ -128,20 +136,21 @@ impl Fuzzer {
                 .await;
             }
         }
-        self.until("L2: suspects that are not to be kept have to end", async |it: &Self| {
+        self.until("L2: unprotected suspects have to be evicted", async |it: &Self| {
             let now = it.checker.model();
             let left = model.suspects().find(|key| now.suspects().any(|it| it == *key));
             left.map_or(Ok(()), |key| {
-                Err(format!("{key:?} of session {} is left", now.instances[key].session))
+                Err(format!("{key:?} of session {} remains", now.instances[key].session))
             })
         })
         .await;
     }
 
-    /// Each shard gets a holder, and the workers that release theirs get even shares.
+    /// Checks that every shard gets a holder. Also checks that shards are balanced across the
+    /// cooperative workers, which release a shard when asked to.
     async fn check_shards(&mut self) {
         for (set, imbalance_max) in [("poll", 1.0), (STEADY, 0.0), ("b", f64::MAX)] {
-            self.until("L5: shards have to be shared", async |it: &Self| {
+            self.until("L5: shards have to be assigned", async |it: &Self| {
                 let response =
                     it.client().at(it.any_member()).get(&format!("/v1/shard-sets/{set}")).await;
                 let view = response.map_err(|e| e.to_string())?.json();
@@ -158,8 +167,9 @@ impl Fuzzer {
         }
     }
 
-    /// L1 and L2: of many silent instances most stay, with an alarm, but not those whose app has
-    /// self-preservation switched off.
+    /// Lets many instances expire together, and checks that self-preservation retains most of them
+    /// and raises an alarm (invariant L2). Also checks that an expired instance is still evicted if
+    /// its app has self-preservation turned off (invariant L1).
     async fn check_evictions(&mut self) {
         let record = |app, number| json!({"op": "register", "app": app, "id": format!("silent-{number}"), "ip": "192.0.2.1", "ttl": "1s"});
         let items: Vec<_> =
@@ -178,8 +188,9 @@ impl Fuzzer {
             other => Err(format!("{other:?}")),
         };
         self.pass(TTL + EVICTED_WITHIN).await;
-        // A broken node that gets heartbeats pauses the TTLs for up to a minute (rule 5).
-        let is_slow = ["LEASES_PER_BATCH", "SESSIONS_PER_TURN"].map(|it| self.probe.has_shrunk(it));
+        // A broken node that receives heartbeats pauses the TTLs for up to a minute (rule 5).
+        let is_slow =
+            ["LEASES_PER_BATCH", "EVICTIONS_PER_ITERATION"].map(|it| self.probe.has_shrunk(it));
         if is_slow.contains(&true) || !self.broken.is_empty() {
             self.until("L1: a silent instance has to be evicted", is_gone).await;
             self.pass(EVICTED_WITHIN).await;
@@ -187,22 +198,24 @@ impl Fuzzer {
             panic!("L1: the silent instance brief/silent-0 is not evicted: {found}");
         }
         let (_, left) = at.list("mass").await.expect("L5: a read succeeds");
-        // If they began one after the other, half of them have gone before their loss is a mass.
+        // If the batch was split, the instances expire one by one, and half of them are evicted
+        // before self-preservation starts.
         let gone = if self.probe.has_shrunk("COMMAND_BYTES_MAX") { MASS / 2 + 2 } else { MASS / 2 };
         assert!(
             left.len() > MASS - gone,
             "L2: only {} of {MASS} silent instances are left",
             left.len()
         );
-        // The node waits a second for a member that is cut off.
-        let status = at.request(Method::GET, "/v1/cluster").timeout(2 * ASKS_FOR);
-        let view: ClusterView = at.send(status).await.expect("L5: a node has a status").parse();
+        // The node waits up to a second for an unreachable member.
+        let status = at.request(Method::GET, "/v1/cluster").timeout(2 * REQUEST_TIMEOUT);
+        let view: ClusterView =
+            at.send(status).await.expect("L5: a node must report its status").parse();
         let has_alarm = view.alarms.iter().any(|alarm| alarm.code == "self-preservation");
         assert!(has_alarm, "L2: there is no alarm: {:?}", view.alarms);
     }
 
-    /// L3: a heartbeat waits in no queue with searches and watches. Whether it gets a thread before
-    /// them, only real processes show.
+    /// Checks that heartbeats do not queue behind searches and watches (invariant L3). Thread
+    /// priorities are not covered, because they can only be tested with real processes.
     async fn check_priority(&self) {
         let client = self.client();
         let at = client.at(self.any_member());
@@ -211,10 +224,11 @@ impl Fuzzer {
         let searches = join_all((0..FLOOD).map(|_| at.get("/v1/instances?q=silent")));
         let (_, _, heartbeat) =
             tokio::join!(watches, searches, at.heartbeat("brief", "alive", alive.incarnation));
-        heartbeat.expect("L3: a heartbeat succeeds beside searches and watches");
+        heartbeat.expect("L3: a heartbeat succeeds during searches and watches");
     }
 
-    /// L4: a node with a full disk rejects writes while the others take them, and then recovers.
+    /// Checks that a node with a full disk rejects writes while the other nodes accept them, and
+    /// that it recovers once there is space (invariant L4).
     async fn check_full_disk(&mut self) {
         let full = self.any_member();
         let write =

@@ -1,8 +1,10 @@
-//! A sequential model of apps, instances, sessions, documents, locks, tokens and their quotas. It
-//! says what each write in the agreed order must answer, and which records it leaves.
+//! A sequential reference model of apps, instances, sessions, documents, locks, tokens and their
+//! quotas. For each write in the committed log, it computes the expected response and the resulting
+//! records.
 //!
-//! It follows docs/reference/http-api.md, and shares no code with `crates/registry/`. It has no indexes, and looks at
-//! all records whenever that is simpler. Rings and shards are left to the checker's rules.
+//! The model follows docs/reference/http-api.md, and shares no code with `crates/registry/`. It has
+//! no indexes, and scans all records whenever that is simpler. Rings and shards are not modelled:
+//! the checker has separate rules for them.
 
 mod hosts;
 mod locks;
@@ -17,22 +19,25 @@ use roster_wire::error::Code;
 pub use hosts::OnHost;
 use locks::Request;
 pub use locks::{Lock, Owner};
-pub use records::{Record, Records, difference, document_text, instance_text, is_serving};
+pub use records::{Record, Records, difference, format_document, format_instance, is_serving};
 pub use writes::{
-    ApiResponse, Author, Condition, Entry, Key, Patch, Quotas, Register, Repeatable, Reply, Write,
+    Author, Condition, Entry, IdempotentRequest, Key, ModelResult, Patch, Quotas, Register, Reply,
+    Write,
 };
 
-/// The TTL of a session that names none, and that of a persistent instance.
+/// The TTL of a session that does not specify one, in milliseconds.
 const TTL_MS_DEFAULT: u64 = 15_000;
+/// The TTL value that marks a persistent instance.
 pub const TTL_MS_PERSISTENT: u64 = 0;
 
-/// The shortest grace period after a restore, unless the operator sets one.
+/// The lower bound for the default grace period after a restore, in milliseconds. The operator can
+/// still set a shorter grace period explicitly.
 const GRACE_MS_MIN: u64 = 30_000;
 
-/// The name of the token for whose quota an object counts.
+/// The name of the token whose quota an object counts against.
 type Payer = Option<String>;
 
-/// The state after an entry. Cheap to clone.
+/// The modelled registry state after a log entry. Cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub struct Model {
     pub revision: u64,
@@ -46,15 +51,16 @@ pub struct Model {
     pub tokens: OrdMap<String, Token>,
     shard_sets: OrdMap<String, ShardSet>,
     host_drains: OrdMap<String, Payer>,
-    /// The first answers to requests with an idempotency key. No run outlasts them.
-    responses: OrdMap<String, (Repeatable, u64, ApiResponse)>,
+    /// The first response for each idempotency key. The model never expires these entries, because
+    /// a fuzzer run ends before any key would expire.
+    responses: OrdMap<String, (IdempotentRequest, u64, ModelResult)>,
     limits: Limits,
     began_after: u64,
     time_ms: u64,
     grace_until_ms: Option<u64>,
 }
 
-/// The limits that a seed may have shrunk.
+/// The node limits that affect the model. The fuzzer reduces them in some runs.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Limits {
     pub session_attachments: usize,
@@ -85,7 +91,7 @@ pub struct Instance {
 
 #[derive(Clone, Debug)]
 pub struct Session {
-    /// `None` for the private session of an instance.
+    /// The session's name. `None` for the private session of an instance.
     pub name: Option<String>,
     pub ttl_ms: u64,
     pub touched: u64,
@@ -110,7 +116,7 @@ pub struct Override {
 
 #[derive(Clone, Copy, Debug)]
 pub struct Token {
-    /// The revision since which it has its present grants.
+    /// The revision at which the token received its current grants.
     granted: u64,
     pub changed: u64,
     pub has_grants: bool,
@@ -128,7 +134,7 @@ impl Model {
         }
     }
 
-    /// Returns the first state of a cluster that is restored from a backup of this state.
+    /// Returns the initial state of a cluster that is restored from a backup of this state.
     pub fn restored(&self, began_after: u64, grace_ms: Option<u64>) -> Self {
         let mut new = Self::new(began_after, self.limits);
         let revision = began_after;
@@ -161,7 +167,9 @@ impl Model {
         Self { time_ms, overrides, shard_sets, host_drains, grace_until_ms, ..new }
     }
 
-    /// Returns the time for which somebody may go on to rely on a lock or a shard of this state.
+    /// Returns the default grace period in milliseconds, during which no locks or shards are
+    /// granted after this state is restored from a backup. The period lasts as long as a client
+    /// might still rely on a lock or shard from before the restore.
     fn default_grace_ms(&self) -> u64 {
         let workers = self.instances.iter().filter(|(key, _)| self.has_workers(&key.app));
         let lockers = self.locks.values().flatten().map(|request| request.by.session);
@@ -174,10 +182,12 @@ impl Model {
         Some(self.grace_until_ms?.saturating_sub(self.time_ms))
     }
 
-    /// Returns the entry's answer with its revision, which is an earlier one for a repeated request.
-    pub fn apply(&mut self, entry: &Entry) -> (u64, ApiResponse) {
+    /// Applies a log entry, and returns the revision and content of the expected response. A
+    /// retried request gets the revision of its first attempt.
+    pub fn apply(&mut self, entry: &Entry) -> (u64, ModelResult) {
         self.time_ms = self.time_ms.max(entry.time_ms);
-        // What expires is not to be attributed to a token.
+        // Expired overrides are only removed by entries that have no author, so that the removal is
+        // not attributed to a token.
         if entry.author.is_none() {
             let now = self.time_ms;
             retain(&mut self.overrides, |key, it| {
@@ -189,7 +199,7 @@ impl Model {
         response
     }
 
-    fn respond_once(&mut self, entry: &Entry) -> (u64, ApiResponse) {
+    fn respond_once(&mut self, entry: &Entry) -> (u64, ModelResult) {
         let here = |response| (entry.revision, response);
         self.revision = entry.revision;
         if let Some(Author { name, known_at }) = &entry.author
@@ -197,18 +207,18 @@ impl Model {
         {
             return here(Err(Code::Unauthenticated));
         }
-        let repeatable = entry.repeatable.as_ref();
+        let idempotency = entry.idempotency.as_ref();
         if let Some((first, revision, response)) =
-            repeatable.and_then(|it| self.responses.get(&it.key))
+            idempotency.and_then(|it| self.responses.get(&it.key))
         {
-            let is_same = repeatable == Some(first);
+            let is_same = idempotency == Some(first);
             return if is_same {
                 (*revision, response.clone())
             } else {
                 here(Err(Code::KeyReused))
             };
         }
-        if repeatable.is_some() && self.limits.keeps_one_response && !self.responses.is_empty() {
+        if idempotency.is_some() && self.limits.keeps_one_response && !self.responses.is_empty() {
             return here(Err(Code::RateLimited));
         }
         let author = entry.author.as_ref().map(|author| author.name.clone());
@@ -216,14 +226,14 @@ impl Model {
             return here(Err(full));
         }
         let response = self.respond(entry, &entry.write, &author);
-        if let Some(request) = repeatable {
+        if let Some(request) = idempotency {
             self.responses
                 .insert(request.key.clone(), (request.clone(), entry.revision, response.clone()));
         }
         here(response)
     }
 
-    fn respond(&mut self, entry: &Entry, write: &Write, author: &Payer) -> ApiResponse {
+    fn respond(&mut self, entry: &Entry, write: &Write, author: &Payer) -> ModelResult {
         let revision = self.revision;
         let payer = author.clone();
         match write {
@@ -277,8 +287,8 @@ impl Model {
             }
             Write::DeleteDocument { key, condition } => {
                 self.app(&key.app)?;
-                let known = self.documents.get(key).ok_or(Code::UnknownDocument)?;
-                condition.check(Some(known.revision), Code::DocumentExists)?;
+                let document = self.documents.get(key).ok_or(Code::UnknownDocument)?;
+                condition.check(Some(document.revision), Code::DocumentExists)?;
                 self.documents.remove(key);
             }
             Write::OpenSession { name, ttl_ms, host } => {
@@ -314,16 +324,17 @@ impl Model {
                 for (session, touched, is_suspect) in
                     sessions.iter().filter(|_| *term == entry.term)
                 {
-                    let known = self.sessions.get_mut(session).filter(|it| it.touched == *touched);
-                    known.into_iter().for_each(|it| it.is_suspect = *is_suspect);
+                    let current =
+                        self.sessions.get_mut(session).filter(|it| it.touched == *touched);
+                    current.into_iter().for_each(|it| it.is_suspect = *is_suspect);
                 }
             }
             Write::Tick => {
                 self.grace_until_ms = self.grace_until_ms.filter(|until| *until > self.time_ms);
             }
             &Write::PutToken { ref name, has_grants, quotas } => {
-                let known = self.tokens.get(name).filter(|it| it.has_grants == has_grants);
-                let granted = known.map_or(revision, |it| it.granted);
+                let current = self.tokens.get(name).filter(|it| it.has_grants == has_grants);
+                let granted = current.map_or(revision, |it| it.granted);
                 let token = Token { granted, changed: revision, has_grants, quotas };
                 self.tokens.insert(name.clone(), token);
                 if !has_grants {
@@ -347,7 +358,10 @@ impl Model {
         Ok(Reply::Done)
     }
 
-    /// Describes something that ends within `ms` of the last call of a client.
+    /// Returns a description of one session or operator override that is due to expire, or `None`
+    /// if there is none. Sessions with a TTL longer than `ms` milliseconds are ignored.
+    ///
+    /// After the clients have stopped, this should eventually return `None`.
     pub fn any_ending_within(&self, ms: u64) -> Option<String> {
         let is_short = |it: &Session| (1..=ms).contains(&it.ttl_ms) && !it.is_suspect;
         let mut sessions = self.sessions.iter().filter(|(_, it)| is_short(it));
@@ -356,7 +370,7 @@ impl Model {
             .or(overrides.next().map(|(key, it)| format!("{key:?}, {it:?}")))
     }
 
-    /// Returns the instances whose sessions have expired, and are kept.
+    /// Returns the instances whose sessions have expired but are retained by self-preservation.
     pub fn suspects(&self) -> impl Iterator<Item = &Key> {
         let all = self.instances.iter();
         all.filter(|(_, it)| self.sessions[&it.session].is_suspect).map(|(key, _)| key)
@@ -418,12 +432,13 @@ impl Model {
         }
     }
 
-    /// An incarnation does not end in the revision that began it.
+    /// Checks that the instance may be removed. An instance cannot be created and removed in the
+    /// same revision, so the check fails if the instance was created in the current revision.
     fn may_end(&self, live: &Instance) -> Result<(), Code> {
         if live.incarnation == self.revision { Err(Code::StaleIncarnation) } else { Ok(()) }
     }
 
-    fn register(&mut self, register: &Register, author: &Payer) -> ApiResponse {
+    fn register(&mut self, register: &Register, author: &Payer) -> ModelResult {
         let Register { key, session, ttl_ms, takeover, creates_app, condition, health, metadata } =
             register;
         self.may_write_to(&key.app, *creates_app)?;
@@ -469,7 +484,7 @@ impl Model {
         Ok(Reply::Registered { created: staying.is_none(), incarnation })
     }
 
-    fn patch(&mut self, patch: &Patch) -> ApiResponse {
+    fn patch(&mut self, patch: &Patch) -> ModelResult {
         let mut live = self.live(&patch.key, patch.incarnation)?.clone();
         patch.condition.check(Some(live.revision), Code::InstanceExists)?;
         live.metadata.retain(|name, _| !patch.clears && !patch.metadata.contains_key(name));
@@ -493,7 +508,7 @@ impl Model {
     /// Returns the state of a live instance as clients see it.
     fn state_of(&self, key: &Key, live: &Instance) -> &'static str {
         match self.overrides.get(key) {
-            Some(given) => given.state,
+            Some(active) => active.state,
             None if live.health != "healthy" => live.health,
             None if self.sessions[&live.session].is_suspect => "suspect",
             None => "up",
@@ -522,13 +537,15 @@ impl Model {
         session
     }
 
-    /// Returns the session of each instance and of each request for a lock.
+    /// Returns the session number of each instance and each lock request.
     fn attachments(&self) -> impl Iterator<Item = u64> {
         let requests = self.locks.values().flatten().map(|request| request.by.session);
         self.instances.values().map(|live| live.session).chain(requests)
     }
 
-    /// Checks that a session takes one more instance or request, unless that replaces one.
+    /// Checks that one more instance or lock request can be attached to a session. The per-session
+    /// limit does not apply if `replaces` is true, which means that an existing attachment is being
+    /// replaced.
     fn may_attach(&self, number: u64, replaces: bool, author: &Payer) -> Result<(), Code> {
         let session = self.session(number)?;
         let count = self.attachments().filter(|it| *it == number).count();
@@ -542,8 +559,8 @@ impl Model {
     }
 
     fn sessions_of(&self, token: &str) -> Vec<u64> {
-        let own = self.sessions.iter().filter(|(_, it)| it.payer.as_deref() == Some(token));
-        own.map(|(number, _)| *number).collect()
+        let owned = self.sessions.iter().filter(|(_, it)| it.payer.as_deref() == Some(token));
+        owned.map(|(number, _)| *number).collect()
     }
 
     fn end_session(&mut self, session: u64) {
@@ -552,8 +569,8 @@ impl Model {
     }
 
     fn empty_session(&mut self, session: u64) {
-        let own = self.instances.iter().filter(|(_, live)| live.session == session);
-        for key in Vec::from_iter(own.map(|(key, _)| key.clone())) {
+        let attached = self.instances.iter().filter(|(_, live)| live.session == session);
+        for key in Vec::from_iter(attached.map(|(key, _)| key.clone())) {
             self.end_instance(&key);
         }
         self.remove_requests(|_, request| request.by.session == session);
@@ -577,8 +594,9 @@ impl Model {
         payers.filter(|it| *it == payer).count() as u64
     }
 
-    /// Rejects a write that would give a token a further object, if that token or the author has
-    /// reached its quota.
+    /// Checks the quotas for a write that adds an object. Each object counts against the quota of
+    /// one access token, and the write is rejected if that quota is used up. If the write was sent
+    /// with a different token, the quota of that token is checked too.
     fn check_quota(&self, write: &Write, author: &Payer) -> Result<(), Code> {
         let is_new = |payer: Option<&Payer>| (payer != Some(author)).then(|| author.clone());
         let quotas = |payer: &Payer| Some(self.tokens.get(payer.as_ref()?)?.quotas);
@@ -590,8 +608,9 @@ impl Model {
                 return if is_full { Err(Code::RateLimited) } else { Ok(()) };
             }
             Write::PutShardSet { set, .. } if !self.shard_sets.contains_key(set) => {
-                let own = self.shard_sets.values().filter(|it| it.payer == *author).count() as u64;
-                if quotas(author).and_then(|it| it.shard_sets).is_some_and(|most| own >= most) {
+                let count =
+                    self.shard_sets.values().filter(|it| it.payer == *author).count() as u64;
+                if quotas(author).and_then(|it| it.shard_sets).is_some_and(|most| count >= most) {
                     return Err(Code::RateLimited);
                 }
                 Some(author.clone())
@@ -627,18 +646,19 @@ impl Model {
         }
     }
 
-    /// Returns the token for which an instance would count, unless it does so already.
+    /// Returns the token whose quota the instance would count against after this registration.
+    /// Returns `None` if the instance already counts against that token's quota.
     fn gaining_by(&self, register: &Register, author: &Payer) -> Option<Payer> {
         let payer = |session: Option<u64>| session.map_or(author.clone(), |it| self.payer_of(it));
         let Some(live) = self.instances.get(&register.key) else {
             return Some(payer(register.session));
         };
         let is_shared = self.sessions[&live.session].name.is_some();
-        let begins_anew = register.takeover
+        let is_new_incarnation = register.takeover
             || register.ttl_ms == Some(TTL_MS_PERSISTENT)
             || self.is_restored(live);
-        let session = register.session.or((!begins_anew).then_some(live.session));
-        // A private session passes to the author.
+        let session = register.session.or((!is_new_incarnation).then_some(live.session));
+        // Ownership of a private session passes to the author.
         let session = session.filter(|it| is_shared || *it != live.session);
         Some(payer(session)).filter(|payer| *payer != self.payer_of(live.session))
     }

@@ -1,4 +1,4 @@
-//! What an operator does to the cluster, in the middle of faults.
+//! Operator actions that the fuzzer performs on the cluster while faults are active.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -15,15 +15,16 @@ use tokio::time::sleep;
 use super::setup::{self, RESTORE_GRACE, Security};
 use super::{Fuzzer, any, one_in};
 
-/// Nodes join only while the cluster has fewer than these.
+/// Nodes join only while the cluster has fewer members than this.
 const MEMBERS_MAX: usize = 6;
 
-/// The time after an upgrade in which the operator asks for the new level.
+/// The maximum time that the fuzzer waits after upgrading the nodes before it asks them to raise
+/// the cluster version.
 const RAISES_WITHIN: Duration = Duration::from_secs(3);
 
 const TOKEN_PATH: &str = "/v1/tokens/clients";
 
-/// The kinds of [`Operation`], and none.
+/// The kind of [`Operation`] to perform in a round, or `Nothing` for no operation.
 #[derive(Clone, Copy)]
 pub enum Action {
     Join,
@@ -74,31 +75,35 @@ pub enum Operation {
     ReplaceDisk(u64),
     /// Restarts a node whose log has lost its last entries.
     DamageLog(u64),
-    /// Starts a stopped node with an earlier state of its log, and with no sign of that.
+    /// Replaces a stopped node's log with an older copy, and starts the node. Nothing on the disk
+    /// indicates that the log was rolled back.
     PutBack(u64),
     Drain(u64),
     Resume(u64),
     Lead(u64),
-    /// Takes a backup before the faults, and replaces the cluster with it after them.
+    /// Takes a backup before the round's faults, and restores the cluster from it afterwards.
     Restore {
         file: PathBuf,
         revision: u64,
     },
     RotateToken(String),
-    /// Restarts these nodes with a new release, and asks for its level. After the faults, one of them
-    /// goes back to the earlier release.
+    /// Restarts these nodes with a new release, and asks the cluster to raise its version to match.
+    /// Later, once the fuzzer has stopped injecting faults, one of these nodes is rolled back to
+    /// the previous release.
     Upgrade(Vec<u64>),
 }
 
 impl Operation {
-    /// Returns whether the operation has to be completed after the faults, with all nodes.
+    /// Returns whether the operation needs all nodes for its final step. That step runs after the
+    /// injected faults have ended.
     pub fn needs_all_nodes(&self) -> bool {
         !matches!(self, Self::Drain(_) | Self::Resume(_) | Self::Lead(_))
     }
 }
 
 impl Fuzzer {
-    /// Creates the tokens that never change. Nodes that require tokens are open until then.
+    /// Creates the tokens whose secrets never change during the run. Until these tokens exist, all
+    /// nodes allow unauthenticated requests, even if the run is configured to require tokens.
     pub(super) async fn create_tokens(&mut self) {
         if !self.setup.has_tokens() {
             return;
@@ -120,7 +125,7 @@ impl Fuzzer {
         }
     }
 
-    /// Starts the first nodes, and lets the others join.
+    /// Waits for the initial nodes to be ready, then adds the remaining nodes to the cluster.
     pub(super) async fn grow(&mut self) {
         self.settle().await;
         for _ in self.setup.first_nodes..self.setup.voters + self.setup.standbys {
@@ -131,7 +136,8 @@ impl Fuzzer {
         self.settle().await;
     }
 
-    /// Chooses the operation of a round, if it has one.
+    /// Randomly chooses an administrative operation, such as removing a node, for this round of
+    /// fuzzing. Returns `None` if no operation should be performed in this round.
     pub(super) async fn prepare_operation(&mut self) -> Option<Operation> {
         let node = self.favourite_member();
         let operation = match fastrand::choice(&self.actions)? {
@@ -154,15 +160,20 @@ impl Fuzzer {
             }
             Action::Join | Action::RotateToken | Action::Nothing => return None,
         };
-        // No cluster survives the loss of a second disk before the first is replaced.
+        // Let the cluster settle first: it cannot survive losing a second disk before the first is
+        // replaced.
         if operation.needs_all_nodes() {
             self.settle().await;
         }
         Some(operation)
     }
 
-    /// Stops a node, and waits until all others have what it has. Only one leader would notice what it
-    /// loses (S18), and a fault may take that one away.
+    /// Stops a node whose log is about to be rolled back, and waits until all other nodes have
+    /// every entry in the stopped node's log.
+    ///
+    /// The wait prevents data loss. After the rollback, only the current leader would notice that
+    /// the node has lost entries (invariant S18). If a fault took the leader down before the other
+    /// nodes had those entries, the entries could be lost for good.
     async fn stop_to_put_back(&mut self, id: u64) -> Operation {
         self.settle().await;
         self.members.remove(&id);
@@ -175,7 +186,7 @@ impl Fuzzer {
         Operation::PutBack(id)
     }
 
-    /// Returns the node that the operation concerns most.
+    /// Starts an operation, and returns the node that it affects most.
     pub(super) fn begin_operation(&mut self, operation: &Operation) -> Option<u64> {
         log(format!("operation: {operation:?}"));
         let of_node = |id: u64, action: &str| format!("/v1/cluster/nodes/{id}{action}");
@@ -247,7 +258,7 @@ impl Fuzzer {
         self.cluster.start(id, &[]);
     }
 
-    /// Sends a request once, and does not wait for the response. The cluster may reject it.
+    /// Sends a request once, without waiting for the response. The cluster may reject it.
     fn ask(&self, method: Method, path: String, body: Option<Value>) {
         self.ask_after(Duration::ZERO, method, path, body);
     }
@@ -269,7 +280,8 @@ impl Fuzzer {
     pub(super) async fn end_operation(&mut self, operation: Operation) {
         match operation {
             Operation::Restore { file, revision } => {
-                // The default grace period is too long for a run, so a second restore follows it.
+                // The default grace period is too long for a run, so restore again with a shorter
+                // one.
                 if !one_in(3) {
                     self.restore(&file, revision, None).await;
                     self.settle().await;
@@ -317,7 +329,7 @@ impl Fuzzer {
         self.clients.start_auditor();
     }
 
-    /// Gives the clients' token a new secret, if they have one.
+    /// Gives the clients' token a new secret, if the run uses tokens.
     pub(super) async fn install_token(&mut self) {
         if self.setup.has_tokens() {
             self.end_rotation(&new_token()).await;

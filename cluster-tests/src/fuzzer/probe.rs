@@ -1,4 +1,6 @@
-//! The fuzzer's end of the macros in the nodes, and the parts of a run that can be left out.
+//! The fuzzer's implementation of the `roster_probes` macros. This module also tracks the named
+//! parts of a fuzzer run, such as rounds, faults and client jobs. The `--without` option skips
+//! parts by name.
 
 use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,48 +17,59 @@ use super::Case;
 use super::checker::Checker;
 use super::edge::FAR;
 
-/// A mark counts as rare until a node has reached it this often.
+/// A `sometimes!` or `may_stall!` call site counts as rare until a node has executed it this many
+/// times.
 const RARE_UNTIL: u32 = 4;
 
-/// Nodes reject heartbeats, keyed writes or watches all the time if one of these limits is small, so
-/// few seeds shrink them.
+/// Names of the limits that the fuzzer rarely lowers, because low values keep clients from making
+/// progress. Nodes then constantly reject requests: heartbeats, writes with an idempotency key, or
+/// watches, depending on the limit.
 const STARVING: [&str; 3] = ["waiting_max", "IDEMPOTENCY_BYTES_MAX", "watchers_max"];
 const STARVING_ONE_IN: u64 = 8;
 
-/// Cheap to clone.
+/// Controls the test hooks (the `roster_probes` macros) in the simulated nodes, and records which
+/// hooks are reached. Also records the rounds, faults, jobs and other parts of the fuzzer run. This
+/// handle is cheap to clone.
 #[derive(Clone)]
 pub struct Probe(Arc<Mutex<State>>);
 
 #[derive(Default)]
 struct State {
     case: Case,
-    /// The names of the parts that have begun, in that order.
+    /// The names of the parts of the run (rounds, faults, jobs and so on) that have started so far,
+    /// in order.
     parts: Vec<String>,
     left_out: BTreeSet<String>,
     reached: BTreeMap<(Mark, Host), u32>,
-    /// The nodes that have reached a rare mark since [`Probe::take_rare`].
+    /// The nodes that have executed a rarely reached line of instrumented code since the last call
+    /// to [`Probe::take_rare`].
     rare: Vec<Host>,
-    /// Of a hundred limits, this many are shrunk.
+    /// The probability, in percent, that the fuzzer lowers a given limit in this run. The limits in
+    /// `STARVING` are lowered less often. A limit can be lowered only if the node's code wraps it
+    /// in the `limit!` macro.
     shrunk_percent: u64,
     limits: BTreeMap<&'static str, Option<u8>>,
     stalls: Vec<Stalls>,
     hiccups: Option<Hiccups>,
-    /// The number of releases that have come out in this run, each with a level of its own.
+    /// The number of new Roster releases that this run has simulated so far. Each release has its
+    /// own cluster version.
     releases: u32,
-    /// The nodes that have the release before the newest.
+    /// The nodes that still run the previous release.
     outdated: BTreeSet<Host>,
 }
 
-/// Holds up tasks at a fifth of the places, every third time, so that other tasks overtake them.
+/// Frequent short stalls that change the order in which tasks run. A fifth of the `may_stall!` call
+/// sites are selected. A task that reaches a selected site stalls with a probability of 1/3.
 struct Hiccups {
     longest: Duration,
     salt: u64,
     random: fastrand::Rng,
 }
 
-/// Holds up a third of the places, each of them once.
+/// An injected fault that makes tasks stall. The fault selects a third of the `may_stall!` call
+/// sites, and causes one stall at each selected site.
 struct Stalls {
-    /// `None` for all nodes.
+    /// The affected node, or `None` for all nodes.
     node: Option<Host>,
     span: Duration,
     salt: u64,
@@ -71,13 +84,13 @@ fn hash(value: impl Hash) -> u64 {
 
 impl State {
     fn has(&mut self, part: &str) -> bool {
-        let is_kept = !self.case.without.contains(part);
-        if !is_kept {
+        let is_enabled = !self.case.without.contains(part);
+        if !is_enabled {
             self.left_out.insert(part.into());
         } else if !self.parts.iter().any(|known| known == part) {
             self.parts.push(part.into());
         }
-        is_kept
+        is_enabled
     }
 
     fn stall(&mut self, node: Host, place: Mark) -> Option<Duration> {
@@ -101,39 +114,44 @@ impl Probe {
         Self(Arc::new(Mutex::new(State { case, ..State::default() })))
     }
 
-    /// Connects the macros of this run's nodes.
+    /// Installs this probe on the current thread. The `roster_probes` macros in the simulated nodes
+    /// then call this probe.
     pub fn install(&self, checker: &Checker, shrunk_percent: u64) {
         self.0.lock().shrunk_percent = shrunk_percent;
         simulation::install(Installed(self.clone(), checker.clone()));
     }
 
-    /// Returns whether the run has a part, such as a fault or a kind of client. The random choices
-    /// that follow depend on its name, so they are the same if other parts are left out.
+    /// Returns whether the run includes the named part, such as a fault or a kind of client. Also
+    /// reseeds the random generator from the part's name, so that skipping other parts does not
+    /// change this part's random choices.
     pub fn has(&self, part: &str) -> bool {
         let mut state = self.0.lock();
         fastrand::seed(hash((state.case.seed, part)));
         state.has(part)
     }
 
-    /// Gives a task random choices of its own, which are the same whatever other tasks draw.
+    /// Wraps a task so that it has its own random number stream, independent of what other tasks
+    /// draw.
     pub fn apart<F: Future>(
         &self,
         name: &str,
         task: F,
     ) -> impl Future<Output = F::Output> + use<F> {
-        let mut own = hash((self.0.lock().case.seed, name));
+        let mut task_seed = hash((self.0.lock().case.seed, name));
         let mut task = Box::pin(task);
         poll_fn(move |context| {
             let others = fastrand::get_seed();
-            fastrand::seed(own);
+            fastrand::seed(task_seed);
             let polled = task.as_mut().poll(context);
-            own = fastrand::get_seed();
+            task_seed = fastrand::get_seed();
             fastrand::seed(others);
             polled
         })
     }
 
-    /// Brings out a release, which all but these nodes have, unless one of them lacks the last one.
+    /// Simulates the release of a new Roster version. The given `nodes` stay on the previous
+    /// version, and all other nodes are upgraded. Does nothing if one of the given nodes is already
+    /// a version behind.
     pub fn release_beside(&self, nodes: BTreeSet<Host>) {
         let mut state = self.0.lock();
         if state.outdated.is_disjoint(&nodes) {
@@ -141,7 +159,7 @@ impl Probe {
         }
     }
 
-    /// Gives a node that does not run the newest release, or the one before.
+    /// Sets whether a stopped node will start with the previous release or the newest one.
     pub fn set_outdated(&self, node: Host, is_outdated: bool) {
         let outdated = &mut self.0.lock().outdated;
         outdated.remove(&node);
@@ -156,17 +174,19 @@ impl Probe {
         self.0.lock().reached.keys().map(|(mark, _)| *mark).collect()
     }
 
-    /// Returns whether the limit with this name is small.
+    /// Returns whether the limit with this name is reduced in this run.
     pub fn has_shrunk(&self, limit: &str) -> bool {
         self.0.lock().parts.iter().any(|part| part == limit)
     }
 
-    /// Returns whether the limits are too small for all clients to work.
+    /// Returns whether this run has lowered one of the limits in [`STARVING`], which prevents some
+    /// clients from making progress.
     pub fn starves_clients(&self) -> bool {
         STARVING.iter().any(|limit| self.has_shrunk(limit))
     }
 
-    /// Returns the parts that were to be left out, and that the run has not come to.
+    /// Returns the names in the `--without` option that had no effect, because the fuzzer never
+    /// reached a round, fault or other part of the run with that name.
     pub fn unmet(&self) -> Vec<String> {
         let state = self.0.lock();
         state.case.without.difference(&state.left_out).cloned().collect()
@@ -176,7 +196,8 @@ impl Probe {
         std::mem::take(&mut self.0.lock().rare)
     }
 
-    /// Lets some tasks of a node, or of all nodes, stand still when they next get to a marked place.
+    /// Makes some tasks pause for the duration `span` at their next `may_stall!` call. Affects the
+    /// given node, or all nodes if `node` is `None`.
     pub fn stall(&self, node: Option<Host>, span: Duration) {
         self.0.lock().stalls.push(Stalls {
             node,
@@ -186,21 +207,23 @@ impl Probe {
         });
     }
 
-    /// Lets tasks of all nodes often stand still at a few places, for up to `longest`.
+    /// Starts injecting frequent stalls into tasks on all nodes. The stalls occur at a few randomly
+    /// chosen `may_stall!` calls. `longest` is the maximum duration of one stall.
     pub fn begin_hiccups(&self, longest: Duration) {
         let salt = fastrand::u64(..);
         let random = fastrand::Rng::with_seed(fastrand::u64(..));
         self.0.lock().hiccups = Some(Hiccups { longest, salt, random });
     }
 
-    /// Tasks that stand still already do so to the end of their time.
+    /// Stops injecting stalls. Tasks that are already stalled wait out their remaining time.
     pub fn end_stalls(&self) {
         let mut state = self.0.lock();
         (state.stalls, state.hiccups) = Default::default();
     }
 }
 
-/// It leaves the far cluster alone.
+/// The hooks that the fuzzer installs on the simulation thread to inject faults and run checks.
+/// Failover tests also use a remote cluster, which is exempt from these faults and checks.
 struct Installed(Probe, Checker);
 
 impl simulation::Probe for Installed {

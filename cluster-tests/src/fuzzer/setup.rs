@@ -1,4 +1,4 @@
-//! The cluster of a run.
+//! The randomly chosen cluster configuration of a run.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -13,44 +13,55 @@ use super::{any, one_in};
 use crate::cluster::Plan;
 use crate::simulation::certificates;
 
-/// The most that a monotonic clock may gain or lose, in parts per million (ARCHITECTURE.md).
+/// The maximum drift of a monotonic clock in either direction, in parts per million
+/// (ARCHITECTURE.md).
 pub const DRIFT_PPM_MAX: i64 = 1_000;
 
-/// No lease of a holder is longer, but that of the steady client, which uses no store.
+/// How long the cluster waits before granting locks or shards after it is restored from a backup.
+///
+/// This delay lets the leases of the previous lock and shard holders expire. Only the client in the
+/// `steady` module has a longer lease. That client cannot cause a conflict, because it never writes
+/// to the test store that checks fencing tokens.
 pub const RESTORE_GRACE: Duration = Duration::from_secs(3);
 
-/// The tokens of the operator, and of the clients that speak plain HTTP. The small one has quotas
-/// and is revoked at times, and the fickle one loses its grants.
+/// The name of the operator's token.
 pub const OPERATOR: &str = "operator";
+/// The name of the default token for clients that use plain HTTP.
 pub const PLAIN: &str = "plain";
+/// The name of a token that has small quotas and is occasionally revoked.
 pub const SMALL: &str = "small";
+/// The name of a token that occasionally loses its grants.
 pub const FICKLE: &str = "fickle";
 
 pub const DATACENTER: &str = "east";
 
-/// The name of an app, a shard set and a lock to which only one job writes.
+/// A name that is shared by three objects: an app, a shard set and a lock. Only one client workload
+/// writes to these objects.
 pub const QUIET: &str = "quiet";
 
-/// The name of the steady client's app, shard set and lock.
+/// The name shared by an app, a shard set and a lock. All three are used by the client that is
+/// exempt from faults (see the `steady` module).
 pub const STEADY: &str = "steady";
 
-/// The app of the servers that callers choose from their caches.
+/// The name of the app whose instances act as servers in the fuzzer's simulated calls. Each
+/// simulated caller picks a server from its cached list of this app's instances.
 pub const CALLED: &str = "called";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Shape {
-    /// A few clients that do many jobs, and many faults.
+    /// A run with many faults and a few clients. Each client runs many jobs.
     Usual,
     /// A hundred clients with one job each, and few faults.
     Crowd,
-    /// Like `Usual`, but a minority of the nodes is broken from the start to the end.
+    /// Like `Usual`, but a minority of the nodes is broken for the whole run.
     BrokenMinority,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Security {
     Open,
-    /// The nodes use TLS among themselves, and all callers but the operator have a token.
+    /// The nodes accept requests without a token, and use TLS for peer connections. The simulated
+    /// operator sends no token, but all other clients do.
     OptionalTokens,
     RequiredTokens,
 }
@@ -64,7 +75,8 @@ pub struct Setup {
     pub standbys: u64,
     pub security: Security,
     pub election_timeout: Duration,
-    /// Of a hundred limits in the nodes, this many are 1, 2 or 3.
+    /// The percentage of the server's built-in limits (`limit!` values) that the fuzzer lowers in
+    /// this run. Each lowered limit is set to 1, 2 or 3.
     pub shrunk_percent: u64,
     pub begins_calm: bool,
     pub has_callers: bool,
@@ -73,7 +85,7 @@ pub struct Setup {
 }
 
 impl Setup {
-    /// Also lets the clocks of all hosts but the fuzzer's drift.
+    /// Chooses a random setup. Also sets a random clock drift on every host except the fuzzer's.
     pub fn draw() -> Self {
         use Security::{Open, OptionalTokens, RequiredTokens};
         for host in 1..=u8::MAX {
@@ -129,28 +141,30 @@ impl Setup {
         self.settings.iter().fold(plan, |plan, (flag, value)| plan.set(flag, value))
     }
 
-    /// The token that the operator sends.
+    /// Returns the token that the operator sends, if tokens are required.
     pub fn operator_token(&self) -> Option<String> {
-        (self.security == Security::RequiredTokens).then(|| token_text(OPERATOR))
+        (self.security == Security::RequiredTokens).then(|| token_secret(OPERATOR))
     }
 
-    /// The file from which the Rust client reads its token, which is rotated.
+    /// Returns the file from which the Rust client reads its token. The token is rotated during the
+    /// run.
     pub fn token_file(&self) -> Option<PathBuf> {
         self.has_tokens().then(|| simulator::dir().join("token"))
     }
 }
 
-/// Returns the policy of an app whose instances are drained. With the 4 s of Consul's clients, which come
-/// and go here, few drains would be complete.
+/// Returns an app policy that lets drains (taking an instance out of service) complete quickly. By
+/// default, a drain waits 4 s for Consul clients to stop using the instance. These clients connect
+/// and disconnect throughout a run, so few drains would complete with the default.
 pub fn settling() -> Value {
     json!({"settle": "20ms"})
 }
 
-pub fn token_text(name: &str) -> String {
+pub fn token_secret(name: &str) -> String {
     format!("rst_{name}_{}", "A".repeat(43))
 }
 
-/// Returns the request that creates the token with this name.
+/// Returns the request body that creates the token with this name.
 pub fn token_body(name: &str) -> Value {
     let grant = if name == OPERATOR { "admin *" } else { "operate *" };
     let mut quotas = json!({});
@@ -160,5 +174,5 @@ pub fn token_body(name: &str) -> Value {
             quotas[quota.as_str()] = fastrand::u8(1..=3).into();
         }
     }
-    json!({"grants": [grant], "quotas": quotas, "sha256": format!("{:x}", Sha256::digest(token_text(name)))})
+    json!({"grants": [grant], "quotas": quotas, "sha256": format!("{:x}", Sha256::digest(token_secret(name)))})
 }

@@ -1,17 +1,20 @@
-//! Makes a failing run smaller.
+//! Shrinks a failing run to a smaller one that fails in the same way.
 
 use super::{Case, Outcome, run};
 
-/// Leaves out one part of a failed case after the other, as long as the same invariant fails.
-/// Returns the smallest case with its outcome, and tells `progress` of each step towards it.
+/// Shrinks a failing case by trying to skip each of its parts in turn. A part stays skipped if the
+/// same invariant still fails without it. Calls the `progress` callback with each smaller case, and
+/// returns the smallest case with its outcome.
 pub fn shrink(mut case: Case, mut outcome: Outcome, progress: impl Fn(&Case)) -> (Case, Outcome) {
     let invariant = |outcome: &Outcome| {
         let failure = outcome.run.failure.as_ref()?;
-        // A failure that names no invariant may have revisions or times, which differ from run to run.
+        // A message that names no invariant may contain revisions or times, which vary between
+        // runs.
         let head = failure.split(':').next()?;
         Some(if head.contains(' ') { head.replace(char::is_numeric, "") } else { head.into() })
     };
-    // A round goes before its faults, and what began last is the most likely cause.
+    // Try whole rounds before individual faults. Go from earliest to latest, because the last part
+    // to start is the most likely cause.
     let (rounds, others): (Vec<_>, Vec<_>) =
         outcome.parts.iter().cloned().partition(|part| part.starts_with("round"));
     for part in rounds.into_iter().chain(others) {

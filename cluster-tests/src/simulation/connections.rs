@@ -1,4 +1,4 @@
-//! Sends the requests of the tests' own client through the simulated network, which reqwest cannot.
+//! Sends the test client's requests over the simulated network, which reqwest cannot use.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -21,13 +21,13 @@ use crate::client::{CallError, Problem};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A pool of connections for each address. A single pool would close them in the order of a hash
-/// map.
+/// One connection pool per address. A single shared pool would close connections in hash map order,
+/// which is not deterministic.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Connections(Arc<Mutex<BTreeMap<String, Client<Connector, Body>>>>);
 
 impl Connections {
-    /// Sends a request. Its timeout ends with the headers of the response.
+    /// Sends a request. The request's timeout only applies until the response headers arrive.
     pub async fn send(&self, request: Request) -> Result<Response, CallError> {
         let limit = *request.timeout().expect("every request has one");
         let new =
@@ -37,10 +37,10 @@ impl Connections {
         match timeout(limit, client.request(request.try_into().expect("a request"))).await {
             Ok(Ok(response)) => Ok(response.map(Body::wrap).into()),
             Ok(Err(e)) if e.is_connect() => {
-                Err(CallError::NotApplied(Problem::unanswered("broken", e)))
+                Err(CallError::NotApplied(Problem::without_response("broken", e)))
             }
-            Ok(Err(e)) => Err(CallError::Unknown(Problem::unanswered("broken", e))),
-            Err(late) => Err(CallError::Unknown(Problem::unanswered("no-response", late))),
+            Ok(Err(e)) => Err(CallError::Unknown(Problem::without_response("broken", e))),
+            Err(late) => Err(CallError::Unknown(Problem::without_response("no-response", late))),
         }
     }
 }

@@ -1,7 +1,8 @@
-//! A disk in memory, with the Raft log and the history of a simulated node.
+//! An in-memory disk that holds the Raft log and the history of a simulated node.
 //!
-//! The real directory of a log or a history has only a file with its number on this disk. So the data
-//! goes along when the directory is moved or removed.
+//! Each log and each history still has a directory on the real file system. The directory contains
+//! only one file, which stores a reference (an index) to the in-memory data. Moving or removing the
+//! directory therefore acts as if the data had been moved or removed.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::{RangeBounds, RangeInclusive};
@@ -19,19 +20,21 @@ use roster_storage::volume::Volume;
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 
-/// The free space of a disk that is not full.
+/// The free space that a disk reports when it is not full.
 const FREE_BYTES: u64 = 1 << 40;
 
-/// The free space of a full disk: half of the default reserve.
+/// The free space that a full disk reports. This is half of the space that a node keeps in reserve
+/// by default.
 const FULL_FREE_BYTES: u64 = 128 << 20;
 
-/// The size of an entry without its command.
+/// The size of a log entry, excluding its command.
 const FRAME_BYTES: u64 = 50;
 
-/// A sync takes a random time up to this, unless the disk is slow.
+/// The maximum duration of a sync in milliseconds, unless the disk is slowed down. The actual
+/// duration is random.
 const SYNC_MS_MAX: u64 = 2;
 
-/// A handle to the disk. It outlives the processes that use it.
+/// A handle to a simulated node's disk. The disk outlives the processes that use it.
 #[derive(Clone, Debug, Default)]
 pub struct Disk(Arc<Mutex<State>>);
 
@@ -50,27 +53,29 @@ struct State {
 }
 
 impl Disk {
-    /// Makes each sync of the log take this much longer.
+    /// Adds this delay to each sync of the log.
     pub fn slow_down(&self, by: Duration) {
         self.0.lock().slowness = by;
     }
 
-    /// Makes the disk report less free space than a node's reserve. Writes still succeed.
+    /// Sets whether the disk reports less free space than the node keeps in reserve. Writes still
+    /// succeed.
     pub fn set_full(&self, is_full: bool) {
         self.0.lock().is_full = is_full;
     }
 
-    /// Makes the syncs of the log fail.
+    /// Sets whether syncs of the log fail.
     pub fn set_failing(&self, is_failing: bool) {
         self.0.lock().is_failing = is_failing;
     }
 
-    /// Makes the writes to the log fail, as if somebody had taken the reserve, too.
+    /// Sets whether writes to the log fail with "storage full". This simulates a completely full
+    /// disk, where even the space that the node keeps in reserve is gone.
     pub fn reject_log(&self, rejects: bool) {
         self.0.lock().rejects_log = rejects;
     }
 
-    /// Makes the writes to the history fail.
+    /// Sets whether writes to the history fail.
     pub fn reject_history(&self, rejects: bool) {
         self.0.lock().rejects_history.store(rejects, Ordering::Relaxed);
     }
@@ -84,7 +89,7 @@ impl Disk {
         })
     }
 
-    /// Returns whether the log has this entry, and would lose it in a power failure.
+    /// Returns whether the log contains this entry but would lose it in a power failure.
     pub fn has_unsynced(&self, id: LogId) -> bool {
         let has = |log: &Contents| log.entries.get(&id.index).is_some_and(|it| it.log_id == id);
         self.with_log(|log| has(&log.current) && !has(&log.durable))
@@ -95,7 +100,7 @@ impl Disk {
         self.0.lock().logs.iter().any(|log| log.lock().ever_synced.contains(&id))
     }
 
-    /// Returns the ids of the disks that vote by any membership in the log.
+    /// Returns the disk ids of the voters in all membership entries of the log.
     pub fn voting_disks(&self) -> Vec<String> {
         let of_entry = |entry: &Entry| match &entry.payload {
             EntryPayload::Membership(it) => voting_disks(&StoredMembership::new(None, it.clone())),
@@ -113,14 +118,15 @@ impl Disk {
         self.0.lock().has_failed
     }
 
-    /// Returns how often a vote was saved.
+    /// Returns how many times a vote has been saved.
     pub fn votes(&self) -> u64 {
         self.0.lock().votes
     }
 
-    /// Takes the last entries out of a stopped node's log, although they were synced. If that
-    /// `leaves_trace`, it looks like a write that a power failure has torn. Otherwise it looks like a
-    /// directory that was put back.
+    /// Removes the given number of entries from the end of a stopped node's log, even though they
+    /// were synced. If `leaves_trace` is true, the loss looks like a torn write after a power
+    /// failure, so the node can detect it. Otherwise the log looks as if an older copy of the
+    /// directory had been restored.
     pub fn lose_entries(&self, entries: u64, leaves_trace: bool) {
         self.with_log(|log| {
             log.unsynced.clear();
@@ -131,12 +137,14 @@ impl Disk {
         });
     }
 
-    /// Returns whether the node would not vote by its log after a restart (S18).
+    /// Returns whether the log is flagged as unverified, meaning that it may have lost entries.
+    /// After a restart, the node must not rely on an unverified log when it votes in an election
+    /// (invariant S18).
     pub fn has_unverified_log(&self) -> bool {
         self.0.lock().logs.last().is_some_and(|log| log.lock().is_unverified)
     }
 
-    /// Records that the node must never open its present log again (S18).
+    /// Records that the node must never open its current log again (invariant S18).
     pub fn condemn_log(&self) {
         self.0.lock().logs.last().inspect(|log| log.lock().is_condemned = true);
     }
@@ -147,7 +155,9 @@ pub fn voting_disks(stored: &StoredMembership) -> Vec<String> {
     members.voter_ids().filter_map(|id| Some(members.get_node(&id)?.disk_id.clone())).collect()
 }
 
-/// Returns the item whose number is in `dir`. Adds one if there is none.
+/// Returns the element of `items` that simulates the log or history stored in `dir`. A file in
+/// `dir` contains the element's index. If that file does not exist yet, creates the file and
+/// appends a new element.
 fn item_of<T: Clone + Default>(dir: &Path, items: &mut Vec<T>) -> T {
     let file = dir.join("simulated");
     if !file.exists() {
@@ -200,7 +210,7 @@ struct Contents {
     vote: Option<Vote>,
     committed: Option<LogId>,
     purged: Option<LogId>,
-    /// The size of the entries.
+    /// The total size of the entries, in bytes.
     bytes: u64,
 }
 
@@ -242,11 +252,11 @@ impl Contents {
 
 #[derive(Debug, Default)]
 struct LogState {
-    /// What reads see.
+    /// The contents visible to reads.
     current: Contents,
-    /// What survives a power failure.
+    /// The contents that survive a power failure.
     durable: Contents,
-    /// The changes that lead from `durable` to `current`.
+    /// The unsynced changes. Applying them to the `durable` contents gives the `current` contents.
     unsynced: VecDeque<Change>,
     /// The number of changes that have become durable.
     synced: usize,
@@ -260,7 +270,8 @@ impl LogState {
         self.synced + self.unsynced.len()
     }
 
-    /// Makes the first `count` of all changes durable.
+    /// Syncs the first `count` changes to the simulated disk. `count` includes the changes that are
+    /// already synced.
     fn sync(&mut self, count: usize) {
         for change in self.unsynced.drain(..count.saturating_sub(self.synced)) {
             if let Change::Append(entry) = &change {
@@ -271,19 +282,21 @@ impl LogState {
         }
     }
 
-    /// Keeps a random number of the changes that the last process has not synced.
+    /// Simulates crash recovery: a random prefix of the unsynced changes survives, and the rest is
+    /// lost.
     fn recover(&mut self) {
-        let kept = if fastrand::bool() { 0 } else { fastrand::usize(..=self.unsynced.len()) };
-        self.sync(self.synced + kept);
+        let surviving = if fastrand::bool() { 0 } else { fastrand::usize(..=self.unsynced.len()) };
+        self.sync(self.synced + surviving);
         self.unsynced.clear();
         self.current = self.durable.clone();
     }
 }
 
-/// A request to make the first so many changes durable.
+/// A request to sync the log. The first field is the total number of changes to the log that must
+/// be durable afterwards. The second is an optional acknowledgement to send when the sync is done.
 type SyncRequest = (usize, Option<Ack>);
 
-/// The log's writer. One sync serves all requests that wait for it.
+/// Runs the log's writer task. A single sync completes all pending requests (group commit).
 async fn write(
     disk: Disk,
     log: Arc<Mutex<LogState>>,
@@ -332,7 +345,7 @@ impl MemoryLog {
 
     fn begin_sync(&self, ack: Option<Ack>) -> io::Result<()> {
         let count = self.state.lock().change_count();
-        self.syncs.send((count, ack)).map_err(|_| io::Error::other("the writer has ended"))
+        self.syncs.send((count, ack)).map_err(|_| io::Error::other("the log writer has stopped"))
     }
 }
 
@@ -377,7 +390,7 @@ impl Log for MemoryLog {
         Ok(())
     }
 
-    /// Nothing may block in a simulation, so the writes are done at once.
+    /// Completes all pending writes immediately, because blocking is not allowed in a simulation.
     fn wait_until_written(&self) -> io::Result<()> {
         if self.disk.has_failed() {
             return Err(io::Error::other("an earlier sync failed"));
@@ -404,7 +417,8 @@ impl Log for MemoryLog {
 
 type StoreContents = Arc<Mutex<BTreeMap<Vec<u8>, Vec<u8>>>>;
 
-/// A store whose batches are durable at once, and a switch that makes it reject them.
+/// An in-memory store whose writes are immediately durable. Writes fail while the `AtomicBool` is
+/// set.
 #[derive(Debug)]
 struct MemoryStore(StoreContents, Arc<AtomicBool>);
 

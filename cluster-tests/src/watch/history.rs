@@ -1,9 +1,9 @@
 //! Checks that everything the clients of a test saw (watch streams, lists and acknowledged writes)
-//! fits one history of changes. This is invariant S10 in ARCHITECTURE.md.
+//! is consistent with one history of changes. This is invariant S10 in ARCHITECTURE.md.
 //!
 //! No stream is trusted more than another. Two streams must report the same events for the same
-//! revisions. Lists and the initial states of watches must equal the result of all changes up to
-//! their revision. Every acknowledged write must have an event.
+//! revisions. Each instance list and each watch's initial state must equal the result of all
+//! changes up to its revision. Every acknowledged write must have an event.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Included};
@@ -35,7 +35,7 @@ struct List {
     instances: Vec<Value>,
 }
 
-/// An acknowledged write of an instance.
+/// An acknowledged write to an instance.
 #[derive(Clone, Debug)]
 pub struct Write {
     pub app: String,
@@ -80,7 +80,7 @@ impl WatchHistory {
     pub fn listed(&self, node: u64, app: &str, list: &Value) {
         let revision = list["revision"].as_u64().expect("a list has a revision");
         let instances = list["instances"].as_array().expect("a list has instances").clone();
-        assert!(list["next_cursor"].is_null(), "one page should do");
+        assert!(list["next_cursor"].is_null(), "the list should fit on one page");
         let mut seen = self.lock();
         seen.newest = seen.newest.max(revision);
         seen.lists.push(List { node, app: app.into(), revision, instances });
@@ -101,8 +101,8 @@ impl WatchHistory {
         self.lock().writes.len()
     }
 
-    /// Compares all observations; panics at the first contradiction. The statistics are those of
-    /// the first range of revisions whose changes are all known.
+    /// Compares all observations, and panics at the first contradiction. If the known changes have
+    /// gaps, the returned statistics describe only the revisions before the first gap.
     pub fn check(&self) -> Checked {
         let seen = self.lock();
         let (full, narrow): (Vec<_>, Vec<_>) =
@@ -110,7 +110,8 @@ impl WatchHistory {
         let mut changes = Changes::default();
         full.iter().for_each(|run| changes.take(run));
         narrow.iter().for_each(|run| changes.check_run(run));
-        // Where no stream has the changes, as after a restore, the next initial state starts anew.
+        // If no stream covers a range of revisions, such as after a restore, restart the check from
+        // the next initial state.
         let first_after = |revision: u64| {
             let full = seen.snapshots.iter().filter(|snapshot| snapshot.interest.is_all());
             full.filter(|it| it.revision > revision).min_by_key(|snapshot| snapshot.revision)
@@ -146,7 +147,8 @@ impl WatchHistory {
 #[derive(Debug, Default)]
 struct Changes {
     revisions: BTreeMap<u64, Vec<Value>>,
-    /// Ranges (after, up to] whose changes are all known, in ascending order and disjoint.
+    /// The revision ranges `(after, upto]` in which all changes are known. The ranges are sorted
+    /// and disjoint.
     covered: Vec<(u64, u64)>,
 }
 
@@ -195,7 +197,7 @@ impl Changes {
         }
     }
 
-    /// Returns the last revision up to which all changes after `revision` are known.
+    /// Returns the highest revision up to which all changes after `revision` are known.
     fn covered_from(&self, revision: u64) -> u64 {
         let range = self.covered.iter().find(|(from, to)| (*from..=*to).contains(&revision));
         range.map_or(revision, |(_, upto)| *upto)
@@ -213,9 +215,11 @@ impl Changes {
     }
 }
 
-/// Replays all changes on top of `first`, the oldest initial state that an unfiltered watch
-/// received. Each recorded list and each other initial state must match the replayed state at its
-/// revision.
+/// Replays all changes, starting from the state `first`. This is the oldest initial state that an
+/// unfiltered watch received.
+///
+/// Checks the recorded list responses and the remaining initial states. Each must match the
+/// replayed state at the same revision.
 fn replay(seen: &Seen, changes: &Changes, first: &Snapshot, checked: &mut Checked) {
     let (after, upto) = checked.covered;
     let within = |revision: u64| (after..=upto).contains(&revision);
@@ -249,7 +253,8 @@ fn replay(seen: &Seen, changes: &Changes, first: &Snapshot, checked: &mut Checke
     }
 }
 
-/// State that results from the changes: the latest event of each object by app, kind and id.
+/// The state that results from replaying the changes. It holds the latest event for each object,
+/// keyed by app, kind and id.
 #[derive(Debug, Default)]
 struct State(BTreeMap<(String, String, String), Value>);
 
@@ -273,7 +278,7 @@ impl State {
 
     fn insert_initial(&mut self, event: &Value) {
         let before = self.0.insert(Self::key(event), event.clone());
-        assert_eq!(before, None, "twice in an initial state: {event}");
+        assert_eq!(before, None, "an object appears twice in an initial state: {event}");
     }
 
     fn apply(&mut self, event: &Value) {
@@ -294,7 +299,7 @@ impl State {
         assert_eq!(
             incarnation(&deleted),
             incarnation(event),
-            "S6: deleted another incarnation than the present one: {event}"
+            "S6: deleted an incarnation other than the current one: {event}"
         );
     }
 
@@ -307,7 +312,7 @@ impl State {
             .map(|(_, event)| &event["value"])
             .collect();
         // Instances in lists have the field `override` (the reason and expiry of a drain or
-        // maintenance), which instances in events lack. Remove it before comparing the two.
+        // maintenance), but instances in events do not. Remove it before comparing the two.
         let mut listed = list.instances.clone();
         listed.iter_mut().filter_map(Value::as_object_mut).for_each(|instance| {
             instance.remove("override");
@@ -338,7 +343,8 @@ impl State {
 }
 
 impl Interest {
-    /// Returns a random filter, which may select one of `apps`, one kind, both or neither.
+    /// Returns a random watch filter. It may restrict the watch to one of the given apps, to one
+    /// object kind, to both, or to neither.
     pub fn draw(seed: &mut crate::seed::Seed, apps: &[&str]) -> Self {
         let mut interest = Self::all();
         if seed.below(2) == 0 {

@@ -34,7 +34,9 @@ impl Interest {
         among(&self.apps, Self::name_in(event)) && among(&self.kinds, event["kind"].as_str())
     }
 
-    /// Locks belong to no app: the filter by app matches their names instead.
+    /// Returns the name to match against a watch's app filter. This is normally the name of the
+    /// event's app. Locks and elections do not belong to an app, so the name of the lock or
+    /// election is used instead.
     pub fn name_in(event: &Value) -> Option<&str> {
         let of = if event["kind"] == "lock" || event["kind"] == "election" { "id" } else { "app" };
         event[of].as_str()
@@ -48,8 +50,8 @@ impl Interest {
     }
 }
 
-/// Consecutive events of a stream: all events after revision `after`, up to revision `upto`, that
-/// match the filter.
+/// A gapless sequence of events from one stream. It contains all events in the revision range
+/// `(after, upto]` that match the stream's filter.
 #[derive(Clone, Debug)]
 pub struct EventRun {
     /// Name of the stream, for failure messages.
@@ -70,7 +72,8 @@ pub struct Snapshot {
     pub events: Vec<Value>,
 }
 
-/// Consumes the lines of one watch; panics at the first that breaks the watch's guarantees.
+/// Consumes the lines of one watch stream. Panics at the first line that breaks the watch's
+/// guarantees.
 #[derive(Clone, Debug)]
 pub struct Listener {
     who: String,
@@ -87,8 +90,8 @@ pub struct Listener {
 }
 
 impl Listener {
-    /// Creates a listener for a watch that resumes after revision `after`. With `None`, the watch
-    /// has to begin with the initial state.
+    /// Creates a listener for a watch that resumes after the given revision. If no revision is
+    /// given, the watch must begin with the initial state.
     pub fn new(who: impl Into<String>, interest: Interest, after: Option<u64>) -> Self {
         let mut listener = Self {
             who: who.into(),
@@ -121,8 +124,8 @@ impl Listener {
         self.run.as_ref().map(|run| run.upto)
     }
 
-    /// Returns the gapless sequence of events that the stream is currently delivering. Panics
-    /// before the initial state is complete.
+    /// Returns the gapless sequence of events that the stream is currently delivering. Panics if
+    /// the stream has not delivered its complete initial state yet.
     pub fn run(&self) -> &EventRun {
         self.run.as_ref().unwrap_or_else(|| panic!("{} has no run", self.who))
     }
@@ -136,8 +139,8 @@ impl Listener {
         self.over
     }
 
-    /// Returns true after the node has announced the end of the stream, or that the history is
-    /// compacted.
+    /// Returns whether the node has announced that the stream will end. A `compacted` message also
+    /// counts as such an announcement.
     pub fn is_end_announced(&self) -> bool {
         self.over || self.compacted
     }
@@ -161,7 +164,7 @@ impl Listener {
         (self.runs, self.snapshots)
     }
 
-    /// Consumes an item of the Rust client's watch, which resumes by itself.
+    /// Consumes an item from the Rust client's watch, which resumes automatically.
     pub fn take_item(&mut self, item: &Item) {
         match item {
             Item::InitialStateBegin { line, .. }

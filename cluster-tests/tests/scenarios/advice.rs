@@ -1,5 +1,5 @@
-//! An operator who does what `roster diagnose` and `roster cluster show` say. Commands and flags are
-//! taken from their output.
+//! Follows the advice of `roster diagnose` and `roster cluster show`, as an operator would. The
+//! tests take the commands and flags from that output.
 
 use std::fs;
 
@@ -12,14 +12,14 @@ use tempfile::TempDir;
 
 use crate::{three_nodes, wait_until_voter};
 
-/// Waits until both commands give this advice, and returns all that they print.
+/// Waits until both commands give this advice, and returns their combined output.
 async fn advised(cluster: &Cluster, advice: &str) -> String {
     until(&format!("both commands say {advice:?}"), READY_WITHIN, async || {
         let dir = TempDir::new().expect("a directory");
         let file = dir.path().join("diagnosis.json").display().to_string();
         let mut printed = String::new();
         for command in [&["diagnose", "--out", &file][..], &["cluster", "show"]] {
-            let text = String::from_utf8(cluster.run(command).await.stdout).expect("a text");
+            let text = String::from_utf8(cluster.run(command).await.stdout).expect("UTF-8");
             if !text.contains(advice) {
                 return Err(text);
             }
@@ -30,7 +30,7 @@ async fn advised(cluster: &Cluster, advice: &str) -> String {
     .await
 }
 
-/// Returns the words of the first text in backticks that begins with `start`.
+/// Finds the first string in backticks that starts with `start`, and splits it into words.
 fn quoted<'a>(advice: &'a str, start: &str) -> Vec<&'a str> {
     let (_, rest) = advice.split_at(advice.find(&format!("`{start}")).expect(advice) + 1);
     rest.split('`').next().expect(advice).split(' ').collect()
@@ -40,10 +40,10 @@ fn quoted<'a>(advice: &'a str, start: &str) -> Vec<&'a str> {
 async fn run(cluster: &Cluster, command: &[&str]) -> String {
     let output = cluster.run(&command[1..]).await;
     assert!(output.status.success(), "{command:?}: {output:?}");
-    String::from_utf8(output.stdout).expect("a text")
+    String::from_utf8(output.stdout).expect("UTF-8")
 }
 
-/// Starts a cluster whose nodes all have one instance.
+/// Starts a cluster with one instance, which is replicated to all nodes.
 async fn with_an_instance() -> Cluster {
     let cluster = three_nodes().start().await;
     cluster.client().at(1).register("pay", "a", "10m").await.expect("registered");
@@ -51,8 +51,8 @@ async fn with_an_instance() -> Cluster {
     cluster
 }
 
-/// Checks that all nodes work and have the instance, and that no advice is left.
-async fn is_mended(cluster: &mut Cluster) {
+/// Checks that all nodes work and have the instance, and that there is no more advice.
+async fn assert_fixed(cluster: &mut Cluster) {
     cluster.ready().await;
     for id in cluster.ids() {
         wait_until_voter(&cluster.client(), id, id).await;
@@ -64,7 +64,7 @@ async fn is_mended(cluster: &mut Cluster) {
         let file = dir.path().join("diagnosis.json");
         let text = run(cluster, &["roster", "diagnose", "--out", &file.to_string_lossy()]).await;
         fs::remove_file(file).expect("it was written");
-        if text.starts_with("Writes succeed.\n\nNo cause") { Ok(()) } else { Err(text) }
+        if text.starts_with("Writes succeed.\n\nNo problems") { Ok(()) } else { Err(text) }
     })
     .await;
 }
@@ -73,20 +73,20 @@ async fn is_mended(cluster: &mut Cluster) {
 async fn one_node_is_started_again_with_its_disk_or_with_a_new_one() {
     let mut cluster = with_an_instance().await;
     cluster.kill(2);
-    advised(&cluster, "Start it again; if its disk is lost").await;
+    advised(&cluster, "restart it, with `--replace-disk` if its disk was lost").await;
     cluster.start(2, &[]);
-    is_mended(&mut cluster).await;
+    assert_fixed(&mut cluster).await;
 
     cluster.kill(2);
     cluster.wipe(2);
-    let advice = advised(&cluster, "Start it again; if its disk is lost").await;
+    let advice = advised(&cluster, "restart it, with `--replace-disk` if its disk was lost").await;
     // A service manager starts the node before the operator does.
     cluster.start(2, &[]);
-    let waiting = advised(&cluster, "is gone for good, start with --replace-disk").await;
+    let waiting = advised(&cluster, "is permanently lost, start with --replace-disk").await;
     assert!(!waiting.contains("firewall"), "{waiting}");
     cluster.stop(2).await;
     cluster.start(2, &quoted(&advice, "--"));
-    is_mended(&mut cluster).await;
+    assert_fixed(&mut cluster).await;
 }
 
 #[tokio::test]
@@ -95,17 +95,17 @@ async fn one_of_two_stopped_nodes_is_started_and_the_other_one_can_then_be_repla
     cluster.kill(1);
     cluster.kill(2);
     cluster.wipe(2);
-    let advice = advised(&cluster, "Start 1 more, with the data that they had").await;
+    let advice = advised(&cluster, "Start 1 more of the voters with their existing data").await;
     assert!(!advice.contains("--replace-disk"), "{advice}");
     cluster.start(1, &[]);
-    let advice = advised(&cluster, "Start it again; if its disk is lost").await;
+    let advice = advised(&cluster, "restart it, with `--replace-disk` if its disk was lost").await;
     cluster.start(2, &quoted(&advice, "--"));
-    is_mended(&mut cluster).await;
+    assert_fixed(&mut cluster).await;
 }
 
 #[tokio::test]
 async fn a_cluster_that_lost_two_disks_is_restored_from_the_third() {
-    const REMEDY: &str = "back up one that has its data";
+    const REMEDY: &str = "back up a node that still has its data";
     let mut cluster = with_an_instance().await;
     for id in [1, 2] {
         cluster.kill(id);
@@ -114,7 +114,7 @@ async fn a_cluster_that_lost_two_disks_is_restored_from_the_third() {
     let advice = advised(&cluster, REMEDY).await;
     assert!(!advice.contains("--replace-disk"), "{advice}");
 
-    // The nodes return with empty disks, with the flag or without it. They name the same remedy.
+    // The nodes return with empty disks, with or without the flag. Both suggest the same remedy.
     cluster.start(1, &["--replace-disk"]);
     cluster.start(2, &[]);
     for id in [1, 2] {
@@ -126,7 +126,7 @@ async fn a_cluster_that_lost_two_disks_is_restored_from_the_third() {
         })
         .await;
     }
-    let advice = advised(&cluster, "the disk of node 1 and of node 2 is empty").await;
+    let advice = advised(&cluster, "the disk is empty on node 1 and node 2").await;
     assert!(!advice.contains("--replace-disk") && !advice.contains("firewall"), "{advice}");
 
     for id in cluster.ids() {
@@ -146,7 +146,7 @@ async fn a_cluster_that_lost_two_disks_is_restored_from_the_third() {
     cluster.start(1, &[quoted(&advice, "--restore FILE")[0], file]);
     cluster.start(2, &[]);
     cluster.start(3, &[]);
-    is_mended(&mut cluster).await;
+    assert_fixed(&mut cluster).await;
 }
 
 #[tokio::test]
@@ -159,25 +159,26 @@ async fn one_of_two_empty_nodes_is_started_with_its_misplaced_directory() {
     cluster.wipe(2);
     cluster.start(1, &[]);
     cluster.start(2, &["--replace-disk"]);
-    advised(&cluster, "was only misplaced, start the node with it").await;
+    advised(&cluster, "start that node with its original directory").await;
     cluster.stop(1).await;
     cluster.wipe(1);
     fs::rename(&elsewhere, cluster.data_dir(1)).expect("it is moved back");
     cluster.start(1, &[]);
-    is_mended(&mut cluster).await;
+    assert_fixed(&mut cluster).await;
 }
 
 #[tokio::test]
 async fn the_network_is_repaired_when_it_is_blamed() {
     let mut cluster = with_an_instance().await;
-    // To the others, a node that listens on another port is one behind a firewall.
+    // To the other nodes, a node that listens on another port looks as if it were behind a
+    // firewall.
     let elsewhere = ports::free(cluster.peer(3).ip(), 1)[0].to_string();
     cluster.stop(3).await;
     cluster.start_with_setting(3, "--peer-listen", &elsewhere);
     advised(&cluster, &format!("whether a firewall blocks {}", cluster.peer(3))).await;
     cluster.stop(3).await;
     cluster.start(3, &[]);
-    is_mended(&mut cluster).await;
+    assert_fixed(&mut cluster).await;
 }
 
 #[tokio::test]
@@ -189,14 +190,14 @@ async fn an_address_that_clients_do_not_reach_is_changed() {
     cluster.start(3, &["--advertise-api", &wrong]);
     cluster.ready().await;
     cluster.client().at(1).register("pay", "a", "10m").await.expect("registered");
-    // The command knows only the address of node 1, and learns the others.
+    // The command is given only the address of node 1, and discovers the others.
     let first = cluster.api(1).to_string();
     let advice = run(&cluster, &["roster", "cluster", "show", "--endpoint", &first]).await;
     assert!(advice.contains("Its --advertise-api") && advice.contains("empty data"), "{advice}");
     cluster.stop(3).await;
     cluster.wipe(3);
     cluster.start(3, &quoted(&advice, "--"));
-    is_mended(&mut cluster).await;
+    assert_fixed(&mut cluster).await;
     let advice = run(&cluster, &["roster", "cluster", "show", "--endpoint", &first]).await;
     assert!(!advice.contains("--advertise-api"), "{advice}");
 }
@@ -211,7 +212,7 @@ async fn a_drained_node_is_resumed() {
     .await;
     let advice = advised(&cluster, "this node is drained").await;
     run(&cluster, &quoted(&advice, "roster node resume")).await;
-    is_mended(&mut cluster).await;
+    assert_fixed(&mut cluster).await;
 }
 
 #[tokio::test]
@@ -230,7 +231,7 @@ async fn shards_without_a_worker_get_one_that_is_resumed() {
         if set["counts"]["assigned"] == 1 { Ok(()) } else { Err(set) }
     })
     .await;
-    is_mended(&mut cluster).await;
+    assert_fixed(&mut cluster).await;
 }
 
 #[tokio::test]

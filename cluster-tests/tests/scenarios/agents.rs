@@ -1,4 +1,4 @@
-//! Agents with a cluster: what they write, and what they put right after outages.
+//! Agents with a cluster: what they write, and how they reconcile after outages.
 
 mod cache;
 mod datacenter;
@@ -32,8 +32,9 @@ use tokio::time::{Instant, sleep};
 
 use crate::three_nodes;
 
-/// Time in which an agent notices a returned cluster, and in which it compares its records.
+/// How long an agent may take to notice that the cluster is back.
 const RECOVERS_WITHIN: Duration = Duration::from_secs(20);
+/// How long an agent may take to compare its records with the cluster's.
 const AUDITS_WITHIN: Duration = Duration::from_secs(61);
 
 /// The agent `host-N` at `10.0.0.N`.
@@ -87,7 +88,7 @@ impl Host {
         self.port.at(0).get("/v1/health/service/pay?passing").await.expect("a list").json()
     }
 
-    /// Checks the addresses of `pay` in DNS, given by their last numbers.
+    /// Checks that `pay` resolves to these addresses, each given by its last octet.
     async fn resolves_to(&self, numbers: &[u8]) -> Result<(), String> {
         let found = self.resolve("pay").await;
         let expected = Vec::from_iter(numbers.iter().map(|last| format!("10.0.0.{last}")));
@@ -99,7 +100,7 @@ impl Host {
         dns::ask(&self.zone, &format!("{app}.service.roster"), RecordType::A).await
     }
 
-    /// Returns the value of one of its metrics, named without `roster_agent_`.
+    /// Returns the value of one of the agent's metrics. `name` omits the prefix `roster_agent_`.
     async fn metric(&self, name: &str) -> u64 {
         let text = self.port.at(0).get("/metrics").await.expect("metrics").text;
         let value =
@@ -126,13 +127,13 @@ fn service(definition: Value) -> Service {
     serde_json::from_value(definition).expect("a service")
 }
 
-/// Starts a node that takes tokens, and also requests without one.
+/// Starts a node that accepts tokens, but also allows requests without one.
 async fn node_with_tokens() -> Cluster {
     let plan = three_nodes().nodes(1).set("--certs", certificates());
     plan.set("--allow-unauthenticated", true).start().await
 }
 
-/// Creates or changes the token `hosts`, and returns it.
+/// Creates or updates the token `hosts`, and returns its secret.
 async fn put_token(cluster: &Cluster, mut body: Value) -> Option<String> {
     let token = format!("rst_hosts_{}", "A".repeat(43));
     let client = cluster.client();
@@ -143,7 +144,7 @@ async fn put_token(cluster: &Cluster, mut body: Value) -> Option<String> {
     Some(token)
 }
 
-/// Creates a token or gives it another secret, which is made of `letter`, and returns it.
+/// Creates a token or rotates its secret. Returns the new secret, which is built from `letter`.
 async fn put_secret(cluster: &Cluster, name: &str, letter: &str, mut body: Value) -> String {
     let token = format!("rst_{name}_{}", letter.repeat(43));
     body["sha256"] = format!("{:x}", Sha256::digest(&token)).into();
@@ -182,7 +183,7 @@ async fn two_hosts_register_one_id_and_find_each_other() {
     assert_eq!(checks[1]["CheckID"], "_service_maintenance:pay");
     one.until_resolves_to(&[1]).await;
 
-    // An operator's override also counts on the instance's own host.
+    // An operator's override also applies on the instance's own host.
     let path = instance("pay", "pay@host-1") + "/override";
     cluster.client().at(1).put(&path, &json!({"state": "draining"})).await.expect("drained");
     one.until_resolves_to(&[]).await;
@@ -196,7 +197,7 @@ async fn dns_leaves_a_node_that_is_cut_off_and_starts_without_a_leader() {
     let cluster = three_nodes().start().await;
     let one = Host::with_pay(&cluster, 1).await;
     one.until_resolves_to(&[1]).await;
-    // The agent asks node 2 first.
+    // The agent tries node 2 first.
     cluster.network().cut([(2, 1), (2, 3)]);
     let record = json!({"ip": "10.0.0.9", "persistent": true});
     let register = async || cluster.client().at(1).put(&instance("pay", "b"), &record).await;
@@ -205,11 +206,11 @@ async fn dns_leaves_a_node_that_is_cut_off_and_starts_without_a_leader() {
 
     cluster.network().cut([(1, 2), (1, 3), (2, 3)]);
     let late = Host::start(&cluster, 3).await;
-    until("a node's memory answers", 2 * RECOVERS_WITHIN, async || late.resolves_to(&[1, 9]).await)
+    until("a stale read succeeds", 2 * RECOVERS_WITHIN, async || late.resolves_to(&[1, 9]).await)
         .await;
 }
 
-/// Lets the node of an agent fail while it holds blocking queries, and then changes their response.
+/// Makes an agent's node fail while the agent serves blocking queries, then changes their results.
 async fn blocking_queries_move_when(fail: impl FnOnce(&mut Cluster, u64)) {
     let mut cluster = three_nodes().start().await;
     let (leader, followers) = cluster.leader_and_followers().await;
@@ -218,7 +219,7 @@ async fn blocking_queries_move_when(fail: impl FnOnce(&mut Cluster, u64)) {
     let port = host.port.with_timeout(Duration::from_secs(60));
     let at = port.at(0);
     let index = async |path| at.get(path).await.expect("a list").consul_index.expect("an index");
-    // The cache answers the first, and the nodes the second.
+    // The first path is served from the agent's cache, the second by the nodes.
     let one = "/v1/health/service/pay";
     let all = "/v1/health/state/any";
     let query = format!("{one}?index={}", index(one).await);
@@ -230,7 +231,7 @@ async fn blocking_queries_move_when(fail: impl FnOnce(&mut Cluster, u64)) {
         Instant::now()
     };
     let (one, other, changed) = tokio::join!(at.get(&query), at.get(&stale), change);
-    assert!(changed.elapsed() < LEASE, "they were answered after {:?}", changed.elapsed());
+    assert!(changed.elapsed() < LEASE, "they returned after {:?}", changed.elapsed());
     for response in [one, other] {
         assert_eq!(response.expect("a list").json().as_array().map(Vec::len), Some(2));
     }
@@ -259,7 +260,7 @@ async fn blocking_queries_at_an_agent_notice_that_their_node_has_lost_its_power_
 }
 
 #[apply(simulated)]
-async fn an_agent_that_stops_is_no_subscriber_and_its_drain_ends_in_time_without_any_node() {
+async fn a_stopped_agent_is_no_subscriber_and_its_drain_ends_in_time_without_any_node() {
     let cluster = three_nodes().start().await;
     let one = Host::with_pay(&cluster, 1).await;
     let two = Host::with_pay(&cluster, 2).await;
@@ -272,24 +273,24 @@ async fn an_agent_that_stops_is_no_subscriber_and_its_drain_ends_in_time_without
     (1..=3).for_each(|node| cluster.pause(node));
     let began = Instant::now();
     let wait = Duration::from_secs(7);
-    one.agent.drain("pay", "pay", wait).await.expect_err("no node answers");
+    one.agent.drain("pay", "pay", wait).await.expect_err("no node responds");
     assert_eq!(began.elapsed().as_secs(), wait.as_secs());
 }
 
 #[apply(simulated)]
-async fn without_any_node_an_agent_goes_on_and_later_tells_what_has_changed() {
+async fn without_any_node_an_agent_keeps_working_and_later_reports_what_has_changed() {
     let mut cluster = three_nodes().start().await;
     let one = Host::with_pay(&cluster, 1).await;
     let two = Host::with_pay(&cluster, 2).await;
     one.until_resolves_to(&[1, 2]).await;
     two.until_resolves_to(&[1, 2]).await;
-    let known = one.passing().await;
+    let before = one.passing().await;
     cluster.kill_all();
-    holds_throughout("DNS answers", Duration::from_secs(90), async || {
+    holds_throughout("DNS resolves the app", Duration::from_secs(90), async || {
         one.resolves_to(&[1, 2]).await
     })
     .await;
-    assert_eq!(one.passing().await, known);
+    assert_eq!(one.passing().await, before);
 
     one.put("check/fail/service:pay", Value::Null).await;
     one.put("service/register", json!({"Name": "pay", "ID": "new", "Address": "10.0.0.3"})).await;
@@ -322,7 +323,7 @@ async fn a_new_and_a_restored_cluster_get_what_the_agents_have_now() {
         }
         cluster.ready().await;
         until_listed(&cluster, RECOVERS_WITHIN, &["pay@host-1 up", "pay@host-2 unhealthy"]).await;
-        // By now, an instance that only the backup has brought would have expired.
+        // By now, an instance that exists only in the backup would have expired.
         sleep(2 * RECOVERS_WITHIN).await;
         until_listed(&cluster, Duration::ZERO, &["pay@host-1 up", "pay@host-2 unhealthy"]).await;
         one.until_resolves_to(&[1]).await;

@@ -29,7 +29,8 @@ use tokio::time::{sleep, timeout};
 
 use crate::three_nodes;
 
-/// Time limit for a client to notice that its cluster was replaced by one restored from a backup.
+/// How long a client may take to notice that its cluster was replaced by one restored from a
+/// backup.
 const RECOVERS_WITHIN: Duration = Duration::from_secs(30);
 
 const TTL: Duration = Duration::from_secs(5);
@@ -37,7 +38,7 @@ const TTL: Duration = Duration::from_secs(5);
 /// Checks that a command succeeded, and returns its output.
 fn succeeded(output: Output) -> String {
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    String::from_utf8(output.stdout).expect("a text")
+    String::from_utf8(output.stdout).expect("UTF-8")
 }
 
 /// Checks that a command failed with this exit code, and returns the reason.
@@ -49,11 +50,11 @@ fn failed(output: Output, code: i32) -> String {
 
 /// Writes a backup into the directory, and returns its path.
 async fn back_up(cluster: &Cluster, dir: &Path) -> PathBuf {
-    let printed = succeeded(cluster.run(&["backup", text(dir)]).await);
+    let printed = succeeded(cluster.run(&["backup", path_str(dir)]).await);
     PathBuf::from(printed.lines().next().expect("the path"))
 }
 
-/// Like [`back_up`], without the command line.
+/// Like [`back_up`], but uses the HTTP API instead of the command line.
 async fn download_backup(cluster: &Cluster, dir: &Path) -> PathBuf {
     let client = cluster.client();
     let file = dir.join("backup");
@@ -63,7 +64,7 @@ async fn download_backup(cluster: &Cluster, dir: &Path) -> PathBuf {
     file
 }
 
-fn text(path: &Path) -> &str {
+fn path_str(path: &Path) -> &str {
     path.to_str().expect("UTF-8")
 }
 
@@ -78,7 +79,7 @@ async fn restore(cluster: &mut Cluster, backup: &Path) {
 }
 
 fn start_with(cluster: &mut Cluster, backup: &Path) {
-    cluster.start(1, &["--restore", text(backup)]);
+    cluster.start(1, &["--restore", path_str(backup)]);
     cluster.start(2, &[]);
     cluster.start(3, &[]);
 }
@@ -198,7 +199,7 @@ async fn numbers_of_the_earlier_cluster_mean_nothing_after_a_restore() {
 }
 
 #[apply(simulated)]
-async fn clients_go_on_with_a_restored_cluster() {
+async fn clients_continue_with_a_restored_cluster() {
     let mut cluster = three_nodes().set("--restore-grace", "5s").start().await;
     let dir = TempDir::new().expect("a directory");
     let app_client = RosterClient::new(&cluster.endpoints(0)).expect("a client");
@@ -242,7 +243,7 @@ async fn clients_go_on_with_a_restored_cluster() {
     hashes_are_equal(&cluster).await;
 }
 
-/// The holder is unknown to the backup, and does not reach the restored cluster (invariant S17).
+/// The lock holder is not in the backup, and cannot reach the restored cluster (invariant S17).
 #[apply(simulated)]
 async fn a_restored_cluster_grants_a_lock_only_after_its_earlier_holder_has_stopped() {
     let mut cluster = three_nodes().start().await;
@@ -301,7 +302,7 @@ async fn no_heartbeat_keeps_the_record_of_a_backup_alive() {
         assert_eq!(rejected.status(), Some(404), "{path}: {rejected}");
     }
 
-    // Somebody who has read the restored record and reached its address may renew it.
+    // A client that has read the restored record and reached its address may renew it.
     let observed = format!("{alone}/heartbeat?observed=true&incarnation={restored}");
     at.send(at.request(Method::PUT, &observed)).await.expect("renewed");
 
@@ -316,7 +317,7 @@ async fn no_heartbeat_keeps_the_record_of_a_backup_alive() {
 }
 
 #[tokio::test]
-async fn a_restore_goes_on_after_crashes_and_ignores_the_flag_later() {
+async fn a_restore_continues_after_crashes_and_ignores_the_flag_later() {
     let mut cluster = three_nodes().start().await;
     let dir = TempDir::new().expect("a directory");
     cluster.client().at(1).register("pay", "a", "10m").await.expect("registered");
@@ -328,11 +329,11 @@ async fn a_restore_goes_on_after_crashes_and_ignores_the_flag_later() {
     // Node 1 has the lowest id and would create the cluster, but only node 2 gets the backup. Node
     // 1 has to ask for `--restore` instead of creating an empty cluster.
     cluster.start(1, &[]);
-    cluster.start(2, &["--restore", text(&backup)]);
+    cluster.start(2, &["--restore", path_str(&backup)]);
     cluster.start(3, &[]);
     until("the first node asks for the backup", READY_WITHIN, async || {
         let log = cluster.last_log(1);
-        if log.contains("start it with --restore, too") { Ok(()) } else { Err(log) }
+        if log.contains("start this node with --restore, too") { Ok(()) } else { Err(log) }
     })
     .await;
     cluster.kill_all();
@@ -353,7 +354,7 @@ async fn a_restore_goes_on_after_crashes_and_ignores_the_flag_later() {
     client.at(1).register("pay", "b", "10m").await.expect("registered");
     cluster.stop(1).await;
     fs::remove_file(&backup).expect("nobody needs it any more");
-    cluster.start(1, &["--restore", text(&backup)]);
+    cluster.start(1, &["--restore", path_str(&backup)]);
     cluster.ready().await;
     assert!(cluster.last_log(1).contains("has no effect"));
     assert_eq!(ids(&client, "pay").await, ["a", "b"]);
@@ -374,7 +375,7 @@ async fn an_unusable_backup_or_directory_is_rejected_and_nothing_is_written() {
 
     // A backup cannot be restored on a node that has data.
     cluster.stop(1).await;
-    cluster.start(1, &["--restore", text(&backup)]);
+    cluster.start(1, &["--restore", path_str(&backup)]);
     let (status, log) = cluster.ends(1, READY_WITHIN).await;
     assert_eq!(status.code(), Some(2));
     assert!(log.contains("only into empty directories"), "{log}");
@@ -384,18 +385,18 @@ async fn an_unusable_backup_or_directory_is_rejected_and_nothing_is_written() {
     cluster.kill_all();
     cluster.wipe(1);
     for (file, reason) in [(&flipped, "checksum"), (&cut, "it ends too early")] {
-        let why = failed(cluster.run(&["backup", "check", text(file)]).await, 1);
-        assert!(why.contains(reason) && why.contains(text(file)), "{why}");
-        cluster.start(1, &["--restore", text(file)]);
+        let why = failed(cluster.run(&["backup", "check", path_str(file)]).await, 1);
+        assert!(why.contains(reason) && why.contains(path_str(file)), "{why}");
+        cluster.start(1, &["--restore", path_str(file)]);
         let (status, log) = cluster.ends(1, READY_WITHIN).await;
         assert_eq!(status.code(), Some(2));
-        assert!(log.contains(reason) && log.contains(text(file)), "{log}");
+        assert!(log.contains(reason) && log.contains(path_str(file)), "{log}");
         assert!(!cluster.data_dir(1).exists(), "something was written");
     }
     // The other nodes still have their data, so node 1 must not restore the backup.
     cluster.start(2, &[]);
     cluster.start(3, &[]);
-    cluster.start(1, &["--restore", text(&backup)]);
+    cluster.start(1, &["--restore", path_str(&backup)]);
     until("the node says why it waits", READY_WITHIN, async || {
         let log = cluster.last_log(1);
         if log.contains("other nodes have the data of cluster") { Ok(()) } else { Err(log) }
@@ -412,7 +413,7 @@ async fn the_last_disk_of_a_cluster_is_backed_up_and_restored() {
     cluster.converged().await;
     let data = cluster.data_dir(3).to_owned();
     let new_dir = dir.path().join("backups");
-    let arguments = ["backup", text(&new_dir), "--data-dir", text(&data)];
+    let arguments = ["backup", path_str(&new_dir), "--data-dir", path_str(&data)];
     let why = failed(cluster.run(&arguments).await, 1);
     assert!(why.contains("another roster process uses this directory"), "{why}");
     assert!(files_in(&new_dir).is_empty(), "no file is left behind");
@@ -440,9 +441,9 @@ async fn a_backup_has_no_secret_and_its_tokens_can_be_left_out() {
     let mut cluster = three_nodes().nodes(1).prepare();
     let certs = cluster.create_certificates("certs", &[]);
     let ca_file = certs.join("ca.crt");
-    let own = certs.join("1");
+    let node_certs = certs.join("1");
     cluster.use_credentials(Credentials { ca_file, token: TOKEN.into() });
-    cluster.start(1, &["--certs", text(&own)]);
+    cluster.start(1, &["--certs", path_str(&node_certs)]);
     cluster.ready().await;
     cluster.create_token(1).await;
     let client = cluster.client();
@@ -457,13 +458,13 @@ async fn a_backup_has_no_secret_and_its_tokens_can_be_left_out() {
     for (keep, status) in [("true", 200), ("false", 401), ("true", 401)] {
         cluster.kill(1);
         cluster.wipe(1);
-        let restore = ["--restore", text(&file), "--restore-tokens", keep];
-        cluster.start(1, &[&["--certs", text(&own)], &restore[..]].concat());
+        let restore = ["--restore", path_str(&file), "--restore-tokens", keep];
+        cluster.start(1, &[&["--certs", path_str(&node_certs)], &restore[..]].concat());
         cluster.ready().await;
-        let logged = cluster.last_log(1).contains("including those revoked since: ops");
+        let logged = cluster.last_log(1).contains("revoked after it was made: ops");
         assert_eq!(logged, status == 200);
         cluster.kill(1);
-        cluster.start(1, &["--certs", text(&own)]);
+        cluster.start(1, &["--certs", path_str(&node_certs)]);
         cluster.ready().await;
         let response = at.get("/v1/tokens").await;
         let found = response.as_ref().map_or_else(|e| e.status(), |response| Some(response.status));
@@ -478,7 +479,7 @@ async fn a_backup_has_no_secret_and_its_tokens_can_be_left_out() {
 }
 
 #[tokio::test]
-async fn a_follower_serves_the_backup_and_only_the_newest_ones_are_kept() {
+async fn a_follower_serves_the_backup_and_only_the_newest_ones_are_retained() {
     let cluster = three_nodes().set("--election-timeout", "2s").start().await;
     let client = cluster.client();
     let leader = cluster.leader().await;
@@ -486,7 +487,8 @@ async fn a_follower_serves_the_backup_and_only_the_newest_ones_are_kept() {
     let mut backups = Vec::new();
     for id in ["a", "b", "c"] {
         client.at(leader).register("pay", id, "10m").await.expect("registered");
-        let printed = succeeded(cluster.run(&["backup", text(dir.path()), "--keep", "2"]).await);
+        let printed =
+            succeeded(cluster.run(&["backup", path_str(dir.path()), "--keep", "2"]).await);
         backups.push(PathBuf::from(printed.lines().next().expect("the path")));
     }
     assert_eq!(backups.iter().map(|file| file.exists()).collect::<Vec<_>>(), [false, true, true]);
@@ -498,11 +500,11 @@ async fn a_follower_serves_the_backup_and_only_the_newest_ones_are_kept() {
 }
 
 #[tokio::test]
-async fn a_cluster_that_began_anew_or_was_restored_deletes_no_backup_of_an_earlier_one() {
+async fn a_new_or_restored_cluster_deletes_no_backup_of_an_earlier_one() {
     let mut cluster = three_nodes().start().await;
     let dir = TempDir::new().expect("a directory");
-    let arguments = ["backup", text(dir.path()), "--keep", "1"];
-    // Makes two backups, of which the second replaces the first. Returns the second.
+    let arguments = ["backup", path_str(dir.path()), "--keep", "1"];
+    // Makes two backups and returns the second, which replaces the first.
     let back_up_twice = async |cluster: &Cluster| {
         let mut printed = String::new();
         for id in ["a", "b"] {
@@ -517,14 +519,14 @@ async fn a_cluster_that_began_anew_or_was_restored_deletes_no_backup_of_an_earli
     cluster.ids().into_iter().for_each(|id| cluster.wipe(id));
     cluster.start_all();
     cluster.ready().await;
-    let anew = back_up_twice(&cluster).await;
-    assert_eq!(files_in(dir.path()), [original.clone(), anew.clone()]);
+    let recreated = back_up_twice(&cluster).await;
+    assert_eq!(files_in(dir.path()), [original.clone(), recreated.clone()]);
 
     restore(&mut cluster, &original).await;
     let restored = back_up_twice(&cluster).await;
-    assert_eq!(files_in(dir.path()), [original, anew, restored]);
-    let noted = String::from_utf8(cluster.run(&arguments).await.stderr).expect("a text");
-    assert!(noted.contains("of another cluster, or unreadable ones: 2 here"), "{noted}");
+    assert_eq!(files_in(dir.path()), [original, recreated, restored]);
+    let noted = String::from_utf8(cluster.run(&arguments).await.stderr).expect("UTF-8");
+    assert!(noted.contains("unreadable or from another cluster. Found 2 of these;"), "{noted}");
 }
 
 #[apply(simulated)]
@@ -579,9 +581,9 @@ async fn a_restored_persistent_instance_is_there_without_registering_again() {
     let backup = download_backup(&cluster, cluster.dir()).await;
     restore(&mut cluster, &backup).await;
 
-    let (client, incarnation) = (cluster.client(), async |client: &Client| {
-        client.at(1).list("pay").await.expect("listed").1[0].incarnation
-    });
+    let client = cluster.client();
+    let incarnation =
+        async |client: &Client| client.at(1).list("pay").await.expect("listed").1[0].incarnation;
     let at = client.at(1);
     let restored = incarnation(&client).await;
     let create = at.request(Method::PUT, &path).header("if-none-match", "*").json(&body);

@@ -1,4 +1,4 @@
-//! Disks that have lost what their nodes acknowledged: no write is lost with them (invariant S18),
+//! Disks that have lost data their nodes acknowledged. The cluster loses no write (invariant S18),
 //! and the nodes heal themselves.
 
 use std::fs;
@@ -25,7 +25,7 @@ async fn register(client: &Client, at: u64, history: &History, app: &str) {
     }
 }
 
-/// The nodes of a stopped cluster, of which only `leader` and `damaged` have stored the last writes.
+/// A stopped cluster in which only the nodes `leader` and `damaged` have stored the last writes.
 struct Crashed {
     cluster: Cluster,
     history: History,
@@ -35,7 +35,7 @@ struct Crashed {
 }
 
 impl Crashed {
-    /// Zeroes a sector among those writes on the disk of `damaged`.
+    /// Crashes a cluster, and zeroes a sector among the last writes on the disk of `damaged`.
     async fn with_a_zeroed_sector() -> Self {
         let mut cluster = three_nodes().start().await;
         let (leader, followers) = cluster.leader_and_followers().await;
@@ -50,11 +50,11 @@ impl Crashed {
     }
 }
 
-/// Waits until a node has set its files aside and votes again, without a restart by the test.
+/// Waits until a node has set its files aside and votes again. The test does not restart it.
 async fn heals(cluster: &mut Cluster, id: u64, problem: &str) {
     until("the node heals itself", READY_WITHIN, async || {
         let log = cluster.last_log(id);
-        let says_so = |line: &str| line.contains("heals itself") && line.contains(problem);
+        let says_so = |line: &str| line.contains("is healing itself") && line.contains(problem);
         if log.lines().any(says_so) { Ok(()) } else { Err(log) }
     })
     .await;
@@ -66,7 +66,7 @@ async fn heals(cluster: &mut Cluster, id: u64, problem: &str) {
     assert!(newest_log_file(aside).is_file());
 }
 
-/// Waits until a node stops and names the remedy.
+/// Waits until a node exits with a message that says how to fix the problem.
 async fn stops(cluster: &mut Cluster, id: u64, problem: &str) {
     let (status, log) = cluster.ends(id, READY_WITHIN).await;
     assert_eq!(status.code(), Some(1), "a service manager should restart it:\n{log}");
@@ -110,7 +110,7 @@ async fn a_node_that_began_alone_heals_itself_through_those_that_joined_it() {
 }
 
 #[tokio::test]
-async fn a_node_that_cannot_list_its_log_does_not_take_that_for_damage() {
+async fn a_node_that_cannot_list_its_log_does_not_mistake_that_for_damage() {
     let mut cluster = three_nodes().start().await;
     cluster.stop(3).await;
     let log = cluster.data_dir(3).join("log");
@@ -142,7 +142,10 @@ async fn a_removed_node_with_a_damaged_disk_does_not_return() {
     zero_a_sector(&newest_log_file(cluster.data_dir(3)));
     cluster.start(3, &[]);
     let (status, log) = cluster.ends(3, READY_WITHIN).await;
-    assert!(status.code() == Some(2) && log.contains("has removed or moved this node"), "{log}");
+    assert!(
+        status.code() == Some(2) && log.contains("has removed this node or changed its address"),
+        "{log}"
+    );
 }
 
 /// After a power failure, a node may not know how far its log was synced.
@@ -184,8 +187,8 @@ async fn a_power_failure_that_tears_all_logs_needs_no_operator() {
     cluster.ready().await;
     history.check(&cluster).await;
 
-    // The doubt has ended: two nodes are enough again.
-    until("no log is in doubt", READY_WITHIN, async || {
+    // All logs are verified now, so two nodes are enough again.
+    until("no log is unverified", READY_WITHIN, async || {
         let is_unverified = |id: &u64| cluster.data_dir(*id).join("log/UNVERIFIED").exists();
         cluster.ids().into_iter().find(is_unverified).map_or(Ok(()), Err)
     })
@@ -213,14 +216,15 @@ async fn a_follower_whose_log_is_cut_short_heals_itself() {
     history.check(&cluster).await;
 }
 
-/// Only the leader that got a node's acknowledgements can miss them. So these tests have an election
-/// timeout with which a busy machine causes no elections.
+/// Starts a cluster whose election timeout is so long that a busy machine causes no elections. The
+/// leader must not change, because only the leader that received a node's acknowledgements can
+/// notice that the node has lost them.
 async fn with_a_lasting_leader() -> Cluster {
     three_nodes().set("--election-timeout", "1s").start().await
 }
 
 /// Takes a copy of a follower's disk, and then makes the node acknowledge more writes. Returns a
-/// function that kills the node and puts the copy back.
+/// function that kills the node and rolls its disk back to the copy.
 async fn snapshot_of_machine(
     cluster: &mut Cluster,
     id: u64,
@@ -241,7 +245,7 @@ async fn snapshot_of_machine(
 }
 
 #[tokio::test]
-async fn a_follower_whose_directory_is_put_back_heals_itself_each_time() {
+async fn a_follower_whose_directory_is_rolled_back_heals_itself_each_time() {
     let mut cluster = with_a_lasting_leader().await;
     let history = History::new();
     let follower = cluster.leader_and_followers().await.1[0];
@@ -255,7 +259,7 @@ async fn a_follower_whose_directory_is_put_back_heals_itself_each_time() {
 }
 
 #[tokio::test]
-async fn a_follower_whose_directory_is_put_back_makes_no_majority_and_remembers_that() {
+async fn a_follower_whose_directory_is_rolled_back_makes_no_majority_and_remembers_that() {
     let mut cluster = with_a_lasting_leader().await;
     let (leader, followers) = cluster.leader_and_followers().await;
     let history = History::new();
@@ -287,7 +291,7 @@ async fn a_follower_that_gets_no_entries_is_not_ready_and_the_other_one_may_not_
         })
         .await;
     };
-    // The leader's heartbeats pass, but none of its attempts to send this entry.
+    // The leader's heartbeats get through, but none of its attempts to send this entry do.
     let hold = |_| cluster.network().hold_request(leader, followers[0], "held-up");
     let attempts: Vec<_> = (0..100).map(hold).collect();
     client.at(leader).register("pay", "held-up", "10m").await.expect("registered");
@@ -308,7 +312,7 @@ fn damage(cluster: &mut Cluster, id: u64) {
     cluster.start(id, &[]);
 }
 
-/// Returns in the first moment in which a node is ready.
+/// Returns as soon as the node is ready.
 async fn becomes_ready(client: &Client, id: u64) {
     let is_ready = async {
         while client.at(id).ready().await.is_err() {
@@ -361,7 +365,7 @@ async fn a_healed_node_is_ready_only_once_it_votes_and_raises_an_alarm() {
     let healed = followers[0];
     let next = followers[1];
     register(&client, leader, &History::new(), "pay").await;
-    // The leader gives votes at intervals, and each round meets another moment in them.
+    // The leader promotes voters periodically. Each round hits a different point in that period.
     for round in 0..5 {
         sleep(Duration::from_millis(50 * round)).await;
         damage(&mut cluster, healed);
@@ -380,7 +384,10 @@ async fn a_healed_node_is_ready_only_once_it_votes_and_raises_an_alarm() {
     cluster.start(healed, &[]);
     cluster.ready().await;
     let detail = alarm().await.expect("it outlasts a restart");
-    assert!(detail.contains(&format!("node {healed} has healed")) && detail.contains("is damaged"));
+    assert!(
+        detail.contains(&format!("node {healed} has rebuilt its data"))
+            && detail.contains("is damaged")
+    );
     fs::remove_dir_all(cluster.data_dir(healed).join("set-aside")).expect("it is deleted");
     assert_eq!(alarm().await, None);
 }

@@ -58,7 +58,7 @@ async fn distance_does_not_lengthen_ttls() {
 async fn serves_and_replaces_its_leader(plan: Plan) {
     let mut cluster = plan.start().await;
     let client = cluster.client();
-    let term = client.at(cluster.leader().await).node().await.expect("answers").term;
+    let term = client.at(cluster.leader().await).node().await.expect("responds").term;
     for i in 0..10 {
         for node in cluster.ids() {
             let at = client.at(node);
@@ -67,7 +67,11 @@ async fn serves_and_replaces_its_leader(plan: Plan) {
     }
     let leader = cluster.leader().await;
     wait_without_alarms(&client, leader).await;
-    assert_eq!(client.at(leader).node().await.expect("answers").term, term, "another one leads");
+    assert_eq!(
+        client.at(leader).node().await.expect("responds").term,
+        term,
+        "the leader has changed"
+    );
 
     cluster.kill(leader);
     let next = cluster.leader().await;

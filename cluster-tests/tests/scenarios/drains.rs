@@ -1,4 +1,4 @@
-//! Drains that wait for subscribers, and the caches that are such subscribers (invariant S20).
+//! Drains that wait for subscribers, and the client caches that act as subscribers (invariant S20).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,7 +20,7 @@ use crate::three_nodes;
 const LIMIT: Duration = Duration::from_secs(30);
 const AT_ONCE: Duration = Duration::from_millis(500);
 
-/// Returns a client of the app `shop` that asks only these nodes, in this order.
+/// Returns a client of the app `shop` that uses only these nodes, in this order.
 fn client(cluster: &Cluster, nodes: &[u64]) -> Client {
     let endpoints = Vec::from_iter(nodes.iter().map(|node| cluster.api(*node).to_string()));
     let options = Options { app: Some("shop".into()), ..Options::default() };
@@ -41,11 +41,11 @@ async fn cluster_with(instances: &[&str]) -> Cluster {
     cluster
 }
 
-async fn follow(cluster: &Cluster, nodes: &[u64]) -> InstanceCache {
-    client(cluster, nodes).follow_instances("pay").await.expect("a cache")
+async fn subscribe(cluster: &Cluster, nodes: &[u64]) -> InstanceCache {
+    client(cluster, nodes).watch_instances("pay").await.expect("a cache")
 }
 
-/// Opens a watch that has promised to acknowledge, but is not read any more.
+/// Opens a watch that promises to acknowledge changes, but is then no longer read.
 async fn hanging(cluster: &Cluster, node: u64) -> Watch {
     let apps = vec!["pay".into()];
     let subscriber = Some("hangs".into());
@@ -55,7 +55,7 @@ async fn hanging(cluster: &Cluster, node: u64) -> Watch {
     watch
 }
 
-/// Drains an instance through a node, and returns the result with the time that it took.
+/// Drains an instance through a node, and returns the result and how long the drain took.
 async fn drain(cluster: &Cluster, node: u64, id: &str) -> (DrainView, Duration) {
     let began = Instant::now();
     let path = format!("/v1/apps/pay/instances/{id}/health?wait=30s");
@@ -77,8 +77,11 @@ fn ids(cache: &InstanceCache) -> Vec<String> {
 #[apply(simulated)]
 async fn a_drain_returns_once_the_caches_at_all_nodes_have_it() {
     let cluster = cluster_with(&["a", "b"]).await;
-    let caches =
-        [follow(&cluster, &[1]).await, follow(&cluster, &[2]).await, follow(&cluster, &[3]).await];
+    let caches = [
+        subscribe(&cluster, &[1]).await,
+        subscribe(&cluster, &[2]).await,
+        subscribe(&cluster, &[3]).await,
+    ];
     let before = cluster.client().at(1).list("pay").await.expect("a list").0;
     let listed = cluster.client().at(2).get("/v1/apps/pay/subscribers").await.expect("a list");
     let listed = listed.parse::<SubscriberList>().subscribers;
@@ -98,11 +101,11 @@ async fn a_drain_waits_for_more_callers_than_a_node_names_also_if_most_have_move
     let cluster = cluster_with(&["a"]).await;
     let mut caches = Vec::new();
     for _ in 0..40 {
-        caches.push(follow(&cluster, &[1, 2]).await);
+        caches.push(subscribe(&cluster, &[1, 2]).await);
     }
     reset(MAIN_HOST, 1);
     sleep(AT_ONCE).await;
-    let last = follow(&cluster, &[1]).await;
+    let last = subscribe(&cluster, &[1]).await;
     let chosen = last.choose().expect("an instance");
     let call_takes = Duration::from_secs(1);
     let call = async {
@@ -116,7 +119,7 @@ async fn a_drain_waits_for_more_callers_than_a_node_names_also_if_most_have_move
 #[apply(simulated)]
 async fn a_drain_waits_for_a_call_that_has_chosen_the_instance() {
     let cluster = cluster_with(&["a"]).await;
-    let cache = follow(&cluster, &[2]).await;
+    let cache = subscribe(&cluster, &[2]).await;
     let chosen = cache.choose().expect("an instance");
     let call_takes = Duration::from_secs(3);
     let call = async {
@@ -129,9 +132,9 @@ async fn a_drain_waits_for_a_call_that_has_chosen_the_instance() {
 }
 
 #[apply(simulated)]
-async fn a_subscriber_that_hangs_delays_drains_for_three_leases_and_is_named_until_it_answers() {
+async fn a_subscriber_that_hangs_delays_drains_for_three_leases_and_is_named_until_it_responds() {
     let cluster = cluster_with(&["a", "b"]).await;
-    let _cache = follow(&cluster, &[2]).await;
+    let _cache = subscribe(&cluster, &[2]).await;
     let _watch = hanging(&cluster, 3).await;
     let is_counted = async || {
         let metrics = cluster.client().at(3).get("/metrics").await.expect("metrics").text;
@@ -155,7 +158,7 @@ async fn a_subscriber_that_hangs_delays_drains_for_three_leases_and_is_named_unt
 #[apply(simulated)]
 async fn a_call_that_never_ends_delays_only_the_drain_of_its_own_instance() {
     let cluster = cluster_with(&["a"]).await;
-    let cache = follow(&cluster, &[2]).await;
+    let cache = subscribe(&cluster, &[2]).await;
     let _forgotten = cache.choose().expect("an instance");
     register(&cluster, "b").await;
     assert!(drain(&cluster, 1, "a").await.1 >= LEASE);
@@ -177,11 +180,12 @@ async fn an_acknowledgement_counts_at_any_node() {
     assert!(acknowledged.is_ok() && drain.complete && took < AT_ONCE, "{drain:?} after {took:?}");
 }
 
-/// Lets the node of a caller fail, and drains an instance at once. `fail` gets that node and the leader.
+/// Makes a caller's node fail, then immediately drains an instance. `fail` is passed the ids of
+/// that node and of the leader.
 async fn caller_moves_when<T>(fail: impl AsyncFnOnce(&mut Cluster, u64, u64) -> T) {
     let mut cluster = cluster_with(&["a", "b"]).await;
     let (leader, [node, other]) = leader_and_followers(&cluster).await;
-    let cache = follow(&cluster, &[node, other, leader]).await;
+    let cache = subscribe(&cluster, &[node, other, leader]).await;
     let _fault = fail(&mut cluster, node, leader).await;
     let (drain, took) = drain(&cluster, leader, "a").await;
     assert!(drain.complete && took < LEASE + 2 * AT_ONCE, "{drain:?} after {took:?}");
@@ -237,7 +241,7 @@ async fn a_caller_that_was_given_one_node_leaves_it_when_it_is_cut_off_or_frozen
     let faults: [(_, &dyn Fn(), &[_]); 2] =
         [("a", &|| cut_off(&cluster, node), &["b", "c"]), ("b", &|| cluster.pause(node), &["c"])];
     for (id, fail, rest) in faults {
-        let cache = follow(&cluster, &[node]).await;
+        let cache = subscribe(&cluster, &[node]).await;
         sleep(LEASE).await;
         fail();
         let (drain, took) = drain(&cluster, leader, id).await;
@@ -249,20 +253,20 @@ async fn a_caller_that_was_given_one_node_leaves_it_when_it_is_cut_off_or_frozen
 }
 
 #[apply(simulated)]
-async fn a_node_that_is_cut_off_takes_no_acknowledgement_for_another_one() {
+async fn a_node_that_is_cut_off_accepts_no_acknowledgement_for_another_one() {
     let cluster = cluster_with(&[]).await;
     let (_, [node, _]) = leader_and_followers(&cluster).await;
     cut_off(&cluster, node);
     sleep(LEASE).await;
     let response =
         cluster.client().at(node).put("/v1/subscribers/s", &json!({"revision": 1})).await;
-    assert_eq!(response.expect_err("it cannot pass that on").problem().code.as_str(), "no-leader");
+    assert_eq!(response.expect_err("it cannot forward that").problem().code.as_str(), "no-leader");
 }
 
 #[apply(simulated)]
 async fn a_dead_connection_to_its_former_node_does_not_make_a_caller_stalled() {
     let cluster = cluster_with(&["a"]).await;
-    let cache = follow(&cluster, &[1, 2]).await;
+    let cache = subscribe(&cluster, &[1, 2]).await;
     let _broken =
         impair(Impairment::Cut, |from, to| [(MAIN_HOST, 1), (1, MAIN_HOST)].contains(&(from, to)));
     assert!(drain(&cluster, 3, "a").await.0.complete);
@@ -286,7 +290,7 @@ async fn a_drain_leaves_a_frozen_node_and_fails_in_time_if_all_are_frozen() {
     [leader, other].into_iter().for_each(|node| cluster.pause(node));
     let began = Instant::now();
     let wait = Duration::from_secs(7);
-    client.drain("pay", "a", None, wait).await.expect_err("no node answers");
+    client.drain("pay", "a", None, wait).await.expect_err("no node responds");
     assert!(began.elapsed() < wait + 5 * AT_ONCE, "{:?}", began.elapsed());
 }
 
@@ -294,7 +298,7 @@ async fn a_drain_leaves_a_frozen_node_and_fails_in_time_if_all_are_frozen() {
 async fn a_node_that_has_been_down_for_a_lease_is_named_and_delays_no_drain_even_when_it_returns() {
     let mut cluster = cluster_with(&["a", "b"]).await;
     let (leader, [node, other]) = leader_and_followers(&cluster).await;
-    let _cache = follow(&cluster, &[other]).await;
+    let _cache = subscribe(&cluster, &[other]).await;
     cluster.cut_power(node);
     sleep(LEASE).await;
     let (first, took) = drain(&cluster, other, "a").await;
@@ -310,9 +314,9 @@ async fn a_node_that_has_been_down_for_a_lease_is_named_and_delays_no_drain_even
 }
 
 #[apply(simulated)]
-async fn without_a_leader_a_cache_keeps_its_list_and_says_that_it_is_old() {
+async fn without_a_leader_a_cache_keeps_its_list_and_reports_it_as_stale() {
     let cluster = cluster_with(&["a"]).await;
-    let cache = follow(&cluster, &[1, 2, 3]).await;
+    let cache = subscribe(&cluster, &[1, 2, 3]).await;
     sleep(2 * LEASE).await;
     assert!(!cache.is_stale());
     cluster.network().cut([(1, 2), (1, 3), (2, 3)]);
@@ -337,7 +341,7 @@ async fn a_subscriber_that_wakes_does_not_read_the_old_lines_in_its_connection()
 async fn a_node_that_has_restarted_waits_for_the_subscribers_that_it_has_forgotten() {
     let mut cluster = cluster_with(&["a", "b"]).await;
     let (leader, followers) = cluster.leader_and_followers().await;
-    // This client knows no other node, and pauses for up to 4 s.
+    // This client knows no other node, and backs off for up to 4 s.
     let pause = Duration::from_secs(4);
     let options = Options {
         retry_timeout: Duration::ZERO,
@@ -348,7 +352,7 @@ async fn a_node_that_has_restarted_waits_for_the_subscribers_that_it_has_forgott
     let slow = Client::with(&cluster.api(followers[0]).to_string(), options).expect("a client");
     let mut caches = Vec::new();
     for _ in 0..10 {
-        caches.push(slow.follow_instances("pay").await.expect("a cache"));
+        caches.push(slow.watch_instances("pay").await.expect("a cache"));
     }
     cluster.kill(followers[0]);
     cluster.start(followers[0], &[]);
@@ -359,9 +363,9 @@ async fn a_node_that_has_restarted_waits_for_the_subscribers_that_it_has_forgott
 #[apply(simulated)]
 async fn a_cache_that_is_closed_delays_no_drain_and_one_that_dies_does_for_five_seconds() {
     let cluster = cluster_with(&["a", "b"]).await;
-    follow(&cluster, &[2]).await.close().await.expect("it is closed");
+    subscribe(&cluster, &[2]).await.close().await.expect("it is closed");
     assert!(drain(&cluster, 1, "a").await.1 < AT_ONCE);
-    drop(follow(&cluster, &[2]).await);
+    drop(subscribe(&cluster, &[2]).await);
     let (drain, took) = drain(&cluster, 1, "b").await;
     assert!(drain.complete && took.abs_diff(LEASE) < AT_ONCE, "{took:?}");
 }
@@ -376,7 +380,7 @@ async fn the_weight_of_a_new_instance_rises_during_the_warm_up() {
         .await
         .expect("a policy");
     sleep(Duration::from_secs(100)).await;
-    let cache = follow(&cluster, &[2]).await;
+    let cache = subscribe(&cluster, &[2]).await;
     register(&cluster, "new").await;
     until("the cache has both", LIMIT, async || {
         (ids(&cache).len() == 2).then_some(()).ok_or("not yet")

@@ -81,8 +81,8 @@ async fn a_silent_instance_is_evicted_with_its_shard_in_one_revision() {
     history.check(&cluster).await;
 }
 
-/// Returns a revision, and whether the instance and its shard exist at that revision. Repeats the
-/// two reads until both have the same revision.
+/// Returns a revision, and whether the instance and its shard exist at that revision. Retries the
+/// two reads until both return the same revision.
 async fn read_presence(at: &NodeClient<'_>, id: &str) -> Result<(u64, (bool, bool)), CallError> {
     loop {
         let (first, instances) = at.list("pay").await?;

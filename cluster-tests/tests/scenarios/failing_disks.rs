@@ -1,4 +1,4 @@
-//! A failed sync stops a node, at whatever moment it comes (invariant S7).
+//! A failed sync stops a node, whenever it happens (invariant S7).
 
 use std::time::Duration;
 
@@ -30,7 +30,7 @@ async fn a_node_that_fails_to_store_its_vote_names_no_second_leader_for_its_term
 async fn a_leader_whose_disk_fails_stops_even_if_a_heartbeat_is_due_first() {
     let mut cluster = three_nodes().set("--election-timeout", "150ms").start().await;
     let (leader, _) = cluster.leader_and_followers().await;
-    stall_at(leader, "a node stood still after Raft had stopped", Duration::from_millis(200));
+    stall_at(leader, "a node stalled after Raft had stopped", Duration::from_millis(200));
 
     cluster.disk(leader).set_failing(true);
     drop(cluster.client().at(leader).register("pay", "a", "10s").await);

@@ -17,12 +17,12 @@ use crate::{newest_snapshot, three_nodes, wait_for_reason};
 
 /// Returns the active alarms as seen by a node.
 async fn alarms(client: &Client, node: u64) -> Vec<Value> {
-    let view = client.at(node).get("/v1/cluster").await.expect("answered").json();
+    let view = client.at(node).get("/v1/cluster").await.expect("a response").json();
     view["alarms"].as_array().expect("a list").clone()
 }
 
 #[apply(simulated)]
-async fn a_node_with_a_nearly_full_disk_rejects_writes_and_recovers_by_itself() {
+async fn a_node_with_a_nearly_full_disk_rejects_writes_and_recovers_automatically() {
     let mut seed = Seed::from_env("a_nearly_full_disk");
     let cluster = three_nodes().start().await;
     let client = cluster.client();
@@ -98,7 +98,7 @@ async fn a_node_with_a_nearly_full_disk_rejects_writes_and_recovers_by_itself() 
     assert_eq!(listed.len(), 20);
     // Node 1 cannot store these writes until it has space. It rejects linearizable reads
     // immediately, instead of letting them wait for the writes.
-    let rejected = client.at(1).list("orders").await.expect_err("it lacks them");
+    let rejected = client.at(1).list("orders").await.expect_err("it is missing them");
     assert_eq!((rejected.status(), rejected.code()), (Some(503), "not-ready"), "{rejected}");
     let checks = client.at(1).get("/readyz?verbose").await.expect_err("it is not ready");
     assert!(checks.problem().detail.contains("[-] caught_up: "), "{checks}");
@@ -115,7 +115,7 @@ async fn a_node_with_a_nearly_full_disk_rejects_writes_and_recovers_by_itself() 
     .await;
     load.stop().await;
     let (_, listed) = client.at(1).list("orders").await.expect("listed");
-    assert_eq!(listed.len(), 20, "node 1 lacks writes of the others");
+    assert_eq!(listed.len(), 20, "node 1 is missing writes");
     history.check(&cluster).await;
 }
 
@@ -131,7 +131,7 @@ async fn without_disk_space_on_a_majority_every_node_rejects_writes_and_names_th
     // waiting, instead of rejecting it, times out at the client and fails the test.
     let mut cluster = three_nodes().set("--request-timeout", "1m").start().await;
     let client = cluster.client();
-    let kept = client.at(3).register("pay", "kept", "4s").await.expect("registered");
+    let registered = client.at(3).register("pay", "silent", "4s").await.expect("registered");
     let writer = tokio::spawn(write_until_rejected(client.clone()));
     println!("filling the disks of nodes 1 and 2; the leader is node {}", cluster.leader().await);
 
@@ -151,7 +151,7 @@ async fn without_disk_space_on_a_majority_every_node_rejects_writes_and_names_th
     let reported = alarms(&client, 3).await;
     let codes: Vec<_> = reported.iter().map(|alarm| alarm["code"].clone()).collect();
     assert_eq!(json!(codes), json!(["read-only", "disk-full", "disk-full"]), "{reported:?}");
-    let why = reported[0]["detail"].as_str().expect("text");
+    let why = reported[0]["detail"].as_str().expect("a string");
     assert!(why.contains("no disk space on nodes 1 and 2"), "{why}");
     for node in [1, 2, 3] {
         // A node needs a moment to learn that the disks of other nodes are full.
@@ -164,8 +164,8 @@ async fn without_disk_space_on_a_majority_every_node_rejects_writes_and_names_th
             client.at(node).register("pay", "rejected", "1m").await.expect_err("rejected");
         assert_eq!((rejected.status(), rejected.code()), (Some(503), "read-only"), "{rejected}");
         assert!(!rejected.is_unknown(), "{rejected}");
-        // Reads still succeed, except on a node that lacks the last changes because its disk was
-        // too full to store them.
+        // Reads still succeed, except on a node that is missing the last changes because its disk
+        // was too full to store them.
         if let Err(e) = client.at(node).list("pay").await {
             let why = e.problem().detail.clone();
             assert!(node != 3 && e.code() == "not-ready" && why.contains("its disk is"), "{e}");
@@ -173,9 +173,13 @@ async fn without_disk_space_on_a_majority_every_node_rejects_writes_and_names_th
     }
 
     // All nodes fail their readiness check, so a load balancer might deliver no heartbeats. Hence
-    // TTLs must not run out meanwhile: the instance `kept` stays silent for longer than its TTL,
-    // and must still be registered when writes resume.
-    client.at(1).heartbeat("pay", "kept", kept.incarnation).await.expect("heartbeats continue");
+    // TTLs must not run out meanwhile: the instance `silent` sends no heartbeat for longer than its
+    // TTL, and must still be registered when writes resume.
+    client
+        .at(1)
+        .heartbeat("pay", "silent", registered.incarnation)
+        .await
+        .expect("heartbeats continue");
     holds_throughout("nothing is written", Duration::from_secs(5), async || {
         match client.at(3).register("pay", "rejected", "1m").await {
             Ok(_) => Err("a write was accepted".to_owned()),
@@ -189,7 +193,7 @@ async fn without_disk_space_on_a_majority_every_node_rejects_writes_and_names_th
     })
     .await;
     until("a heartbeat succeeds, so it was not evicted", Duration::from_secs(10), async || {
-        client.at(3).heartbeat("pay", "kept", kept.incarnation).await
+        client.at(3).heartbeat("pay", "silent", registered.incarnation).await
     })
     .await;
     wait_until_healthy(&mut cluster).await;

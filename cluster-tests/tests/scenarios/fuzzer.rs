@@ -1,5 +1,5 @@
-//! The fuzzer itself; `.ci/run` runs more of its seeds. Any change gives a seed another course, so a
-//! bug that it has found is kept as a scenario.
+//! Tests of the fuzzer itself; `.ci/run` runs more seeds. Any code change alters what a seed does,
+//! so each bug that the fuzzer finds gets a scenario as its regression test.
 
 use cluster_tests::fuzzer::{Case, run};
 use simulator::Trace;

@@ -10,7 +10,7 @@ use tokio::time::sleep;
 use crate::three_nodes;
 
 #[apply(simulated)]
-async fn heartbeats_that_share_a_batch_get_their_own_answers_at_every_node() {
+async fn heartbeats_that_share_a_batch_get_their_own_responses_at_every_node() {
     let cluster = three_nodes().start().await;
     let client = cluster.client();
     let at = client.at(cluster.leader().await);
@@ -46,16 +46,17 @@ async fn a_heartbeat_sent_to_any_node_renews_the_lease() {
     let client = cluster.client();
     let at = client.at(cluster.leader().await);
     let registered = at.register("pay", "a", "10m").await.expect("registers");
-    let heard = async || {
+    let last_heartbeat = async || {
         let seen = at.get("/v1/apps/pay/instances/a").await.expect("is there");
         seen.json()["last_heartbeat"].as_str().expect("a time").to_owned()
     };
     for node in cluster.ids() {
         sleep(Duration::from_secs(2)).await;
-        let before = heard().await;
+        let before = last_heartbeat().await;
         client.at(node).heartbeat("pay", "a", registered.incarnation).await.expect("renewed");
-        // Timestamps of the same format sort as text. Their milliseconds depend on rounding.
+        // Timestamps in the same format can be compared as strings. Their milliseconds depend on
+        // rounding.
         let second = |time: &str| time[.."2026-11-21T20:36:17".len()].to_owned();
-        assert!(second(&heard().await) > second(&before), "node {node}");
+        assert!(second(&last_heartbeat().await) > second(&before), "node {node}");
     }
 }

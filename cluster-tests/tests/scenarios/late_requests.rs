@@ -14,10 +14,10 @@ use serde_json::{Value, json};
 
 use crate::three_nodes;
 
-/// Time after which an impatient client gives up on a node.
+/// How long an impatient client waits before it gives up on a node.
 const PATIENCE: Duration = Duration::from_secs(1);
 
-/// Time in which a late request would take effect, and its node would withdraw it.
+/// Long enough for a late request to take effect, and for its node to withdraw it.
 const EFFECT_WITHIN: Duration = Duration::from_secs(4);
 
 async fn stays_unregistered(client: &Client, at: u64, id: &str) {
@@ -60,7 +60,7 @@ async fn a_late_request_does_not_take_a_lock_from_its_holder() {
 }
 
 #[apply(simulated)]
-async fn a_node_that_stood_still_drops_the_writes_whose_clients_have_gone() {
+async fn a_node_that_was_paused_drops_the_writes_whose_clients_have_gone() {
     let mut cluster = three_nodes().start().await;
     let client = cluster.client();
     let (leader, followers) = cluster.leader_and_followers().await;

@@ -1,5 +1,5 @@
-//! A leader that is cut off acknowledges no heartbeat once another one leads (invariants S2 and S4),
-//! also while the election timeout is being changed.
+//! A leader that is cut off acknowledges no heartbeat once another node leads (invariants S2 and
+//! S4), even while the election timeout is being changed.
 
 use std::time::Duration;
 
@@ -13,8 +13,8 @@ use crate::{operate, three_nodes};
 const LONG: [&str; 2] = ["--election-timeout", "10s"];
 const SHORT: [&str; 2] = ["--election-timeout", "500ms"];
 
-/// Starts three nodes with these settings, and cuts node 1 off while it leads. Returns the
-/// incarnation of the instance that it has registered last.
+/// Starts three nodes with these settings, and cuts node 1 off while it is the leader. Also returns
+/// the incarnation of the last instance that it registered.
 async fn cut_off_leader(settings: [[&str; 2]; 3]) -> (Cluster, Incarnation) {
     let mut cluster = three_nodes().prepare();
     (1..).zip(&settings).for_each(|(id, setting)| cluster.start(id, setting));

@@ -7,14 +7,14 @@ use serde_json::{Value, json};
 
 use crate::{newest_snapshot, three_nodes};
 
-/// The state has so many instances with a kilobyte each.
+/// Number of instances in the state, with one kilobyte each.
 const INSTANCES: usize = 3_000;
 const BATCH: usize = 100;
 
-/// A loading node is down: it acknowledges no heartbeat (invariant S4), and says so at once, so that
-/// clients turn to another node.
+/// A loading node counts as down. It rejects heartbeats (invariant S4) immediately, so that clients
+/// switch to another node.
 #[tokio::test]
-async fn a_loading_node_answers_only_health_checks_and_metrics() {
+async fn a_loading_node_serves_only_health_checks_and_metrics() {
     let mut cluster = three_nodes().snapshot_every(10).may_stall().start().await;
     let client = cluster.client();
     let (leader, others) = cluster.leader_and_followers().await;

@@ -1,4 +1,4 @@
-//! Locks and elections have one holder at a time, in the order of the requests, also during
+//! Locks and elections have one holder at a time and are granted in request order, even during
 //! failures.
 
 mod elections;

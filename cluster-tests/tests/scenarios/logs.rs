@@ -23,7 +23,7 @@ fn of_request<'a>(lines: &'a [Value], id: &str) -> Vec<&'a Value> {
 }
 
 /// Sends a request with the given request id and ignores the result.
-async fn ask(at: &NodeClient<'_>, method: Method, path: &str, id: &str) {
+async fn send(at: &NodeClient<'_>, method: Method, path: &str, id: &str) {
     drop(at.send(at.request(method, path).header("request-id", id)).await);
 }
 
@@ -32,8 +32,8 @@ async fn failed_requests_are_logged_once_with_their_id_and_ordinary_ones_are_not
     let mut cluster = three_nodes().set("--request-timeout", "1s").start().await;
     let client = cluster.client();
     let at = client.at(1);
-    ask(&at, Method::GET, "/v1/apps", "ordinary").await;
-    ask(&at, Method::GET, "/v1/apps/none", "rejected").await;
+    send(&at, Method::GET, "/v1/apps", "ordinary").await;
+    send(&at, Method::GET, "/v1/apps/none", "rejected").await;
     cluster.kill(2);
     cluster.kill(3);
     until("no leader is known", READY_WITHIN, async || match at.ready().await {
@@ -41,7 +41,7 @@ async fn failed_requests_are_logged_once_with_their_id_and_ordinary_ones_are_not
         other => Err(format!("{other:?}")),
     })
     .await;
-    ask(&at, Method::GET, "/v1/apps", "failed").await;
+    send(&at, Method::GET, "/v1/apps", "failed").await;
     let lines = lines(&cluster, 1);
     let failed = of_request(&lines, "failed");
     assert_eq!(failed.len(), 1, "{failed:?}");
@@ -51,7 +51,7 @@ async fn failed_requests_are_logged_once_with_their_id_and_ordinary_ones_are_not
     assert!(line["revision"].as_u64().is_some_and(|revision| revision > 0), "{line}");
     assert!(of_request(&lines, "ordinary").is_empty() && of_request(&lines, "rejected").is_empty());
     let probes = lines.iter().filter(|line| line["route"] == "/readyz");
-    assert_eq!(probes.count(), 0, "a probe's answer is no failure");
+    assert_eq!(probes.count(), 0, "a failed probe is not logged");
 }
 
 #[tokio::test]
@@ -63,8 +63,8 @@ async fn the_access_log_has_a_line_for_each_request() {
     let at = client.at(1);
     let registered = at.register("pay", "a", "1h").await.expect("registered");
     let heartbeat = "/v1/apps/pay/instances/a/heartbeat";
-    ask(&at, Method::PUT, heartbeat, "heartbeat").await;
-    ask(&at, Method::GET, "/nowhere", "nowhere").await;
+    send(&at, Method::PUT, heartbeat, "heartbeat").await;
+    send(&at, Method::GET, "/nowhere", "nowhere").await;
     let lines = lines(&cluster, 1);
     let heartbeat = of_request(&lines, "heartbeat");
     assert_eq!(heartbeat.len(), 1, "{heartbeat:?}");
@@ -83,7 +83,7 @@ async fn cluster_events_are_logged_with_term_and_index() {
     client.at(leader).register("pay", "a", "1h").await.expect("registered");
     cluster.stop(leader).await;
     let next = cluster.leader().await;
-    // Poll the log, because a node may answer as the leader before it has logged its election.
+    // Poll the log, because a node may respond as the leader before it has logged its election.
     let wait_for_line = async |node: u64, message: &str| {
         until(&format!("node {node} logs: {message}"), READY_WITHIN, async || {
             let lines = lines(&cluster, node);
@@ -105,9 +105,16 @@ async fn cluster_events_are_logged_with_term_and_index() {
     }
     assert_eq!(wait_for_line(next, "leader elected").await["leader"], next);
     assert_eq!(
-        wait_for_line(next, "a node does not answer the leader; check whether it is running").await
-            ["node"],
+        wait_for_line(next, "a node is not responding to the leader; check whether it is running")
+            .await["node"],
         leader
     );
     assert!(wait_for_line(leader, "stopped").await["revision"].as_u64() > Some(0));
+}
+
+#[tokio::test]
+async fn a_node_of_a_debug_build_warns_about_it_once() {
+    let cluster = three_nodes().nodes(1).start().await;
+    let warnings = cluster.last_log(1).matches("use `cargo build --release`").count();
+    assert_eq!(warnings, usize::from(cfg!(debug_assertions)));
 }

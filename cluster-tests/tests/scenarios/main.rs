@@ -1,7 +1,7 @@
-//! Scenarios with whole clusters, three nodes unless a test says otherwise. Tests with
-//! `#[apply(simulated)]` run in simulated time, and alike on every machine. The others start real
-//! processes, for what only these show: files, signals, threads, TLS, ports and the command line.
-//! A failed test prints the last lines of its nodes' logs.
+//! Scenarios with whole clusters, of three nodes unless a test says otherwise. Tests marked
+//! `#[apply(simulated)]` run in simulated time and behave the same on every machine. The others
+//! start real processes to cover what the simulation cannot: files, signals, threads, TLS, ports
+//! and the command line. A failed test prints the last lines of its nodes' logs.
 
 mod advice;
 mod agents;
@@ -17,7 +17,6 @@ mod full_disks;
 mod fuzzer;
 mod heartbeats;
 mod late_requests;
-mod leader_death;
 mod leader_leases;
 mod loading;
 mod locks;
@@ -66,15 +65,15 @@ fn three_nodes() -> Plan {
     Plan::new(env!("CARGO_BIN_EXE_roster-under-test"))
 }
 
-/// Opens a connection, in the simulation or for real.
+/// Opens a connection, either simulated or real.
 async fn connect(address: SocketAddr) -> io::Result<Box<dyn Socket>> {
     roster_world::connect(&[address], READY_WITHIN).await
 }
 
-/// Waits until node `asked` reports node `id` as a voter.
-async fn wait_until_voter(client: &Client, asked: u64, id: u64) {
+/// Waits until node `observer` reports node `id` as a voter.
+async fn wait_until_voter(client: &Client, observer: u64, id: u64) {
     until("the node is a voter", READY_WITHIN, async || {
-        let seen = role(client, asked, id).await;
+        let seen = role(client, observer, id).await;
         match seen.as_deref() {
             Some("follower" | "leader") => Ok(()),
             _ => Err(format!("{seen:?}")),
@@ -83,8 +82,8 @@ async fn wait_until_voter(client: &Client, asked: u64, id: u64) {
     .await;
 }
 
-async fn role(client: &Client, asked: u64, of: u64) -> Option<String> {
-    let cluster = client.at(asked).get("/v1/cluster").await.ok()?.json();
+async fn role(client: &Client, observer: u64, of: u64) -> Option<String> {
+    let cluster = client.at(observer).get("/v1/cluster").await.ok()?.json();
     let nodes: &Vec<Value> = cluster["nodes"].as_array()?;
     let node = nodes.iter().find(|node| node["id"] == of.to_string().as_str())?;
     node["role"].as_str().map(str::to_owned)
@@ -106,7 +105,7 @@ async fn wait_for_reason(client: &Client, node: u64, phrases: &[&str]) {
     .await;
 }
 
-/// Asks the cluster to `drain`, `resume` or `lead` a node, until it does.
+/// Asks the cluster to `drain`, `resume` or `lead` a node, and retries until that succeeds.
 async fn operate(client: &Client, node: u64, action: &str) {
     let at = client.at(node);
     let path = format!("/v1/cluster/nodes/{node}/{action}");

@@ -30,10 +30,10 @@ async fn register(client: &Client, at: u64, history: &History, id: &str) {
     history.registered(&registered, sent);
 }
 
-/// Waits until the node `asked` reports exactly the voters in `wanted`.
-async fn wait_for_voters(client: &Client, asked: u64, wanted: &[u64]) {
+/// Waits until node `observer` reports exactly the voters in `wanted`.
+async fn wait_for_voters(client: &Client, observer: u64, wanted: &[u64]) {
     until(&format!("nodes {wanted:?} vote"), READY_WITHIN, async || {
-        let response = client.at(asked).get("/v1/cluster").await.map_err(|e| e.to_string())?;
+        let response = client.at(observer).get("/v1/cluster").await.map_err(|e| e.to_string())?;
         let cluster = response.json();
         let nodes = cluster["nodes"].as_array().expect("a list").iter();
         let voters: Vec<u64> = nodes
@@ -174,7 +174,7 @@ async fn removing_an_unknown_node_during_an_election_is_rejected() {
     let client = cluster.client();
     let (leader, followers) = cluster.leader_and_followers().await;
     cluster.kill(leader);
-    let response = until("the new leader answers", READY_WITHIN, async || {
+    let response = until("the new leader responds", READY_WITHIN, async || {
         match change(&client, followers[0], Method::DELETE, "/v1/cluster/nodes/9").await {
             Err(error) if error.code() != "unknown-node" => Err(error),
             response => Ok(response),
@@ -232,7 +232,7 @@ async fn an_operator_drains_chooses_and_removes_nodes_by_commands() {
     wait_for_voters(&client, 1, &[1, 2]).await;
 }
 
-/// Repeats a command until its stdout or stderr contains `text`. Retries are needed because
+/// Reruns a command until its stdout or stderr contains `text`. Retries are needed because
 /// membership changes fail during elections.
 async fn prints(cluster: &Cluster, command: &str, text: &str) {
     until(&format!("`roster {command}` prints {text:?}"), READY_WITHIN, async || {
@@ -290,7 +290,7 @@ async fn a_drained_node_that_alone_can_win_leads_and_then_hands_over() {
 }
 
 #[apply(simulated)]
-async fn a_leader_leads_on_if_the_node_that_should_take_over_dies() {
+async fn a_leader_keeps_leading_if_the_node_that_should_take_over_dies() {
     let plan = three_nodes().set("--election-timeout", "2s");
     let mut cluster = plan.start().await;
     let client = cluster.client();
@@ -311,8 +311,8 @@ async fn a_leader_leads_on_if_the_node_that_should_take_over_dies() {
     assert!(!log.contains("this node is now the leader"), "the drained node was needed:\n{log}");
 }
 
-/// With the default settings, a newcomer gets the cluster's first snapshot, whose membership has the
-/// leader's earlier disk.
+/// With the default settings, a new node receives the cluster's first snapshot, whose membership
+/// still lists the leader's previous disk.
 #[apply(simulated)]
 async fn nodes_join_and_are_replaced_while_a_node_with_a_replaced_disk_leads() {
     let mut cluster = three_nodes().set("--election-timeout", "1s").start().await;
@@ -343,7 +343,7 @@ async fn the_leadership_is_not_transferred_to_a_frozen_node() {
     cluster.pause(followers[0]);
     let lead = format!("/v1/cluster/nodes/{}/lead", followers[0]);
     let rejected = change(&client, leader, Method::POST, &lead).await.expect_err("it is frozen");
-    assert!(rejected.problem().detail.contains("does not answer"), "{rejected}");
+    assert!(rejected.problem().detail.contains("is not responding"), "{rejected}");
     client.at(leader).register("pay", "a", "10m").await.expect("writes go on");
     assert_eq!(client.at(leader).node().await.expect("its status").term, term);
 }
@@ -359,8 +359,8 @@ async fn a_new_disk_does_not_elect_itself_by_old_memberships() {
     // Make the log large, so that node 1 catches up slowly after its disk is wiped below. Meanwhile
     // it knows only the old membership in which it was the only voter.
     for _ in 0..LARGE_ENTRIES {
-        let text = json!({ "text": "x".repeat(LARGE_ENTRY_BYTES) });
-        client.at(1).put("/v1/apps/pay/documents/large", &text).await.expect("written");
+        let document = json!({ "text": "x".repeat(LARGE_ENTRY_BYTES) });
+        client.at(1).put("/v1/apps/pay/documents/large", &document).await.expect("written");
     }
     cluster.join(1);
     cluster.join(1);
@@ -377,7 +377,7 @@ async fn a_new_disk_does_not_elect_itself_by_old_memberships() {
     cluster.ready().await;
     wait_for_voters(&client, leader, &[1, 2, 3]).await;
     let log = cluster.last_log(1);
-    assert!(!log.contains("this node is now the leader"), "it led by itself:\n{log}");
+    assert!(!log.contains("this node is now the leader"), "it elected itself:\n{log}");
     assert_eq!(client.at(1).node().await.expect("its status").term, term, "there was an election");
 }
 
@@ -408,7 +408,7 @@ async fn two_operators_cannot_remove_more_nodes_together_than_one_could() {
 /// old node that is cut off from the leader has not heard of the new member either. When the new
 /// node contacts that outdated node, it must not get the response that it was removed.
 #[apply(simulated)]
-async fn a_node_that_was_just_added_is_not_taken_for_a_removed_one() {
+async fn a_node_that_was_just_added_is_not_mistaken_for_a_removed_one() {
     let plan = three_nodes().apart(Duration::from_millis(200)).set("--election-timeout", "2s");
     let mut cluster = plan.start().await;
     let standby = cluster.join(1);
@@ -425,7 +425,7 @@ async fn a_node_that_was_just_added_is_not_taken_for_a_removed_one() {
     cluster.network().cut([(leader, outdated), (leader, added)]);
 
     let client = cluster.client();
-    until("the outdated node answers the new one", READY_WITHIN, async || {
+    until("the outdated node responds to the new one", READY_WITHIN, async || {
         role(&client, added, outdated).await.ok_or("no response")
     })
     .await;
@@ -433,7 +433,7 @@ async fn a_node_that_was_just_added_is_not_taken_for_a_removed_one() {
     cluster.ready().await;
 }
 
-/// The entry that admits the node is only in the log of a leader that is replaced.
+/// The entry that admits the node exists only in the log of a leader that is then replaced.
 #[apply(simulated)]
 async fn a_node_whose_admission_is_lost_with_the_leader_is_admitted_by_the_next_one() {
     let mut cluster = three_nodes().set("--election-timeout", "2s").start().await;
@@ -476,7 +476,7 @@ async fn a_disk_that_is_replaced_while_the_voters_change_removes_no_other_node()
 }
 
 #[apply(simulated)]
-async fn a_node_that_is_removed_before_it_gets_the_state_ends() {
+async fn a_node_that_is_removed_before_it_gets_the_state_exits() {
     let mut cluster = three_nodes().start().await;
     let leader = cluster.leader().await;
     let added = cluster.join(leader);

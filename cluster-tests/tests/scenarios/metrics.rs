@@ -80,15 +80,15 @@ async fn metrics_follow_the_naming_conventions() {
         of_leader.families.keys().eq(of_follower.families.keys()),
         "the nodes have different metrics"
     );
-    let known = of_leader.sample_names();
-    let unexpected = of_leader.samples.iter().find(|sample| !known.contains(&sample.name));
+    let declared = of_leader.sample_names();
+    let unexpected = of_leader.samples.iter().find(|sample| !declared.contains(&sample.name));
     assert!(unexpected.is_none(), "{unexpected:?}");
 
     let form = async |accept: &str| {
         let at = client.at(leader);
         let request = at.request(Method::GET, "/metrics").header("accept", accept);
         let response = request.send().await.expect("a response");
-        let form = response.headers()["content-type"].to_str().expect("text").to_owned();
+        let form = response.headers()["content-type"].to_str().expect("a string").to_owned();
         (form, response.text().await.expect("a body"))
     };
     let (open, text) = form("application/openmetrics-text;version=1.0.0,text/plain;q=0.3").await;
@@ -104,22 +104,22 @@ async fn counters_count_what_happens() {
     let cluster = three_nodes().start().await;
     let client = cluster.client();
     let (leader, followers) = cluster.leader_and_followers().await;
-    let leads = client.at(leader);
-    let follows = client.at(followers[0]);
-    let before = (scrape(&leads).await, scrape(&follows).await);
+    let at_leader = client.at(leader);
+    let at_follower = client.at(followers[0]);
+    let before = (scrape(&at_leader).await, scrape(&at_follower).await);
 
-    let one = follows.register("pay", "a", "1h").await.expect("registered");
-    leads.register("pay", "gone", "1s").await.expect("registered");
-    follows.heartbeat("pay", "a", one.incarnation).await.expect("it lives");
-    follows.heartbeat("pay", "nobody", one.incarnation).await.expect_err("there is none");
-    follows.get("/v1/apps/none/instances/none").await.expect_err("there is none");
-    follows.delete("/v1/apps/none").await.expect_err("there is none");
-    let watch = follows.request(Method::GET, "/v1/watch?app=pay");
-    let watch = follows.begin(watch).await.expect("it begins");
+    let one = at_follower.register("pay", "a", "1h").await.expect("registered");
+    at_leader.register("pay", "gone", "1s").await.expect("registered");
+    at_follower.heartbeat("pay", "a", one.incarnation).await.expect("it lives");
+    at_follower.heartbeat("pay", "nobody", one.incarnation).await.expect_err("there is none");
+    at_follower.get("/v1/apps/none/instances/none").await.expect_err("there is none");
+    at_follower.delete("/v1/apps/none").await.expect_err("there is none");
+    let watch = at_follower.request(Method::GET, "/v1/watch?app=pay");
+    let watch = at_follower.begin(watch).await.expect("it begins");
 
     // A scrape computes all gauges from one version of the state, but its counters may already
     // include later changes. So wait until both a counter and a gauge show the eviction.
-    let after = wait_for_metrics(&leads, "the eviction is counted", |metrics| {
+    let after = wait_for_metrics(&at_leader, "the eviction is counted", |metrics| {
         metrics.value("roster_eviction_delay_seconds_count", &[]) == 1.0
             && metrics.value("roster_instances", &[("state", "up")]) == 1.0
     })
@@ -134,7 +134,7 @@ async fn counters_count_what_happens() {
     assert_eq!(after.value("roster_raft_is_leader", &[]), 1.0);
 
     // The eviction may reach the watcher a moment later, so wait for it.
-    let after = wait_for_metrics(&follows, "the watcher received a change", |metrics| {
+    let after = wait_for_metrics(&at_follower, "the watcher received a change", |metrics| {
         metrics.value("roster_watch_changes_total", &[]) >= 1.0
     })
     .await;
@@ -158,7 +158,7 @@ async fn counters_count_what_happens() {
     let times = more("roster_http_request_duration_seconds_count", &[("route", instance)]);
     assert_eq!(times, 2.0);
     drop(watch);
-    wait_for_metrics(&follows, "the watcher is disconnected", |m| {
+    wait_for_metrics(&at_follower, "the watcher is disconnected", |m| {
         m.value("roster_watchers", &[]) == 0.0
     })
     .await;
@@ -219,7 +219,7 @@ async fn a_node_that_waits_for_others_reports_so_in_its_metrics() {
     cluster.start(1, &[]);
     let client = cluster.client();
     let at = client.at(1);
-    let alone = wait_for_metrics(&at, "it answers", |_| true).await;
+    let alone = wait_for_metrics(&at, "it responds", |_| true).await;
     assert_eq!(alone.value("roster_starting", &[]), 1.0);
     assert_eq!(alone.value("roster_ready", &[]), 0.0);
     assert_eq!(alone.value("roster_ready_check", &[("check", "cluster")]), 0.0);
@@ -247,7 +247,7 @@ fn repository() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
 }
 
-/// Returns the words in a text that look like metrics of Roster or of its process.
+/// Returns the words in `text` that look like the names of Roster's or its process's metrics.
 fn names_in(text: &str) -> BTreeSet<String> {
     let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_' && c != ':');
     let is_name = |word: &&str| word.starts_with("roster_") || word.starts_with("process_");

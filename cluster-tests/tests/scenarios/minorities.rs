@@ -14,11 +14,11 @@ use serde_json::json;
 
 use crate::three_nodes;
 
-/// Time limit for a node to notice that it lost its quorum, or has one again.
+/// How long a node may take to notice that it has lost or regained its quorum.
 const WITHIN: Duration = Duration::from_secs(20);
 
 #[apply(simulated)]
-async fn a_leader_alone_answers_only_reads_that_may_be_stale() {
+async fn a_leader_alone_serves_only_reads_that_may_be_stale() {
     let mut cluster = three_nodes().set("--request-timeout", "1s").start().await;
     let client = cluster.client();
     let (leader, followers) = cluster.leader_and_followers().await;
@@ -28,13 +28,13 @@ async fn a_leader_alone_answers_only_reads_that_may_be_stale() {
     // and waits in vain for a majority.
     let write = client.at(leader).register("mail", "a", "1m").await.expect_err("no majority");
     let detail = &write.problem().detail;
-    assert!(!detail.contains(" ms"), "it names another time than the client waited: {detail}");
+    assert!(!detail.contains(" ms"), "it names a time other than the client's wait: {detail}");
     wait_for_no_leader(&cluster, leader, "candidate").await;
     serves_only_stale_reads(&mut cluster, leader).await;
 }
 
 #[apply(simulated)]
-async fn a_follower_alone_answers_only_reads_that_may_be_stale() {
+async fn a_follower_alone_serves_only_reads_that_may_be_stale() {
     let mut cluster = three_nodes().set("--request-timeout", "1s").start().await;
     let client = cluster.client();
     let (leader, followers) = cluster.leader_and_followers().await;
@@ -74,7 +74,8 @@ async fn a_node_that_has_not_got_the_state_yet_gives_readers_no_empty_lists() {
     let client = cluster.client();
     client.at(1).register("pay", "a", "1m").await.expect("registered");
     cluster.kill_all();
-    // Node 2 becomes a node that has joined, but lost its leader before the state arrived.
+    // Put node 2 into the state of a node that has joined, but lost its leader before the state
+    // arrived.
     let dir = cluster.data_dir(2);
     for part in [LOG_DIR, SNAPSHOTS_DIR, "history"] {
         fs::remove_dir_all(dir.join(part)).expect("it is removed");
@@ -112,7 +113,7 @@ async fn wait_for_no_leader(cluster: &Cluster, alone: u64, role: &str) {
             return Err(format!("{} {}", view["leader"], view["alarms"]));
         }
         let detail = view["alarms"][0]["detail"].as_str().unwrap_or_default();
-        assert!(detail.contains("reaches only 1 of 3 nodes"), "{detail}");
+        assert!(detail.contains("can reach only 1 of 3 voters"), "{detail}");
         let metrics = Metrics::of(&at).await.map_err(|e| e.to_string())?;
         let flags = ["roster_raft_is_leader", "roster_raft_has_leader"];
         let values = flags.map(|flag| metrics.value(flag, &[]));
@@ -141,7 +142,10 @@ async fn serves_only_stale_reads(cluster: &mut Cluster, alone: u64) {
 
     for failed in [&write, &heartbeat, &read] {
         let detail = &failed.problem().detail;
-        assert!(!detail.contains(['{', '[', '_']), "the detail is no readable sentence: {detail}");
+        assert!(
+            !detail.contains(['{', '[', '_']),
+            "the detail is not a readable sentence: {detail}"
+        );
         assert!(failed.problem().body["leader"].is_null(), "{failed}");
     }
 

@@ -1,5 +1,5 @@
-//! Real nodes, with their files, threads and sockets, get one fault after the other while clients
-//! work. The fuzzer does far more of this, but in the simulation.
+//! Injects a series of faults into real nodes, with real files, threads and sockets, while clients
+//! are active. The fuzzer covers far more faults, but only in the simulation.
 
 use std::time::Duration;
 
@@ -28,33 +28,33 @@ async fn killed_paused_and_stopped_nodes_lose_no_write_and_grant_no_lock_twice()
     };
     let load =
         Load::start(&cluster.client(), &history, &shape, &mut Seed::from_env("mixed_faults"));
-    writes_go_on(&history).await;
+    wait_for_writes(&history).await;
 
     let killed = cluster.leader().await;
     cluster.kill(killed);
-    writes_go_on(&history).await;
+    wait_for_writes(&history).await;
     cluster.start(killed, &[]);
     cluster.ready().await;
 
     let paused = cluster.leader().await;
     cluster.pause(paused);
-    writes_go_on(&history).await;
+    wait_for_writes(&history).await;
     cluster.resume_node(paused);
 
     let stopped = cluster.leader().await;
     cluster.stop(stopped).await;
-    writes_go_on(&history).await;
+    wait_for_writes(&history).await;
 
     cluster.kill_all();
     cluster.start_all();
     cluster.ready().await;
-    writes_go_on(&history).await;
+    wait_for_writes(&history).await;
 
     load.stop().await;
     history.check(&cluster).await;
 }
 
-async fn writes_go_on(history: &History) {
+async fn wait_for_writes(history: &History) {
     let wanted = history.acknowledged() + WRITES;
     until("further writes are acknowledged", READY_WITHIN, async || match history.acknowledged() {
         writes if writes >= wanted => Ok(()),

@@ -26,7 +26,7 @@ use crate::three_nodes;
 /// shorter than the old one.
 const EARLIER_WRITES: usize = 100;
 
-/// Time limit for a client to notice the new cluster.
+/// How long a client may take to notice the new cluster.
 const RECOVERS_WITHIN: Duration = Duration::from_secs(30);
 
 const TTL: Duration = Duration::from_secs(3);
@@ -125,7 +125,7 @@ async fn numbers_of_an_earlier_cluster_are_lower_and_mean_nothing_in_the_new_one
         let watch = Stream::open(&at, &watch, Form::Lines).await.err().expect("it is rejected");
         assert_eq!((watch.status(), watch.code()), (Some(410), "compacted"));
         // These reads wait for a revision of the earlier cluster. The new cluster's revisions are
-        // higher, so the node must answer immediately with its current state.
+        // higher, so the node must respond immediately with its current state.
         for path in [
             format!("/v1/apps/pay?index={revision}&wait=10m"),
             format!("/v1/apps/pay?consistency=stale&min_revision={revision}"),
@@ -137,7 +137,7 @@ async fn numbers_of_an_earlier_cluster_are_lower_and_mean_nothing_in_the_new_one
 }
 
 #[apply(simulated)]
-async fn clients_of_an_earlier_cluster_go_on_with_the_new_one() {
+async fn clients_of_an_earlier_cluster_continue_with_the_new_one() {
     let mut cluster = three_nodes().start().await;
     let client = cluster.client();
     register_many(&client).await;
@@ -147,7 +147,7 @@ async fn clients_of_an_earlier_cluster_go_on_with_the_new_one() {
     let mut alive = app_client.keep_alive("pay", "a", registration).await.expect("registered");
     let Status::Alive(registered) = alive.status() else { panic!("{:?}", alive.status()) };
     client.at(1).put("/v1/apps/pay/ring", &json!({})).await.expect("switched on");
-    let mut ring = app_client.follow_ring("pay").await.expect("it has a ring");
+    let mut ring = app_client.watch_ring("pay").await.expect("it has a ring");
     let epoch = ring.view().epoch();
     let mut watch = app_client.watch(WatchRequest {
         apps: vec!["pay".into()],
@@ -186,7 +186,7 @@ async fn clients_of_an_earlier_cluster_go_on_with_the_new_one() {
 }
 
 #[tokio::test]
-async fn the_command_that_watches_goes_on_with_the_new_cluster() {
+async fn the_watch_command_continues_with_the_new_cluster() {
     let mut cluster = three_nodes().start().await;
     let client = cluster.client();
     register_many(&client).await;
@@ -199,7 +199,7 @@ async fn the_command_that_watches_goes_on_with_the_new_cluster() {
         .expect("it starts");
     let mut lines = BufReader::new(watch.stdout.take().expect("its output")).lines();
     let mut prints = async |text: &str| {
-        while !lines.next_line().await.expect("a text").expect("it goes on").contains(text) {}
+        while !lines.next_line().await.expect("UTF-8").expect("another line").contains(text) {}
     };
     timeout(RECOVERS_WITHIN, prints("# changes after")).await.expect("the initial state");
     wipe_and_restart(&mut cluster).await;

@@ -26,7 +26,7 @@ const PATH: &str = "/v1/locks/db";
 
 /// Longest wait for a lock.
 const WAIT: Duration = Duration::from_secs(600);
-/// Time limit for a command, a response or another expected change, on a busy machine.
+/// Timeout for a command, a response or another expected change. Allows for a busy machine.
 const ENDS_WITHIN: Duration = Duration::from_secs(60);
 
 async fn balancer(cluster: &Cluster, silence: Duration, then: Silent) -> (Balancer, Client) {
@@ -53,7 +53,7 @@ async fn waits_outlast_a_load_balancer_that_ends_silent_connections() {
     let ring = Call::put("/v1/apps/pay/ring".into()).json(&json!({})).expect("JSON");
     client.register("pay", "a", &instance()).await.expect("registered");
     client.send(ring).await.expect("a ring");
-    let follower = client.follow_ring("pay").await.expect("a ring");
+    let follower = client.watch_ring("pay").await.expect("a ring");
 
     let holder = session(&at, "holder", "10m").await;
     let fencing_token = acquire(&at, LOCK, &holder, "0s").await.expect("it is free");
@@ -159,12 +159,12 @@ async fn a_client_with_the_address_of_one_node_learns_the_others_and_outlives_it
     let mut cluster = three_nodes().start().await;
     let client = Client::new(&cluster.api(1).to_string()).expect("a client");
     let nodes = cluster.client();
-    until("the client has asked the others", ENDS_WITHIN, async || {
+    until("the client has contacted the others", ENDS_WITHIN, async || {
         client.register("pay", "a", &instance()).await.map_err(|e| e.to_string())?;
         for id in [2, 3] {
             let metrics = Metrics::of(&nodes.at(id)).await.map_err(|e| e.to_string())?;
-            let asked = metrics.sum("roster_http_requests_total", &[("route", "/v1/node")]);
-            asked.ok_or(format!("not node {id}"))?;
+            let requests = metrics.sum("roster_http_requests_total", &[("route", "/v1/node")]);
+            requests.ok_or(format!("not node {id}"))?;
         }
         Ok::<_, String>(())
     })

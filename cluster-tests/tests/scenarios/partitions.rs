@@ -16,7 +16,7 @@ use crate::three_nodes;
 
 const NODES: usize = 5;
 
-/// Time limit for electing a new leader, long enough for several election attempts.
+/// Timeout for electing a new leader, long enough for several election attempts.
 const NEW_LEADER_WITHIN: Duration = Duration::from_secs(30);
 
 /// Time for which writes have to keep succeeding in each partition, longer than an election
@@ -55,7 +55,7 @@ async fn an_election_ends_no_watch() {
 }
 
 #[apply(simulated)]
-async fn a_node_that_is_cut_off_sends_its_watchers_away_unless_they_want_stale_data() {
+async fn a_node_that_is_cut_off_ends_its_watches_unless_they_accept_stale_data() {
     let cluster = three_nodes().start().await;
     let client = cluster.client();
     let (leader, followers) = cluster.leader_and_followers().await;
@@ -76,7 +76,7 @@ async fn a_node_that_is_cut_off_sends_its_watchers_away_unless_they_want_stale_d
     assert_eq!(open("linearizable").await.err().expect("it is not resumed").code(), "no-leader");
     open("stale").await.expect("it is resumed");
     let resumed = Stream::open(&client.at(followers[0]), &format!("from={from}"), Form::Sse).await;
-    resumed.expect("an EventSource would not ask again");
+    resumed.expect("an EventSource would not reconnect");
 }
 
 #[apply(simulated)]
@@ -98,7 +98,7 @@ async fn a_node_that_is_cut_off_rejects_long_polls_unless_they_want_stale_data()
         let usual = format!("{path}&wait=4s");
         let stale = format!("{path}&wait=4s&{stale}");
         let (usual, stale) = tokio::join!(at.get(&usual), at.get(&stale));
-        assert_eq!(usual.expect_err("the client is to ask another node").status(), Some(503));
+        assert_eq!(usual.expect_err("the client has to try another node").status(), Some(503));
         stale.expect("it stays");
     };
     let cut = async {
@@ -109,7 +109,7 @@ async fn a_node_that_is_cut_off_rejects_long_polls_unless_they_want_stale_data()
 }
 
 #[apply(simulated)]
-async fn a_node_that_reaches_the_leader_but_gets_no_entries_sends_its_watchers_away() {
+async fn a_node_that_reaches_the_leader_but_gets_no_entries_ends_its_watches() {
     let cluster = three_nodes().start().await;
     let client = cluster.client();
     let (leader, followers) = cluster.leader_and_followers().await;

@@ -20,23 +20,23 @@ const TTL: Duration = Duration::from_secs(2);
 /// Number of heartbeats that wait in the paused node's sockets.
 const WAITING_HEARTBEATS: usize = 20;
 
-/// Number of reads that wait in the paused node's sockets, and are answered as soon as the node
+/// Number of reads that wait in the paused node's sockets, and are served as soon as the node
 /// resumes.
 const WAITING_READS: usize = 20;
 
 /// A leader that is paused for 2.5 election timeouts has to stay the leader. openraft's election
 /// timer alone would replace it after two timeouts, but Roster waits for four.
 #[apply(simulated)]
-async fn a_leader_that_pauses_for_a_moment_is_kept() {
+async fn a_leader_that_pauses_for_a_moment_is_not_replaced() {
     let cluster = three_nodes().set("--election-timeout", "1s").start().await;
     let client = cluster.client();
     let leader = cluster.leader().await;
-    let term = client.at(leader).node().await.expect("answers").term;
+    let term = client.at(leader).node().await.expect("responds").term;
     cluster.pause(leader);
     sleep(Duration::from_millis(2_500)).await;
     cluster.resume_node(leader);
     client.at(leader).register("pay", "a", "1m").await.expect("registered");
-    assert_eq!(client.at(leader).node().await.expect("answers").term, term, "it was replaced");
+    assert_eq!(client.at(leader).node().await.expect("responds").term, term, "it was replaced");
 }
 
 #[apply(simulated)]
@@ -92,18 +92,18 @@ async fn a_resumed_leader_evicts_no_live_instance_and_serves_no_stale_read() {
     })
     .await;
 
-    // Register a marker at the new leader. A read from the paused node that lacks it is stale.
+    // Register a marker at the new leader. A read from the paused node that misses it is stale.
     let marker = client.at(leader).register("pay", "marker", "1m").await.expect("registered");
     let mut reads = JoinSet::new();
     for _ in 0..WAITING_READS {
         reads.spawn(read(client.clone(), paused));
     }
-    none_is_responded(&mut reads, Duration::from_millis(800)).await;
+    assert_no_response(&mut reads, Duration::from_millis(800)).await;
     let mut heartbeats = JoinSet::new();
     for incarnation in late.clone() {
         heartbeats.spawn(heartbeat(client.clone(), history.clone(), paused, incarnation));
     }
-    none_is_responded(&mut heartbeats, Duration::from_millis(200)).await;
+    assert_no_response(&mut heartbeats, Duration::from_millis(200)).await;
     cluster.resume_node(paused);
     let renewed = heartbeats.join_all().await.into_iter().filter(|renewed| *renewed).count();
     println!("the resumed node acknowledged {renewed} of {WAITING_HEARTBEATS} waiting heartbeats");
@@ -116,7 +116,7 @@ async fn a_resumed_leader_evicts_no_live_instance_and_serves_no_stale_read() {
             "S3: a read at {revision}, before {}",
             marker.revision
         );
-        assert!(ids.iter().any(|id| id == "marker"), "S3: a read at {revision} lacks the marker");
+        assert!(ids.iter().any(|id| id == "marker"), "S3: a read at {revision} misses the marker");
     }
     println!("the resumed node served {served} of {WAITING_READS} waiting reads");
 
@@ -155,14 +155,14 @@ async fn heartbeat(client: Client, history: History, node: u64, incarnation: Inc
     response.is_ok()
 }
 
-/// Lists the instances at a node (a linearizable read); returns `None` if the node rejects.
+/// Lists the instances at a node (a linearizable read); returns `None` if the node rejects it.
 async fn read(client: Client, node: u64) -> Option<(u64, Vec<String>)> {
     let (revision, listed) = client.at(node).list("pay").await.ok()?;
     Some((revision, listed.into_iter().map(|instance| instance.id.into()).collect()))
 }
 
-/// Checks that a paused node answers none of these requests during `span`.
-async fn none_is_responded<T: 'static>(requests: &mut JoinSet<T>, span: Duration) {
+/// Checks that a paused node responds to none of these requests during `span`.
+async fn assert_no_response<T: 'static>(requests: &mut JoinSet<T>, span: Duration) {
     sleep(span).await;
-    assert!(requests.try_join_next().is_none(), "a paused node has answered");
+    assert!(requests.try_join_next().is_none(), "a paused node has responded");
 }

@@ -36,25 +36,25 @@ const WATCHERS: usize = 1_000;
 /// Number of watches that are being opened at the same time.
 const OPENED_AT_ONCE: usize = 25;
 
-/// Minimum number of searches that have to be answered during the test.
+/// Minimum number of searches that have to complete during the test.
 const SEARCHES: u64 = 30;
 
-/// Minimum number of heartbeats of each instance, which take longer than its TTL.
+/// Minimum number of heartbeats per instance. Sending that many takes longer than the TTL.
 const ROUNDS: u64 = 12;
 
-/// Time limit for these searches and heartbeats.
+/// Timeout for completing [`SEARCHES`] searches and [`ROUNDS`] rounds of heartbeats.
 const WITHIN: Duration = Duration::from_secs(240);
 
-/// Tasks that repeat their work until they are stopped.
+/// Tasks that generate load in a loop until they are stopped.
 #[derive(Default)]
 struct LoadTasks {
     tasks: JoinSet<()>,
-    responded: Arc<AtomicU64>,
+    successes: Arc<AtomicU64>,
     stop: Arc<AtomicBool>,
 }
 
 impl LoadTasks {
-    /// Starts `count` tasks that repeat `work`.
+    /// Starts `count` tasks that each run `work` in a loop.
     fn of<W: Future<Output = bool> + Send + 'static>(
         count: usize,
         work: impl Fn(usize) -> W + Clone + Send + 'static,
@@ -62,26 +62,26 @@ impl LoadTasks {
         let mut load = Self::default();
         for number in 0..count {
             let work = work.clone();
-            let responded = load.responded.clone();
+            let successes = load.successes.clone();
             let stop = load.stop.clone();
             load.tasks.spawn(async move {
                 while !stop.load(Ordering::Relaxed) {
-                    responded.fetch_add(work(number).await.into(), Ordering::Relaxed);
+                    successes.fetch_add(work(number).await.into(), Ordering::Relaxed);
                 }
             });
         }
         load
     }
 
-    fn responded(&self) -> u64 {
-        self.responded.load(Ordering::Relaxed)
+    fn successes(&self) -> u64 {
+        self.successes.load(Ordering::Relaxed)
     }
 
     /// Stops the tasks, and waits until each has completed its current request.
     async fn stop(mut self) {
         self.stop.store(true, Ordering::Relaxed);
         while let Some(ended) = self.tasks.join_next().await {
-            ended.expect("none of the crowd panicked");
+            ended.expect("no load task panicked");
         }
     }
 }
@@ -105,7 +105,7 @@ async fn register(client: &Client, app: &str, ids: impl Iterator<Item = usize>, 
 }
 
 /// Returns true if the request succeeded. Pauses and returns false if the node was overloaded or
-/// did not answer in time, which can happen on a busy machine. Any other error fails the test.
+/// did not respond in time, which can happen on a busy machine. Any other error fails the test.
 async fn succeeded(result: CallResult) -> bool {
     match result {
         Ok(_) => true,
@@ -122,8 +122,8 @@ fn searchers(client: &Client) -> LoadTasks {
     LoadTasks::of(SEARCHERS, move |number| {
         let client = client.clone();
         async move {
-            // Neither the text nor the selector matches any instance, so each search scans all of
-            // them.
+            // Neither the search term nor the selector matches any instance, so each search scans
+            // all of them.
             let what = ["q=nowhere", "filter=hostname=none"][number % 2];
             let at = client.at(node_of(&client, number));
             succeeded(at.get(&format!("/v1/instances?limit=10000&{what}")).await).await
@@ -205,14 +205,14 @@ async fn heavy_reads_fail_no_heartbeat_and_cause_no_election() {
     let watching = watchers(&client).await;
     register(&client, "beating", 0..SINGLE, TTL).await;
     let leader = cluster.leader().await;
-    let before = client.at(leader).node().await.expect("it answers");
+    let before = client.at(leader).node().await.expect("it responds");
 
     let heartbeat_load = heartbeats(&client);
     let others = [readers(&client), churn(&client)];
     let searching = searchers(&client);
-    until("enough searches and heartbeats were answered", WITHIN, async || {
-        let searches = searching.responded();
-        let rounds = heartbeat_load.responded() / SINGLE as u64;
+    until("enough searches and heartbeats have completed", WITHIN, async || {
+        let searches = searching.successes();
+        let rounds = heartbeat_load.successes() / SINGLE as u64;
         let is_enough = searches >= SEARCHES && rounds >= ROUNDS;
         if is_enough { Ok(()) } else { Err(format!("{searches} searches, {rounds} rounds")) }
     })
@@ -223,11 +223,11 @@ async fn heavy_reads_fail_no_heartbeat_and_cause_no_election() {
         load.stop().await;
     }
 
-    let after = client.at(leader).node().await.expect("it answers");
+    let after = client.at(leader).node().await.expect("it responds");
     assert_eq!((after.term, after.leader), (before.term, before.leader), "the leader changed");
     let (_, alive) = client.at(leader).list("beating").await.expect("it is listed");
     heartbeat_load.stop().await;
     assert_eq!(alive.len(), SINGLE);
-    let kept = alive.iter().all(|instance| instance.incarnation.0 <= before.applied);
-    assert!(kept, "an instance was evicted and registered again");
+    let survived = alive.iter().all(|instance| instance.incarnation.0 <= before.applied);
+    assert!(survived, "an instance was evicted and registered again");
 }

@@ -15,7 +15,7 @@ use tokio::task::JoinSet;
 use crate::{connect, three_nodes};
 
 #[apply(simulated)]
-async fn a_registration_is_readable_on_all_nodes_at_once() {
+async fn a_registration_is_immediately_readable_on_all_nodes() {
     let cluster = three_nodes().start().await;
     let client = cluster.client();
     let mut revision = 0;
@@ -46,7 +46,7 @@ async fn a_registration_is_readable_on_all_nodes_at_once() {
 /// Nodes apply the log at different times. Every response, even a 404, has to show the result of all
 /// writes up to the revision that it names.
 #[apply(simulated)]
-async fn answers_of_all_nodes_fit_their_revisions() {
+async fn responses_of_all_nodes_match_their_revisions() {
     const INSTANCES: usize = 4;
     const ROUNDS: usize = 100;
     let cluster = three_nodes().start().await;
@@ -91,7 +91,7 @@ async fn answers_of_all_nodes_fit_their_revisions() {
 }
 
 #[apply(simulated)]
-async fn a_stopping_node_keeps_receiving_writes_until_it_has_answered_its_reads() {
+async fn a_stopping_node_keeps_receiving_writes_until_it_has_served_its_reads() {
     let mut cluster = three_nodes().start().await;
     let (leader, followers) = cluster.leader_and_followers().await;
     let client = cluster.client();

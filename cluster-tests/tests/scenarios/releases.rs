@@ -1,5 +1,6 @@
-//! The data of every release, kept in `cluster-tests/releases`, is read for ever (invariant S24). If
-//! one of these tests fails, the code is wrong and the data is right: see docs/internals/formats.md.
+//! The data of every release is archived in `cluster-tests/releases` and must stay readable forever
+//! (invariant S24). If one of these tests fails, fix the code and not the data: see
+//! docs/internals/formats.md.
 
 use std::collections::BTreeSet;
 use std::fmt::Debug;
@@ -25,7 +26,7 @@ use tempfile::TempDir;
 
 use crate::three_nodes;
 
-/// The addresses that the kept disks have joined with.
+/// The addresses with which the archived data directories joined their cluster.
 const PEER: &str = "127.72.0.1:7500";
 const API: &str = "127.72.0.1:7400";
 
@@ -39,11 +40,11 @@ fn releases() -> Vec<TempDir> {
         copy
     };
     let copies = Vec::from_iter(all.iter().filter(|path| path.is_dir()).map(copy));
-    assert!(!copies.is_empty(), "no release is kept");
+    assert!(!copies.is_empty(), "no release is archived");
     copies
 }
 
-/// Returns the names of an enum's variants, which serde lists when it meets an unknown one.
+/// Returns the names of an enum's variants, taken from serde's error for an unknown variant.
 fn variants<T: DeserializeOwned + Debug>() -> BTreeSet<String> {
     let error = serde_json::from_str::<T>(r#""?""#).expect_err("there is none").to_string();
     error.split('`').skip(3).step_by(2).map(String::from).collect()
@@ -65,7 +66,7 @@ fn stored_changes(node: &Path) -> Vec<Arc<Change>> {
 }
 
 #[test]
-fn every_kept_log_leads_from_its_snapshot_to_the_same_state_and_events() {
+fn every_archived_log_leads_from_its_snapshot_to_the_same_state_and_events() {
     for release in releases() {
         let node = release.path().join("node");
         let backup = Backup::open(&release.path().join("backup")).expect("it is intact");
@@ -104,10 +105,10 @@ fn every_kept_log_leads_from_its_snapshot_to_the_same_state_and_events() {
         assert_eq!(catalog.for_backup().state_hash(), expected.catalog.state_hash());
 
         if backup.summary.cluster_version == CLUSTER_VERSION {
-            assert_eq!(seen, variants::<Command>(), "the kept commands");
+            assert_eq!(seen, variants::<Command>(), "the archived commands");
             let records = first.catalog.records().chain(expected.catalog.records());
             let records = BTreeSet::from_iter(records.map(|record| variant(&record)));
-            assert_eq!(records, variants::<Record>(), "the kept records");
+            assert_eq!(records, variants::<Record>(), "the archived records");
             let events = changes.iter().flat_map(|change| &change.events).map(variant);
             let unstored = ["SessionPut", "SessionEnded"].map(String::from);
             assert_eq!(BTreeSet::from_iter(events.chain(unstored)), variants::<Event>());
@@ -115,14 +116,17 @@ fn every_kept_log_leads_from_its_snapshot_to_the_same_state_and_events() {
     }
 }
 
-/// Returns whether a response has all that `kept` has. It may have gained fields.
-fn has_all_of(kept: &Value, response: &Value) -> bool {
-    match (kept, response) {
-        (Value::Object(kept), _) => kept.iter().all(|(name, it)| has_all_of(it, &response[name])),
-        (Value::Array(kept), Value::Array(items)) => {
-            kept.len() == items.len() && kept.iter().zip(items).all(|(a, b)| has_all_of(a, b))
+/// Returns whether `response` contains everything in `archived`. Additional fields are allowed.
+fn has_all_of(archived: &Value, response: &Value) -> bool {
+    match (archived, response) {
+        (Value::Object(archived), _) => {
+            archived.iter().all(|(name, it)| has_all_of(it, &response[name]))
         }
-        _ => kept == response,
+        (Value::Array(archived), Value::Array(items)) => {
+            archived.len() == items.len()
+                && archived.iter().zip(items).all(|(a, b)| has_all_of(a, b))
+        }
+        _ => archived == response,
     }
 }
 
@@ -136,21 +140,21 @@ async fn started_with(release: &TempDir) -> Cluster {
 }
 
 #[tokio::test]
-async fn a_node_starts_with_every_kept_directory_and_answers_as_that_release_did() {
+async fn a_node_starts_with_every_archived_directory_and_responds_as_that_release_did() {
     for release in releases() {
         let cluster = started_with(&release).await;
-        let kept = fs::read(release.path().join("answers.json")).expect("a file");
-        let kept: serde_json::Map<_, _> = serde_json::from_slice(&kept).expect("JSON");
-        for (path, mut kept) in kept {
-            let response = cluster.client().at(1).get(&path).await.expect("answered").json();
-            kept["revision"] = response["revision"].clone();
-            assert!(has_all_of(&kept, &response), "{path}: {kept} has become {response}");
+        let archived = fs::read(release.path().join("responses.json")).expect("a file");
+        let archived: serde_json::Map<_, _> = serde_json::from_slice(&archived).expect("JSON");
+        for (path, mut archived) in archived {
+            let response = cluster.client().at(1).get(&path).await.expect("a response").json();
+            archived["revision"] = response["revision"].clone();
+            assert!(has_all_of(&archived, &response), "{path}: {archived} has become {response}");
         }
     }
 }
 
 #[tokio::test]
-async fn every_kept_backup_is_restored() {
+async fn every_archived_backup_is_restored() {
     for release in releases() {
         let file = release.path().join("backup");
         let mut cluster = three_nodes().nodes(1).set("--restore", file.display()).prepare();
@@ -164,8 +168,7 @@ async fn every_kept_backup_is_restored() {
 }
 
 #[tokio::test]
-async fn an_agent_starts_with_every_kept_directory_and_registers_its_services_and_those_of_tenants()
-{
+async fn an_agent_starts_with_every_archived_directory_and_registers_its_own_and_tenant_services() {
     for release in releases() {
         let mut cluster = three_nodes().nodes(1).prepare();
         let certs = cluster.create_certificates("certs", &[]);

@@ -15,7 +15,7 @@ const INSTANCES: usize = 200;
 
 /// Returns the plan of a cluster whose nodes write snapshots often and keep few log entries. A node
 /// with a new disk can then catch up only from a snapshot.
-fn few_entries_kept() -> Plan {
+fn short_log() -> Plan {
     three_nodes().snapshot_every(50)
 }
 
@@ -30,7 +30,7 @@ async fn fill(at: &[u64], client: &Client, history: &History, app: &str) {
 
 #[apply(simulated)]
 async fn a_node_with_an_empty_disk_does_not_vote_and_reports_why() {
-    let mut cluster = few_entries_kept().start().await;
+    let mut cluster = short_log().start().await;
     let client = cluster.client();
     let history = History::new();
     fill(&cluster.ids(), &client, &history, "pay").await;
@@ -104,7 +104,7 @@ async fn the_disk_of_the_node_that_created_the_cluster_can_be_replaced() {
 
 #[apply(simulated)]
 async fn a_node_with_a_new_disk_catches_up_from_a_snapshot_and_votes_again() {
-    catches_up_and_votes_again(few_entries_kept()).await;
+    catches_up_and_votes_again(short_log()).await;
 }
 
 #[apply(simulated)]
@@ -177,7 +177,7 @@ async fn a_node_with_a_new_disk_waits_for_a_leader_and_logs_it_once() {
 }
 
 #[apply(simulated)]
-async fn a_node_with_a_new_disk_reports_that_the_leader_lacks_a_majority() {
+async fn a_node_with_a_new_disk_reports_that_the_leader_has_no_majority() {
     let mut cluster = three_nodes().start().await;
     let client = cluster.client();
     let (leader, followers) = cluster.leader_and_followers().await;
@@ -191,7 +191,11 @@ async fn a_node_with_a_new_disk_reports_that_the_leader_lacks_a_majority() {
     until("the node names the remedy", READY_WITHIN, async || {
         match client.at(followers[0]).ready().await {
             Ok(()) => Err("it is ready".to_owned()),
-            Err(e) if e.problem().detail.contains("must run and reach each other") => Ok(()),
+            Err(e)
+                if e.problem().detail.contains("must be running and able to reach each other") =>
+            {
+                Ok(())
+            }
             Err(e) => Err(e.to_string()),
         }
     })

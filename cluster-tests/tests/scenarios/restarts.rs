@@ -80,7 +80,7 @@ fn first_leader_at(cluster: &Cluster) -> SystemTime {
     let leads = logs.lines().filter(|line| line.contains("now the leader and accepts heartbeats"));
     let time = |line| {
         let line: Value = serde_json::from_str(line).expect("a log line");
-        humantime::parse_rfc3339(line["timestamp"].as_str().expect("a text")).expect("a time")
+        humantime::parse_rfc3339(line["timestamp"].as_str().expect("a string")).expect("a time")
     };
     leads.map(time).min().expect("a node leads")
 }
@@ -130,10 +130,10 @@ async fn a_node_exits_cleanly_after_sigterm() {
 const CLEAN_STOPS: usize = 4;
 const WRITERS_PER_NODE: usize = 8;
 
-/// The leader transfers its leadership before it closes its connections: writes that followers
-/// forward are answered by the old or the new leader.
+/// The leader transfers its leadership before it closes its connections, so every write that a
+/// follower forwards gets a response from the old or the new leader.
 #[apply(simulated)]
-async fn a_clean_leader_stop_leaves_no_forwarded_write_in_doubt() {
+async fn a_clean_leader_stop_leaves_no_forwarded_write_with_an_unknown_outcome() {
     let mut cluster = three_nodes().start().await;
     let client = cluster.client();
     let written = Arc::new(AtomicUsize::new(0));

@@ -129,7 +129,7 @@ async fn nodes_get_new_certificates_and_cas_while_clients_connect() {
     let both_cas = format!("{old_ca}{new_ca}");
     let live = old.with_file_name("live");
     install(&cluster, &old, &old_ca, &live);
-    // Such nodes serve clients with and without TLS at one port.
+    // These nodes accept both TLS and plaintext clients on the same port.
     for id in cluster.ids() {
         cluster.start(id, &["--certs", &certs(&live, id), "--allow-unauthenticated"]);
     }
@@ -153,7 +153,7 @@ async fn nodes_get_new_certificates_and_cas_while_clients_connect() {
     }
     fs::write(live.join("1/tls.crt"), "broken").expect("it is written");
     wait_for_log(&cluster, 1, "the new files are not used: tls.crt", 1).await;
-    let status = cluster.client().at(2).get("/v1/cluster").await.expect("answered").json();
+    let status = cluster.client().at(2).get("/v1/cluster").await.expect("a response").json();
     let mut alarms = status["alarms"].as_array().expect("a list").iter();
     assert!(alarms.any(|alarm| alarm["code"] == "certificate-unused"), "{status}");
     stop.store(true, Ordering::Relaxed);
@@ -215,7 +215,7 @@ impl Pair {
 
 /// Sends an HTTP request and returns the first eight bytes of the response, or an error if there is
 /// no response.
-async fn ask(mut stream: impl AsyncRead + AsyncWrite + Unpin) -> std::io::Result<String> {
+async fn send_request(mut stream: impl AsyncRead + AsyncWrite + Unpin) -> std::io::Result<String> {
     stream
         .write_all(b"POST /peer/hello HTTP/1.1\r\nhost: node\r\ncontent-length: 0\r\n\r\n")
         .await?;
@@ -224,9 +224,9 @@ async fn ask(mut stream: impl AsyncRead + AsyncWrite + Unpin) -> std::io::Result
     Ok(String::from_utf8_lossy(&begin).into_owned())
 }
 
-/// Like [`ask`], but connects to the peer port over TLS and presents the certificate `pair`, as
+/// Like [`send_request`], but connects to the peer port over TLS and presents the certificate `pair`, as
 /// another node would.
-async fn ask_as_node(
+async fn send_as_node(
     peer: SocketAddr,
     ca_file: &Path,
     pair: Option<&Pair>,
@@ -246,7 +246,7 @@ async fn ask_as_node(
     };
     let name = ServerName::try_from("node.roster").expect("a name");
     let stream = TcpStream::connect(peer).await?;
-    ask(TlsConnector::from(Arc::new(config)).connect(name, stream).await?).await
+    send_request(TlsConnector::from(Arc::new(config)).connect(name, stream).await?).await
 }
 
 #[tokio::test]
@@ -262,7 +262,7 @@ async fn a_web_page_cannot_use_a_browser_to_reach_the_peer_port() {
 }
 
 #[tokio::test]
-async fn strangers_neither_get_an_answer_from_the_peer_port_nor_keep_others_out() {
+async fn strangers_neither_get_a_response_from_the_peer_port_nor_keep_others_out() {
     raise_file_limit();
     let mut cluster = three_nodes().nodes(1).set("--max-connections", 400).prepare();
     let api = cluster.api(1);
@@ -305,12 +305,12 @@ async fn strangers_neither_get_an_answer_from_the_peer_port_nor_keep_others_out(
     let mut rejected = Vec::new();
     for _ in 0..500 {
         let mut stream = TcpStream::connect(plain).await.expect("it is open");
-        ask(&mut stream).await.expect("a response");
+        send_request(&mut stream).await.expect("a response");
         rejected.push(stream);
     }
     let plain = Client::new([(1, plain)].into());
     let request = plain.at(1).request(reqwest::Method::GET, "/v1/apps").bearer_auth(TOKEN);
-    plain.at(1).send(request).await.expect("there is room for a client with a token");
+    plain.at(1).send(request).await.expect("there is capacity for a client with a token");
 
     let tls12 = &TLS12;
     let tls13 = &TLS13;
@@ -320,16 +320,16 @@ async fn strangers_neither_get_an_answer_from_the_peer_port_nor_keep_others_out(
     let strangers = [
         (None, tls13, "it has no certificate"),
         (Some(&foreign), tls13, "its certificate is not signed by a CA in ca.crt"),
-        (Some(&client_of_ca), tls13, "it lacks the name node.roster"),
+        (Some(&client_of_ca), tls13, "it does not contain the name node.roster"),
         (Some(&expired), tls13, "its certificate has expired"),
         (Some(&node), tls12, "it does not support TLS 1.3"),
     ];
     for (pair, version, why) in strangers {
-        let response = ask_as_node(peer, &ca_file, pair, version).await;
+        let response = send_as_node(peer, &ca_file, pair, version).await;
         assert!(response.is_err(), "{why}: {response:?}");
         wait_for_log(&cluster, 1, why, 1).await;
     }
-    let response = ask(TcpStream::connect(peer).await.expect("it is open")).await;
+    let response = send_request(TcpStream::connect(peer).await.expect("it is open")).await;
     assert!(response.is_err(), "without TLS: {response:?}");
     wait_for_log(&cluster, 1, "it does not use TLS", 1).await;
 
@@ -345,23 +345,24 @@ async fn strangers_neither_get_an_answer_from_the_peer_port_nor_keep_others_out(
         }
     }
     let renewed = cluster.client().at(1).heartbeat("pay", "a", one.incarnation).await;
-    renewed.expect("there is room for others");
-    // A peer must still get through. The node may close the peer's connection to make room for
-    // newer ones, so retry, as a real peer would.
+    renewed.expect("there is capacity for others");
+    // A peer must still get through. The node may close the peer's connection in favour of newer
+    // ones, so retry, as a real peer would.
     let response = until("a node gets a response", Duration::from_secs(10), async || {
-        ask_as_node(peer, &ca_file, Some(&node), tls13).await
+        send_as_node(peer, &ca_file, Some(&node), tls13).await
     })
     .await;
     assert_eq!(response, "HTTP/1.1");
 }
 
-/// Prepares a secured cluster of one node. Returns it with a function that writes a certificate for
-/// this time, and the directory for `--certs`, which has only `ca.crt` so far.
+/// Prepares a secured cluster of one node. Also returns a function that writes a certificate with a
+/// given validity period, and the directory for `--certs`, which so far contains only `ca.crt`.
 fn one_secured_node() -> (Cluster, impl Fn(SystemTime, SystemTime), String) {
     let mut cluster = three_nodes().nodes(1).prepare();
     let dir = cluster.create_certificates("unused", &[]).with_file_name("certs");
     fs::create_dir(&dir).expect("a directory");
-    let (ca, ca_file) = (Ca::new(), dir.join("ca.crt"));
+    let ca = Ca::new();
+    let ca_file = dir.join("ca.crt");
     fs::write(&ca_file, &ca.pem).expect("it is written");
     cluster.use_credentials(Credentials { ca_file, token: TOKEN.into() });
     let host = cluster.api(1).ip().to_string();
@@ -377,7 +378,7 @@ async fn a_node_waits_for_a_certificate_that_is_not_valid_yet() {
     let now = SystemTime::now();
     issue(now + DAY, now + DAY * 2);
     cluster.start(1, &["--certs", &certs]);
-    wait_for_log(&cluster, 1, "waiting to start: tls.crt is not valid yet", 1).await;
+    wait_for_log(&cluster, 1, "waiting to start: tls.crt is not valid until", 1).await;
     cluster.stop(1).await;
     let shown = String::from_utf8(cluster.run(&["cert", "show", &certs]).await.stdout);
     assert!(shown.as_ref().is_ok_and(|shown| shown.contains("(not before ")), "{shown:?}");
@@ -387,7 +388,7 @@ async fn a_node_waits_for_a_certificate_that_is_not_valid_yet() {
     cluster.ready().await;
 }
 
-/// `deploy/roster.service` restarts a node after any exit code but 2.
+/// `deploy/roster.service` restarts a node after any exit code except 2.
 #[tokio::test]
 async fn a_node_is_to_be_restarted_while_its_files_are_missing_or_expired() {
     let (mut cluster, issue, certs) = one_secured_node();
@@ -421,7 +422,7 @@ async fn a_certificate_for_a_day_raises_the_alarm_only_near_its_end_and_until_it
             expected,
             "{status}"
         );
-        // The alert of Prometheus compares this metric with the time.
+        // The Prometheus alert compares this metric with the current time.
         let metrics = Metrics::of(&client.at(1)).await.expect("metrics");
         let begins = metrics.value("roster_certificate_alarm_timestamp_seconds", &[]);
         assert_eq!(UNIX_EPOCH + Duration::from_secs_f64(begins) <= SystemTime::now(), expected);
@@ -442,7 +443,7 @@ async fn strangers_at_the_peer_port_of_an_open_node_take_only_a_few_of_its_files
     let mut strangers = Vec::new();
     for _ in 0..600 {
         let mut stream = TcpStream::connect(cluster.peer(1)).await.expect("it is accepted");
-        drop(ask(&mut stream).await);
+        drop(send_request(&mut stream).await);
         strangers.push(stream);
     }
     let metrics = Metrics::of(&cluster.client().at(1)).await;

@@ -24,10 +24,10 @@ use crate::three_nodes;
 
 const TTL: Duration = Duration::from_secs(2);
 
-/// Heartbeat interval of the instances of a [`InstanceGroup`].
+/// Heartbeat interval of the instances of an [`InstanceGroup`].
 const HEARTBEAT_EVERY: Duration = Duration::from_millis(400);
 
-/// Time limit for waiting on an effect of self-preservation.
+/// Timeout when waiting for an effect of self-preservation.
 const SEEN_WITHIN: Duration = Duration::from_secs(30);
 
 /// Value for `--self-preservation-evict-within` that is so long that self-preservation evicts no
@@ -211,7 +211,8 @@ async fn a_mass_loss_marks_instances_suspect_and_all_can_recover() {
     pay.stop(35);
     wait_for(&at, "pay", 5, 35).await;
     wait_for_preserved_scopes(&at, &["app pay"]).await;
-    // `/v1/cluster` reads the follower's own state. A linearizable read makes that catch up first.
+    // `/v1/cluster` reads the follower's local state. A linearizable read makes the follower catch
+    // up first.
     wait_for(&client.at(followers[0]), "pay", 5, 35).await;
     let seen = client.at(followers[0]).get("/v1/cluster").await.expect("the cluster").json();
     assert_eq!(seen["alarms"][0]["code"], "self-preservation", "{seen}");
@@ -230,7 +231,7 @@ async fn a_mass_loss_marks_instances_suspect_and_all_can_recover() {
 }
 
 #[apply(simulated)]
-async fn self_preservation_evicts_slowly_and_ends_by_itself() {
+async fn self_preservation_evicts_slowly_and_ends_automatically() {
     let cluster = with_eviction_time("20s").start().await;
     let client = cluster.client();
     let (leader, followers) = cluster.leader_and_followers().await;
@@ -310,7 +311,7 @@ async fn others_take_over_after_a_mass_loss_of_workers_and_lock_holders() {
     workers.stop(16);
     wait_for_shards(&at, [48, 0, 8]).await;
 
-    // Evictions are suspended until all holders have expired, so that they are one loss.
+    // Suspend evictions until all holders have expired, so that they count as one mass loss.
     let suspend = json!({"scope": "all", "mode": "suspend"});
     at.put("/v1/cluster/evictions", &suspend).await.expect("suspended");
     for n in 0..40 {

@@ -69,7 +69,7 @@ async fn send(to: SocketAddr, request: &str) -> String {
         }
         let mut body = vec![0; length.expect("an exact content-length")];
         reader.read_exact(&mut body).await.expect("the whole body");
-        String::from_utf8(body).expect("text")
+        String::from_utf8(body).expect("UTF-8")
     };
     timeout(SENDER_TIMEOUT, exchange).await.expect("a response in time")
 }
@@ -83,7 +83,7 @@ async fn line(reader: &mut BufReader<Box<dyn Socket>>) -> String {
 
 /// Returns the machines of all apps in `briefinfos.json`: app, ip, port, healthy.
 async fn machines(client: &Client, node: u64) -> Vec<(String, String, u64, bool)> {
-    let response = client.at(node).get("/app/briefinfos.json").await.expect("answered").json();
+    let response = client.at(node).get("/app/briefinfos.json").await.expect("a response").json();
     assert_eq!((&response["success"], &response["code"]), (&Value::Bool(true), &Value::from(0)));
     let apps = response["data"].as_array().expect("apps");
     let of_app = |app: &Value| app["machines"].as_array().expect("machines").clone();
@@ -187,9 +187,9 @@ async fn send_container_heartbeats(cluster: &Cluster, hostnames: &[&str]) {
     }
 }
 
-/// Returns the texts of the alarms that say that several processes use the same instance id.
+/// Returns the messages of the alarms about several processes that use the same instance id.
 async fn shared_ids(client: &Client, node: u64) -> Vec<String> {
-    let cluster = client.at(node).get("/v1/cluster").await.expect("answered").json();
+    let cluster = client.at(node).get("/v1/cluster").await.expect("a response").json();
     let alarms = cluster["alarms"].as_array().expect("alarms").iter();
     let shared = alarms.filter(|alarm| alarm["code"] == "shared-id");
     shared.map(|alarm| alarm["detail"].as_str().expect("a detail").to_owned()).collect()
@@ -215,7 +215,7 @@ async fn machines_that_send_the_same_address_are_named_in_an_alarm_and_write_no_
     for node in cluster.ids() {
         let shared = shared_ids(&client, node).await;
         let [detail] = shared.as_slice() else { panic!("node {node}: {shared:?}") };
-        for named in hostnames.iter().chain(&["172.17.0.2:8719", "127.0.1.0", "of its own"]) {
+        for named in hostnames.iter().chain(&["172.17.0.2:8719", "127.0.1.0", "its own address"]) {
             assert!(detail.contains(named), "{named}: {detail}");
         }
     }
@@ -300,9 +300,9 @@ async fn heartbeats_by_others_keep_a_machine_registered_and_are_distinguished_by
     assert!(!last_heartbeat(&client, followers[0]).await.expect("it is registered").1);
 
     // Another app registers the same address. A Sentinel dashboard cannot tell which of the two
-    // instances answers there, so its heartbeats on the machine's behalf must be rejected.
-    let newcomer = serde_json::json!({"ip": "192.0.2.3", "port": 8719, "ttl": "1h"});
-    let registered = client.at(followers[0]).put("/v1/apps/new/instances/x", &newcomer).await;
+    // instances responds there, so its heartbeats on the machine's behalf must be rejected.
+    let duplicate = serde_json::json!({"ip": "192.0.2.3", "port": 8719, "ttl": "1h"});
+    let registered = client.at(followers[0]).put("/v1/apps/new/instances/x", &duplicate).await;
     registered.expect("registered");
     until("heartbeats by others are rejected", TTL, async || {
         match observe(&client, followers[0]).await {

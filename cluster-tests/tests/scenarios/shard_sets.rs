@@ -14,7 +14,7 @@ use cluster_tests::sets::{counts, shards};
 use cluster_tests::wait::until;
 use roster_wire::assignment::SetShardView;
 
-/// Time limit for shards to be assigned and moved.
+/// Timeout for shards to be assigned and moved.
 const PLANNED_WITHIN: Duration = Duration::from_secs(60);
 
 /// Waits until every shard has a holder, and no handover or release is pending.

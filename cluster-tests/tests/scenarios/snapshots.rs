@@ -53,7 +53,7 @@ async fn the_next_snapshot_of_a_large_state_waits_for_as_much_log() {
         let registered = client.at(1).put(&instance("pay", &format!("i{i}")), &body).await;
         registered.expect("registered").parse::<RegisteredView>().revision.0
     };
-    // Only writes make a snapshot due, so this wait writes without a pause.
+    // Only writes trigger a snapshot, so keep writing while waiting for one.
     let write_until_snapshot_after = async |revision: u64| loop {
         if let Some(newest) = newest_snapshot(&snapshots).filter(|newest| *newest > revision) {
             break newest;
@@ -70,9 +70,9 @@ async fn the_next_snapshot_of_a_large_state_waits_for_as_much_log() {
     assert!(writes > INSTANCES / 2, "the next snapshot came after only {writes} writes");
 }
 
-/// A leader postpones a purge while it is sending the entries.
+/// A leader postpones purging log entries while it is sending them to a follower.
 #[apply(simulated)]
-async fn a_leader_goes_on_while_a_frozen_follower_delays_its_purges() {
+async fn a_leader_keeps_working_while_a_frozen_follower_delays_its_purges() {
     let plan = three_nodes().snapshot_every(100).set("--snapshot-every-mib", 1);
     let cluster = plan.set("--election-timeout", "5s").start().await;
     let (leader, followers) = cluster.leader_and_followers().await;
@@ -109,28 +109,31 @@ async fn a_leader_replaces_its_damaged_snapshot_for_a_new_node() {
 async fn a_sender_that_stops_in_the_middle_times_out() {
     let cluster = three_nodes().nodes(1).start().await;
     let mut dead = send_snapshot(&cluster, "expect: 100-continue\r\n", b"2\r\n\x00\x00\r\n").await;
-    // The node answers `100 Continue` when it is ready for the body. From then on, it accepts no
-    // other snapshot.
-    assert_eq!(respond(&mut dead).await, "HTTP/1.1 100 Continue\r\n\r\n");
+    // The node responds with `100 Continue` when it is ready for the body. From then on, it accepts
+    // no other snapshot.
+    assert_eq!(read_response(&mut dead).await, "HTTP/1.1 100 Continue\r\n\r\n");
     let mut other = send_snapshot(&cluster, "", b"2\r\n\x00\x00\r\n0\r\n\r\n").await;
     assert!(
-        respond(&mut other).await.starts_with("HTTP/1.1 503"),
+        read_response(&mut other).await.starts_with("HTTP/1.1 503"),
         "two snapshots are received at once"
     );
     let begun = Instant::now();
-    let gave_up = respond(&mut dead).await;
+    let gave_up = read_response(&mut dead).await;
     assert!(gave_up.starts_with("HTTP/1.1 408"), "{gave_up}");
     assert!(begun.elapsed() > Duration::from_secs(5), "a slow sender was not given enough time");
     let mut other = send_snapshot(&cluster, "", b"2\r\n\x00\x00\r\n0\r\n\r\n").await;
-    let rejected = respond(&mut other).await;
-    assert!(rejected.starts_with("HTTP/1.1 400") && rejected.contains("its head"), "{rejected}");
+    let rejected = read_response(&mut other).await;
+    assert!(
+        rejected.starts_with("HTTP/1.1 400") && rejected.contains("header is truncated"),
+        "{rejected}"
+    );
 }
 
 /// Starts to send a snapshot to node 1, as a node of its cluster would.
 async fn send_snapshot(cluster: &Cluster, expect: &str, body: &[u8]) -> Box<dyn Socket> {
     let identity = fs::read(cluster.data_dir(1).join("identity.json")).expect("it has one");
     let identity: Value = serde_json::from_slice(&identity).expect("it is whole");
-    let string_of = |value: &Value| value.as_str().expect("a text").to_owned();
+    let string_of = |value: &Value| value.as_str().expect("a string").to_owned();
     let id = string_of(&identity["cluster"]["id"]);
     let disk = string_of(&identity["disk_id"]);
     let peer = cluster.peer(1);
@@ -143,7 +146,7 @@ async fn send_snapshot(cluster: &Cluster, expect: &str, body: &[u8]) -> Box<dyn 
     stream
 }
 
-async fn respond(stream: &mut Box<dyn Socket>) -> String {
+async fn read_response(stream: &mut Box<dyn Socket>) -> String {
     let mut bytes = vec![0; 4096];
     let length = stream.read(&mut bytes).await.expect("a response");
     String::from_utf8_lossy(&bytes[..length]).into_owned()

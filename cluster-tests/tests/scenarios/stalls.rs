@@ -1,5 +1,5 @@
-//! Time in which a node does not serve heartbeats counts against nobody's TTL (rule 5 in
-//! ARCHITECTURE.md), also while its Raft threads run.
+//! Time during which a node does not serve heartbeats does not count towards any TTL (rule 5 in
+//! ARCHITECTURE.md), even if its Raft threads keep running.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use crate::three_nodes;
 const TTL: Duration = Duration::from_secs(8);
 
 #[tokio::test]
-async fn nobody_expires_while_the_client_threads_of_the_leader_or_of_a_follower_stand_still() {
+async fn nobody_expires_while_the_client_threads_of_the_leader_or_of_a_follower_stall() {
     let cluster = three_nodes().set("--election-timeout", "1s").may_stall().start().await;
     let client = cluster.client();
     let (leader, followers) = cluster.leader_and_followers().await;
@@ -26,7 +26,7 @@ async fn nobody_expires_while_the_client_threads_of_the_leader_or_of_a_follower_
         witness.register("pay", "a", &format!("{}s", TTL.as_secs())).await.expect("registered");
         cluster.stall_clients(stalled, true);
         holds_throughout("the instance stays", TTL * 3 / 2, async || match count().await {
-            Ok(0) => Err(format!("it expired while node {stalled} stood still")),
+            Ok(0) => Err(format!("it expired while node {stalled} was stalled")),
             Ok(_) | Err(_) => Ok(()),
         })
         .await;
@@ -47,13 +47,13 @@ async fn a_follower_that_cannot_call_the_leader_pauses_the_ttls_for_one_minute_o
     let witness = client.at(leader);
     let walled = followers[0];
     let count = async || witness.list("pay").await.expect("listed").1.len();
-    let own = witness.register("pay", "a", "8s").await.expect("registered");
+    let registered = witness.register("pay", "a", "8s").await.expect("registered");
     let _firewall = impair(Impairment::Rejection, move |from, to| (from, to) == (walled, leader));
     reset(walled, leader);
     let call_for = async |span, pause| {
         let calling = async {
             loop {
-                let sent = client.at(walled).heartbeat("pay", "a", own.incarnation).await;
+                let sent = client.at(walled).heartbeat("pay", "a", registered.incarnation).await;
                 sent.expect_err("it does not get through");
                 sleep(pause).await;
             }
@@ -63,7 +63,7 @@ async fn a_follower_that_cannot_call_the_leader_pauses_the_ttls_for_one_minute_o
 
     call_for(Duration::from_secs(50), Duration::ZERO).await;
     assert_eq!(count().await, 1, "it has expired although its heartbeats kept coming");
-    // Even between these calls, the node has a moment without a rejection.
+    // The limit also holds if there is a moment without rejections between the calls.
     call_for(Duration::from_secs(10) + TTL, Duration::from_secs(1)).await;
     assert_eq!(count().await, 0, "the node keeps it from expiring for more than a minute");
 }
@@ -74,12 +74,13 @@ async fn a_client_whose_heartbeats_overfill_the_queue_keeps_nobody_from_expiring
     let cluster = three_nodes().start().await;
     let client = cluster.client();
     let at = client.at(cluster.leader().await);
-    let own = at.register("flood", "a", "1h").await.expect("registered");
+    let registered = at.register("flood", "a", "1h").await.expect("registered");
     at.register("pay", "dead", "8s").await.expect("registered");
     let flood = async {
         loop {
-            let sent = join_all((0..10).map(|_| at.heartbeat("flood", "a", own.incarnation))).await;
-            assert!(sent.iter().any(Result::is_err), "the queue has room for all");
+            let sent =
+                join_all((0..10).map(|_| at.heartbeat("flood", "a", registered.incarnation))).await;
+            assert!(sent.iter().any(Result::is_err), "the queue has capacity for all");
             sleep(Duration::from_millis(500)).await;
         }
     };
@@ -93,11 +94,11 @@ async fn nobody_expires_while_heartbeats_wait_for_a_large_write() {
     let client = cluster.client();
     let leader = cluster.leader().await;
     let at = client.at(leader);
-    let own = at.register("pay", "a", "1s").await.expect("registered");
-    stall_at(leader, "the state machine stood still", Duration::from_secs(2));
+    let registered = at.register("pay", "a", "1s").await.expect("registered");
+    stall_at(leader, "the state machine stalled", Duration::from_secs(2));
     let beating = async {
         loop {
-            let sent = at.heartbeat("pay", "a", own.incarnation).await;
+            let sent = at.heartbeat("pay", "a", registered.incarnation).await;
             assert!(!sent.is_err_and(|it| it.status() == Some(404)), "it has expired");
             sleep(Duration::from_millis(300)).await;
         }

@@ -28,7 +28,7 @@ fn one_node() -> Plan {
     three_nodes().nodes(1).snapshot_every(50)
 }
 
-/// A single node that is expected to exit by itself.
+/// A single node that is expected to exit on its own.
 struct SingleNode {
     dir: TempDir,
     settings: Vec<(&'static str, String)>,
@@ -49,7 +49,7 @@ impl SingleNode {
     }
 
     fn with(mut self, flag: &'static str, value: impl ToString) -> Self {
-        self.settings.retain(|(known, _)| *known != flag);
+        self.settings.retain(|(name, _)| *name != flag);
         self.settings.push((flag, value.to_string()));
         self
     }
@@ -202,7 +202,7 @@ async fn with_data() -> Cluster {
     let snapshots = cluster.data_dir(1).join("snapshots");
     let mut newest = newest_snapshot(&snapshots);
     for _ in 0..2 {
-        // More writes than a snapshot needs, so that the wait depends on no further ones.
+        // Write more than a snapshot needs, so that the wait below requires no further writes.
         for i in 0..120 {
             client.at(1).register("pay", &format!("i{i}"), "10m").await.expect("registered");
         }
@@ -239,8 +239,8 @@ async fn a_node_with_a_damaged_snapshot_names_it_and_does_not_start() {
         does_not_start(&mut cluster, &newest, "is damaged").await;
         flip_a_bit(&newest, offset);
     }
-    // Not only the newest has to go: a node that stops while it saves a snapshot leaves the one
-    // before too, and can start from that.
+    // Removing only the newest snapshot is not enough: a node that stops while saving a snapshot
+    // also leaves the previous one, and can start from that.
     does_not_start_without(&mut cluster, &snapshots).await;
     starts_with_everything(&mut cluster).await;
 }
@@ -264,7 +264,7 @@ async fn a_node_with_a_damaged_log_names_it_and_does_not_start() {
     starts_with_everything(&mut cluster).await;
 }
 
-/// Moves `dir` away, checks that the node misses it, and moves it back.
+/// Moves `dir` away, checks that the node reports it as missing, and moves it back.
 async fn does_not_start_without(cluster: &mut Cluster, dir: &Path) {
     let moved_path = dir.with_file_name("aside");
     fs::rename(dir, &moved_path).expect("it is moved");

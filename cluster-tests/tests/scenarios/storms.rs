@@ -1,4 +1,4 @@
-//! Load peaks: sessions that return after an outage, mass registrations, and lasting overload.
+//! Load peaks: sessions that return after an outage, mass registrations, and sustained overload.
 
 use std::time::Duration;
 
@@ -39,7 +39,7 @@ async fn sessions_return_from_an_outage_without_a_thundering_herd() {
     let (_, followers) = cluster.leader_and_followers().await;
 
     // Start the outage by pausing both followers. The leader then has no majority and rejects
-    // heartbeats, and the followers do not answer at all.
+    // heartbeats, and the followers do not respond at all.
     followers.iter().for_each(|id| cluster.pause(*id));
     sleep(OUTAGE).await;
     followers.iter().for_each(|id| cluster.resume_node(*id));

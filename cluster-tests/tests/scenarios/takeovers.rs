@@ -16,7 +16,7 @@ use serde_json::json;
 use crate::three_nodes;
 
 #[apply(simulated)]
-async fn a_restarted_instance_replaces_its_old_incarnation_at_once() {
+async fn a_restarted_instance_replaces_its_old_incarnation_immediately() {
     let cluster = three_nodes().start().await;
     let client = cluster.client();
     let (leader, followers) = cluster.leader_and_followers().await;
@@ -99,7 +99,7 @@ async fn of_two_worker_processes_with_one_id_the_newer_one_gets_all_shards_for_g
     let mut workers = Workers::of(&cluster);
     let old = workers.start_on_shards("poll", "fetchers", "w", "east");
     works(&old).await;
-    // A short overlap is expected. One with equal fencing tokens still fails the test.
+    // A short overlap is expected, but an overlap with equal fencing tokens still fails the test.
     old.allow_overlap();
     let new = workers.start_on_shards("poll", "fetchers", "w", "east");
     let held = works(&new).await;
@@ -116,7 +116,7 @@ async fn of_two_worker_processes_with_one_id_the_newer_one_gets_all_shards_for_g
     };
     holds_throughout("the old process does not come back", TTL * 2, is_as_before).await;
     old.leave().await;
-    holds_throughout("its end changes nothing", TTL * 2, is_as_before).await;
+    holds_throughout("its exit changes nothing", TTL * 2, is_as_before).await;
     assert_eq!(new.held(), held);
 }
 
@@ -129,7 +129,7 @@ async fn a_replaced_process_is_rejected_even_if_only_followers_have_applied_the_
     let path = instance("pay", "a");
     let first = at.register("pay", "a", "1m").await.expect("registered");
 
-    stall_at(leader, "the state machine stood still", Duration::from_millis(200));
+    stall_at(leader, "the state machine stalled", Duration::from_millis(200));
     let takeover = format!("{path}?takeover=true");
     let record = json!({"ip": "192.0.2.1"});
     let late_heartbeat = async {

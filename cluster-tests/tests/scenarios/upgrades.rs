@@ -1,5 +1,6 @@
-//! Nodes of two versions in one cluster (invariant S24). In the simulation, the other version is this
-//! code with a higher level. `cargo xtask upgrade COMMIT` runs real processes of an earlier commit.
+//! Nodes of two releases in one cluster (invariant S24). In the simulation, the other release is
+//! this code with a higher supported cluster version. `cargo xtask upgrade COMMIT` runs real
+//! processes of an earlier commit.
 
 use std::fs;
 use std::path::Path;
@@ -7,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use cluster_tests::client::CallResult;
-use cluster_tests::cluster::{Cluster, Plan, Program, READY_WITHIN};
+use cluster_tests::cluster::{BackgroundProcess, Cluster, Plan, READY_WITHIN};
 use cluster_tests::history::History;
 use cluster_tests::load::{Load, Shape};
 use cluster_tests::seed::Seed;
@@ -28,7 +29,7 @@ use tokio::time::sleep;
 use crate::{newest_snapshot, three_nodes, wait_for_reason};
 
 async fn view(cluster: &Cluster, at: u64) -> ClusterView {
-    cluster.client().at(at).get("/v1/cluster").await.expect("answered").parse()
+    cluster.client().at(at).get("/v1/cluster").await.expect("a response").parse()
 }
 
 async fn raise_cluster_version(cluster: &Cluster, at: u64) -> CallResult {
@@ -48,10 +49,13 @@ async fn needs_next_release(cluster: &mut Cluster, next: &NextRelease, id: u64, 
     let (status, log) = cluster.ends(id, READY_WITHIN).await;
     assert_eq!(status.code(), Some(2), "a service manager should not restart it:\n{log}");
     let error = log.lines().last().unwrap_or_default();
-    let writer = format!("(level {}) wrote it", CLUSTER_VERSION + 1);
-    for part in
-        [data, &writer, &format!("(level {CLUSTER_VERSION}), which cannot"), "use the version"]
-    {
+    let writer = format!("(cluster version {}). This binary is", CLUSTER_VERSION + 1);
+    for part in [
+        data,
+        &writer,
+        &format!("(cluster version {CLUSTER_VERSION}), which cannot"),
+        "use the version",
+    ] {
         assert!(error.contains(part), "{part:?} is not in: {error}");
     }
     next.set(id, true);
@@ -60,7 +64,7 @@ async fn needs_next_release(cluster: &mut Cluster, next: &NextRelease, id: u64, 
     assert!(!cluster.data_dir(id).join("set-aside").exists());
 }
 
-/// Writes until a node has a new snapshot, and has had the time to shorten its log.
+/// Writes until a node has a new snapshot and has had time to purge its log.
 async fn write_past_a_snapshot(cluster: &Cluster, at: u64) {
     let newest = || newest_snapshot(&cluster.data_dir(at).join("snapshots"));
     for _ in 0..2 {
@@ -72,7 +76,7 @@ async fn write_past_a_snapshot(cluster: &Cluster, at: u64) {
 }
 
 #[apply(simulated)]
-async fn the_level_is_raised_once_all_nodes_have_it_and_until_then_there_is_a_way_back() {
+async fn the_cluster_version_is_raised_once_all_nodes_support_it_and_rollback_works_until_then() {
     let next = NextRelease::on([]);
     let mut cluster = three_nodes().start().await;
     for (id, has_next) in [(1, true), (2, true), (1, false), (3, true)] {
@@ -81,10 +85,10 @@ async fn the_level_is_raised_once_all_nodes_have_it_and_until_then_there_is_a_wa
         let written = format!("{id}-{has_next}");
         cluster.client().at(id).register("pay", &written, "1h").await.expect("registered");
     }
-    for asked in [1, 3] {
+    for via in [1, 3] {
         let rejected =
-            raise_cluster_version(&cluster, asked).await.expect_err("node 1 has gone back");
-        assert!(rejected.problem().detail.contains("node 1 runs version"), "{rejected}");
+            raise_cluster_version(&cluster, via).await.expect_err("node 1 was downgraded");
+        assert!(rejected.problem().detail.contains("node 1 runs Roster"), "{rejected}");
     }
     assert!(!view(&cluster, 3).await.can_upgrade);
 
@@ -97,7 +101,7 @@ async fn the_level_is_raised_once_all_nodes_have_it_and_until_then_there_is_a_wa
     assert_eq!(cluster.client().at(1).list("pay").await.expect("listed").1.len(), 4);
 }
 
-/// Repeats a call to a node that is starting until the node decides, which must be a rejection.
+/// Retries a call to a starting node until it gives a definite response, which must be a rejection.
 async fn first_rejection(call: impl AsyncFn() -> CallResult) -> String {
     loop {
         let rejected = call().await.expect_err("it is not allowed");
@@ -109,12 +113,12 @@ async fn first_rejection(call: impl AsyncFn() -> CallResult) -> String {
 }
 
 #[apply(simulated)]
-async fn a_node_that_does_not_know_the_members_yet_raises_no_level_and_leaves_no_single_voter() {
+async fn a_node_that_does_not_know_the_members_yet_raises_no_version_and_leaves_no_single_voter() {
     NextRelease::on([1, 3, 4, 5]);
     let mut cluster = three_nodes().start().await;
     let new = cluster.join(1);
     let why = first_rejection(async || raise_cluster_version(&cluster, new).await).await;
-    assert!(why.contains("node 2 runs version"), "{why}");
+    assert!(why.contains("node 2 runs Roster"), "{why}");
     let new = cluster.join(1);
     let client = cluster.client();
     let one = json!({"count": 1});
@@ -123,7 +127,7 @@ async fn a_node_that_does_not_know_the_members_yet_raises_no_level_and_leaves_no
 }
 
 #[apply(simulated)]
-async fn a_node_that_has_missed_the_joining_of_an_old_one_raises_no_level() {
+async fn a_node_that_has_missed_the_joining_of_an_old_one_does_not_raise_the_cluster_version() {
     let next = NextRelease::on([2, 3]);
     let mut cluster = three_nodes().start().await;
     restart(&mut cluster, &next, 1, true).await;
@@ -137,17 +141,17 @@ async fn a_node_that_has_missed_the_joining_of_an_old_one_raises_no_level() {
     .await;
     cluster.start(followers[0], &[]);
     let why = first_rejection(async || raise_cluster_version(&cluster, followers[0]).await).await;
-    assert!(why.contains("node 4 runs version"), "{why}");
+    assert!(why.contains("node 4 runs Roster"), "{why}");
 }
 
 #[apply(simulated)]
-async fn a_node_that_goes_back_too_late_stops_at_its_log_or_its_snapshot_and_keeps_its_data() {
+async fn a_node_downgraded_too_late_stops_at_its_log_or_its_snapshot_and_keeps_its_data() {
     let next = NextRelease::on([2, 3]);
     let mut cluster = three_nodes().snapshot_every(100).start().await;
     assert_eq!(
         view(&cluster, 2).await.cluster_version,
         CLUSTER_VERSION,
-        "a new cluster has the lowest level"
+        "a new cluster has the lowest cluster version"
     );
     restart(&mut cluster, &next, 1, true).await;
     cluster.ready().await;
@@ -158,20 +162,20 @@ async fn a_node_that_goes_back_too_late_stops_at_its_log_or_its_snapshot_and_kee
     needs_next_release(&mut cluster, &next, 2, "log entry").await;
     write_past_a_snapshot(&cluster, 2).await;
     restart(&mut cluster, &next, 2, false).await;
-    needs_next_release(&mut cluster, &next, 2, ".roster is intact").await;
+    needs_next_release(&mut cluster, &next, 2, ".roster was written by").await;
 }
 
 #[apply(simulated)]
-async fn a_node_that_has_missed_the_new_level_and_goes_back_stops_at_the_leaders_snapshot() {
+async fn a_downgraded_node_that_missed_the_new_cluster_version_stops_at_the_leaders_snapshot() {
     let next = NextRelease::on([2, 3]);
     let mut cluster = three_nodes().snapshot_every(100).start().await;
     restart(&mut cluster, &next, 1, true).await;
     cluster.ready().await;
     let (leader, followers) = cluster.leader_and_followers().await;
-    let asked = followers[0];
+    let via = followers[0];
     let behind = followers[1];
     cluster.network().cut([(leader, behind)]);
-    raise_cluster_version(&cluster, asked).await.expect("all nodes answer that one");
+    raise_cluster_version(&cluster, via).await.expect("that node reaches all others");
     cluster.kill(behind);
     write_past_a_snapshot(&cluster, leader).await;
     cluster.network().cut([]);
@@ -181,16 +185,21 @@ async fn a_node_that_has_missed_the_new_level_and_goes_back_stops_at_the_leaders
 }
 
 #[apply(simulated)]
-async fn a_node_of_a_lower_level_cannot_join() {
+async fn a_node_that_does_not_support_the_cluster_version_cannot_join() {
     NextRelease::on([1, 2, 3]);
     let mut cluster = three_nodes().start().await;
     let old = cluster.join(1);
-    wait_for_reason(&cluster.client(), old, &["start the version of the other nodes"]).await;
+    wait_for_reason(
+        &cluster.client(),
+        old,
+        &["upgrade that node to the release that the other nodes run"],
+    )
+    .await;
     assert_eq!(view(&cluster, 1).await.nodes.len(), 3);
 }
 
 #[tokio::test]
-async fn starts_that_an_unknown_entry_ends_do_not_count_against_the_history() {
+async fn starts_that_fail_at_an_unknown_entry_do_not_count_against_the_history() {
     let mut cluster = three_nodes().nodes(1).start().await;
     cluster.stop(1).await;
     let dir = cluster.data_dir(1).to_owned();
@@ -254,7 +263,7 @@ async fn nodes_and_an_agent_are_upgraded_and_downgraded_one_by_one_without_a_fai
 
 /// Starts an agent of the version that the nodes were last started with. Its services are `web`
 /// and `other`.
-fn start_agent(cluster: &Cluster, other: &str) -> Program {
+fn start_agent(cluster: &Cluster, other: &str) -> BackgroundProcess {
     let [file, data] = ["agent.toml", "agent"].map(|name| cluster.dir().join(name));
     let services = ["web", other].map(|name| format!("[[service]]\nname = '{name}'\n"));
     fs::write(&file, services.concat()).expect("it is written");

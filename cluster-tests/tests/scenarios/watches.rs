@@ -22,11 +22,11 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-/// Time limit for the next line of a stream.
+/// Timeout for the next line of a stream.
 const LINE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Time limit for a stream to reach a revision. Nodes write initial states and read their history
-/// at low priority, which is very slow on a busy machine.
+/// Timeout for a stream to reach a revision. Nodes write initial states and read their history at
+/// low priority, which is very slow on a busy machine.
 const REACHED_WITHIN: Duration = Duration::from_secs(120);
 
 /// Returns the next line; panics if none arrives.
@@ -179,11 +179,11 @@ async fn put_many(
     bytes: usize,
     round: usize,
 ) -> u64 {
-    let text = format!("{round:08}{}", "x".repeat(bytes));
+    let padding = format!("{round:08}{}", "x".repeat(bytes));
     let items: Vec<Value> = (0..count)
         .map(|i| {
             json!({"op": "register", "app": app, "id": format!("i{i}"), "ip": "192.0.2.1",
-                   "port": 1, "ttl": "10m", "metadata": {"text": text}})
+                   "port": 1, "ttl": "10m", "metadata": {"text": padding}})
         })
         .collect();
     let key = format!("{app}-{round}");

@@ -84,7 +84,7 @@ async fn a_running_node_cannot_be_replaced() {
         entry(&stranger.list(), 2),
         entry(&cluster.list(), 3)
     );
-    let before = cluster.client().at(1).get("/v1/cluster").await.expect("answered").json();
+    let before = cluster.client().at(1).get("/v1/cluster").await.expect("a response").json();
     stranger.start_with_setting(2, "--cluster", &list);
     let foreign_client = stranger.client();
     wait_for_reason(
@@ -94,7 +94,7 @@ async fn a_running_node_cannot_be_replaced() {
     )
     .await;
     cluster.ready().await;
-    let after = cluster.client().at(1).get("/v1/cluster").await.expect("answered").json();
+    let after = cluster.client().at(1).get("/v1/cluster").await.expect("a response").json();
     for at in [0, 1, 2] {
         assert_eq!(before["nodes"][at]["peer"], after["nodes"][at]["peer"]);
     }
@@ -104,7 +104,7 @@ async fn a_running_node_cannot_be_replaced() {
     cluster.kill(2);
     wait_until_voter(&cluster.client(), 1, 2).await;
     until("the new node is ready", READY_WITHIN, async || foreign_client.at(2).ready().await).await;
-    let after = cluster.client().at(1).get("/v1/cluster").await.expect("answered").json();
+    let after = cluster.client().at(1).get("/v1/cluster").await.expect("a response").json();
     assert_eq!(format!("2={}", after["nodes"][1]["peer"].as_str().expect("an address")), peer);
 }
 
@@ -117,13 +117,13 @@ fn entry(list: &str, id: u64) -> String {
 async fn a_node_reports_a_changed_address_as_an_error() {
     let mut cluster = three_nodes().start().await;
     let client = cluster.client();
-    for (flag, known) in [
+    for (flag, recorded) in [
         ("--advertise-api", cluster.api(2).to_string()),
         ("--advertise-peer", entry(&cluster.list(), 2).replace("2=", "")),
     ] {
         cluster.stop(2).await;
         cluster.start(2, &[flag, "127.0.0.1:9"]);
-        wait_for_reason(&client, 2, &["cluster: ", flag, &known, "127.0.0.1:9"]).await;
+        wait_for_reason(&client, 2, &["cluster: ", flag, &recorded, "127.0.0.1:9"]).await;
         until("the node logs the error", READY_WITHIN, async || {
             let log = cluster.last_log(2);
             let is_logged = log.lines().any(|l| l.contains("\"ERROR\"") && l.contains(flag));
@@ -182,10 +182,10 @@ async fn emptied_nodes_that_are_called_as_members_create_no_cluster() {
     }
     first_three.iter().for_each(|id| cluster.start(*id, &[]));
     for id in &first_three {
-        wait_for_reason(&client, *id, &["calls them as members", "--restore"]).await;
+        wait_for_reason(&client, *id, &["treats them as members", "--restore"]).await;
     }
 
-    // Follows that advice.
+    // Follow that advice.
     cluster.kill_all();
     let dir = tempfile::tempdir().expect("a directory");
     let [to, from] = [dir.path(), cluster.data_dir(4)].map(|it| it.display().to_string());

@@ -7,8 +7,8 @@ const client = new grpc.Client(process.argv[2], grpc.credentials.createInsecure(
 const same = (bytes) => bytes;
 
 function call() {
-  client.makeUnaryRequest('/pay.Pay/Who', same, same, Buffer.alloc(0), (error, answer) => {
-    console.log(error ? `failed ${JSON.stringify(error.message)}` : `ok ${answer.subarray(2)}`);
+  client.makeUnaryRequest('/pay.Pay/Who', same, same, Buffer.alloc(0), (error, response) => {
+    console.log(error ? `failed ${JSON.stringify(error.message)}` : `ok ${response.subarray(2)}`);
     setTimeout(call, 10);
   });
 }

@@ -36,21 +36,21 @@ func main() {
 	}
 	for lines := bufio.NewScanner(os.Stdin); lines.Scan(); {
 		words := strings.Split(lines.Text(), " ")
-		if answer, err := run(context.Background(), words[0], words[1:]); err != nil {
+		if reply, err := run(context.Background(), words[0], words[1:]); err != nil {
 			fmt.Println("error", roster.Code(err), err)
 		} else {
-			fmt.Println(answer)
+			fmt.Println(reply)
 		}
 	}
 }
 
-func run(ctx context.Context, command string, words []string) (answer any, err error) {
+func run(ctx context.Context, command string, words []string) (reply any, err error) {
 	number := func(at int) int {
 		n, _ := strconv.Atoi(words[at])
 		return n
 	}
 	switch command {
-	case "ttl": // Sets the seconds of the TTLs that follow.
+	case "ttl": // Sets the TTL, in seconds, for later commands.
 		ttl = time.Duration(number(0)) * time.Second
 	case "register":
 		registration, err = client.Register(ctx, roster.Instance{App: words[0], ID: words[1], IP: "127.0.0.1", Port: number(2), TTL: ttl})
@@ -69,8 +69,8 @@ func run(ctx context.Context, command string, words []string) (answer any, err e
 		return "true 0", err
 	case "leave":
 		err = registration.Close(ctx)
-	case "follow":
-		cache, err = client.Follow(ctx, words[0])
+	case "subscribe":
+		cache, err = client.WatchInstances(ctx, words[0])
 	case "instances":
 		var ids []string
 		instances, _ := cache.List()
@@ -78,7 +78,7 @@ func run(ctx context.Context, command string, words []string) (answer any, err e
 			ids = append(ids, instance.ID)
 		}
 		return strings.Join(ids, " "), nil
-	case "old":
+	case "stale":
 		return cache.IsStale(), nil
 	case "rejected":
 		return cache.Err() != nil, nil
@@ -91,7 +91,7 @@ func run(ctx context.Context, command string, words []string) (answer any, err e
 		_, _, callEnded = cache.Borrow()
 	case "call-ended":
 		callEnded()
-	case "unfollow":
+	case "unsubscribe":
 		err = cache.Close(ctx)
 	case "lock":
 		if number(1) == 0 {
@@ -102,9 +102,9 @@ func run(ctx context.Context, command string, words []string) (answer any, err e
 		return hold(client.Lock(waiting, words[0], roster.LockOptions{TTL: ttl}))
 	case "lead":
 		return hold(client.Lead(ctx, words[0], words[1], roster.LockOptions{TTL: ttl}))
-	case "follow-leader": // Has a response for each value.
-		for value, exists := range client.FollowLeader(ctx, words[0]) {
-			if value == words[1] { // The last one.
+	case "watch-leader": // Prints one reply for each value.
+		for value, exists := range client.WatchLeader(ctx, words[0]) {
+			if value == words[1] { // Stop at this value.
 				break
 			}
 			fmt.Println(exists, value)
@@ -114,7 +114,7 @@ func run(ctx context.Context, command string, words []string) (answer any, err e
 	case "release":
 		err = lock.Release(ctx)
 	case "ring":
-		ring, err = client.FollowRing(ctx, words[0])
+		ring, err = client.WatchRing(ctx, words[0])
 	case "owner":
 		return ring().Owner([]byte(words[0])), nil
 	case "work":

@@ -1,5 +1,5 @@
-// Calls roster:///pay from eight goroutines, and prints `ok` or `failed …` for each call. An argument is its
-// service config; without one, no call is retried.
+// Calls roster:///pay from eight goroutines, and prints `ok` or `failed …` for each call. The optional argument is the
+// gRPC service config. Without it, no call is retried.
 package main
 
 import (

@@ -22,10 +22,10 @@ import (
 
 func main() {
 	id := flag.String("id", "", "the id of the instance")
-	wait := flag.Duration("wait", 0, "the longest wait for subscribers")
-	graceful := flag.Bool("graceful", false, "finish the calls that have begun; otherwise only the drain protects them")
-	flaky := flag.Bool("flaky", false, "fail each call that is no retry")
-	sick := flag.Bool("sick", false, "fail each call, and say so to health checks")
+	wait := flag.Duration("wait", 0, "how long a drain waits for subscribers")
+	graceful := flag.Bool("graceful", false, "finish in-flight calls; otherwise only the drain protects them")
+	flaky := flag.Bool("flaky", false, "fail each call that is not a retry")
+	sick := flag.Bool("sick", false, "fail each call, and fail health checks")
 	flag.Parse()
 	stopped, _ := signal.NotifyContext(context.Background(), syscall.SIGTERM)
 

@@ -1,5 +1,5 @@
 //! A model of TCP: ordered streams with a handshake, a window, retransmissions, keep-alive probes
-//! and resets. Acknowledgements are left out: a sender knows at once what has arrived.
+//! and resets. Acknowledgements are not modelled: a sender knows immediately what has arrived.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io::{self, ErrorKind};
@@ -12,25 +12,28 @@ use tokio::io::ReadBuf;
 use super::{Impairment, Trap, address};
 use crate::{Host, Process, STEP, Trace};
 
-/// The number of bytes that a socket may have written which its peer has not read.
+/// The maximum number of unread bytes in each direction of a connection.
 const WINDOW_BYTES: usize = 256 * 1024;
 
-/// The first wait before a lost packet is sent again, as in Linux. It doubles with each loss.
+/// The initial retransmission timeout, the same as in Linux. It doubles with each loss.
 const RETRANSMIT_MIN: Duration = Duration::from_millis(200);
 
-/// The longest such wait. Linux goes up to two minutes, which would only make runs longer.
+/// The maximum retransmission timeout. Linux goes up to two minutes, which would only make runs
+/// longer.
 const RETRANSMIT_MAX: Duration = Duration::from_millis(1_600);
 
-/// The time after which a socket gives up on a packet, unless its owner has set another.
+/// The default time for which a packet can stay undelivered before its connection fails. A process
+/// can override this timeout for each socket.
 const STALL_LIMIT: Duration = Duration::from_secs(120);
 
-/// The interval at which idle sockets are searched for those that send a probe.
+/// How often idle sockets are checked for a due keep-alive probe, in milliseconds.
 const PROBES_EVERY_MS: u128 = 250;
 
-/// The ports that a host chooses begin here.
+/// The start of the ephemeral port range.
 const EPHEMERAL_PORTS: u16 = 32_768;
 
-/// One end of a connection. The caller has an even number, and its peer the next one.
+/// Identifies one end of a connection. The connecting end has an even number, and the accepting end
+/// has the following odd number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct SocketId(u64);
 
@@ -56,9 +59,9 @@ enum Payload {
 struct Packet {
     payload: Payload,
     sent: Duration,
-    /// The time of the next attempt to deliver it.
+    /// The time of the next delivery attempt.
     due: Duration,
-    /// The wait after the next loss.
+    /// The retransmission delay to apply if the next attempt is lost.
     backoff: Duration,
 }
 
@@ -73,7 +76,7 @@ enum State {
 struct Socket {
     host: Host,
     address: SocketAddr,
-    /// `None` until a port has accepted the connection.
+    /// The process that owns the socket. `None` until a listener has accepted the connection.
     owner: Option<Process>,
     state: State,
     sending: VecDeque<Packet>,
@@ -83,7 +86,7 @@ struct Socket {
     received: Vec<u8>,
     has_received_fin: bool,
     last_heard: Duration,
-    /// The idle time before a probe, and the time limit of the probe.
+    /// Keep-alive settings: the idle time before a probe is sent, and the probe's timeout.
     keep_alive: Option<(Duration, Duration)>,
     stall_limit: Duration,
     reader: Option<Waker>,
@@ -92,7 +95,7 @@ struct Socket {
 
 impl Socket {
     fn new(address: SocketAddr, owner: Option<Process>) -> Self {
-        let IpAddr::V4(ip) = address.ip() else { panic!("{address} is no simulated host") };
+        let IpAddr::V4(ip) = address.ip() else { panic!("{address} is not a simulated host") };
         Self {
             host: ip.octets()[3].into(),
             address,
@@ -157,7 +160,7 @@ pub(crate) struct Network {
     now: Duration,
     last_id: u64,
     sockets: BTreeMap<SocketId, Socket>,
-    /// The sockets that may have packets on their way.
+    /// The sockets that may have packets in flight.
     busy: BTreeSet<SocketId>,
     ports: BTreeMap<SocketAddr, Port>,
     powerless: BTreeSet<Host>,
@@ -166,9 +169,9 @@ pub(crate) struct Network {
     pub(super) names: BTreeMap<String, Host>,
 }
 
-/// The calls of processes.
+/// Socket operations, called by the simulated processes.
 impl Network {
-    /// Returns the address, with a free port instead of port 0.
+    /// Starts listening and returns the bound address. Port 0 is replaced by an ephemeral port.
     pub fn listen(&mut self, owner: Process, mut address: SocketAddr) -> io::Result<SocketAddr> {
         if address.port() == 0 {
             address.set_port(EPHEMERAL_PORTS | self.next_id() as u16);
@@ -181,8 +184,8 @@ impl Network {
     }
 
     pub fn stop_listening(&mut self, owner: Process, address: SocketAddr) {
-        let own = self.ports.extract_if(address..=address, |_, port| port.owner == owner);
-        for id in own.flat_map(|(_, port)| port.backlog).collect::<Vec<_>>() {
+        let owned = self.ports.extract_if(address..=address, |_, port| port.owner == owner);
+        for id in owned.flat_map(|(_, port)| port.backlog).collect::<Vec<_>>() {
             self.close(id);
         }
     }
@@ -283,7 +286,7 @@ impl Network {
             State::Failed(_) | State::Closed => {}
         }
         self.socket(id).state = State::Closed;
-        // The next step removes the connection if nothing is left of it.
+        // The next step removes the connection if both ends are finished.
         self.busy.insert(id);
     }
 
@@ -303,14 +306,15 @@ impl Network {
         }
     }
 
-    /// Fails for the sockets of a process that has ended, which its last tasks may still use.
+    /// Returns the socket, or an error if it is closed. The error can occur when the socket's
+    /// process has exited, but some of the process's tasks have not been dropped yet.
     fn own_socket(&mut self, id: SocketId) -> io::Result<&mut Socket> {
         let socket = self.sockets.get_mut(&id).filter(|socket| socket.state != State::Closed);
         socket.ok_or_else(|| ErrorKind::NotConnected.into())
     }
 }
 
-/// The calls of the simulator.
+/// Control operations, called by the simulator.
 impl Network {
     pub fn next_id(&mut self) -> u64 {
         self.last_id += 1;
@@ -360,7 +364,8 @@ impl Network {
                 continue;
             }
             while let Some(payload) = self.next_arrival(id) {
-                // Sizes are left out: a node's status has its real memory and CPU time.
+                // Packet sizes are not recorded, because a node's status contains its real memory
+                // usage and CPU time, which vary between runs.
                 trace.record_packet((now, id, std::mem::discriminant(&payload)));
                 self.receive(id.peer(), payload);
             }
@@ -406,7 +411,7 @@ impl Network {
         self.busy.insert(id);
     }
 
-    /// Takes a socket's oldest packet if it arrives now.
+    /// Removes and returns the socket's oldest packet if it arrives in this step.
     fn next_arrival(&mut self, id: SocketId) -> Option<Payload> {
         let now = self.now;
         self.socket(id).sending.front().filter(|packet| packet.due <= now)?;
@@ -437,7 +442,8 @@ impl Network {
             })
     }
 
-    /// Returns whether a trap holds up a socket's oldest packet.
+    /// Returns whether the socket's oldest packet is being held back by a [`Trap`], a rule that
+    /// intercepts matching requests.
     fn is_held(&mut self, id: SocketId) -> bool {
         if self.traps.is_empty() || !id.is_caller() {
             return false;
@@ -448,10 +454,10 @@ impl Network {
             _ => &[],
         };
         let catches = |trap: &Trap| {
-            let text = trap.text.as_bytes();
+            let pattern = trap.pattern.as_bytes();
             trap.caught.is_none()
                 && trap.route == route
-                && data.windows(text.len()).any(|it| it == text)
+                && data.windows(pattern.len()).any(|it| it == pattern)
         };
         let is_caught = self.traps.values().any(|trap| trap.caught == Some(id));
         let holds =
@@ -481,7 +487,7 @@ impl Network {
         }
     }
 
-    /// Answers a request for a connection.
+    /// Handles a SYN: queues the connection at the listening port, or resets it.
     fn admit(&mut self, id: SocketId) {
         let is_rejected = self.impairments_of(id.peer()).any(|it| it == Impairment::Rejection);
         let address = self.socket(id).address;

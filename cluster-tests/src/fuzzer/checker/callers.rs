@@ -1,5 +1,7 @@
-//! The checks of callers that reach a majority: none calls a server whose drain was complete (S20),
-//! and none is behind by more than the subscribers' lease and a little (L7).
+//! Checks callers, which are clients that pick servers from a cached instance list. The checks
+//! apply while a caller can reach a majority of the nodes. The caller must not call a server whose
+//! drain has completed (invariant S20). Its instance list must not be out of date by much more than
+//! the subscriber lease (invariant L7).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -10,33 +12,46 @@ use super::{Checker, Step};
 use crate::fuzzer::model::is_serving;
 use crate::fuzzer::setup::CALLED;
 
-/// The lease of subscribers, and a little.
+/// How far a client's cached instance list may lag behind the cluster. The limit is the time
+/// allowed for failing over to another node, plus a margin.
 const BEHIND_MAX: Duration = Duration::from_secs(7);
 
-/// A node works for the callers while it answers linearizable reads that come this often, this fast.
-pub const ASKED_EVERY: Duration = Duration::from_millis(200);
-pub const RESPONSES_WITHIN: Duration = Duration::from_secs(1);
+/// The interval between the linearizable reads that test whether a node is available to callers.
+pub const QUERY_INTERVAL: Duration = Duration::from_millis(200);
+/// Timeout for the reads that test a node's availability. A node counts as available to callers as
+/// long as it responds in time.
+pub const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// Observations used to check the calls from one client host. They record which Roster nodes the
+/// host can reach, and which instances it must no longer call. An instance must not be called once
+/// it has been drained (taken out of service) and stopped.
 #[derive(Default)]
-pub(super) struct Callers {
-    /// By node: the times at which the first and the last of the reads were sent that it has answered
-    /// in a row.
+pub(super) struct CallerObservations {
+    /// For each node: the send times of the first and last read in its current streak of successful
+    /// reads.
     works: BTreeMap<Host, Option<(Duration, Duration)>>,
-    /// By id: the incarnation of a server that has stopped after a complete drain, and the time of that.
+    /// The instances that were drained (taken out of service) and then stopped. Maps the instance
+    /// id to the incarnation (registration number) and the stop time.
     stopped: BTreeMap<String, (u64, Duration)>,
 }
 
-impl Callers {
+impl CallerObservations {
     fn surveyed(&mut self, node: Host, sent: Duration, has_responded: bool) {
         let times = self.works.entry(node).or_default();
         *times = has_responded.then(|| (times.map_or(sent, |(since, _)| since), sent));
     }
 
-    /// Returns the nodes that have worked for [`BEHIND_MAX`], if they are most of all that there ever
-    /// were. A lease is long enough to pass over two others.
+    /// Returns the nodes that have been available for at least [`BEHIND_MAX`].
+    ///
+    /// Returns `None` in two cases:
+    ///
+    /// - The available nodes are not a majority. Every node that the checker has ever seen counts
+    ///   towards the total.
+    /// - More than two nodes are unavailable. A watching client can only fail over twice before its
+    ///   lease expires.
     fn majority(&self) -> Option<BTreeSet<Host>> {
         let works = |(since, until): (Duration, Duration)| {
-            since + BEHIND_MAX <= now() && now() <= until + ASKED_EVERY + RESPONSES_WITHIN
+            since + BEHIND_MAX <= now() && now() <= until + QUERY_INTERVAL + QUERY_TIMEOUT
         };
         let working = self.works.iter().filter(|(_, times)| times.is_some_and(works));
         let working = BTreeSet::from_iter(working.map(|(node, _)| *node));
@@ -46,12 +61,12 @@ impl Callers {
 }
 
 impl Checker {
-    /// Records whether a node has answered the read that was `sent` then.
+    /// Records whether a node responded to the read sent at time `sent`.
     pub fn surveyed(&self, node: Host, sent: Duration, has_responded: bool) {
         self.0.lock().callers.surveyed(node, sent, has_responded);
     }
 
-    /// The same for a read from the host of an agent.
+    /// Like [`Self::surveyed`], for a read sent from an agent's host.
     pub fn surveyed_from(&self, host: Host, node: Host, sent: Duration, has_responded: bool) {
         self.0.lock().hosts.entry(host).or_default().surveyed(node, sent, has_responded);
     }
@@ -60,7 +75,7 @@ impl Checker {
         self.0.lock().hosts.get(&host).is_some_and(|it| it.majority().is_some())
     }
 
-    /// Records that a server stops, since its drain is complete.
+    /// Records that a server is stopping because its drain has completed.
     pub fn stops(&self, id: &str, incarnation: u64) {
         let callers = &mut self.0.lock().callers;
         if callers.majority().is_some() {
@@ -68,7 +83,7 @@ impl Checker {
         }
     }
 
-    /// Checks a call that ends now.
+    /// Checks that a call that has just finished did not go to a stopped server.
     pub fn called(&self, who: &str, id: &str, incarnation: u64) {
         if let Some((_, time)) =
             self.0.lock().callers.stopped.get(id).filter(|it| it.0 == incarnation)
@@ -77,7 +92,9 @@ impl Checker {
         }
     }
 
-    /// Returns the time at which a server has stopped, unless its id has served since, as after a restore.
+    /// Returns the time at which the instance `id` stopped after it was drained (taken out of
+    /// service). Returns `None` if an instance with that id has been in service since then, for
+    /// example after a restore from a backup.
     pub fn stopped_for_good(&self, id: &str) -> Option<Duration> {
         let seen = self.0.lock();
         let (_, time) = *seen.callers.stopped.get(id)?;
@@ -85,7 +102,8 @@ impl Checker {
         (!later.any(|step| serving(step).any(|it| it == id))).then_some(time)
     }
 
-    /// Checks the list of a caller that knows these `nodes`.
+    /// Checks that a caller's cached instance list, `ids`, is recent enough (invariant L7). The
+    /// `nodes` argument lists the nodes that the caller is configured with.
     pub fn chooses_from(&self, who: &str, ids: &BTreeSet<String>, nodes: &[Host]) {
         let seen = self.0.lock();
         if !seen.callers.majority().is_some_and(|it| nodes.iter().any(|node| it.contains(node))) {
@@ -98,7 +116,8 @@ impl Checker {
             }
             assert!(
                 step.time > oldest,
-                "L7: {who} has the instances {ids:?} of {CALLED}, which is wrong since {oldest:?} or longer"
+                "L7: {who} has the instances {ids:?} of {CALLED}, which have been stale since \
+                 {oldest:?} or earlier"
             );
         }
     }

@@ -1,5 +1,6 @@
-//! The checks for a time without faults: no node says that it cannot work, and whoever waits for a
-//! change is woken (L5).
+//! Checks the cluster's behaviour while no faults are injected. During such a period, no node may
+//! report that it is unavailable, and every request that waits for a change must be woken promptly
+//! (invariant L5).
 
 use std::time::Duration;
 
@@ -8,14 +9,17 @@ use simulator::now;
 use super::{Checker, Seen};
 use crate::fuzzer::model::Record;
 
-/// The time from a change to the response of a request that waits for it.
+/// The maximum time between a change and the response to a request that is waiting for it.
 const WOKEN_WITHIN: Duration = Duration::from_secs(1);
 
-/// The further time for a change that has left the watch cache, until the history has it on disk.
+/// Extra time allowed for writing a change to the on-disk history after the watch cache has dropped
+/// the change.
 const WRITTEN_WITHIN: Duration = Duration::from_secs(1);
 
 impl Checker {
-    /// For nodes whose watch caches lose changes at once.
+    /// Extends the deadline for reads, to allow time for changes to be written to the on-disk
+    /// history. Call this method if the in-memory watch cache is so small that changes are evicted
+    /// immediately.
     pub fn let_readers_wait_for_history(&self) {
         self.0.lock().waits_for_history = WRITTEN_WITHIN;
     }
@@ -24,18 +28,22 @@ impl Checker {
         self.0.lock().calm_since = is_calm.then(now);
     }
 
-    /// Returns whether there has been no fault since that time.
+    /// Returns true if the cluster has been free of faults since `time`.
     pub fn is_calm_since(&self, time: Duration) -> bool {
         self.0.lock().is_calm_since(time)
     }
 
-    /// Checks that a request, which has waited from `sent` until now, was not overdue since this
-    /// revision.
+    /// Checks that a waiting request got its response promptly after the change at `revision`. The
+    /// request was sent at time `sent`, and the response has just arrived.
     pub fn was_woken(&self, request: &str, sent: Duration, revision: u64) {
         self.0.lock().was_woken(request, sent, revision);
     }
 
-    /// The same for the first change of the `wanted` records after a revision, if there is one.
+    /// Checks that a waiting request got its response promptly after the expected change. The
+    /// expected change is the first one that matches `wanted` and is newer than the revision
+    /// `after`. Does nothing if there is no such change.
+    ///
+    /// Use [`Self::was_woken`] if the revision of the change is already known.
     pub fn waited(
         &self,
         request: &str,
@@ -52,7 +60,7 @@ impl Seen {
         let due = self.log[&revision].time.max(sent) + WOKEN_WITHIN + self.waits_for_history;
         assert!(
             now() <= due || !self.is_calm_since(sent),
-            "L5: {request} of {sent:?} was not woken by revision {revision}"
+            "L5: {request} sent at {sent:?} was not woken by revision {revision}"
         );
     }
 

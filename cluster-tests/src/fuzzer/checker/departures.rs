@@ -1,4 +1,5 @@
-//! The revisions at which instances leave service or change hands, for the checks of agents (S21).
+//! Finds the revisions at which an instance leaves service or moves to another session. The fuzzer
+//! uses these revisions to check that agents satisfy invariant S21.
 
 use std::sync::Arc;
 
@@ -8,24 +9,27 @@ use crate::fuzzer::model::{Key, Model, Record, Records, Write, is_serving};
 #[derive(Debug)]
 pub struct Departure {
     pub id: String,
-    #[expect(dead_code, reason = "for the message of a failure")]
+    #[expect(dead_code, reason = "shown in failure messages")]
     pub revision: u64,
-    /// The names of its session before and after.
+    /// The name of the session that the instance belonged to before this change.
     pub from: Option<String>,
+    /// The name of the session that the instance belongs to after this change.
     pub to: Option<String>,
     pub still_serves: bool,
     pub is_eviction: bool,
 }
 
 impl Checker {
-    /// Returns the newest state, also as records.
+    /// Returns the latest model state and its records.
     pub fn state(&self) -> (Model, Arc<Records>) {
         let seen = self.0.lock();
         let step = seen.log.values().next_back().expect("the cluster has begun");
         (step.model.clone(), step.records.clone())
     }
 
-    /// Returns the departures from an app after the revision `checked`, which it advances. A drain is none.
+    /// Returns the instances of `app` that stopped serving or moved to another session after
+    /// revision `checked`. Instances that an operator took out of service are not included. Sets
+    /// `checked` to the last revision examined.
     pub fn departures(&self, app: &str, checked: &mut u64) -> Vec<Departure> {
         let seen = self.0.lock();
         let mut departures = Vec::new();

@@ -1,4 +1,4 @@
-//! The checks of what nodes do, at the moment in which they do it.
+//! Checks invariants each time a simulated node reports an action, such as granting a vote.
 
 use std::any::Any;
 use std::collections::BTreeSet;
@@ -24,14 +24,16 @@ use super::{Checker, Seen, Step, shortest, translate};
 use crate::fuzzer::model::{Entry, Limits, Model, Reply, Write, difference};
 use crate::simulation::{Disk, TooOld, Unfit, voting_disks};
 
-/// The longest time between two answers of a node that a leader is in contact with.
+/// Maximum time between two responses from a node. After a longer gap, the checker assumes that the
+/// leader has lost contact with the node.
 const CONTACT_GAP_MAX: Duration = Duration::from_millis(400);
 
-/// The time for which a node that does not serve heartbeats keeps sessions from expiring (rule 5).
+/// How long sessions are protected from expiry when a node stops serving heartbeats (rule 5 in
+/// ARCHITECTURE.md).
 const EXCUSED_FOR: Duration = Duration::from_secs(60);
 
 impl Checker {
-    /// Takes what the running process shows with `observe!`.
+    /// Handles an event that the current process reported with `observe!`.
     pub fn observe(&self, event: &dyn Any) {
         let node = simulator::host();
         let mut seen = self.0.lock();
@@ -60,7 +62,7 @@ impl Seen {
             Observed::Acknowledges { vote, upto } => {
                 assert!(
                     disk.has_vote(vote),
-                    "S7: node {node} follows {vote} without that vote on its disk"
+                    "S7: node {node} accepted {vote} before syncing it to disk"
                 );
                 let unsynced = upto.filter(|upto| disk.has_unsynced(*upto));
                 assert_eq!(
@@ -71,15 +73,15 @@ impl Seen {
             Observed::Grants(vote) => {
                 assert!(
                     disk.has_vote(vote),
-                    "S7: node {node} grants {vote} without that vote on its disk"
+                    "S7: node {node} granted {vote} before syncing it to disk"
                 );
             }
             Observed::KnowsLeader { leader, term } => {
                 let first = *self.leaders.entry(term).or_insert(leader);
-                assert_eq!(first, leader, "S14: node {node} knows a second leader of term {term}");
+                assert_eq!(first, leader, "S14: node {node} saw a second leader in term {term}");
             }
             Observed::UsesDisk(ref id) => drop(self.disk_ids.insert(node, id.clone())),
-            // The first voters are known once their cluster has an entry.
+            // The initial voters are not known until the cluster has applied an entry.
             Observed::Stands if self.voting_disks.is_empty() => {}
             Observed::Stands => {
                 let id = &self.disk_ids[&node];
@@ -87,7 +89,10 @@ impl Seen {
                     self.voting_disks.extend(disk.voting_disks());
                 }
                 let is_voter = self.voting_disks.contains(id);
-                assert!(is_voter, "S14: node {node} stands for election, but {id} has never voted");
+                assert!(
+                    is_voter,
+                    "S14: node {node} stands for election, but {id} was never a voter"
+                );
             }
             Observed::Hears(called) => {
                 let (since, last) = self.contacts.entry((node, called)).or_insert((now(), now()));
@@ -109,9 +114,9 @@ impl Seen {
         let binary = Binary::this();
         assert!(
             cluster_version <= binary.cluster_version,
-            "S24: node {node} applies level {cluster_version} with {binary}"
+            "S24: node {node} applies cluster version {cluster_version} with {binary}"
         );
-        // A node that has the same state as another one, and applies the same entry, adds nothing.
+        // Skip verification if the node applies a known entry to a state that was already checked.
         let follows = self.applied.insert(node, id.index) == Some(id.index - 1);
         let is_new = !follows || !self.log.contains_key(&id.index);
         if is_new && let Err(why) = catalog.verify() {
@@ -121,14 +126,14 @@ impl Seen {
         else {
             return self.committed(node, applied);
         };
-        assert_eq!(*first_id, id, "S1: node {node} applies another entry than earlier nodes");
+        assert_eq!(*first_id, id, "S1: node {node} applies a different entry than other nodes");
         if first.state_hash() != catalog.state_hash() {
             let records =
                 |it: &Catalog| BTreeSet::from_iter(it.records().map(|it| format!("{it:?}")));
-            let own = records(catalog);
+            let ours = records(catalog);
             let others = records(first);
-            let more = own.difference(&others).next();
-            let fewer = others.difference(&own).next();
+            let more = ours.difference(&others).next();
+            let fewer = others.difference(&ours).next();
             panic!(
                 "S9: at revision {}, node {node} has {more:?}, and another node {fewer:?}",
                 id.index
@@ -159,7 +164,7 @@ impl Seen {
         if let EntryPayload::Normal(proposal) = &entry.payload {
             let command = command.insert(proposal.command.decode().expect("it was applied"));
             let mut entry = translate::entry(id, proposal, command);
-            let response = translate::respond(&outcome.result);
+            let response = translate::result(&outcome.result);
             match &entry.write {
                 Write::Other => log(format!("revision {revision}: {command:?}")),
                 write => {
@@ -169,13 +174,14 @@ impl Seen {
                     ));
                 }
             }
-            // A new secret may overtake a write, too. The model has no secrets.
+            // The token's secret may also have been rotated while the write was in flight. The
+            // model does not track secrets.
             let changed = entry
                 .author
                 .as_ref()
                 .and_then(|it| Some(before.model.tokens.get(&it.name)?.changed > it.known_at));
             if changed == Some(true) && response == Err(Code::Unauthenticated) {
-                (entry.write, entry.repeatable) = (Write::Other, None);
+                (entry.write, entry.idempotency) = (Write::Other, None);
             }
             if limit!(TIMERS_PER_ENTRY_MAX) < TIMERS_PER_ENTRY_MAX {
                 entry.postponed = translate::overridden(catalog);
@@ -184,7 +190,7 @@ impl Seen {
             let expected = step.model.apply(&Entry { write, ..entry.clone() });
             assert!(
                 entry.write == Write::Other || expected == (outcome.revision.0, response.clone()),
-                "S1: revision {revision}, {:?}, has answered {response:?} at {}, and should have {expected:?}",
+                "S1: revision {revision}, {:?}, returned {response:?} at {}, expected {expected:?}",
                 entry.write,
                 outcome.revision
             );
@@ -200,7 +206,7 @@ impl Seen {
         assert_eq!(
             catalog.grace_left_ms(),
             step.model.grace_left_ms(),
-            "S17: the grace period (left) at revision {revision} is not the model's"
+            "S17: the grace period (left) at revision {revision} differs from the model's"
         );
         if records != *step.records {
             step.records = Arc::new(records);
@@ -212,7 +218,9 @@ impl Seen {
         self.newest = self.newest.max(revision);
     }
 
-    /// Returns the step on which an entry builds, which is the first state if it begins a cluster.
+    /// Returns the step (a log entry and the resulting state) that precedes `revision`. If
+    /// `revision` is the cluster's first entry, creates a step for the initial state and returns
+    /// that step.
     fn step_before(&mut self, revision: u64, catalog: &Catalog) -> &Step {
         let began_after = catalog.clock().began_after.0;
         if revision == began_after + 1 {
@@ -240,7 +248,7 @@ impl Seen {
         }
         let before = self.log.get(&(revision - 1));
         before.unwrap_or_else(|| {
-            panic!("S8: revision {revision} is applied before the one in front of it")
+            panic!("S8: revision {revision} is applied before the previous revision")
         })
     }
 
@@ -278,24 +286,27 @@ impl Seen {
                 let passed = self.passed.get(&node).copied().unwrap_or_default();
                 assert!(
                     !(node == leader || is_in_contact) || now() > passed + EXCUSED_FOR,
-                    "rule 5: {evicted}, although its client has kept calling node {node}"
+                    "rule 5: {evicted}, although its client kept sending heartbeats to node {node}"
                 );
             }
         }
     }
 }
 
-/// Checks that a restored state has no revision, session, epoch or token of an earlier cluster (S15).
-/// These are microseconds since 1970, so no other number in a record comes near them.
+/// Checks that a restored state contains no revision, session id, epoch or fencing token from an
+/// earlier cluster (invariant S15). The check searches each record for any number in the range
+/// `earlier`. Unrelated numbers do not match, because the range holds very large values: timestamps
+/// in microseconds since 1970.
 fn check_renumbered(catalog: &Catalog, earlier: Range<u64>) {
     for record in catalog.records().map(|it| format!("{it:?}")) {
         let mut numbers = record.split(|c: char| !c.is_ascii_digit()).flat_map(str::parse::<u64>);
         let old = numbers.find(|number| earlier.contains(number));
-        assert_eq!(old, None, "S15: a number of an earlier cluster is in {record}");
+        assert_eq!(old, None, "S15: a number from an earlier cluster appears in {record}");
     }
 }
 
-/// Checks the rings and shard sets after an entry against those before it (S11, S17).
+/// Checks that a log entry changed the rings and shard assignments only in permitted ways
+/// (invariants S11 and S17).
 fn check_assignments(before: &Catalog, after: &Catalog, revision: u64, command: Option<&Command>) {
     for (name, app) in after.apps_after(None) {
         if let (Some(old), Some(new)) = (before.ring(name), &app.ring) {
@@ -335,7 +346,7 @@ fn check_assignments(before: &Catalog, after: &Catalog, revision: u64, command: 
                     after.instance(holder).is_some() && after.state_of(holder) != State::Suspect;
                 assert!(
                     is_up && token.0 == revision,
-                    "S11: {passes}, which is suspect, gone, or has an old token"
+                    "S11: {passes}, but that holder is suspect or gone, or its token is old"
                 );
                 assert_eq!(after.grace_left_ms(), None, "S17: {passes}");
             }

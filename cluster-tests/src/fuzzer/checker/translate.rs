@@ -1,4 +1,4 @@
-//! Puts the commands, outcomes and records of `crates/registry/` into the terms of the model.
+//! Translates the commands, outcomes and records of `crates/registry/` into the model's types.
 
 use std::collections::BTreeSet;
 
@@ -15,8 +15,8 @@ use roster_storage::raft_types::LogId;
 use roster_wire::error::Code;
 
 use crate::fuzzer::model::{
-    ApiResponse, Author, Condition, Entry, Key, Lock, OnHost, Owner, Patch, Quotas, Record,
-    Records, Register, Repeatable, Reply, Write, document_text, instance_text,
+    Author, Condition, Entry, IdempotentRequest, Key, Lock, ModelResult, OnHost, Owner, Patch,
+    Quotas, Record, Records, Register, Reply, Write, format_document, format_instance,
 };
 
 pub fn entry(id: LogId, proposal: &Proposal, command: &Command) -> Entry {
@@ -26,9 +26,10 @@ pub fn entry(id: LogId, proposal: &Proposal, command: &Command) -> Entry {
         term: id.committed_leader_id().term,
         time_ms: proposal.stamp.cluster_ms,
         author: author.map(|it| Author { name: it.name.to_string(), known_at: it.known_at.0 }),
-        repeatable: command
-            .request()
-            .map(|it| Repeatable { key: format!("{:?} {}", it.key, it.part), digest: it.digest }),
+        idempotency: command.request().map(|it| IdempotentRequest {
+            key: format!("{:?} {}", it.key, it.part),
+            digest: it.digest,
+        }),
         call: if let Command::AcquireLock(c) = command { c.request_id } else { 0 },
         write: write(command),
         postponed: [].into(),
@@ -147,7 +148,8 @@ pub fn write(command: &Command) -> Write {
     }
 }
 
-/// Replaces what a quota on bytes has rejected by [`Write::BeyondBytes`].
+/// Returns [`Write::BeyondBytes`] in place of a write that was rejected for exceeding a byte quota.
+/// Other writes are returned unchanged. Each write in a batch is handled separately.
 pub fn within_bytes(write: &Write, result: &Result<command::Reply, Rejection>) -> Write {
     let replace = |write: &Write, rejection: Option<&Rejection>| match rejection {
         Some(Rejection::QuotaReached { token, quota: Quota::Bytes, .. }) if write.may_grow() => {
@@ -219,7 +221,7 @@ fn condition(condition: command::Condition) -> Condition {
     }
 }
 
-pub fn respond(result: &Result<command::Reply, Rejection>) -> ApiResponse {
+pub fn result(result: &Result<command::Reply, Rejection>) -> ModelResult {
     use command::Reply as Own;
     let code = |rejection: &Rejection| ApiError::from(rejection.clone()).code().clone();
     Ok(match result.as_ref().map_err(code)? {
@@ -234,27 +236,35 @@ pub fn respond(result: &Result<command::Reply, Rejection>) -> ApiResponse {
         Own::OpenSession(it) => Reply::Opened(it.session.0),
         Own::AcquireLock(Acquisition::Holds { fencing_token })
         | Own::LeaveQueue(QueueExit::Holds { fencing_token }) => Reply::Holds(fencing_token.0),
-        Own::AcquireLock(Acquisition::Waits) | Own::LeaveQueue(QueueExit::Kept) => Reply::Waits,
+        Own::AcquireLock(Acquisition::Waits) | Own::LeaveQueue(QueueExit::StillQueued) => {
+            Reply::Waits
+        }
         Own::AcquireLock(Acquisition::GivenUp) => return Err(Code::LockHeld),
         Own::LeaveQueue(QueueExit::NotQueued) => return Err(Code::StaleToken),
         _ => Reply::Done,
     })
 }
 
-/// The counterpart of the model's records.
+/// Converts a node's catalogue to records that can be compared with the model's.
 pub fn records(catalog: &Catalog) -> Records {
     let mut records = Records::new();
     for (name, app) in catalog.apps_after(None) {
         records.insert(Record::new("app", name, ""), String::new());
         for (id, live) in &app.instances {
             let state = catalog.state_of(&InstanceKey::new(name.clone(), id.clone())).as_str();
-            let text =
-                instance_text(live.incarnation.0, live.revision.0, state, live.profile.metadata());
-            records.insert(Record::new("instance", name, id), text);
+            let value = format_instance(
+                live.incarnation.0,
+                live.revision.0,
+                state,
+                live.profile.metadata(),
+            );
+            records.insert(Record::new("instance", name, id), value);
         }
         for (id, it) in &app.documents {
-            records
-                .insert(Record::new("document", name, id), document_text(it.revision.0, &it.value));
+            records.insert(
+                Record::new("document", name, id),
+                format_document(it.revision.0, &it.value),
+            );
         }
     }
     for key in catalog.all_locks_after(None) {
@@ -266,8 +276,8 @@ pub fn records(catalog: &Catalog) -> Records {
     }
     for (id, it) in catalog.sessions() {
         let payer = it.token.as_ref().map(|name| name.as_str());
-        let text = format!("{:?}", (it.ttl_ms(), it.touched.0, it.suspect, payer));
-        records.insert(Record::new("session", "", id.0), text);
+        let value = format!("{:?}", (it.ttl_ms(), it.touched.0, it.suspect, payer));
+        records.insert(Record::new("session", "", id.0), value);
     }
     records
 }

@@ -1,4 +1,9 @@
-//! The checks of each line of a watch: against the model (S10), the other watches, and drains (S20).
+//! Checks each message that a watch receives. The message must be consistent with the reference
+//! model (invariant S10) and with the other watches.
+//!
+//! Also checks drains, which take an instance out of service. A drain must wait until every
+//! subscriber has acknowledged the change, unless the subscriber's node has lost the watch
+//! (invariant S20).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Included};
@@ -15,15 +20,17 @@ use crate::watch::{EventRun, Interest, Listener, WatchHistory};
 pub(super) struct Watch {
     listener: Listener,
     token: Option<&'static str>,
-    /// The records that its lines so far amount to, and their revision.
+    /// The revision that the watch has reached, and a copy of the records built from the events
+    /// that the watch has received.
     copy: Option<(u64, Records)>,
-    /// True if it has a filter for the instances that should get calls.
+    /// Whether the watch is filtered to the instances that should receive traffic.
     is_filtered: bool,
-    /// Its name, if it acknowledges changes when a drain asks for it.
+    /// The name under which the watch is registered as a subscriber. It is set only if the watch
+    /// acknowledges changes. Draining an instance waits for these acknowledgements.
     subscriber: Option<String>,
 }
 
-/// A drain, as of the moment at which it was complete.
+/// A drain, as recorded at the moment it completed.
 pub(super) struct Drain {
     instance: Record,
     revision: u64,
@@ -32,7 +39,7 @@ pub(super) struct Drain {
 }
 
 impl Checker {
-    /// Returns the number for [`Self::watched`].
+    /// Registers a watch, and returns the index to pass to [`Self::watched`].
     pub fn add_watch(&self, listener: Listener, token: Option<&'static str>) -> usize {
         let mut seen = self.0.lock();
         seen.watches.push(Watch {
@@ -45,19 +52,21 @@ impl Checker {
         seen.watches.len() - 1
     }
 
-    /// Records that a watch shows only the instances that should get calls.
+    /// Records that a watch is filtered to the instances that should receive traffic.
     pub fn filtered(&self, watch: usize) {
         self.0.lock().watches[watch].is_filtered = true;
     }
 
-    /// Checks what `take` passes to the listener of a watch.
+    /// Calls `take`, which passes newly received lines of a watch stream to the watch's
+    /// [`Listener`]. Then checks that the events received so far match the committed log.
     pub fn watched(&self, watch: usize, take: impl FnOnce(&mut Listener)) {
         let mut seen = self.0.lock();
         take(&mut seen.watches[watch].listener);
         seen.check_watch(watch);
     }
 
-    /// Checks that a watch which was opened at `opened` has all changes but the very last.
+    /// Checks that a watch has received all changes except the most recent ones. `opened` is the
+    /// time at which the watch was opened.
     pub fn has_caught_up(&self, watch: usize, opened: Duration) {
         let seen = self.0.lock();
         let Watch { listener, is_filtered, .. } = &seen.watches[watch];
@@ -67,7 +76,8 @@ impl Checker {
         }
     }
 
-    /// Checks that a node's history has the events that watches have got, in a range of revisions.
+    /// Checks that a node's history contains the same events that watches received, within a range
+    /// of revisions.
     pub fn read_history(
         &self,
         request: &str,
@@ -78,17 +88,20 @@ impl Checker {
         for (revision, all) in self.0.lock().events.iter().filter(|it| revisions.contains(it.0)) {
             let expected = Vec::from_iter(all.iter().filter(|event| interest.wants(event)));
             let found = Vec::from_iter(events.iter().filter(|it| it["revision"] == *revision));
-            assert_eq!(found, expected, "S10: {request} (left) and a watch at revision {revision}");
+            assert_eq!(
+                found, expected,
+                "S10: {request} (left) and a watch differ at revision {revision}"
+            );
         }
     }
 
-    /// Returns the apps and locks of which watches have got events.
+    /// Returns the names of the apps and locks for which watches have received events.
     pub fn names_in_events(&self) -> BTreeSet<String> {
         let seen = self.0.lock();
         seen.events.values().flatten().filter_map(Interest::name_in).map(str::to_owned).collect()
     }
 
-    /// Records that a watch is open as the subscriber with this name.
+    /// Records that a watch belongs to the subscriber with this name.
     pub fn subscribed(&self, watch: usize, name: &str) {
         self.0.lock().watches[watch].subscriber = Some(name.into());
     }
@@ -100,8 +113,9 @@ impl Checker {
         *highest = revision.max(*highest);
     }
 
-    /// Records that the drain of an instance is complete, and keeps it for the subscribers that have
-    /// not acknowledged it.
+    /// Records that an instance has been drained (taken out of service). A later check uses this
+    /// record to find subscribers (clients that watch the app) that had not acknowledged the change
+    /// when the drain completed.
     pub fn drained(&self, instance: Record, revision: u64) {
         let seen = &mut *self.0.lock();
         let [before, after] =
@@ -113,8 +127,8 @@ impl Checker {
         }
     }
 
-    /// Checks that the initial states of all watches fit their events, also for the kinds that the
-    /// model does not have.
+    /// Checks that every watch's initial state is consistent with the events that watches received.
+    /// This includes object kinds that the model does not track.
     pub fn check_initial_states(&self) {
         let history = WatchHistory::new();
         for watch in self.0.lock().watches.iter().filter(|watch| !watch.is_filtered) {
@@ -165,7 +179,7 @@ impl Seen {
         });
         assert!(
             upto == run.after || self.log.contains_key(&upto),
-            "S10: {who} has revision {upto}, and no node"
+            "S10: {who} is at revision {upto}, which no node has applied"
         );
         let mut earlier = None;
         let mut last_change = None;
@@ -191,12 +205,14 @@ impl Seen {
             last_change = last_change.max((!events.is_empty()).then_some(*revision));
         }
         *checked = upto;
-        // A drain may pass over a subscriber with an older state only if its node has lost the watch.
+        // A drain is allowed to complete without a lagging subscriber only if the subscriber's node
+        // has lost the watch.
         for Drain { instance, revision, newest, acknowledged } in &self.drains {
-            let lacks = subscriber.as_ref().is_some_and(|it| acknowledged.get(it) < Some(revision));
+            let is_behind =
+                subscriber.as_ref().is_some_and(|it| acknowledged.get(it) < Some(revision));
             let is_concerned = is_wanted(&run.interest, instance) && run.after < *revision;
             assert!(
-                !(lacks && is_concerned && upto > *newest),
+                !(is_behind && is_concerned && upto > *newest),
                 "S20: the drain of {instance} at revision {revision} was complete without {who}"
             );
         }
@@ -218,10 +234,10 @@ fn is_wanted(interest: &Interest, record: &Record) -> bool {
 }
 
 fn apply(records: &mut Records, event: &Value) {
-    let text = |field: &str| event[field].as_str().unwrap_or_default();
-    let name = event["app"].as_str().unwrap_or(text("id"));
-    match Record::of_view(text("kind"), name, text("id"), &event["value"]) {
-        Some((record, value)) if text("event") == "put" => drop(records.insert(record, value)),
+    let string = |field: &str| event[field].as_str().unwrap_or_default();
+    let name = event["app"].as_str().unwrap_or(string("id"));
+    match Record::of_view(string("kind"), name, string("id"), &event["value"]) {
+        Some((record, value)) if string("event") == "put" => drop(records.insert(record, value)),
         Some((record, _)) => drop(records.remove(&record)),
         None => {}
     }

@@ -1,5 +1,5 @@
-//! The checks of the way of a write: it is passed on only while its client waits (S19), and takes
-//! effect no more often than it was sent (S1).
+//! Checks how nodes handle writes. A write must only be forwarded while its client is still waiting
+//! (invariant S19). It must not take effect more often than it was sent (invariant S1).
 
 use std::time::Duration;
 
@@ -8,20 +8,23 @@ use simulator::now;
 
 use super::{Checker, Seen, translate};
 
-/// The time in which a running node notices that a connection is closed.
+/// The maximum time that a running node takes to notice a closed connection.
 const NOTICED_WITHIN: Duration = Duration::from_millis(5);
 
-/// The longest time from a node to the leader's log (docs/reference/http-api.md), with a margin for large calls.
+/// The maximum time between a node forwarding a write and the leader appending it
+/// (docs/reference/http-api.md), plus a margin for large requests.
 const APPENDED_WITHIN: Duration = Duration::from_millis(600);
 
-/// All requests for one write.
+/// Tracks all requests sent for one write.
 #[derive(Debug, Default)]
 pub(super) struct Sent {
-    /// The number of those that may have an effect.
+    /// The maximum number of times that the write may be applied. Each request that was sent counts
+    /// once, unless the cluster is required not to apply that request.
     allowed: usize,
-    /// The revisions of their effects.
+    /// The revisions at which the write took effect.
     effects: Vec<u64>,
-    /// The invariant and the reason for which the last one must have none.
+    /// The failure message to report if the last request takes effect. Only set if that request
+    /// must have no effect. The message names the violated invariant and gives the reason.
     why_not: Option<&'static str>,
     passed_on: Option<Duration>,
     given_up: Option<Duration>,
@@ -38,7 +41,8 @@ impl Sent {
     }
 }
 
-/// Each of these takes the name of a write.
+/// Methods that track writes. Each identifies a write by its
+/// [`name`](crate::fuzzer::model::Write::name).
 impl Checker {
     /// Records that a client is about to send a write.
     pub fn sends(&self, name: &str) {
@@ -47,7 +51,8 @@ impl Checker {
         (sent.allowed, sent.why_not) = (sent.allowed + 1, None);
     }
 
-    /// Records that one request for a write must have no effect.
+    /// Decrements the number of times that the write `name` may be applied. Call this when an
+    /// attempt to send the write has failed and is guaranteed to have no effect.
     pub fn must_not_be_applied(&self, name: &str, why: &'static str) {
         let mut seen = self.0.lock();
         let sent = seen.sent.get_mut(name).expect("it was sent");
@@ -55,12 +60,14 @@ impl Checker {
         sent.check(name);
     }
 
-    /// Records that a client has closed the connection of a write, and that no fault holds that up.
+    /// Records that a client gave up on a write and closed its connection. Do not call this if an
+    /// injected fault could make the node notice the closed connection late.
     pub fn gave_up(&self, name: &str) {
         self.0.lock().sent.get_mut(name).expect("it was sent").given_up = Some(now());
     }
 
-    /// Records that paused nodes go on, and have yet to look at their connections.
+    /// Records that paused nodes were just resumed. They may not have noticed yet that clients have
+    /// disconnected.
     pub fn resumed(&self) {
         self.0.lock().resumed = now();
     }
@@ -77,7 +84,7 @@ impl Seen {
         let Some((name, sent)) = self.sent_as(command) else { return };
         sent.passed_on = Some(now());
         let is_late = sent.given_up.is_some_and(|it| now() > it.max(resumed) + NOTICED_WITHIN);
-        assert!(!is_late, "S19: the write {name} is passed on after its client has gone: {sent:?}");
+        assert!(!is_late, "S19: the write {name} is forwarded after its client has left: {sent:?}");
     }
 
     pub(super) fn appends(&mut self, command: &EncodedCommand) {
@@ -85,7 +92,7 @@ impl Seen {
         let is_late = sent.passed_on.is_some_and(|it| now() > it + APPENDED_WITHIN);
         assert!(
             !is_late,
-            "S19: the write {name} is appended long after it was passed on: {sent:?}"
+            "S19: the write {name} is appended long after it was forwarded: {sent:?}"
         );
     }
 

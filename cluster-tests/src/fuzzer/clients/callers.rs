@@ -1,5 +1,7 @@
-//! Callers that choose instances from the Rust client's cache, and the servers that they call, which
-//! drain and stop (S20, L7). No fault hits them, only the nodes.
+//! Simulates application servers and the clients that call them. The clients pick a server from the
+//! Rust client library's instance cache. The servers repeatedly drain (go out of service) and stop,
+//! which tests invariants S20 and L7. Faults affect only the Roster nodes, not these clients and
+//! servers.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -13,15 +15,16 @@ use simulator::{log, now};
 use tokio::task::spawn_local;
 use tokio::time::sleep;
 
-use super::{Job, Program};
+use super::{FuzzClient, Job};
 use crate::client::instance;
 use crate::fuzzer::any_ms;
-use crate::fuzzer::checker::{ASKED_EVERY, RESPONSES_WITHIN};
-use crate::fuzzer::setup::{self, CALLED, token_text};
+use crate::fuzzer::checker::{QUERY_INTERVAL, QUERY_TIMEOUT};
+use crate::fuzzer::setup::{self, CALLED, token_secret};
 use crate::simulation::addresses;
 
-impl Program {
-    /// Runs a caller at each node for ever, and finds out which nodes work for them.
+impl FuzzClient {
+    /// Starts one simulated client per node, and monitors which nodes are available to these
+    /// clients. Each client repeatedly picks a server from its cached instance list. Never returns.
     pub(super) async fn call_servers(self: &Rc<Self>) -> Option<()> {
         let nodes = self.shared.nodes.lock().clone();
         let callers = join_all(nodes.iter().map(|first| self.keep_calling(*first, nodes.clone())));
@@ -31,7 +34,7 @@ impl Program {
                 for node in self.shared.nodes.lock().iter().filter(|it| surveyed.insert(**it)) {
                     spawn_local(self.clone().survey(*node));
                 }
-                sleep(ASKED_EVERY).await;
+                sleep(QUERY_INTERVAL).await;
             }
         };
         tokio::select! {
@@ -41,28 +44,30 @@ impl Program {
     }
 
     async fn survey(self: Rc<Self>, node: u64) {
-        let client = self.plain_client(self.token(setup::PLAIN)).with_timeout(RESPONSES_WITHIN);
+        let client = self.plain_client(self.token(setup::PLAIN)).with_timeout(QUERY_TIMEOUT);
         loop {
             let sent = now();
             let response = client.at(node).get(&instance("none", "it")).await;
             self.checker.surveyed(node, sent, response.is_err_and(|it| it.status() == Some(404)));
-            sleep(ASKED_EVERY).await;
+            sleep(QUERY_INTERVAL).await;
         }
     }
 
-    /// The client has the default settings.
+    /// Repeatedly simulates a call to a server picked from a cached instance list. Checks that the
+    /// server did not stop before the call finished, and that the list is recent enough. Uses a
+    /// client with default settings, which starts by connecting to the node whose id is `first`.
     async fn keep_calling(&self, first: u64, mut nodes: Vec<u64>) {
         fastrand::shuffle(&mut nodes);
         nodes.sort_by_key(|node| *node != first);
         let urls = Vec::from_iter(nodes.iter().map(|id| format!("http://{}", addresses(*id)[0])));
-        let token = self.token(setup::PLAIN).map(|name| Token::Text(token_text(name)));
+        let token = self.token(setup::PLAIN).map(|name| Token::Text(token_secret(name)));
         let client = Client::with(&urls.join(","), Options { token, ..Options::default() });
         let client = client.expect("a client");
         let who = format!("the caller of nodes {nodes:?}");
         let cache = loop {
-            match client.follow_instances(CALLED).await {
+            match client.watch_instances(CALLED).await {
                 Ok(cache) => break cache,
-                Err(_) => sleep(ASKED_EVERY).await,
+                Err(_) => sleep(QUERY_INTERVAL).await,
             }
         };
         let probe = &self.shared.probe;
@@ -72,7 +77,8 @@ impl Program {
             if probe.starves_clients() {
                 continue;
             }
-            // Nodes with no room for absent subscribers forget one that moves.
+            // Skip this check if the limit on remembered disconnected subscribers is reduced. A
+            // node then forgets a subscriber that switches to another node.
             if let Some(chosen) = chosen.filter(|_| !probe.has_shrunk("ABSENT_BYTES_MAX")) {
                 self.checker.called(&who, &chosen.id, chosen.incarnation.0);
             }
@@ -82,9 +88,10 @@ impl Program {
         }
     }
 
-    /// Serves for a while, drains and stops. Succeeds if the drain is complete.
+    /// Registers an instance and waits for a while. Then drains the instance (takes it out of
+    /// service) and deregisters it. Succeeds if the drain completes.
     pub(super) async fn serve(&self) -> Option<()> {
-        // A caller of xDS knows it only by its address.
+        // Derive the id from the address, because xDS callers see only the address.
         let ip = Ipv4Addr::from_bits(0x7f00_0000 + fastrand::u32(..1 << 24));
         let id = format!("{:08x}", ip.to_bits());
         let path = instance(CALLED, &id);

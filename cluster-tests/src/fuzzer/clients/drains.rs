@@ -1,4 +1,6 @@
-//! Drains, and subscribers that take their time to acknowledge them (S20).
+//! Fuzzer jobs that test draining, which takes an instance out of service (invariant S20). Some
+//! jobs drain instances. Others watch the instances as subscribers, and acknowledge each drain
+//! after a delay.
 
 use std::rc::Rc;
 
@@ -8,7 +10,7 @@ use simulator::log;
 use tokio::task::spawn_local;
 use tokio::time::{sleep, timeout};
 
-use super::{Job, Program};
+use super::{FuzzClient, Job};
 use crate::client::instance;
 use crate::fuzzer::model::Record;
 use crate::fuzzer::{any, any_ms, setup};
@@ -16,9 +18,10 @@ use crate::watch::{Form, Interest, Line, Listener, Stream};
 
 const APP: &str = "served";
 
-impl Program {
-    /// Drains an instance of the app that others follow, or of one that none does, just as a new
-    /// subscriber comes. Succeeds if the drain is complete.
+impl FuzzClient {
+    /// Drains an instance (takes it out of service) while a new subscriber is starting to watch the
+    /// instance's app. The app is chosen at random: either one that already has subscribers, or one
+    /// that has none. Succeeds if the drain completes.
     pub(super) async fn drain(self: &Rc<Self>) -> Option<()> {
         let app = any([APP.into(), format!("{APP}-{}", self.number)]);
         let id = self.number.to_string();
@@ -34,10 +37,10 @@ impl Program {
         let policy = self.request(Method::PUT, format!("/v1/apps/{app}")).json(setup::settling());
         self.call_in_order(&policy).await.ok()?;
         serve().await?;
-        let newcomer = format!("{}.{}", self.who, fastrand::u32(..));
-        let following = spawn_local(self.clone().follow_app(app.clone(), newcomer.clone()));
+        let subscriber = format!("{}.{}", self.who, fastrand::u32(..));
+        let watching = spawn_local(self.clone().subscribe_to_app(app.clone(), subscriber.clone()));
         sleep(any_ms(0..=20)).await;
-        // Watches that have ended are expected back for 5 s, so the drain must wait longer.
+        // A drain waits 5 s for disconnected subscribers to return, so its timeout must be longer.
         let (action, field) = any([("override", "state"), ("health", "status")]);
         let request = self.request(Method::PUT, format!("{path}/{action}?wait=7s")).patient();
         let response = self.call_in_order(&request.json(json!({field: "draining"}))).await.ok();
@@ -49,34 +52,41 @@ impl Program {
             serve().await;
             sleep(any_ms(0..=500)).await;
         }
-        following.abort();
-        self.checker.acknowledged(&newcomer, u64::MAX);
-        drop(self.call(&self.request(Method::DELETE, format!("/v1/subscribers/{newcomer}"))).await);
+        watching.abort();
+        self.checker.acknowledged(&subscriber, u64::MAX);
+        drop(
+            self.call(&self.request(Method::DELETE, format!("/v1/subscribers/{subscriber}"))).await,
+        );
         self.has_drained(&drain)
     }
 
-    /// Returns `Some` if a drain is complete, or cannot be in this run.
+    /// Checks the response to a request that drains an instance (takes it out of service). Returns
+    /// `Some` if the drain completed. Also returns `Some` if this run has so many clients that the
+    /// drain may never complete.
     pub(super) fn has_drained(&self, drain: &Value) -> Option<()> {
-        // If nodes forget what absent subscribers had, one of a crowd has always just come back.
+        // With many clients, some subscriber has always just reconnected. If nodes forget the
+        // revisions that disconnected subscribers acknowledged, drains keep waiting for such
+        // subscribers.
         let is_forgetful = self.shared.probe.has_shrunk("ABSENT_BYTES_MAX");
         let is_crowded_out =
-            self.shared.is_crowd && (is_forgetful || lacks_only_rejected_watches(drain));
+            self.shared.is_crowd && (is_forgetful || waits_only_for_rejected_watches(drain));
         (drain["complete"] == true || is_crowded_out).then_some(())
     }
 
     pub(super) async fn subscribe(self: &Rc<Self>) -> Option<()> {
-        self.clone().follow_app(APP.into(), self.who.clone()).await
+        self.clone().subscribe_to_app(APP.into(), self.who.clone()).await
     }
 
-    /// Follows an app for ever. The subscriber keeps its name when it moves to another node.
-    async fn follow_app(self: Rc<Self>, app: String, name: String) -> Option<()> {
+    /// Subscribes to an app forever. The subscriber keeps its name when it switches to another
+    /// node.
+    async fn subscribe_to_app(self: Rc<Self>, app: String, name: String) -> Option<()> {
         loop {
-            self.follow_at_one_node(&app, &name).await;
+            self.subscribe_at_one_node(&app, &name).await;
             sleep(any_ms(1..=100)).await;
         }
     }
 
-    async fn follow_at_one_node(self: &Rc<Self>, app: &str, name: &str) -> Option<()> {
+    async fn subscribe_at_one_node(self: &Rc<Self>, app: &str, name: &str) -> Option<()> {
         let client = self.plain_client(self.token(setup::PLAIN));
         let node = self.any_node_id();
         let query = format!("app={app}&subscriber={name}");
@@ -85,7 +95,7 @@ impl Program {
         log(format!("{who} watches"));
         let watch = self.checker.add_watch(Listener::new(who, Interest::app(app), None), None);
         self.checker.subscribed(watch, name);
-        let follow = async {
+        let read_lines = async {
             loop {
                 let text = stream.text().await.ok()?;
                 let line: Value = serde_json::from_str(&text).expect("JSON");
@@ -98,7 +108,7 @@ impl Program {
                 spawn_local(self.clone().acknowledge(name.into(), revision));
             }
         };
-        timeout(any_ms(500..=10_000), follow).await.ok()?
+        timeout(any_ms(500..=10_000), read_lines).await.ok()?
     }
 
     async fn acknowledge(self: Rc<Self>, name: String, revision: u64) {
@@ -109,9 +119,13 @@ impl Program {
     }
 }
 
-/// A watch that is rejected as `compacted` lacks the change, and is expected back. In a crowd, there
-/// is always one.
-fn lacks_only_rejected_watches(drain: &Value) -> bool {
+/// Returns whether a drain is blocked only by watches that were rejected with the `compacted`
+/// error.
+///
+/// A drain takes an instance out of service, and waits until all watches have seen that change. If
+/// a node has rejected a watch, the drain must wait for that watch to reconnect. With many clients,
+/// some watch is always reconnecting, so the drain may never complete.
+fn waits_only_for_rejected_watches(drain: &Value) -> bool {
     let is_rejected =
         |it: &Value| it["connected"] == false && it["id"].is_null() && it["revision"].is_null();
     drain["unresponsive_nodes"] == json!([])

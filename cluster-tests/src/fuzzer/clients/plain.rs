@@ -1,5 +1,5 @@
-//! Calls over plain HTTP. Unlike the Rust client, they hide nothing that a node does: they are not
-//! repeated, and no response is dropped.
+//! Sends requests directly over HTTP, because the Rust client would hide some of a node's
+//! behaviour. This module never retries a request and never discards a response.
 
 use std::time::Duration;
 
@@ -8,15 +8,17 @@ use roster_api::registry::HeartbeatError;
 use serde_json::Value;
 use simulator::log;
 
-use super::{PATIENCE, Program};
+use super::{FuzzClient, PATIENCE};
 use crate::client::{ApiResponse, CallError, CallResult, Client};
 use crate::fuzzer::any;
-use crate::fuzzer::setup::{self, token_text};
+use crate::fuzzer::setup::{self, token_secret};
 
-/// Longer than any `--request-timeout`, so that a node's own errors arrive.
+/// A client timeout that is longer than any node's `--request-timeout`. The node therefore times
+/// out first, and the client receives the node's error response.
 pub const FULL_PATIENCE: Duration = Duration::from_secs(8);
 
-/// The codes with which a well-formed request can get the status 400.
+/// The error codes with status 400 that even a well-formed request can receive, depending on the
+/// cluster's state.
 const DEPEND_ON_STATE: [&str; 2] = ["invalid-owner", "invalid-observed"];
 
 #[derive(Clone, Debug)]
@@ -27,7 +29,7 @@ pub struct Request {
     pub body: Option<Value>,
     pub token: Option<&'static str>,
     pub patience: Duration,
-    /// `None` for any.
+    /// The node to send the request to, or `None` for a random node.
     pub node: Option<u64>,
 }
 
@@ -61,16 +63,18 @@ impl Request {
         Self { node: Some(node), ..self }
     }
 
-    /// Returns the revision of a response that tells something about the state.
+    /// Returns the revision of a response. Returns `None` if the response does not depend on the
+    /// registry's data, for example after a timeout.
     pub fn revision_of(&self, result: &CallResult) -> Option<u64> {
-        // Without its grants, a token is told of no session, and gets a rejection for each item of a batch.
-        let may_lack_grants = self.token == Some(setup::FICKLE);
+        // If a token has lost its grants, session lists are empty and every item in a batch is
+        // rejected.
+        let may_lose_grants = self.token == Some(setup::FICKLE);
         match result {
-            Ok(response) if may_lack_grants && response.text.contains(r#""code":"forbidden""#) => {
+            Ok(response) if may_lose_grants && response.text.contains(r#""code":"forbidden""#) => {
                 None
             }
             Ok(response) => Some(response.revision),
-            Err(error) if may_lack_grants && error.code() == "unknown-session" => None,
+            Err(error) if may_lose_grants && error.code() == "unknown-session" => None,
             Err(error) if matches!(error.status(), Some(404 | 409 | 412)) => {
                 error.problem().body["revision"].as_u64()
             }
@@ -79,8 +83,9 @@ impl Request {
     }
 }
 
-impl Program {
-    /// Returns a request with a token that is never revoked, if the cluster has tokens.
+impl FuzzClient {
+    /// Creates a request. If the cluster uses access tokens, the request carries a token that the
+    /// fuzzer never revokes.
     pub(super) fn request(&self, method: Method, path: impl ToString) -> Request {
         let token = self.token(setup::PLAIN);
         let patience = any([PATIENCE, PATIENCE, FULL_PATIENCE]);
@@ -105,14 +110,14 @@ impl Program {
     }
 
     pub(super) fn plain_client(&self, token: Option<&str>) -> Client {
-        self.plain.with_token(token.map(token_text))
+        self.plain.with_token(token.map(token_secret))
     }
 
     pub(super) fn any_node_id(&self) -> u64 {
         *fastrand::choice(&*self.shared.nodes.lock()).expect("a node")
     }
 
-    /// Sends a request, and puts it into the trace.
+    /// Sends a request, and logs it to the trace.
     pub(super) async fn call(&self, request: &Request) -> CallResult {
         let Request { method, path, headers, body, token, patience, node } = request;
         let node = node.unwrap_or_else(|| self.any_node_id());
@@ -141,7 +146,8 @@ impl Program {
         })
     }
 
-    /// Checks that only a fault makes a node say that it cannot work (L5).
+    /// Checks that a node reports being unavailable only if the fuzzer has injected a fault
+    /// (invariant L5 in ARCHITECTURE.md).
     pub(super) fn check_cause(&self, request: &str, sent: Duration, error: &CallError) {
         // A heartbeat also gets `not-ready` while its session is being evicted.
         let meets_eviction = error.to_string().contains(&HeartbeatError::Ending.to_string());
@@ -150,7 +156,8 @@ impl Program {
         assert!(has_cause && error.status() != Some(500), "L5: {request} at {sent:?} got {error}");
     }
 
-    /// Like [`Self::call`], for a request whose response must be as new as all earlier ones (S2).
+    /// Like [`Self::call`], but also checks that the response's revision is not older than that of
+    /// any earlier response (invariant S2).
     pub(super) async fn call_in_order(&self, request: &Request) -> CallResult {
         let known = self.checker.newest();
         let result = self.call(request).await;

@@ -1,4 +1,4 @@
-//! Clients of Consul, Eureka and Sentinel, and an agent.
+//! Jobs that use the Consul, Eureka and Sentinel protocols, and a job that runs an agent.
 
 use std::collections::BTreeSet;
 
@@ -11,14 +11,15 @@ use tokio::time::sleep;
 
 use super::plain::Request;
 use super::writes::any_key;
-use super::{Job, Program, TTL};
+use super::{FuzzClient, Job, TTL};
 use crate::client::instance;
 use crate::fuzzer::model::Key;
 use crate::fuzzer::{any, any_ms};
 
-impl Program {
-    /// Checks that a list has the ids of an app's instances. These protocols get stale responses while
-    /// there is no leader, and say so (S3).
+impl FuzzClient {
+    /// Checks that a list response contains exactly the ids of an app's instances. While there is
+    /// no leader, the compatibility APIs (such as Consul's) return stale responses. These responses
+    /// must be marked as stale (invariant S3).
     async fn list_ids(
         &self,
         app: &str,
@@ -30,23 +31,24 @@ impl Program {
         let is_stale = response.consistency.as_deref() == Some("stale");
         self.checker.responded(app, if is_stale { 0 } else { known }, response.revision);
         let records = self.checker.records(response.revision)?;
-        let own = records.keys().filter(|it| it.kind == "instance" && it.scope == app);
-        let expected = BTreeSet::from_iter(own.map(|it| it.id.clone()));
+        let instances = records.keys().filter(|it| it.kind == "instance" && it.scope == app);
+        let expected = BTreeSet::from_iter(instances.map(|it| it.id.clone()));
         let found = BTreeSet::from_iter(ids(&response.json()));
         assert_eq!(
             found, expected,
-            "S1: the list of {app} at revision {} (left) is not the model's",
+            "S1: the list of {app} at revision {} (left) differs from the model's",
             response.revision
         );
         Some(())
     }
 
-    /// Sends a heartbeat, whose success promises the instance a whole TTL (S4).
+    /// Sends a heartbeat. If it succeeds, the instance must not be evicted for a full TTL
+    /// (invariant S4).
     async fn renew_as(&self, key: Key, request: &Request) -> Option<()> {
         let known = self.checker.newest();
         let sent = now();
         let response = self.call_in_order(request).await.ok()?;
-        // Sentinel's rejections have the status 200.
+        // Sentinel reports rejections with status 200.
         let is_accepted = !response.text.contains(r#""success":false"#);
         is_accepted.then(|| self.checker.renewed_instance(&key, (known, response.revision), sent))
     }
@@ -55,7 +57,7 @@ impl Program {
         let app = any([any_key().app, "pay".into()]);
         let request = self.request(Method::GET, format!("/v1/health/service/{app}"));
         self.list_ids(&app, request, |list| {
-            texts(list, |it| it["Service"]["ID"].as_str().map(String::from))
+            collect_ids(list, |it| it["Service"]["ID"].as_str().map(String::from))
         })
         .await
     }
@@ -86,7 +88,7 @@ impl Program {
                 let ids = |list: &Value| {
                     let mut all = list["applications"]["application"].as_array().into_iter().flatten();
                     let app = all.find(|it| it["name"] == "EUREKA").unwrap_or(&list["application"]);
-                    texts(&app["instance"], |it| it["instanceId"].as_str().map(String::from))
+                    collect_ids(&app["instance"], |it| it["instanceId"].as_str().map(String::from))
                 };
                 return self.list_ids("EUREKA", self.request(Method::GET, path), ids).await;
             }
@@ -97,13 +99,16 @@ impl Program {
     pub(super) async fn use_sentinel(&self) -> Option<()> {
         if fastrand::bool() {
             let ids = |list: &Value| {
-                texts(&list["data"], |it| Some(format!("{}:{}", it["ip"].as_str()?, it["port"])))
+                collect_ids(&list["data"], |it| {
+                    Some(format!("{}:{}", it["ip"].as_str()?, it["port"]))
+                })
             };
             return self
                 .list_ids("machines", self.request(Method::GET, "/app/machines/machines.json"), ids)
                 .await;
         }
-        // A machine may restart, or take the address of one of another app.
+        // A Sentinel machine may restart, or take over an address that a machine in another app was
+        // using.
         let app = any(["machines", "machines", "other-machines"]);
         let port = fastrand::u8(1..=4);
         let pid = any([1, 1, 1, 2]);
@@ -114,7 +119,8 @@ impl Program {
         self.renew_as(key, &self.request(Method::POST, path)).await
     }
 
-    /// Runs an agent for a while, whose services change. It progresses when the cluster has them.
+    /// Runs an agent for a while, and randomly changes its services and their health. Reports
+    /// progress to the checker whenever the cluster shows the expected health.
     pub(super) async fn run_agent(&self) -> Option<()> {
         let name = format!("host-{}", self.number);
         let settings = Settings { ttl: Some(TTL), ..Settings::new(&name, "192.0.2.3") };
@@ -142,10 +148,10 @@ impl Program {
     }
 }
 
-fn texts(list: &Value, text: impl Fn(&Value) -> Option<String>) -> Vec<String> {
+fn collect_ids(list: &Value, id_of: impl Fn(&Value) -> Option<String>) -> Vec<String> {
     list.as_array()
         .into_iter()
         .flatten()
-        .map(|it| text(it).unwrap_or_else(|| panic!("no id in {it}")))
+        .map(|it| id_of(it).unwrap_or_else(|| panic!("no id in {it}")))
         .collect()
 }

@@ -1,4 +1,4 @@
-//! Reads of all kinds, and watches, over plain HTTP. Each must show the model's records.
+//! Jobs that read and watch over plain HTTP. Every result must match the model's records.
 
 use std::time::Duration;
 
@@ -9,31 +9,32 @@ use tokio::time::{sleep, timeout};
 
 use super::plain::Request;
 use super::writes::{any_key, any_lock};
-use super::{Job, Program};
+use super::{FuzzClient, Job};
 use crate::client::{ApiResponse, instance};
 use crate::fuzzer::model::{Lock, Record, Records, is_serving};
 use crate::fuzzer::setup::{FICKLE, PLAIN};
 use crate::fuzzer::{any, any_ms, one_in};
 use crate::watch::{Form, Interest, Line, Listener, Stream};
 
-/// The time after which a node closes a watch that reads nothing, with a margin.
+/// The time after which a node closes a watch whose client is not reading, plus a margin.
 const LAGS_AFTER: Duration = Duration::from_secs(12);
 
-/// This many registrations with a large payload fill all buffers of a connection.
+/// The number of large registrations used to flood a watch whose client is not reading. This many
+/// registrations produce enough events to fill all of the connection's buffers.
 const FLOOD: usize = 8;
 
 fn views<'a>(list: &'a Value, field: &str) -> impl Iterator<Item = &'a Value> + use<'a> {
-    list[field].as_array().unwrap_or_else(|| panic!("{list} lacks {field}")).iter()
+    list[field].as_array().unwrap_or_else(|| panic!("{list} has no field {field}")).iter()
 }
 
 fn instances(list: &Value) -> Records {
-    let text = |view: &Value, field: &str| view[field].as_str().expect("a text").to_owned();
+    let string = |view: &Value, field: &str| view[field].as_str().expect("a string").to_owned();
     views(list, "instances")
-        .filter_map(|it| Record::of_view("instance", &text(it, "app"), &text(it, "id"), it))
+        .filter_map(|it| Record::of_view("instance", &string(it, "app"), &string(it, "id"), it))
         .collect()
 }
 
-impl Program {
+impl FuzzClient {
     pub(super) async fn read_any(&self) -> Option<()> {
         let key = any_key();
         let lock = any_lock().name;
@@ -61,7 +62,7 @@ impl Program {
                 self.read(format!("/v1/apps/{}/documents/{}", key.app, key.id), wanted, parse).await
             }
             5 => {
-                // A lock's view has only its holders.
+                // The API lists only a lock's holders, not its waiters.
                 let holders = |view: &Value| {
                     views(view, "holders")
                         .filter_map(|it| Record::of_view("lock", &lock, "", it))
@@ -107,8 +108,11 @@ impl Program {
         Some(())
     }
 
-    /// Reads in any consistency, and at times as a long poll, which the `waking` records must end.
-    /// Returns the request's path, the response's revision, and its records.
+    /// Sends a read with a random consistency level. Returns the request path, the response's
+    /// revision and the returned records.
+    ///
+    /// Some reads are sent as long polls. A long poll must return as soon as a relevant record
+    /// changes. The `waking` argument is a predicate that decides which records are relevant.
     async fn read_once(
         &self,
         path: String,
@@ -145,7 +149,8 @@ impl Program {
         ))
     }
 
-    /// Asks whether a fencing token is held, as a store would.
+    /// Asks whether a fencing token is still held, as an external store would, and checks the
+    /// result.
     async fn check_lock(&self, lock: Lock) -> Option<()> {
         let model = self.checker.model();
         let known = model.locks.get(&lock).and_then(fastrand::choice).and_then(|it| it.token);
@@ -155,7 +160,7 @@ impl Program {
         let response = self.call_in_order(&self.request(Method::GET, &path)).await.ok()?;
         let records = self.checker.records(response.revision)?;
         let held = format!("{:?}", Some(token));
-        let holds = records.iter().any(|(it, text)| it.scope == lock.name && *text == held);
+        let holds = records.iter().any(|(it, value)| it.scope == lock.name && *value == held);
         assert_eq!(
             response.json()["holds"],
             holds,
@@ -165,7 +170,7 @@ impl Program {
         Some(())
     }
 
-    /// Returns a revision of the last moments.
+    /// Returns a random recent revision.
     pub(super) fn recent_revision(&self) -> Option<u64> {
         self.checker.newest().checked_sub(fastrand::u64(1..=any([5, 200, 500])))
     }
@@ -186,7 +191,7 @@ impl Program {
         Some(())
     }
 
-    /// Reads a page of the history after the revision `since`.
+    /// Reads one page of the event history, starting after the given revision.
     pub(super) async fn read_history(
         &self,
         interest: Interest,
@@ -218,7 +223,7 @@ impl Program {
         Some(())
     }
 
-    /// Reads a list in small pages, which must all be of one revision.
+    /// Reads a list in small pages, which must all reflect the same revision.
     async fn read_pages(&self, app: &str) -> Option<()> {
         let path =
             any([format!("/v1/apps/{app}/instances"), format!("/v1/instances?filter=app%3D{app}")]);
@@ -228,9 +233,9 @@ impl Program {
         let mut page = first.json();
         let mut found = Records::new();
         loop {
-            for (record, text) in instances(&page) {
+            for (record, value) in instances(&page) {
                 assert!(!found.contains_key(&record), "S1: {} has {record} twice", request.path);
-                found.insert(record, text);
+                found.insert(record, value);
             }
             let Some(cursor) = page["next_cursor"].as_str() else { break };
             sleep(any_ms(0..=20)).await;
@@ -246,7 +251,8 @@ impl Program {
         Some(())
     }
 
-    /// Watches for a while, and resumes at any node when its stream ends.
+    /// Opens a watch over plain HTTP and reads events for a random duration. Whenever the stream
+    /// ends, resumes the watch on a random node.
     pub(super) async fn watch_plainly(&self) -> Option<()> {
         let mut interest =
             any([Interest::all(), Interest::all(), Interest::app("a"), Interest::app("pay")]);
@@ -256,7 +262,8 @@ impl Program {
         let is_filtered = interest.kinds.contains("instance") && fastrand::bool();
         let filter = if is_filtered { "&filter=state+in+(up,suspect)" } else { "" };
         let mut from = self.recent_revision().filter(|_| !one_in(3));
-        // A watch that names no app is not rejected for a lack of grants, but shows less.
+        // A watch without an app filter is not rejected when its token loses grants. It just shows
+        // less.
         let token = self.any_token().filter(|it| *it != FICKLE || !interest.apps.is_empty());
         let token = token.or(self.token(PLAIN));
         let client = self.plain_client(token);
@@ -302,7 +309,8 @@ impl Program {
         }
     }
 
-    /// Opens a watch, fills its buffers with large changes, and reads them only much later.
+    /// Simulates a slow watcher. Opens a watch, makes large changes until the watch's buffers are
+    /// full, and waits a long time before it reads the events.
     pub(super) async fn dawdle(&self) -> Option<()> {
         let client = self.plain_client(self.token(PLAIN));
         let mut stream =

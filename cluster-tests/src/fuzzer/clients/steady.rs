@@ -1,6 +1,9 @@
-//! A client that behaves: it sends its heartbeats to a majority of the nodes, and no fault hits it. So
-//! its session must not be evicted, and the checker's rules then keep its instance, lock and shards.
-//! Further sessions use one node each, and must stay while the leader is in contact with that.
+//! The steady client: a well-behaved client that sends its heartbeats to a majority of the nodes
+//! and is never hit by faults. Its session must not be evicted, so the client must never lose its
+//! instance, lock or shards.
+//!
+//! The client also opens one extra session per node, whose heartbeats go only to that node. Such a
+//! session must survive as long as the leader is in contact with the node.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -14,23 +17,25 @@ use tokio::task::spawn_local;
 use tokio::time::sleep;
 
 use super::plain::Request;
-use super::{Job, Program, session_number};
+use super::{FuzzClient, Job, session_number};
 use crate::client::instance;
 use crate::fuzzer::{any_ms, setup};
 
-/// Longer than a task stands still, and a heartbeat then takes.
+/// The session TTL of the client that must never lose its lock or shards. The TTL is long enough
+/// for a heartbeat to arrive in time, even if the fuzzer pauses a task for the maximum duration.
 const TTL: &str = "8s";
 const HEARTBEAT_EVERY: Duration = Duration::from_millis(500);
 
-/// What a steady client holds.
+/// The kind of resource that the fuzzer's fault-free client acquires and must never lose.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Held {
     Lock,
     Shards,
 }
 
-impl Program {
-    /// Returns when its cluster has been replaced by a backup.
+impl FuzzClient {
+    /// Opens a session, acquires the lock or shards that `held` specifies, and keeps the session
+    /// alive. Returns once the cluster has been restored from a backup.
     pub(super) async fn stay(self: &Rc<Self>, held: Held) -> Option<()> {
         let session = self.open_session(super::PATIENCE).await?;
         self.checker.is_steady(session);
@@ -48,7 +53,7 @@ impl Program {
         }
     }
 
-    /// Opens a session for each node, and renews it only there for as long as it lasts.
+    /// Opens one session per node, and sends each session's heartbeats only to its node.
     pub(super) async fn stay_loyal(self: &Rc<Self>) -> Option<()> {
         let mut sessions = BTreeMap::new();
         loop {
@@ -76,17 +81,18 @@ impl Program {
     }
 
     fn send_heartbeat(self: &Rc<Self>, session: u64, node: u64) {
-        let program = self.clone();
+        let client = self.clone();
         let sent = now();
         let request = self.request(Method::PUT, format!("/v1/sessions/{session}/heartbeat"));
         spawn_local(async move {
-            if program.call_in_order(&request.at(node).patient()).await.is_ok() {
-                program.checker.renewed(session, sent);
+            if client.call_in_order(&request.at(node).patient()).await.is_ok() {
+                client.checker.renewed(session, sent);
             }
         });
     }
 
-    /// Sends a write to each node, and soon closes the connections of those that have no response.
+    /// Sends a write to each node, and closes the connection if the response does not arrive
+    /// quickly.
     pub(super) async fn give_up(&self) -> Option<()> {
         let write = async |node: u64| {
             let name = format!("{} at {:?} to node {node}", self.who, now());
@@ -101,7 +107,8 @@ impl Program {
         join_all(nodes.into_iter().map(write)).await.into_iter().flatten().next()
     }
 
-    /// Takes what it holds, and checks for ever that it still has that.
+    /// Acquires a lock or shards, as selected by `held`. Then loops forever, checking that the
+    /// session still holds what it acquired.
     async fn keep(&self, held: Held, session: u64) -> Option<()> {
         let set = setup::STEADY;
         let session = session.to_string();
@@ -134,7 +141,7 @@ impl Program {
             let is_same_cluster = self.checker.generation(response.revision) == generation;
             assert!(
                 now == first || !is_same_cluster,
-                "L1: a steady client had {first:?}, and has {now:?}"
+                "L1: a steady client had {first:?}, but now has {now:?}"
             );
             now.inspect(|_| self.progressed(Job::Stay(held)));
         }

@@ -1,6 +1,10 @@
-//! Reads of every kind around a write to objects that nobody else changes. These checks need no model:
-//! all answers to one question at one revision are equal, whichever node gives them and however long
-//! it has waited, and a long poll ends if its response changes, and not before anything has.
+//! A fuzzer job that sends every kind of GET request before and after a write, and compares the
+//! responses. The job writes only to objects that no other job changes. Its checks do not depend on
+//! the fuzzer's reference model of the registry.
+//!
+//! All responses to the same request at the same revision must be equal, regardless of the node and
+//! of how long the request waited. A long poll must return when its result changes, and must not
+//! return before anything has changed.
 
 use std::time::Duration;
 
@@ -11,7 +15,7 @@ use serde_json::Value;
 use simulator::now;
 use tokio::time::sleep;
 
-use super::Program;
+use super::FuzzClient;
 use super::plain::Request;
 use crate::client::instance;
 use crate::fuzzer::model::{Key, Lock, Model, Write};
@@ -20,7 +24,8 @@ use crate::fuzzer::{any, any_ms, one_in};
 
 const WAIT: Duration = Duration::from_secs(2);
 
-/// The number of writes that follow each other while all is calm, when most can be checked.
+/// The number of consecutive writes that `compare_views` makes if no faults are active. It makes
+/// extra writes in that case because more properties can be checked without faults.
 const CALM_WRITES: usize = 10;
 
 struct View {
@@ -31,13 +36,14 @@ struct View {
 #[derive(Debug)]
 struct Shown {
     revision: u64,
-    /// The `index` with which to wait for the next change.
+    /// The value to pass as the `index` parameter of a long poll that waits for the next change.
     index: String,
     content: Result<Value, String>,
 }
 
 impl Shown {
-    /// Returns what a long poll waits for a change of.
+    /// Returns the part of the response that a long poll monitors. The poll returns when this part
+    /// changes.
     fn result(&self) -> Option<Value> {
         let mut content = self.content.clone().ok()?;
         if let Some(fields) = content.as_object_mut() {
@@ -47,7 +53,8 @@ impl Shown {
     }
 }
 
-/// Returns a few views that a write may change, and one of all other kinds.
+/// Returns the API paths to read when checking a write. The result contains a few paths that the
+/// write may affect. It also contains one random path that does not support long polling.
 fn views_of(write: &Write, key: &Key, model: &Model) -> Vec<View> {
     let app = format!("/v1/apps/{QUIET}");
     let id = &key.id;
@@ -93,7 +100,7 @@ fn views_of(write: &Write, key: &Key, model: &Model) -> Vec<View> {
     waiting.chain([View { path: other, can_wait: false }]).collect()
 }
 
-impl Program {
+impl FuzzClient {
     pub(super) async fn compare_views(&self) -> Option<()> {
         for _ in 1..if self.checker.is_calm_since(now()) { CALM_WRITES } else { 1 } {
             self.compare_around_write().await;
@@ -121,8 +128,10 @@ impl Program {
         join_all(views.iter().zip(before).map(compare)).await.into_iter().flatten().next()
     }
 
-    /// Reads a view after a write. At the same node, another request begins before or after the write,
-    /// mostly as a long poll.
+    /// Reads `view.path` twice from the same node, and checks that the responses are consistent.
+    /// The `written` future resolves when a concurrent write has completed. One read is always sent
+    /// after that write. The other read, usually a long poll, is randomly sent before or after the
+    /// write.
     async fn compare(
         &self,
         view: &View,
@@ -142,7 +151,7 @@ impl Program {
             let is_early = waits && now() < sent + WAIT / 2 && self.checker.is_calm_since(sent);
             assert!(
                 !is_early || shown.revision > before.revision || before.content.is_err(),
-                "L5: a long poll of {path} has not waited after revision {}",
+                "L5: a long poll of {path} returned early after revision {}",
                 before.revision
             );
             Some((sent, shown))
@@ -166,14 +175,16 @@ impl Program {
             let same = all.iter().find(|it| it.revision == one.revision).expect("it is among them");
             assert_eq!(
                 one.content, same.content,
-                "S1: two answers for {path} at revision {}",
+                "S1: different responses for {path} at revision {}",
                 one.revision
             );
         }
         Some(())
     }
 
-    /// Returns `None` for a response that says nothing of the state, or is only a part of a list.
+    /// Sends a read request and returns the result. Returns `None` if the result cannot be checked
+    /// against the cluster's state (for example, after a timeout), is stale, or contains only part
+    /// of a list.
     async fn look(&self, request: Request) -> Option<Shown> {
         let known = self.checker.newest();
         let result = self.call(&request).await;
@@ -185,7 +196,7 @@ impl Program {
         let mut content = result.map(|it| it.json()).map_err(|error| error.code().to_owned());
         let mut is_whole = true;
         if let Some(fields) = content.as_mut().ok().and_then(Value::as_object_mut) {
-            // Heartbeats have no revision.
+            // Heartbeats change these fields without creating a revision.
             fields.retain(|name, _| !["last_heartbeat", "observed"].contains(&&**name));
             is_whole = fields.get("next_cursor").is_none_or(Value::is_null);
         }

@@ -1,5 +1,5 @@
-//! Random writes of all kinds to a few names that all clients share. The model says what they must
-//! answer.
+//! Workloads that send random writes of all kinds. All clients write to the same few objects. The
+//! reference model determines the expected responses.
 
 use futures::future::join_all;
 use reqwest::Method;
@@ -11,16 +11,17 @@ use serde_json::{Value, json};
 use simulator::now;
 use tokio::time::sleep;
 
-use super::Program;
+use super::FuzzClient;
 use super::plain::Request;
 use crate::client::{self, CallError, CallResult};
 use crate::fuzzer::model::{
-    ApiResponse, Condition, Key, Lock, Model, Owner, Patch, Register, Reply, TTL_MS_PERSISTENT,
+    Condition, Key, Lock, Model, ModelResult, Owner, Patch, Register, Reply, TTL_MS_PERSISTENT,
     Write,
 };
 use crate::fuzzer::{any, any_ms, one_in, setup};
 
-/// The name of the sessions that these clients share.
+/// The name given to every session that is opened by a random write. The fuzzer's clients share
+/// these sessions.
 const SESSION_NAME: &str = "plain";
 
 pub fn any_key() -> Key {
@@ -31,12 +32,13 @@ pub fn any_lock() -> Lock {
     Lock { kind: "lock", name: any(["a", "a", "l"]).into() }
 }
 
-/// Returns a value, or sometimes none.
+/// Returns `Some(value)` two times out of three, and `None` otherwise.
 fn mostly<T>(value: T) -> Option<T> {
     (!one_in(3)).then_some(value)
 }
 
-/// Draws writes that often fit a state, and sometimes just miss it.
+/// Generates random writes for a given model state. Most are valid, but some are deliberately
+/// slightly wrong.
 pub struct Draw {
     pub model: Model,
     mark: String,
@@ -55,15 +57,15 @@ impl Draw {
         if one_in(5) { Condition::Absent } else { self.unchanged(revision) }
     }
 
-    /// Returns one of these clients' sessions, or rarely an ended one.
+    /// Returns one of the clients' shared sessions, or occasionally a session that has ended.
     pub fn session(&self) -> Option<u64> {
-        let own =
+        let shared =
             self.model.sessions.iter().filter(|(_, it)| it.name.as_deref() == Some(SESSION_NAME));
         let ended = Some(self.model.last_session - fastrand::u64(..10))
             .filter(|it| !self.model.sessions.contains_key(it));
         ended
             .filter(|_| one_in(5))
-            .or(fastrand::choice(Vec::from_iter(own.map(|(number, _)| *number))))
+            .or(fastrand::choice(Vec::from_iter(shared.map(|(number, _)| *number))))
     }
 
     fn open_session(&self) -> Write {
@@ -193,7 +195,7 @@ impl Draw {
     }
 }
 
-impl Program {
+impl FuzzClient {
     pub(super) fn draw(&self) -> Draw {
         let mark = format!("{} at {:?} {}", self.who, now(), fastrand::u16(..));
         Draw { model: self.checker.model(), mark }
@@ -208,7 +210,9 @@ impl Program {
         join_all((0..any([1, 1, 5])).map(write)).await.into_iter().flatten().next()
     }
 
-    /// Sends a write once. With an idempotency key, sends it again, or another one with that key.
+    /// Sends a write without automatic retries. If the request has an idempotency key, also sends a
+    /// second request with the same key. The second request usually repeats the write, but
+    /// sometimes contains a different write to test the misuse of keys.
     pub(super) async fn write_plainly(&self, write: Write) -> Option<()> {
         let request = Request { token: self.any_token(), ..self.request_for(&write) };
         let takes_key = matches!(
@@ -249,22 +253,26 @@ impl Program {
         Some(())
     }
 
-    /// Sends a write. If the state decides its response, checks that, and returns it with its revision,
-    /// which must be at least `known`.
+    /// Sends a write once, and checks the response against the model. Returns the response and its
+    /// revision, which must be at least `known`.
+    ///
+    /// The model can only predict responses that depend on the cluster's state. For any other
+    /// response, this method returns `None`.
     async fn attempt(
         &self,
         write: &Write,
         request: &Request,
         known: u64,
-    ) -> Option<(u64, ApiResponse)> {
+    ) -> Option<(u64, ModelResult)> {
         let entries = write.entries(limit!(COMMAND_BYTES_MAX) < COMMAND_BYTES_MAX);
         entries.iter().for_each(|entry| self.checker.sends(&entry.name()));
         let result = self.call(request).await;
-        // A waiter that has left the queue again has had no lasting effect.
+        // Lock requests are exempt: a waiter that joined the queue and left it again is also
+        // reported as not applied.
         if matches!(result, Err(CallError::NotApplied(_)))
             && !matches!(write, Write::Acquire { .. })
         {
-            let why = "S1: its error said that it had no effect";
+            let why = "S1: the write was reported as not applied";
             entries.iter().for_each(|entry| self.checker.must_not_be_applied(&entry.name(), why));
         }
         let revision = request.revision_of(&result)?;
@@ -272,11 +280,12 @@ impl Program {
         self.checker.responded(&request.path, known, revision);
         match (&entries[..], &response) {
             ([_, .., last @ Write::Batch(items)], Ok(Reply::Each(all))) => {
-                // An entry after the first may have failed in any way in which a request can.
+                // If a batch is split, its later entries can fail for any of the reasons that a
+                // whole request can fail for.
                 let is_by_state = |code: &Code| matches!(code.status().as_u16(), 404 | 409);
                 all.iter().flatten().all(is_by_state).then_some(())?;
-                let own = Reply::Each(all[all.len() - items.len()..].to_vec());
-                self.checker.wrote(last, request.token, known..=revision, &Ok(own));
+                let last_reply = Reply::Each(all[all.len() - items.len()..].to_vec());
+                self.checker.wrote(last, request.token, known..=revision, &Ok(last_reply));
             }
             _ => self.checker.wrote(write, request.token, known..=revision, &response),
         }
@@ -372,18 +381,20 @@ impl Program {
         }
     }
 
-    /// Sends a heartbeat for one of these clients' instances or sessions.
+    /// Sends a heartbeat for a randomly chosen instance or session. Chooses among those that the
+    /// fuzzer's random writes create.
     pub(super) async fn renew_any(&self) -> Option<()> {
         let draw = self.draw();
         let key = any_key();
         let live = draw.model.instances.get(&key);
         let session = live.map_or(draw.session().unwrap_or(1), |live| live.session);
-        // What has ended meanwhile must be rejected.
+        // If the session or instance ends during this delay, the heartbeat must be rejected.
         sleep(any_ms(0..=any([0, 1_000]))).await;
         self.renew(session, live.map(|live| (&key, live.incarnation))).await
     }
 
-    /// Lets some leases run out, and renews them or registers again just when the leader acts on that.
+    /// Lets a few leases expire. Then sends a heartbeat or a new registration for them just as the
+    /// leader is evicting them.
     pub(super) async fn renew_late(&self) -> Option<()> {
         let renew = async |number: u8| {
             let key = Key::new("brief", format!("late-{}-{number}", self.number));
@@ -405,7 +416,8 @@ impl Program {
         join_all((0..3).map(renew)).await.into_iter().flatten().next()
     }
 
-    /// Sends a heartbeat for a session, or for an incarnation of an instance on it.
+    /// Sends a heartbeat for a session, or for a specific incarnation of an instance that belongs
+    /// to the session.
     async fn renew(&self, session: u64, of: Option<(&Key, u64)>) -> Option<()> {
         let path = match of {
             Some((key, incarnation)) => {
@@ -432,21 +444,22 @@ impl Program {
             let has_ended = has_begun && lease(&before).is_none();
             assert!(
                 !has_ended,
-                "S12: {path} of {sent:?} was accepted at {revision}, after its end"
+                "S12: {path} sent at {sent:?} was accepted at {revision}, after its lease ended"
             );
             self.checker.renewed(session, sent);
         } else if now() < lasts_until && lease(&before).is_some() {
             let is_unchanged = lease(&self.checker.model()) == lease(&before);
             assert!(
                 !is_unchanged,
-                "S4: {path} of {sent:?} was rejected at {revision}, within its lease"
+                "S4: {path} sent at {sent:?} was rejected at {revision}, within its lease"
             );
         }
         Some(())
     }
 
-    /// Releases a shard of `b` with its fencing token, or with one that is too low. The checker has
-    /// the rules for what may follow.
+    /// Releases a random shard from the test shard set named "b". The request uses either the
+    /// correct fencing token or one that is too low. The checker verifies the resulting
+    /// assignments.
     pub(super) async fn release_any(&self) -> Option<()> {
         let list = self.call_in_order(&self.request(Method::GET, "/v1/shard-sets/b/shards")).await;
         let list = list.ok()?.json();
@@ -462,7 +475,7 @@ impl Program {
         self.call_in_order(&self.request(Method::POST, path).json(body)).await.ok().map(drop)
     }
 
-    /// Changes the ring or the shard sets of `b`, or the way in which `a` is evicted.
+    /// Changes the ring or the shard sets of app `b`, or the eviction mode of app `a`.
     pub(super) async fn administer(&self) -> Option<()> {
         let ring = "/v1/apps/b/ring";
         let set = "/v1/shard-sets/b";
@@ -488,7 +501,8 @@ impl Program {
         self.call_in_order(&Request { token, ..request }).await.ok().map(drop)
     }
 
-    /// Revokes the small token or takes the grants of the fickle one away, and undoes that.
+    /// Either revokes the [`setup::SMALL`] token or removes the grants from the [`setup::FICKLE`]
+    /// token. Then undoes the change.
     pub(super) async fn revoke(&self) -> Option<()> {
         let name = any([setup::SMALL, setup::FICKLE]);
         let request = |method| Request {
@@ -537,7 +551,7 @@ fn item(write: &Write) -> Value {
     item
 }
 
-fn response_to(write: &Write, result: &CallResult) -> ApiResponse {
+fn response_to(write: &Write, result: &CallResult) -> ModelResult {
     let code =
         |code: &Value| serde_json::from_value::<Option<Code>>(code.clone()).expect("a known code");
     let response =
@@ -545,7 +559,7 @@ fn response_to(write: &Write, result: &CallResult) -> ApiResponse {
     let body = response.json();
     let created = response.status == 201;
     let number =
-        |field: &str| body[field].as_u64().unwrap_or_else(|| panic!("{body} lacks {field}"));
+        |field: &str| body[field].as_u64().unwrap_or_else(|| panic!("{body} has no field {field}"));
     Ok(match write {
         Write::PutApp { .. } | Write::PutDocument { .. } => Reply::Put { created },
         Write::Register(_) => Reply::Registered { created, incarnation: number("incarnation") },

@@ -1,10 +1,10 @@
-//! The sessions of agents, and the drains of their hosts.
+//! Models agent sessions and host drains.
 
 use roster_wire::error::Code;
 
 use super::{Key, Model, Override, Payer, retain};
 
-/// The host in a request to open a session.
+/// The host information in a request to open a session.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OnHost {
     pub name: String,
@@ -13,7 +13,8 @@ pub struct OnHost {
 }
 
 impl Model {
-    /// Returns the session that goes on instead of a new one.
+    /// Returns the existing session that a request to open a session would resume. Returns `None`
+    /// if the request would create a new session.
     pub(super) fn resumed(&self, name: &str, host: Option<&OnHost>, author: &Payer) -> Option<u64> {
         let host = host?;
         let alike = self.sessions.iter().filter(|(_, it)| {
@@ -33,7 +34,12 @@ impl Model {
         self.sessions[&session].host.as_ref().map(|host| &host.name)
     }
 
-    /// Drains a host for a payer, or else resumes it. The fuzzer gives its instances no other overrides.
+    /// Drains a host (takes its instances out of service). The stored drain record counts against
+    /// the quota of the access token `payer`. If `payer` is `None`, returns the host to service
+    /// instead.
+    ///
+    /// Assumes that no operator has set the state of the host's instances individually. The fuzzer
+    /// never does that.
     pub(super) fn set_host_drain(
         &mut self,
         host: &String,

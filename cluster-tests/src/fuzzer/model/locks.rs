@@ -1,8 +1,8 @@
-//! The model's locks and elections: a list of requests each, of which the first ones hold.
+//! Models locks and elections. Each is a queue of requests, with the holders at the front.
 
 use roster_wire::error::Code;
 
-use super::{ApiResponse, Model, Payer, Reply};
+use super::{Model, ModelResult, Payer, Reply};
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Lock {
@@ -20,12 +20,13 @@ pub struct Owner {
 #[derive(Clone, Debug)]
 pub struct Request {
     pub by: Owner,
-    /// The fencing token; `None` while it waits.
+    /// The fencing token, or `None` while the request is waiting.
     pub token: Option<u64>,
     is_shared: bool,
     last_call: u64,
-    /// True if more than one call has learned of it, and may have told its token (S16).
-    is_repeated: bool,
+    /// Whether the client has sent this lock request more than once. If so, the client may already
+    /// have received the fencing token from any of these attempts (invariant S16).
+    is_retried: bool,
 }
 
 impl Model {
@@ -33,14 +34,15 @@ impl Model {
         self.locks.get(lock)?.iter().find(|request| request.by == *by)
     }
 
-    fn repeat(&mut self, lock: &Lock, by: &Owner) -> &mut Request {
+    fn mark_retried(&mut self, lock: &Lock, by: &Owner) -> &mut Request {
         let mut queue = self.locks.get_mut(lock).into_iter().flatten();
         let request = queue.find(|request| request.by == *by).expect("it is known");
-        request.is_repeated = true;
+        request.is_retried = true;
         request
     }
 
-    /// Returns the number of removed requests.
+    /// Removes the lock requests that match the predicate `ends`, and returns how many were
+    /// removed.
     pub(super) fn remove_requests(&mut self, ends: impl Fn(&Lock, &Request) -> bool) -> usize {
         let mut removed = 0;
         for (lock, queue) in self.locks.clone() {
@@ -55,7 +57,8 @@ impl Model {
         removed
     }
 
-    /// Grants each lock to its first request, and to the shared ones that follow a shared one.
+    /// Grants each lock to the first request in its queue. If that request is for a shared lock,
+    /// the shared requests directly behind it are granted too.
     pub(super) fn grant_locks(&mut self) {
         if self.grace_until_ms.is_some() {
             return;
@@ -79,14 +82,14 @@ impl Model {
         waits: bool,
         call: u64,
         author: &Payer,
-    ) -> ApiResponse {
+    ) -> ModelResult {
         match self.request(lock, by) {
-            Some(known) if known.token.is_none() && !waits => {
+            Some(existing) if existing.token.is_none() && !waits => {
                 self.remove_requests(|it, request| it == lock && request.by == *by);
                 return Err(Code::LockHeld);
             }
-            Some(known) if known.is_shared != is_shared => return Err(Code::LockHeld),
-            Some(_) => self.repeat(lock, by).last_call = call,
+            Some(existing) if existing.is_shared != is_shared => return Err(Code::LockHeld),
+            Some(_) => self.mark_retried(lock, by).last_call = call,
             None => {
                 self.may_attach(by.session, false, author)?;
                 let mut queue = self.locks.get(lock).cloned().unwrap_or_default();
@@ -102,7 +105,7 @@ impl Model {
                     token: None,
                     is_shared,
                     last_call: call,
-                    is_repeated: false,
+                    is_retried: false,
                 });
                 self.locks.insert(lock.clone(), queue);
                 self.grant_locks();
@@ -112,23 +115,24 @@ impl Model {
         Ok(self.request(lock, by).and_then(|it| it.token).map_or(Reply::Waits, Reply::Holds))
     }
 
-    /// `call` is given if a node withdraws that call for a client that has gone or waited in vain.
+    /// Removes a request from a lock's queue. If a node is withdrawing the request because the
+    /// client disconnected or timed out, `call` is the id of the abandoned API call.
     pub(super) fn leave(
         &mut self,
         lock: &Lock,
         by: &Owner,
         call: Option<u64>,
         releases: bool,
-    ) -> ApiResponse {
+    ) -> ModelResult {
         self.session(by.session)?;
-        let known = self.request(lock, by).ok_or(Code::StaleToken)?;
-        let is_only_call = call.is_none_or(|call| call == known.last_call);
-        match known.token {
+        let existing = self.request(lock, by).ok_or(Code::StaleToken)?;
+        let is_only_call = call.is_none_or(|call| call == existing.last_call);
+        match existing.token {
             Some(token) if !releases => {
-                self.repeat(lock, by);
+                self.mark_retried(lock, by);
                 Ok(Reply::Holds(token))
             }
-            Some(token) if !is_only_call || (call.is_some() && known.is_repeated) => {
+            Some(token) if !is_only_call || (call.is_some() && existing.is_retried) => {
                 Ok(Reply::Holds(token))
             }
             None if !is_only_call => Ok(Reply::Waits),

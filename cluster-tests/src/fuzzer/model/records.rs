@@ -1,5 +1,6 @@
-//! A state as a list of texts. The model, a node's catalogue, lists and watches can all be brought
-//! into this form, and a difference names its record.
+//! Represents a registry state as a map from record keys to strings. The model, a node's catalogue,
+//! list responses and watch events can all be converted to this form. This makes it possible to
+//! report exactly which record differs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -12,7 +13,8 @@ pub type Records = BTreeMap<Record, String>;
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Record {
-    /// The kind of a watch, or `session`, which no watch has.
+    /// The object's kind, such as `instance` or `session`. The names are the same as in watch
+    /// events, except that there are no watch events for sessions.
     pub kind: &'static str,
     /// The name of an app or a lock.
     pub scope: String,
@@ -24,14 +26,14 @@ impl Record {
         Self { kind, scope: scope.to_string(), id: id.to_string() }
     }
 
-    /// Reads an object as the API shows it. Returns `None` for kinds that the model does not have.
-    /// `name` is that of the app or the lock.
+    /// Converts an object from its API representation to a record. `name` is the name of the app or
+    /// lock. Returns `None` for object kinds that the model does not track.
     pub fn of_view(kind: &str, name: &str, id: &str, view: &Value) -> Option<(Self, String)> {
         let kinds = ["app", "instance", "document", "lock", "election"];
         let kind = kinds.into_iter().find(|known| *known == kind)?;
         let number = |field: &str| view[field].as_u64().unwrap_or_default();
-        let text = |field: &str| view[field].as_str().unwrap_or_default();
-        let (id, text) = match kind {
+        let string = |field: &str| view[field].as_str().unwrap_or_default();
+        let (id, formatted) = match kind {
             "app" => (String::new(), String::new()),
             "instance" => {
                 let metadata = view["metadata"].as_object().into_iter().flatten();
@@ -39,23 +41,23 @@ impl Record {
                     metadata.map(|(name, value)| (&**name, value.as_str().unwrap_or_default()));
                 (
                     id.into(),
-                    instance_text(
+                    format_instance(
                         number("incarnation"),
                         number("revision"),
-                        text("state"),
+                        string("state"),
                         metadata,
                     ),
                 )
             }
             "document" => {
-                (id.into(), document_text(number("revision"), &view["value"].to_string()))
+                (id.into(), format_document(number("revision"), &view["value"].to_string()))
             }
             _ => (
-                format!("{} {}", text("session"), text("owner")),
+                format!("{} {}", string("session"), string("owner")),
                 format!("{:?}", view["fencing_token"].as_u64()),
             ),
         };
-        Some((Self { kind, scope: name.into(), id }, text))
+        Some((Self { kind, scope: name.into(), id }, formatted))
     }
 }
 
@@ -65,7 +67,7 @@ impl fmt::Display for Record {
     }
 }
 
-pub fn instance_text<'a>(
+pub fn format_instance<'a>(
     incarnation: u64,
     revision: u64,
     state: &str,
@@ -77,17 +79,18 @@ pub fn instance_text<'a>(
     )
 }
 
-/// Returns whether a record is that of an instance which should get calls.
+/// Returns whether a record is an instance that should receive traffic.
 pub fn is_serving(records: &Records, record: &Record) -> bool {
-    let state = records.get(record).and_then(|text| text.split(',').next());
+    let state = records.get(record).and_then(|value| value.split(',').next());
     record.kind == "instance" && matches!(state, Some("up" | "suspect"))
 }
 
-pub fn document_text(revision: u64, value: &str) -> String {
+pub fn format_document(revision: u64, value: &str) -> String {
     format!("revision {revision}, {value}")
 }
 
-/// Describes the first record in which `actual` differs from the `wanted` ones of `expected`.
+/// Compares the actual records with the expected ones, and describes the first difference. Expected
+/// records that do not match the `wanted` filter are ignored.
 pub fn difference(
     expected: &Records,
     wanted: impl Fn(&Record) -> bool,
@@ -99,7 +102,7 @@ pub fn difference(
     }
     let all = BTreeSet::from_iter(expected.keys().chain(actual.keys()));
     let record = all.into_iter().find(|record| expected_of(record) != actual.get(record))?;
-    Some(format!("{record} is {:?}, and should be {:?}", actual.get(record), expected_of(record)))
+    Some(format!("{record} is {:?}, but should be {:?}", actual.get(record), expected_of(record)))
 }
 
 impl Model {
@@ -107,12 +110,16 @@ impl Model {
         let apps = self.apps.keys().map(|name| (Record::new("app", name, ""), String::new()));
         let instances = self.instances.iter().map(|(key, live)| {
             let metadata = live.metadata.iter().map(|(name, value)| (&**name, &**value));
-            let text =
-                instance_text(live.incarnation, live.revision, self.state_of(key, live), metadata);
-            (Record::new("instance", &key.app, &key.id), text)
+            let value = format_instance(
+                live.incarnation,
+                live.revision,
+                self.state_of(key, live),
+                metadata,
+            );
+            (Record::new("instance", &key.app, &key.id), value)
         });
         let documents = self.documents.iter().map(|(key, it)| {
-            (Record::new("document", &key.app, &key.id), document_text(it.revision, &it.value))
+            (Record::new("document", &key.app, &key.id), format_document(it.revision, &it.value))
         });
         let requests = self.locks.iter().flat_map(|(lock, queue)| {
             queue.iter().map(|it| {
@@ -121,8 +128,9 @@ impl Model {
             })
         });
         let sessions = self.sessions.iter().map(|(number, it)| {
-            let text = format!("{:?}", (it.ttl_ms, it.touched, it.is_suspect, it.payer.as_deref()));
-            (Record::new("session", "", number), text)
+            let value =
+                format!("{:?}", (it.ttl_ms, it.touched, it.is_suspect, it.payer.as_deref()));
+            (Record::new("session", "", number), value)
         });
         apps.chain(instances).chain(documents).chain(requests).chain(sessions).collect()
     }

@@ -1,5 +1,5 @@
-//! The model's input and output. The checker makes them from log entries, and the clients from
-//! their requests, so that both can be compared.
+//! The model's input and output types. The checker builds them from log entries and the clients
+//! build them from their requests, so that the two can be compared.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -13,18 +13,21 @@ use super::{Lock, Owner};
 pub struct Entry {
     pub revision: u64,
     pub term: u64,
-    /// Cluster time.
+    /// The cluster time of the entry, in milliseconds.
     pub time_ms: u64,
     pub author: Option<Author>,
-    pub repeatable: Option<Repeatable>,
-    /// The number that a node has given to a request for a lock.
+    pub idempotency: Option<IdempotentRequest>,
+    /// If the entry acquires a lock, the id that the receiving node assigned to the API call.
+    /// Otherwise 0.
     pub call: u64,
     pub write: Write,
-    /// The overrides that stay even if they are due, because an entry may end only a few.
+    /// The instances that still have an expired override (a state set by an operator) after this
+    /// log entry. This happens because one log entry can remove only a limited number of overrides.
     pub postponed: BTreeSet<Key>,
 }
 
-/// A token, with its revision as the node of the request knew it.
+/// The access token that was used for a write. `known_at` is the revision at which the token had
+/// last changed, according to the node that authorized the write.
 #[derive(Clone, Debug)]
 pub struct Author {
     pub name: String,
@@ -33,12 +36,12 @@ pub struct Author {
 
 /// An idempotency key, with the digest of its request.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Repeatable {
+pub struct IdempotentRequest {
     pub key: String,
     pub digest: (u64, u64),
 }
 
-/// An instance or a document.
+/// Identifies an instance or a document.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Key {
     pub app: String,
@@ -65,7 +68,9 @@ pub enum Condition {
 }
 
 impl Condition {
-    /// `current` is the revision of the object, if it exists.
+    /// Checks the condition against the object's current revision, which is `None` if the object
+    /// does not exist. The `exists` argument is the error to return if the object exists but should
+    /// not.
     pub(super) fn check(self, current: Option<u64>, exists: Code) -> Result<(), Code> {
         match self {
             Self::Absent if current.is_some() => Err(exists),
@@ -139,7 +144,8 @@ pub enum Write {
         lock: Lock,
         token: Option<u64>,
     },
-    /// Each session with the revision of its last touch.
+    /// Evicts sessions. Each session is listed with the revision at which it was opened or last
+    /// renewed by a write.
     Evict {
         term: u64,
         sessions: Vec<(u64, u64)>,
@@ -151,7 +157,8 @@ pub enum Write {
     Tick,
     PutToken {
         name: String,
-        /// The model knows only tokens that may do all that clients try, or none of it.
+        /// True if the token permits everything that the clients attempt, and false if it permits
+        /// nothing. The model has no partial grants.
         has_grants: bool,
         quotas: Quotas,
     },
@@ -161,13 +168,17 @@ pub enum Write {
         workers: String,
     },
     DeleteShardSet(String),
-    /// Stands for a write that was rejected for the bytes of this token, which the model does not count.
+    /// A write that the cluster rejected because it exceeded the token's byte quota. The model does
+    /// not track sizes in bytes, so it cannot predict this rejection. The checker therefore passes
+    /// this variant to the model instead of the original write.
     BeyondBytes {
         token: String,
-        /// True if it may enlarge a ring, for which even a token without objects needs room.
+        /// Whether the write may add a member to a hash ring. Ring members count towards the
+        /// token's byte quota, so such a write can exceed the quota even if the token owns no
+        /// objects.
         may_join: bool,
     },
-    /// Changes nothing that the model has.
+    /// A write that changes nothing in the model.
     Other,
 }
 
@@ -175,7 +186,7 @@ pub enum Write {
 pub struct Quotas {
     pub objects: Option<u64>,
     pub shard_sets: Option<u64>,
-    /// True if the quota on bytes is less than any object takes.
+    /// Whether the byte quota is smaller than any single object.
     pub has_few_bytes: bool,
 }
 
@@ -203,8 +214,9 @@ pub struct Patch {
 }
 
 impl Write {
-    /// Returns the text by which clients and nodes know this write: its metadata `write`, which no
-    /// other one has, or else all of it.
+    /// Returns a name by which the checker can recognize this write on both clients and nodes. This
+    /// is the unique value of the `write` metadata key if there is one, or else the write's `Debug`
+    /// output.
     pub fn name(&self) -> String {
         let mark = match self {
             Self::Register(register) => register.metadata.get("write"),
@@ -214,7 +226,8 @@ impl Write {
         mark.cloned().unwrap_or_else(|| format!("{self:?}"))
     }
 
-    /// Returns whether it may make something larger, so that a quota on bytes may reject it.
+    /// Returns whether the write can increase storage usage. Only such writes can be rejected by a
+    /// byte quota.
     pub fn may_grow(&self) -> bool {
         matches!(
             self,
@@ -230,8 +243,8 @@ impl Write {
         )
     }
 
-    /// Returns the entries that a node makes of this write. None of them has an instance twice,
-    /// and tiny ones have one item.
+    /// Returns the log entries that a node splits this write into. No entry contains the same
+    /// instance twice. If `are_tiny` is set, each entry contains one item.
     pub fn entries(&self, are_tiny: bool) -> Vec<Self> {
         let Self::Batch(items) = self else { return vec![self.clone()] };
         let mut entries = vec![Vec::new()];
@@ -250,7 +263,8 @@ impl Write {
     }
 }
 
-/// A response, as far as the HTTP API tells it.
+/// The result of a write in the model. It contains only the information that a client can see
+/// through the HTTP API.
 pub type ModelResult = Result<Reply, Code>;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -269,6 +283,6 @@ pub enum Reply {
     Opened(u64),
     Holds(u64),
     Waits,
-    /// The rejections of a batch's items.
+    /// The error code of each item of a batch, or `None` for an item that succeeded.
     Each(Vec<Option<Code>>),
 }

@@ -1,4 +1,4 @@
-//! An agent follows what its host asks for, and says when it cannot know.
+//! An agent watches the apps that its host looks up, and reports an error when it has no data.
 
 use std::time::Duration;
 
@@ -30,7 +30,7 @@ async fn subscribers(cluster: &Cluster, app: &str) -> Vec<Value> {
     list.expect("a list").json()["subscribers"].as_array().cloned().expect("a list")
 }
 
-/// Drains the instance `a` with a wait, and returns how long that took.
+/// Drains the instance `a`, waits for the drain to complete, and returns how long that took.
 async fn drain(cluster: &Cluster, app: &str) -> Duration {
     let client = cluster.client().with_timeout(RECOVERS_WITHIN);
     let began = Instant::now();
@@ -41,7 +41,7 @@ async fn drain(cluster: &Cluster, app: &str) -> Duration {
 }
 
 #[apply(simulated)]
-async fn an_agent_follows_an_app_from_the_first_question_until_nobody_asks() {
+async fn an_agent_watches_an_app_from_the_first_query_until_the_queries_stop() {
     let cluster = cluster_of(&["pay", "cart", "named", "other"]).await;
     let host = Host::start(&cluster, 1).await;
     Zone::new(&host.agent, dns::Settings::of(vec!["named".into()])).expect("a zone");
@@ -67,13 +67,13 @@ async fn an_agent_follows_an_app_from_the_first_question_until_nobody_asks() {
 }
 
 #[apply(simulated)]
-async fn a_drain_that_meets_the_first_question_is_complete_only_when_the_agent_has_it() {
+async fn a_drain_that_races_with_the_first_query_completes_only_when_the_agent_has_seen_it() {
     let apps = Vec::from_iter((0..40).map(|number| format!("app-{number}")));
     let cluster = cluster_of(&Vec::from_iter(apps.iter().map(String::as_str))).await;
     let host = Host::start(&cluster, 1).await;
     sleep(LEASE).await;
     for (delay_ms, pair) in (0..).zip(apps.chunks(2)) {
-        // The drain of the first asks the watch that is there, which lacks the second.
+        // The drain of the first app goes to the existing watch, which does not cover the second.
         host.resolve(&pair[0]).await;
         sleep(Duration::from_millis(200)).await;
         let drained = async |app| {
@@ -86,7 +86,7 @@ async fn a_drain_that_meets_the_first_question_is_complete_only_when_the_agent_h
 }
 
 #[apply(simulated)]
-async fn a_second_question_does_not_hide_the_first_from_a_drain() {
+async fn a_second_query_does_not_hide_the_first_from_a_drain() {
     let cluster = cluster_of(&["pay", "cart"]).await;
     let host = Host::start(&cluster, 1).await;
     sleep(LEASE).await;
@@ -99,7 +99,7 @@ async fn a_second_question_does_not_hide_the_first_from_a_drain() {
 }
 
 #[apply(simulated)]
-async fn more_apps_than_fit_into_one_watch_are_all_followed() {
+async fn more_apps_than_fit_into_one_watch_are_all_watched() {
     let apps = Vec::from_iter((0..900).map(|number| format!("{number:063}")));
     let cluster = cluster_of(&Vec::from_iter(apps.iter().map(String::as_str))).await;
     let host = Host::start(&cluster, 1).await;
@@ -113,7 +113,7 @@ async fn more_apps_than_fit_into_one_watch_are_all_followed() {
 }
 
 #[apply(simulated)]
-async fn an_agent_that_restarts_beside_a_frozen_node_asks_the_others_before_it_answers() {
+async fn an_agent_that_restarts_beside_a_frozen_node_tries_the_others_before_it_responds() {
     let cluster = three_nodes().start().await;
     let (leader, followers) = cluster.leader_and_followers().await;
     let endpoints = cluster.endpoints(followers[0] as usize - 1);
@@ -133,7 +133,7 @@ async fn an_agent_that_restarts_beside_a_frozen_node_asks_the_others_before_it_a
 }
 
 #[apply(simulated)]
-async fn an_agent_that_restarts_without_nodes_answers_what_it_knew_and_denies_nothing() {
+async fn an_agent_that_restarts_without_nodes_serves_its_cache_and_never_claims_an_app_is_absent() {
     let mut cluster = cluster_of(&["pay", "cart"]).await;
     let start = |cluster: &Cluster| Host::with(&cluster.endpoints(0), None, lasting(1), Vec::new());
     let host = start(&cluster);
@@ -141,7 +141,7 @@ async fn an_agent_that_restarts_without_nodes_answers_what_it_knew_and_denies_no
     let services = async |host: &Host| {
         host.port.at(0).get("/v1/catalog/services").await.expect("a list").json()
     };
-    let known = (host.passing().await, services(&host).await);
+    let cached = (host.passing().await, services(&host).await);
     cluster.kill_all();
     sleep(LEASE).await;
     let unknown = host.port.at(0).get("/v1/health/service/none").await;
@@ -152,10 +152,11 @@ async fn an_agent_that_restarts_without_nodes_answers_what_it_knew_and_denies_no
     for (app, expected) in [("pay", "10.0.0.1"), ("cart", SERVFAIL), ("none", SERVFAIL)] {
         assert_eq!(host.resolve(app).await, expected, "{app}");
     }
-    assert_eq!((host.passing().await, services(&host).await), known);
+    assert_eq!((host.passing().await, services(&host).await), cached);
     host.agent.stop_for_restart().await;
 
-    // With nodes, it gives nothing from its directory that has been drained meanwhile.
+    // Once nodes are reachable, the agent does not serve persisted instances that were drained in
+    // the meantime.
     cluster.start_all();
     cluster.ready().await;
     drain(&cluster, "pay").await;
@@ -163,16 +164,16 @@ async fn an_agent_that_restarts_without_nodes_answers_what_it_knew_and_denies_no
 }
 
 #[apply(simulated)]
-async fn random_names_cost_few_requests_and_are_not_followed() {
+async fn random_names_cost_few_requests_and_are_not_watched() {
     let cluster = cluster_of(&["pay"]).await;
     let host = Host::start(&cluster, 1).await;
     let began = Instant::now();
-    let asker = async |asker| {
+    let client = async |client| {
         for number in 0..30 {
-            assert_eq!(host.resolve(&format!("none-{asker}-{number}")).await, "NXDOMAIN");
+            assert_eq!(host.resolve(&format!("none-{client}-{number}")).await, "NXDOMAIN");
         }
     };
-    join_all((0..50).map(asker)).await;
+    join_all((0..50).map(client)).await;
     let allowed = 12 + began.elapsed().as_millis() as u64 / 100;
     assert!(host.metric("cache_look_ups_total").await <= allowed);
     assert_eq!(host.resolve("pay").await, "10.0.0.1");
@@ -180,7 +181,7 @@ async fn random_names_cost_few_requests_and_are_not_followed() {
 }
 
 #[apply(simulated)]
-async fn equal_blocking_queries_are_one_to_the_nodes_and_a_drain_lets_their_clients_settle() {
+async fn identical_blocking_queries_are_coalesced_and_a_drain_lets_their_clients_settle() {
     let cluster = cluster_of(&["pay", "cart"]).await;
     let host = Host::start(&cluster, 1).await;
     let port = host.port.with_timeout(Duration::from_secs(60));
@@ -205,19 +206,19 @@ async fn equal_blocking_queries_are_one_to_the_nodes_and_a_drain_lets_their_clie
 }
 
 #[apply(simulated)]
-async fn equal_lists_at_the_same_time_share_a_request_to_the_nodes() {
+async fn concurrent_identical_lists_share_a_request_to_the_nodes() {
     let cluster = cluster_of(&["pay"]).await;
     let host = Host::start(&cluster, 1).await;
     let path = "/v1/catalog/services";
     let lists = join_all((0..20).map(async |_| host.port.at(0).get(path).await)).await;
     assert!(lists.into_iter().all(|list| list.expect("a list").json()["pay"].is_array()));
     let metrics = Metrics::of(&cluster.client().at(1)).await.expect("metrics");
-    // The first request may lack a write that came before the other lists.
+    // There are two requests, because the first may miss a write that preceded the other lists.
     assert_eq!(metrics.sum("roster_http_requests_total", &[("route", path)]), Some(2.0));
 }
 
 #[apply(simulated)]
-async fn a_client_that_any_change_wakes_then_reads_it_also_if_the_cache_gets_it_late() {
+async fn a_client_woken_by_any_change_then_reads_it_even_if_the_cache_gets_it_late() {
     let cluster = node_with_tokens().await;
     let client = cluster.client();
     let record = json!({"ip": "10.0.0.1", "port": 80, "persistent": true});
@@ -238,9 +239,11 @@ async fn a_client_that_any_change_wakes_then_reads_it_also_if_the_cache_gets_it_
     let change = async {
         sleep(LEASE).await;
         host.passing().await;
-        // The app is loaded, and its lasting watch has not begun. Another one takes its place.
-        let own = client.with_token(token.clone());
-        let watch = own.at(1).begin(own.at(1).request(Method::GET, "/v1/watch")).await;
+        // The app is loaded, but its long-lived watch has not started yet. Use up the token's watch
+        // quota with another watch.
+        let same_token = client.with_token(token.clone());
+        let watch =
+            same_token.at(1).begin(same_token.at(1).request(Method::GET, "/v1/watch")).await;
         let _watch = watch.expect("it begins");
         put_token(&cluster, json!({"grants": ["read pay"], "quotas": {"watches": 1}})).await;
         client.at(1).put(&instance("pay", "b"), &record).await.expect("registered");
@@ -251,7 +254,7 @@ async fn a_client_that_any_change_wakes_then_reads_it_also_if_the_cache_gets_it_
 }
 
 #[apply(simulated)]
-async fn a_revoked_token_gets_no_old_list_in_an_outage() {
+async fn a_revoked_token_gets_no_stale_list_in_an_outage() {
     let mut cluster = node_with_tokens().await;
     let token = put_token(&cluster, json!({"grants": ["read pay"]})).await;
     let host = Host::with(&format!("http://{}", cluster.api(1)), token, settings(1), Vec::new());
@@ -264,7 +267,7 @@ async fn a_revoked_token_gets_no_old_list_in_an_outage() {
 }
 
 #[apply(simulated)]
-async fn a_blocking_query_sees_an_app_appear_in_any_spelling() {
+async fn a_blocking_query_sees_an_app_appear_in_any_case_variant() {
     let cluster = cluster_of(&["other"]).await;
     let host = Host::start(&cluster, 1).await;
     let port = host.port.with_timeout(RECOVERS_WITHIN);
@@ -297,7 +300,7 @@ async fn what_the_cluster_has_rejected_stays_out_after_a_restart_without_nodes()
     cluster.kill_all();
     host.agent.stop_for_restart().await;
     let host = Host::with(&endpoint, token, lasting(1), vec![pay(1), pay(2), pay(3)]);
-    holds_throughout("DNS lacks it", RECOVERS_WITHIN, async || host.resolves_to(&[1, 3]).await)
+    holds_throughout("DNS omits it", RECOVERS_WITHIN, async || host.resolves_to(&[1, 3]).await)
         .await;
 }
 
@@ -317,7 +320,7 @@ async fn dns_has_nothing_that_the_cluster_rejects_and_a_lost_grant_costs_only_it
         let body = json!({"Name": "pay", "Port": 80});
         let register = at.put("/v1/agent/service/register", &body);
         drop(timeout(Duration::from_millis(hangs_up_after_ms), register).await);
-        holds_throughout("DNS lacks it", Duration::from_millis(300), async || {
+        holds_throughout("DNS omits it", Duration::from_millis(300), async || {
             host.resolves_to(&[9]).await
         })
         .await;

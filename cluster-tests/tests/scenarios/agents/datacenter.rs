@@ -24,7 +24,7 @@ impl Host {
 }
 
 #[apply(simulated)]
-async fn nodes_and_agents_answer_for_the_datacenter_of_the_cluster_and_for_no_other() {
+async fn nodes_and_agents_serve_the_datacenter_of_the_cluster_and_no_other() {
     let cluster = three_nodes().set("--datacenter", "East").start().await;
     let host = Host::with_pay(&cluster, 1).await;
     for (name, expected) in [("EAST", "10.0.0.1"), ("dc1", "NXDOMAIN")] {
@@ -69,7 +69,7 @@ async fn without_nodes_an_agent_has_the_name_from_its_directory_or_none_at_all()
         "Server Failure"
     );
 
-    // One node has no leader, but knows its own settings.
+    // A single node has no leader, but knows its own settings.
     cluster.start(1, &[]);
     until("the new agent has the name", AUDITS_WITHIN, async || {
         new.datacenter().await.map_err(|status| status.to_string())

@@ -1,4 +1,4 @@
-//! The responses of DNS. docs/guides/dns.md says which resolver needs each.
+//! The agent's DNS responses. docs/guides/dns.md explains which resolver depends on each behaviour.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
@@ -20,9 +20,9 @@ use tokio::time::sleep;
 use super::Host;
 use crate::three_nodes;
 
-const ASKER: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
+const CLIENT_IP: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
-/// Returns a cluster with these instances, each of which names its app.
+/// Returns a cluster with these instances. The field `app` of each instance names its app.
 pub(super) async fn cluster_with(instances: Vec<Value>) -> Cluster {
     let cluster = three_nodes().nodes(1).start().await;
     let item = |(number, fields): (usize, Value)| {
@@ -64,7 +64,7 @@ pub(super) fn query(name: &str, kind: RecordType, edns: Option<u16>) -> Vec<u8> 
 }
 
 async fn send(zone: &Zone, query: &[u8], transport: Transport) -> Message {
-    Message::from_vec(&zone.respond(query, ASKER, transport).await.expect("a response"))
+    Message::from_vec(&zone.respond(query, CLIENT_IP, transport).await.expect("a response"))
         .expect("DNS")
 }
 
@@ -72,7 +72,7 @@ fn data(response: &Message) -> BTreeSet<String> {
     response.answers.iter().map(|record| record.data.to_string()).collect()
 }
 
-/// Returns the sorted records of a response, or why it has none.
+/// Sends a query and returns the sorted records of the response, or the reason why there are none.
 pub(super) async fn ask(zone: &Zone, name: &str, kind: RecordType) -> String {
     let response = send(zone, &query(name, kind, None), Transport::Udp).await;
     let mut owner = format!("{name}.");
@@ -95,7 +95,7 @@ pub(super) async fn ask(zone: &Zone, name: &str, kind: RecordType) -> String {
 }
 
 #[apply(simulated)]
-async fn every_form_of_a_name_gets_the_answer_that_resolvers_need() {
+async fn every_form_of_a_name_gets_the_response_that_resolvers_need() {
     let (_cluster, zone) = zone(vec![
         json!({"app": "pay", "port": 80}),
         json!({"app": "PAY", "ip": "10.0.0.9", "port": 80}),
@@ -245,7 +245,7 @@ async fn a_host_has_its_address_whatever_its_health_and_also_in_an_outage() {
 
     cluster.kill(1);
     sleep(Duration::from_secs(60)).await;
-    // The second time, the look-ups of the first have failed.
+    // In the second iteration, the lookups started by the first one have already failed.
     for _ in 0..2 {
         assert_eq!(ask(&one.zone, "host-2.node.roster", A).await, "10.0.0.2");
         assert_eq!(ask(&one.zone, "host-3.node.roster", A).await, "Server Failure");
@@ -253,7 +253,7 @@ async fn a_host_has_its_address_whatever_its_health_and_also_in_an_outage() {
 }
 
 #[apply(simulated)]
-async fn random_hosts_cost_few_requests_and_keep_no_known_one_from_its_answer() {
+async fn random_hosts_cost_few_requests_and_do_not_block_queries_for_a_known_host() {
     let cluster = cluster_with(vec![json!({"app": "db", "id": "known", "port": 1})]).await;
     let zone = Host::start(&cluster, 1).await.zone;
     assert_eq!(ask(&zone, "known.node.roster", A).await, "10.0.0.1");
@@ -292,7 +292,7 @@ async fn only_the_named_apps_are_shown_in_the_named_zone() {
 }
 
 #[apply(simulated)]
-async fn a_long_answer_has_as_many_records_as_fit_and_all_by_tcp() {
+async fn a_long_response_has_as_many_records_as_fit_and_all_over_tcp() {
     let (_cluster, zone) = zone(many(1_000)).await;
     for (kind, edns, transport, bytes_max, count) in [
         (A, None, Transport::Udp, 512, 29),
@@ -302,7 +302,7 @@ async fn a_long_answer_has_as_many_records_as_fit_and_all_by_tcp() {
         (SRV, None, Transport::Tcp, 65_535, 1_000),
     ] {
         let bytes = zone
-            .respond(&query("pay.service.roster", kind, edns), ASKER, transport)
+            .respond(&query("pay.service.roster", kind, edns), CLIENT_IP, transport)
             .await
             .expect("a response");
         let response = Message::from_vec(&bytes).expect("DNS");
@@ -316,7 +316,7 @@ async fn a_long_answer_has_as_many_records_as_fit_and_all_by_tcp() {
 }
 
 #[apply(simulated)]
-async fn the_addresses_of_targets_are_left_out_before_an_answer_is_truncated() {
+async fn the_addresses_of_targets_are_omitted_before_a_response_is_truncated() {
     let few = (1..=3).map(|last| json!({"app": "few", "ip": format!("10.0.0.{last}"), "port": 80}));
     let (_cluster, zone) = zone(few.chain(many(29)).collect()).await;
     for (app, count, addresses) in [("few", 3, 3), ("pay", 29, 0)] {
@@ -329,7 +329,7 @@ async fn the_addresses_of_targets_are_left_out_before_an_answer_is_truncated() {
 }
 
 #[apply(simulated)]
-async fn an_asker_keeps_its_part_in_a_new_order_and_another_gets_another() {
+async fn a_client_keeps_its_subset_in_a_new_order_and_another_client_gets_a_different_one() {
     let settings = Settings { truncates: false, ..Settings::of(vec!["*".into()]) };
     let (cluster, zone) = zone_with(settings, many(100)).await;
     let query = query("pay.service.roster", A, None);
@@ -349,16 +349,16 @@ async fn an_asker_keeps_its_part_in_a_new_order_and_another_gets_another() {
 }
 
 #[apply(simulated)]
-async fn a_damaged_query_gets_a_valid_answer_or_none() {
+async fn a_damaged_query_gets_a_valid_response_or_none() {
     let (_cluster, zone) = zone(many(100)).await;
     let valid = query("_http._tcp.pay.service.roster", SRV, Some(1232));
     let rejection = send(&zone, &valid[..20], Transport::Udp).await;
     assert_eq!(rejection.metadata.response_code, ResponseCode::FormErr);
-    let response = zone.respond(&valid, ASKER, Transport::Udp).await.expect("a response");
+    let response = zone.respond(&valid, CLIENT_IP, Transport::Udp).await.expect("a response");
     assert_eq!(
-        zone.respond(&response, ASKER, Transport::Udp).await,
+        zone.respond(&response, CLIENT_IP, Transport::Udp).await,
         None,
-        "two servers would never stop"
+        "two servers would reply to each other forever"
     );
     for _ in 0..20_000 {
         let mut packet = valid.clone();
@@ -367,9 +367,9 @@ async fn a_damaged_query_gets_a_valid_answer_or_none() {
         }
         packet.extend((0..fastrand::u8(..64)).map(|_| fastrand::u8(..)));
         packet.truncate(fastrand::usize(..4 * valid.len()));
-        // A query that has become one for another app would wait for the node.
+        // If the damage changed the app's name, the query would wait for the node.
         if let Some(response) =
-            zone.respond(&packet, ASKER, Transport::Udp).now_or_never().flatten()
+            zone.respond(&packet, CLIENT_IP, Transport::Udp).now_or_never().flatten()
         {
             assert!(response.len() <= 1232 && response[..2] == packet[..2], "{packet:?}");
             assert!(Message::from_vec(&response).is_ok(), "{packet:?}");

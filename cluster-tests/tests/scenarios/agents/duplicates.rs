@@ -1,4 +1,4 @@
-//! Agents keep the rules of incarnations, and those of any other client.
+//! Agents obey the rules for incarnations, and all other rules that apply to clients.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -24,19 +24,19 @@ use crate::three_nodes;
 
 const AT_ONCE: Duration = Duration::from_secs(1);
 
-/// Returns a service that is healthy, or else waits for a report.
+/// Returns a service that is either healthy or still waiting for its first health report.
 fn pay(id: &str, is_healthy: bool) -> Service {
     let check = json!({"ttl": "1h", "starts_healthy": is_healthy});
     service(json!({"name": "pay", "id": id, "port": 80, "check": [check]}))
 }
 
-/// Returns a service whose port is checked, but seldom once it has passed.
+/// Returns a service with a health check on its port, which runs rarely once it has passed.
 fn probed(port: SocketAddr) -> Service {
     let check = json!({"tcp": port.to_string(), "interval": "1h", "jitter": "10ms"});
     service(json!({"name": "pay", "port": 80, "check": [check]}))
 }
 
-/// Starts an agent with the name `host-1`, at the address with this number.
+/// Starts an agent named `host-1` at the address of host number `at`.
 fn duplicate(cluster: &Cluster, at: usize, is_healthy: bool) -> Host {
     let settings = Settings { name: "host-1".into(), ..settings(at) };
     Host::with(&cluster.endpoints(0), None, settings, vec![pay("pay", is_healthy)])
@@ -58,17 +58,17 @@ async fn changes(cluster: &Cluster) -> usize {
 }
 
 #[apply(simulated)]
-async fn a_newcomer_that_is_not_healthy_or_ends_at_once_leaves_the_healthy_one_alone() {
+async fn a_duplicate_that_is_unhealthy_or_exits_right_away_leaves_the_healthy_agent_alone() {
     let cluster = three_nodes().nodes(1).start().await;
     let _first = duplicate(&cluster, 1, true);
     until_up_at(&cluster, AT_ONCE, 1).await;
     let before = changes(&cluster).await;
-    // The second is healthy only because its check reaches the first.
+    // The second duplicate is healthy only because its check reaches the original service.
     for (at, is_healthy, runs_for) in [(2, false, AUDITS_WITHIN), (1, true, 5 * AT_ONCE)] {
-        let newcomer = duplicate(&cluster, at, is_healthy);
+        let new_host = duplicate(&cluster, at, is_healthy);
         sleep(runs_for).await;
-        newcomer.agent.drain("pay", "pay", LEASE).await.expect("there is nothing to wait for");
-        newcomer.agent.stop().await;
+        new_host.agent.drain("pay", "pay", LEASE).await.expect("there is nothing to wait for");
+        new_host.agent.stop().await;
         assert_eq!(changes(&cluster).await, before);
     }
 }
@@ -88,10 +88,10 @@ async fn an_old_process_that_drains_and_stops_leaves_its_successor_alone() {
 }
 
 #[apply(simulated)]
-async fn a_newcomer_does_not_take_the_answers_of_a_process_that_stops_for_its_own() {
+async fn a_new_agent_does_not_mistake_the_responses_of_a_stopping_process_for_its_own() {
     let cluster = three_nodes().nodes(1).start().await;
-    let old_program = roster_world::listen(address(MAIN_HOST, 0)).expect("a port");
-    let port = old_program.local_addr().expect("an address");
+    let old_process = roster_world::listen(address(MAIN_HOST, 0)).expect("a port");
+    let port = old_process.local_addr().expect("an address");
     let start = || Host::with(&cluster.endpoints(0), None, settings(1), vec![probed(port)]);
     let old = start();
     until_listed(&cluster, AT_ONCE, &["pay@host-1 up"]).await;
@@ -100,24 +100,24 @@ async fn a_newcomer_does_not_take_the_answers_of_a_process_that_stops_for_its_ow
     old.agent.drain("pay", "pay", 2 * LEASE).await.expect("drained");
     sleep(2 * LEASE).await;
     until_listed(&cluster, Duration::ZERO, &["pay@host-1 draining"]).await;
-    drop(old_program);
+    drop(old_process);
     old.agent.stop().await;
     until_listed(&cluster, AT_ONCE, &["pay@host-1 starting"]).await;
-    let _new_program = roster_world::listen(port).expect("the port is free");
+    let _new_process = roster_world::listen(port).expect("the port is free");
     until_listed(&cluster, 2 * AT_ONCE, &["pay@host-1 up"]).await;
 }
 
 #[apply(simulated)]
-async fn an_agent_believes_no_pass_from_before_it_has_left_or_the_host_has_rebooted() {
+async fn an_agent_trusts_no_passed_check_from_before_it_left_or_the_host_rebooted() {
     let cluster = three_nodes().nodes(1).start().await;
-    let program = roster_world::listen(address(MAIN_HOST, 0)).expect("a port");
-    let file = vec![probed(program.local_addr().expect("an address")), pay("ttl", false)];
+    let process = roster_world::listen(address(MAIN_HOST, 0)).expect("a port");
+    let file = vec![probed(process.local_addr().expect("an address")), pay("ttl", false)];
     let start = || Host::with(&cluster.endpoints(0), None, lasting(1), file.clone());
     let host = start();
     host.put("check/pass/service:ttl", Value::Null).await;
     until_listed(&cluster, AT_ONCE, &["pay@host-1 up", "ttl@host-1 up"]).await;
     host.agent.stop().await;
-    drop(program);
+    drop(process);
     let host = start();
     until_listed(&cluster, AT_ONCE, &["pay@host-1 starting", "ttl@host-1 up"]).await;
 
@@ -133,7 +133,7 @@ async fn an_agent_believes_no_pass_from_before_it_has_left_or_the_host_has_reboo
 }
 
 #[apply(simulated)]
-async fn two_hosts_of_one_name_take_turns_only_when_the_one_that_serves_fails() {
+async fn two_hosts_with_the_same_name_switch_over_only_when_the_active_one_fails() {
     let cluster = three_nodes().nodes(1).start().await;
     let first = duplicate(&cluster, 1, true);
     until_up_at(&cluster, AT_ONCE, 1).await;
@@ -180,14 +180,14 @@ async fn health_gets_through_while_a_quota_keeps_the_record_out() {
     let host = Host::with(&endpoint, token, settings(1), vec![pay("pay", true)]);
     until_listed(&cluster, AT_ONCE, &["pay@host-1 up"]).await;
     put_token(&cluster, json!({"grants": ["join pay"], "quotas": {"bytes": 1}})).await;
-    let larger = Service { version: "a longer text".into(), ..pay("pay", true) };
+    let larger = Service { version: "a longer name".into(), ..pay("pay", true) };
     host.agent.set_services(vec![larger.clone()]);
     assert!(host.agent.flush("pay").await.is_some(), "it is rejected");
     for (report, state) in [("fail", "unhealthy"), ("pass", "up")] {
         host.put(&format!("check/{report}/service:pay"), Value::Null).await;
         until_listed(&cluster, AT_ONCE, &[&format!("pay@host-1 {state}")]).await;
     }
-    // Nobody checks the address that the cluster has.
+    // The address that is registered in the cluster is no longer checked.
     host.agent.set_services(vec![Service { port: 81, ..larger }]);
     until_listed(&cluster, AT_ONCE, &["pay@host-1 unhealthy"]).await;
     put_token(&cluster, json!({"grants": ["join pay"]})).await;
@@ -195,7 +195,7 @@ async fn health_gets_through_while_a_quota_keeps_the_record_out() {
 }
 
 #[apply(simulated)]
-async fn a_restored_cluster_loses_what_an_agent_has_given_up_and_keeps_the_rest_from_a_newcomer() {
+async fn a_restored_cluster_drops_what_an_agent_removed_and_protects_the_rest_from_a_duplicate() {
     let mut cluster = three_nodes().nodes(1).start().await;
     let settings = Settings { ttl: Some(Duration::from_secs(3_600)), ..settings(1) };
     let host =
@@ -214,6 +214,6 @@ async fn a_restored_cluster_loses_what_an_agent_has_given_up_and_keeps_the_rest_
     cluster.ready().await;
     until_listed(&cluster, RECOVERS_WITHIN, &["pay@host-1 up"]).await;
     let before = changes(&cluster).await;
-    let _newcomer = duplicate(&cluster, 2, false);
+    let _duplicate = duplicate(&cluster, 2, false);
     assert_eq!(changes(&cluster).await, before);
 }

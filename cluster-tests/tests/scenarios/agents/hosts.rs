@@ -1,4 +1,4 @@
-//! A host is a thing: it is listed, drained and lost as one.
+//! A host is listed, drained and evicted as a unit.
 
 use std::time::Duration;
 
@@ -36,12 +36,12 @@ async fn a_drain_of_a_host_waits_for_all_its_apps_and_outlasts_a_reboot() {
     let client = cluster.client().with_timeout(RECOVERS_WITHIN);
     let hosts = async || {
         let list = client.at(2).get("/v1/hosts").await.expect("a list").json();
-        let text = |it: &Value| {
+        let describe = |it: &Value| {
             ["host", "state", "address", "zone"]
-                .map(|field| it[field].as_str().expect("a text"))
+                .map(|field| it[field].as_str().expect("a string"))
                 .join(" ")
         };
-        Vec::from_iter(list["hosts"].as_array().expect("a list").iter().map(text))
+        Vec::from_iter(list["hosts"].as_array().expect("a list").iter().map(describe))
     };
     assert_eq!(hosts().await, ["host-1 up 10.0.0.1 a", "host-2 up 10.0.0.2 "]);
 
@@ -90,7 +90,7 @@ async fn an_instance_names_each_check_that_fails() {
 }
 
 #[apply(simulated)]
-async fn silent_connections_make_room_for_others_and_leave_a_blocking_query_alone() {
+async fn idle_connections_are_closed_for_new_ones_but_a_blocking_query_is_not() {
     let cluster = three_nodes().nodes(1).start().await;
     let host = Host::with_pay(&cluster, 1).await;
     let address = host.address;
@@ -115,30 +115,30 @@ async fn silent_connections_make_room_for_others_and_leave_a_blocking_query_alon
     assert!(host.metric("connections_closed_total").await > 50);
 }
 
-/// With real sockets, since the simulation has no UDP.
+/// Uses real sockets, because the simulation has no UDP.
 #[tokio::test]
-async fn dns_answers_from_the_address_that_was_asked_and_beside_silent_connections() {
+async fn dns_responds_from_the_queried_address_and_despite_idle_connections() {
     let nowhere = roster_client::Client::new("127.0.0.1:1").expect("a client");
     let agent = roster_agent::Agent::start(nowhere, settings(1), Vec::new()).expect("it starts");
     let all = roster_agent::dns::Settings::of(vec!["*".into()]);
     let zone = roster_agent::dns::Zone::new(&agent, all).expect("a zone");
     let served = roster_agent::dns::serve(&agent, ([0, 0, 0, 0], 0).into(), zone).await;
-    let asked = std::net::SocketAddr::from(([127, 0, 0, 2], served.expect("it listens").port()));
+    let server = std::net::SocketAddr::from(([127, 0, 0, 2], served.expect("it listens").port()));
     let query = query("roster", RecordType::SOA, None);
     let mut response = [0; 512];
     let socket = UdpSocket::bind("127.0.0.1:0").await.expect("a port");
-    socket.send_to(&query, asked).await.expect("sent");
-    assert_eq!(socket.recv_from(&mut response).await.expect("a response").1, asked);
+    socket.send_to(&query, server).await.expect("sent");
+    assert_eq!(socket.recv_from(&mut response).await.expect("a response").1, server);
 
     let mut silent = Vec::new();
     for _ in 0..300 {
-        silent.push(connect(asked).await.expect("connected"));
+        silent.push(connect(server).await.expect("connected"));
     }
-    let mut socket = connect(asked).await.expect("connected");
+    let mut socket = connect(server).await.expect("connected");
     socket.write_u16(query.len() as u16).await.expect("sent");
     socket.write_all(&query).await.expect("sent");
     socket.read_u16().await.expect("a response");
-    // It has not waited until the others were given up.
+    // The agent responded without waiting for the idle connections to time out.
     let newest = silent.last().expect("a connection");
     assert!(!newest.is_closed_by_peer());
     agent.stop().await;

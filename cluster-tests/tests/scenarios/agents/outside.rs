@@ -1,4 +1,4 @@
-//! Services without an agent, which Consul's clients put into the catalogue.
+//! External services: they have no agent, and Consul's clients register them in the catalogue.
 
 use std::time::Duration;
 
@@ -38,12 +38,12 @@ fn on_rds(address: &str, service: Value) -> Value {
 }
 
 #[apply(simulated)]
-async fn an_outside_service_is_found_at_once_and_outlasts_its_agent() {
+async fn an_outside_service_is_found_immediately_and_outlasts_its_agent() {
     let cluster = three_nodes().start().await;
     let host = Host::start(&cluster, 1).await;
     let mut body = on_rds("10.0.0.9", json!({"Service": "pay", "Port": 80, "Tags": ["primary"]}));
     body["NodeMeta"] = json!({"external-node": "true"});
-    // py-consul repeats the metadata in the query.
+    // py-consul also sends the metadata in the query string.
     assert_eq!(host.catalog("register?node-meta=external-node:true", body).await, 200);
     assert_eq!(host.passing().await[0]["Node"]["Meta"]["external-node"], "true");
     assert_eq!(host.resolve("primary.pay").await, "10.0.0.9");
@@ -68,7 +68,7 @@ async fn the_services_of_a_node_share_its_address_and_its_checks() {
         ),
         ("register", on_rds("10.0.0.9", Value::Null), "db 10.0.0.9 passing, own 10.0.0.8 passing"),
         ("register", check(json!({"Name": "ping"})), "db 10.0.0.9 critical, own 10.0.0.8 critical"),
-        // Another name replaces the service with that id, and checks stay.
+        // Registering the same id under another name replaces the service, but keeps the checks.
         (
             "register",
             on_rds("10.0.0.9", json!({"Service": "pay", "ID": "db"})),
@@ -125,14 +125,14 @@ async fn a_wrong_request_to_the_catalogue_changes_nothing() {
     ] {
         assert_eq!(host.catalog(verb, body.clone()).await, 400, "{verb} {body}");
     }
-    // The services of an agent are its own matter.
+    // An agent's own services cannot be changed through the catalogue.
     assert_eq!(host.catalog("deregister", json!({"Node": "host-1"})).await, 200);
     until_listed(&cluster, Duration::ZERO, &["pay@host-1 up"]).await;
     assert_eq!(host.outside().await, ["db 10.0.0.9 passing"]);
 }
 
 #[apply(simulated)]
-async fn checks_that_several_agents_add_at_once_are_all_kept() {
+async fn checks_that_several_agents_add_concurrently_are_all_retained() {
     let cluster = three_nodes().start().await;
     let hosts = join_all((1..=3).map(|number| Host::start(&cluster, number))).await;
     let add = async |(host, name): (&Host, &str)| {

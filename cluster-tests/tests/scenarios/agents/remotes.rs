@@ -14,15 +14,15 @@ use simulator::MAIN_HOST;
 use simulator::network::{Impaired, Impairment, impair};
 use tokio::time::{Instant, sleep};
 
-use super::xds::{A_MOMENT, Caller, drain, put, register};
+use super::xds::{A_MOMENT, XdsCaller, drain, put, register};
 use super::{Host, dns, lasting, settings, status};
 use crate::three_nodes;
 
-/// The nodes of `dc2` and `dc3`, and the ids of their first instances.
+/// The node ids of `dc2` and `dc3`. Each is also the id of that datacentre's first instance.
 const SECOND: u8 = 20;
 const THIRD: u8 = 30;
 
-/// Returns three clusters, each with an instance of `pay`, and an agent of the first.
+/// Returns three clusters, each with an instance of `pay`, and an agent of the first cluster.
 async fn three_datacenters() -> ([Cluster; 3], Host) {
     let start = async |first: u8, name| {
         let cluster =
@@ -36,7 +36,8 @@ async fn three_datacenters() -> ([Cluster; 3], Host) {
     (all, host)
 }
 
-/// It has home once more among its remote datacentres, as with one list for all hosts.
+/// Starts an agent of the first cluster. That cluster is also among the agent's remote datacentres,
+/// as happens when all hosts share one list.
 fn agent_of(all: &[Cluster; 3], settings: Settings) -> Host {
     let remote = |(name, place): (&str, usize)| Remote {
         name: name.into(),
@@ -62,7 +63,7 @@ impl Host {
 }
 
 #[apply(simulated)]
-async fn each_protocol_asks_another_datacenter_by_its_name() {
+async fn each_protocol_queries_another_datacenter_by_its_name() {
     let ([home, second, _third], host) = three_datacenters().await;
     register(&home, "pay.dc2", 2, json!({})).await;
     second
@@ -86,7 +87,7 @@ async fn each_protocol_asks_another_datacenter_by_its_name() {
     }
     let port = host.serve_xds();
     for (name, expected) in [("pay", 1), ("pay.dc1", 1), ("pay.dc2", SECOND), ("pay.dc2.dc1", 2)] {
-        assert_eq!(Caller::of(port, name).await.takes().await, [expected], "{name}");
+        assert_eq!(XdsCaller::of(port, name).await.takes().await, [expected], "{name}");
     }
     let at = host.port.at(0);
     let get = async |path| at.get(&format!("/v1/{path}")).await.expect(path).json();
@@ -102,7 +103,7 @@ async fn each_protocol_asks_another_datacenter_by_its_name() {
 #[apply(simulated)]
 async fn callers_fail_over_in_order_if_the_policy_allows_it_and_come_back() {
     let ([home, second, _third], host) = three_datacenters().await;
-    let mut caller = Caller::of(host.serve_xds(), "pay").await;
+    let mut caller = XdsCaller::of(host.serve_xds(), "pay").await;
     assert_eq!(caller.takes().await, [1]);
     set_health(&home, 1, "unhealthy").await;
     assert!(caller.takes().await.is_empty());
@@ -140,7 +141,7 @@ async fn callers_fail_over_in_order_if_the_policy_allows_it_and_come_back() {
 async fn a_silent_home_is_no_reason_to_fail_over() {
     let ([home, _second, _third], host) = three_datacenters().await;
     put(&home, "apps/pay", json!({"failover": true})).await;
-    let mut caller = Caller::of(host.serve_xds(), "pay").await;
+    let mut caller = XdsCaller::of(host.serve_xds(), "pay").await;
     assert_eq!(caller.takes().await, [1]);
     home.pause(1);
     caller.gets_nothing_for(Duration::from_secs(60)).await;
@@ -156,9 +157,9 @@ async fn a_drain_waits_for_callers_in_another_datacenter_also_while_they_move() 
     let ([home, second, _third], host) = three_datacenters().await;
     put(&home, "apps/pay", json!({"failover": true})).await;
     let _far = between_agent_and(SECOND, Impairment::Delay(Duration::from_millis(100)));
-    let mut caller = Caller::of(host.serve_xds(), "pay").await;
+    let mut caller = XdsCaller::of(host.serve_xds(), "pay").await;
     caller.takes().await;
-    // No empty list comes between the two.
+    // The caller gets no empty list during the move.
     let ((drained, _), list) = tokio::join!(drain(&home, "pay", 1, LEASE), caller.takes());
     assert!(drained.complete && list == [SECOND], "{drained:?} {list:?}");
 
@@ -170,9 +171,9 @@ async fn a_drain_waits_for_callers_in_another_datacenter_also_while_they_move() 
 }
 
 #[apply(simulated)]
-async fn a_drain_waits_for_a_caller_of_an_agent_that_follows_its_app_twice() {
+async fn a_drain_waits_for_a_caller_of_an_agent_that_watches_its_app_twice() {
     let ([home, _second, _third], host) = three_datacenters().await;
-    let mut caller = Caller::of(host.serve_xds(), "pay").await;
+    let mut caller = XdsCaller::of(host.serve_xds(), "pay").await;
     caller.takes().await;
     assert_eq!(host.dig("pay.service.same").await, "10.0.0.1");
     sleep(2 * LEASE).await;
@@ -184,7 +185,7 @@ async fn a_caller_that_returns_leaves_home_even_for_a_list_from_the_data_directo
     let (all, _) = three_datacenters().await;
     put(&all[0], "apps/pay", json!({"failover": true})).await;
     let host = agent_of(&all, lasting(2));
-    let mut caller = Caller::of(host.serve_xds(), "pay").await;
+    let mut caller = XdsCaller::of(host.serve_xds(), "pay").await;
     caller.takes().await;
     host.dig("pay.service.dc2").await;
     host.agent.stop_for_restart().await;
@@ -202,12 +203,12 @@ async fn a_caller_that_returns_while_it_uses_a_remote_cluster_gets_only_what_tha
     set_health(&all[0], 1, "unhealthy").await;
     register(&all[1], "pay", SECOND + 1, json!({})).await;
     let host = agent_of(&all, lasting(2));
-    let mut caller = Caller::of(host.serve_xds(), "pay").await;
+    let mut caller = XdsCaller::of(host.serve_xds(), "pay").await;
     assert_eq!(caller.takes().await, [SECOND, SECOND + 1]);
     sleep(A_MOMENT).await;
     host.agent.stop_for_restart().await;
 
-    // The data directory may have an instance that the caller has dropped.
+    // The data directory may still contain an instance that the caller has already dropped.
     let cuts = [SECOND, THIRD].map(|node| between_agent_and(node, Impairment::Cut));
     let host = agent_of(&all, lasting(2));
     let mut caller = caller.returned(host.serve_xds()).await;
@@ -224,7 +225,7 @@ async fn a_caller_that_returns_while_it_uses_a_remote_cluster_gets_only_what_tha
 }
 
 #[apply(simulated)]
-async fn a_remote_cluster_that_is_down_delays_no_answer_about_home_and_a_failover_only_once() {
+async fn a_remote_cluster_that_is_down_delays_no_local_response_and_a_failover_only_once() {
     let ([home, second, _third], host) = three_datacenters().await;
     second.pause(SECOND.into());
     put(&home, "apps/pay", json!({"failover": true})).await;
@@ -232,7 +233,7 @@ async fn a_remote_cluster_that_is_down_delays_no_answer_about_home_and_a_failove
         let began = Instant::now();
         (host.dig(name).await, began.elapsed().as_millis() / 100)
     };
-    let mut caller = Caller::of(host.serve_xds(), "pay").await;
+    let mut caller = XdsCaller::of(host.serve_xds(), "pay").await;
     let (far, near, _) =
         tokio::join!(timed("pay.service.dc2"), timed("pay.service"), caller.takes());
     assert_eq!([far, near], [("Server Failure".into(), 30), ("10.0.0.1".into(), 0)]);
@@ -248,7 +249,7 @@ async fn a_remote_cluster_that_is_down_delays_no_answer_about_home_and_a_failove
 }
 
 #[apply(simulated)]
-async fn a_wrong_token_for_a_remote_cluster_shows_before_anybody_asks() {
+async fn a_wrong_token_for_a_remote_cluster_is_reported_before_the_first_query() {
     let home = three_nodes().nodes(1).start().await;
     let plan = three_nodes().nodes(1).first_id(SECOND.into()).set("--certs", certificates());
     let second = plan.set("--allow-unauthenticated", true).start().await;

@@ -1,4 +1,4 @@
-//! Callers that send a token to an agent, and act with its grants (S22).
+//! Tenants: callers that send a token to an agent and act with that token's grants (S22).
 
 use std::time::Duration;
 
@@ -16,10 +16,11 @@ use tokio::time::{Instant, sleep};
 use super::{Host, RECOVERS_WITHIN, lasting, node_with_tokens, put_secret, status, until_listed};
 use crate::three_nodes;
 
-/// Time in which an agent notices that a secret is no longer valid.
+/// How long an agent may take to notice that a secret is no longer valid.
 const NOTICES_WITHIN: Duration = Duration::from_secs(6);
 
-/// Starts an agent whose own token may do everything with `cart`, and returns its port for tokens.
+/// Starts an agent whose own token has full access to `cart`. Also returns a client for the port
+/// that accepts callers' tokens.
 async fn start(cluster: &Cluster) -> (Host, Client) {
     let token = format!("rst_host_{}", "H".repeat(43));
     let host =
@@ -34,7 +35,7 @@ async fn secured() -> Cluster {
     cluster
 }
 
-/// Returns a caller with a new secret of the token `team`, which may join `pay`.
+/// Rotates the secret of the token `team`, which may join `pay`, and returns a client that uses it.
 async fn team(cluster: &Cluster, port: &Client, letter: &str, overlap: &str) -> Client {
     let body = json!({"grants": ["join pay"], "overlap": overlap});
     port.with_token(Some(put_secret(cluster, "team", letter, body).await))
@@ -80,7 +81,7 @@ async fn a_caller_has_the_grants_of_its_token_and_none_of_the_agent() {
 }
 
 #[apply(simulated)]
-async fn a_token_is_taken_where_consul_takes_it_and_nothing_goes_without_a_valid_one() {
+async fn a_token_is_accepted_where_consul_accepts_it_and_nothing_works_without_a_valid_one() {
     let cluster = secured().await;
     let (_host, port) = start(&cluster).await;
     let token = put_secret(&cluster, "reader", "A", json!({"grants": ["read *"]})).await;
@@ -104,14 +105,14 @@ async fn a_token_is_taken_where_consul_takes_it_and_nothing_goes_without_a_valid
 }
 
 #[apply(simulated)]
-async fn no_text_passes_for_a_token_because_the_nodes_check_none() {
+async fn no_string_is_accepted_as_a_token_just_because_the_nodes_check_none() {
     let cluster = three_nodes().nodes(1).start().await;
     let (_host, port) = start(&cluster).await;
     assert_eq!(register(&port.with_token(Some("rst_any_text".into())), "pay").await, 403);
 }
 
 #[apply(simulated)]
-async fn a_token_goes_unencrypted_to_no_node_that_the_client_of_the_host_has_learned() {
+async fn a_token_is_not_sent_unencrypted_to_a_node_that_the_hosts_client_discovered() {
     let mut cluster = three_nodes().start().await;
     let host = roster_client::Client::new(&cluster.api(1).to_string()).expect("a client");
     let ask = async |client: &roster_client::Client| {
@@ -158,7 +159,7 @@ async fn a_rotation_keeps_the_services_and_locks_out_the_old_secret_even_in_a_bl
         sleep(Duration::from_secs(1)).await;
         let new = team(&cluster, &port, "B", "10s").await;
         assert_eq!(services(&new).await, Ok(vec!["pay".into()]));
-        // Whichever secret came last, the callers with the valid one notice nothing.
+        // Callers with the valid secret are unaffected, whichever secret the agent saw last.
         let until = Instant::now() + Duration::from_secs(10) + NOTICES_WITHIN;
         while Instant::now() < until {
             drop(services(&old).await);

@@ -1,4 +1,4 @@
-//! xDS at an agent: its lists, its part in drains (invariant S20), and bad input.
+//! The agent's xDS server: its lists, its role in drains (invariant S20), and invalid input.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -25,19 +25,19 @@ use tokio::time::{Instant, sleep, timeout};
 use super::{Host, dns, lasting, node_with_tokens, put_token, settings};
 use crate::three_nodes;
 
-/// Longer than any step of the protocol takes, and shorter than any time for which somebody is awaited.
+/// Longer than any protocol step takes, but shorter than any timeout of a drain or stream.
 pub(super) const A_MOMENT: Duration = Duration::from_secs(1);
 
-/// The host of an agent that is a process of its own.
+/// The simulated host for an agent that runs as a separate process.
 const AGENT: simulator::Host = 100;
 
-/// A stream with a connection of its own.
-pub(super) struct Caller {
+/// An xDS client: one stream on a dedicated connection.
+pub(super) struct XdsCaller {
     stream: Stream,
     _connection: Connection,
 }
 
-impl Deref for Caller {
+impl Deref for XdsCaller {
     type Target = Stream;
 
     fn deref(&self) -> &Stream {
@@ -45,26 +45,26 @@ impl Deref for Caller {
     }
 }
 
-impl DerefMut for Caller {
+impl DerefMut for XdsCaller {
     fn deref_mut(&mut self) -> &mut Stream {
         &mut self.stream
     }
 }
 
-impl Caller {
+impl XdsCaller {
     async fn at(port: SocketAddr) -> Self {
         let connection = Connection::to(port).await.expect("a connection");
         Self { stream: connection.stream().await.expect("a stream"), _connection: connection }
     }
 
-    /// Returns a caller that has asked for the assignment of a name.
+    /// Returns a caller that has subscribed to the assignment for `name`.
     pub async fn of(port: SocketAddr, name: &str) -> Self {
         let mut caller = Self::at(port).await;
         caller.ask(ASSIGNMENT, &[name]);
         caller
     }
 
-    /// Returns one that has got the same as `self`, and has come back.
+    /// Reconnects as a new caller that reports the versions that `self` has accepted.
     pub async fn returned(self, port: SocketAddr) -> Self {
         let mut caller = Self::at(port).await;
         caller.accepted.clone_from(&self.accepted);
@@ -76,7 +76,7 @@ impl Caller {
         timeout(4 * LEASE, self.list()).await.expect("a list comes").expect("a list").1
     }
 
-    /// Acknowledges the next list, and returns the last numbers of its addresses.
+    /// Acknowledges the next list, and returns the last octet of each of its addresses.
     pub async fn takes(&mut self) -> Vec<u8> {
         let list = self.gets().await;
         self.respond(None);
@@ -112,7 +112,7 @@ pub(super) async fn register(cluster: &Cluster, app: &str, id: u8, mut more: Val
     put(cluster, &format!("apps/{app}/instances/{id}"), record).await;
 }
 
-/// Returns the result of a drain, and the time that it took.
+/// Drains an instance, and returns the result and how long the drain took.
 pub(super) async fn drain(
     cluster: &Cluster,
     app: &str,
@@ -131,7 +131,7 @@ async fn drain_completes(cluster: &Cluster, app: &str, id: u8) -> Duration {
     took
 }
 
-/// Returns three nodes with three instances of `pay` and of `cart`.
+/// Returns a three-node cluster with three instances each of `pay` and `cart`.
 async fn cluster() -> Cluster {
     let cluster = three_nodes().start().await;
     for id in 1..=3 {
@@ -142,11 +142,12 @@ async fn cluster() -> Cluster {
     cluster
 }
 
-/// Returns an agent at node 2, and a caller that has its list of `pay`, of which the nodes know.
-async fn host_and_caller(cluster: &Cluster, settings: Settings) -> (Host, SocketAddr, Caller) {
+/// Returns an agent connected to node 2, and a caller that has received its list of `pay` and is
+/// known to the nodes.
+async fn host_and_caller(cluster: &Cluster, settings: Settings) -> (Host, SocketAddr, XdsCaller) {
     let host = Host::with(&cluster.endpoints(1), None, settings, Vec::new());
     let port = host.serve_xds();
-    let mut caller = Caller::of(port, "pay").await;
+    let mut caller = XdsCaller::of(port, "pay").await;
     assert_eq!(caller.takes().await, [1, 2, 3]);
     sleep(2 * A_MOMENT).await;
     (host, port, caller)
@@ -156,7 +157,7 @@ async fn host_and_caller(cluster: &Cluster, settings: Settings) -> (Host, Socket
 async fn each_stream_is_a_subscriber_and_a_drain_waits_for_the_last_and_a_little_longer() {
     let cluster = cluster().await;
     let (_host, port, mut quick) = host_and_caller(&cluster, settings(1)).await;
-    let mut slow = Caller::of(port, "pay").await;
+    let mut slow = XdsCaller::of(port, "pay").await;
     slow.takes().await;
     sleep(2 * LEASE).await;
     let client = cluster.client();
@@ -184,10 +185,10 @@ async fn each_stream_is_a_subscriber_and_a_drain_waits_for_the_last_and_a_little
 }
 
 #[apply(simulated)]
-async fn a_rejection_holds_the_drains_of_its_app_alone_and_is_shown() {
+async fn a_nack_blocks_only_the_drains_of_its_app_and_is_reported() {
     let cluster = cluster().await;
     let (host, port, mut rejecting) = host_and_caller(&cluster, settings(1)).await;
-    let mut other = Caller::of(port, "cart").await;
+    let mut other = XdsCaller::of(port, "cart").await;
     other.takes().await;
     let reject = async {
         rejecting.gets().await;
@@ -201,7 +202,7 @@ async fn a_rejection_holds_the_drains_of_its_app_alone_and_is_shown() {
     );
     assert_eq!(host.metric("xds_nacks_total").await, 1);
 
-    // The agent has not been passed over as stalled meanwhile.
+    // The agent was not skipped as stalled in the meantime.
     let late = async {
         sleep(2 * A_MOMENT).await;
         other.takes().await
@@ -213,7 +214,7 @@ async fn a_rejection_holds_the_drains_of_its_app_alone_and_is_shown() {
 }
 
 #[apply(simulated)]
-async fn a_stream_that_does_not_answer_is_stalled_and_then_ended() {
+async fn a_stream_that_does_not_respond_is_stalled_and_then_closed() {
     let cluster = cluster().await;
     let (_host, _, mut silent) = host_and_caller(&cluster, settings(1)).await;
     let (drained, took) = drain(&cluster, "pay", 1, 2 * STALLED_AFTER).await;
@@ -226,7 +227,7 @@ async fn a_stream_that_does_not_answer_is_stalled_and_then_ended() {
     assert_eq!(silent.gets().await.len(), 2);
     assert_eq!(
         silent.list().await,
-        Err(r#"4 the assignment "pay" was not answered within 60s"#.into())
+        Err(r#"4 the assignment "pay" was not acknowledged within 60s"#.into())
     );
 }
 
@@ -237,7 +238,7 @@ async fn a_caller_that_loses_its_connection_is_awaited_and_one_that_leaves_is_no
     leaving.output.send_reset(h2::Reason::CANCEL);
     assert!(drain_completes(&cluster, "pay", 1).await < A_MOMENT);
 
-    let mut lost = Caller::of(port, "pay").await;
+    let mut lost = XdsCaller::of(port, "pay").await;
     lost.takes().await;
     sleep(A_MOMENT).await;
     drop(lost);
@@ -249,14 +250,15 @@ async fn a_caller_that_loses_its_connection_is_awaited_and_one_that_leaves_is_no
 async fn after_a_restart_of_the_agent_drains_wait_until_its_callers_are_back() {
     let cluster = cluster().await;
     let (host, port, caller) = host_and_caller(&cluster, lasting(1)).await;
-    let mut closed = Caller::of(port, "pay").await;
+    let mut closed = XdsCaller::of(port, "pay").await;
     closed.takes().await;
     closed.output.send_reset(h2::Reason::CANCEL);
     sleep(A_MOMENT).await;
     host.agent.stop_for_restart().await;
     let restart = async {
         sleep(2 * LEASE).await;
-        // It turns to another node. A new caller has the same name, and like Node a version but no list.
+        // The agent connects to another node. A new caller has the same name and, like gRPC for
+        // Node.js, reports a version although it has no list.
         let host = Host::with(&cluster.endpoints(2), None, lasting(1), Vec::new());
         let port = host.serve_xds();
         let mut new = closed.returned(port).await;
@@ -271,7 +273,7 @@ async fn after_a_restart_of_the_agent_drains_wait_until_its_callers_are_back() {
 }
 
 #[apply(simulated)]
-async fn a_caller_is_known_again_although_an_agent_in_between_had_no_list_for_it() {
+async fn a_caller_is_recognized_although_an_agent_in_between_had_no_list_for_it() {
     let cluster = cluster().await;
     let (host, _, caller) = host_and_caller(&cluster, lasting(1)).await;
     host.agent.stop_for_restart().await;
@@ -302,7 +304,7 @@ async fn an_agent_that_restarts_again_and_again_gives_up_a_dead_caller() {
 }
 
 #[apply(simulated)]
-async fn callers_are_still_awaited_if_the_next_agent_ends_before_it_has_told_of_them() {
+async fn callers_are_still_awaited_if_the_next_agent_exits_before_it_has_reported_them() {
     let cluster = cluster().await;
     let (host, _, _caller) = host_and_caller(&cluster, settings(1)).await;
     host.agent.stop_for_restart().await;
@@ -318,8 +320,7 @@ async fn callers_are_still_awaited_if_the_next_agent_ends_before_it_has_told_of_
 }
 
 #[apply(simulated)]
-async fn a_duplicate_with_a_copy_of_the_data_directory_does_not_answer_for_the_callers_of_the_first()
- {
+async fn a_duplicate_with_a_copy_of_the_data_directory_does_not_ack_for_the_original_callers() {
     let cluster = cluster().await;
     let (_host, _, _slow) = host_and_caller(&cluster, lasting(1)).await;
     let [original, copy] = [1, 2].map(|number| lasting(number).data_dir.expect("a directory"));
@@ -354,7 +355,7 @@ async fn without_its_agent_a_caller_is_awaited_for_30_seconds_and_only_for_its_a
 }
 
 #[apply(simulated)]
-async fn the_nodes_learn_of_a_first_caller_at_once_and_pass_over_an_agent_that_hangs_with_it() {
+async fn the_nodes_learn_of_a_first_caller_immediately_and_skip_an_agent_that_hangs_with_it() {
     let cluster = cluster().await;
     let endpoints = cluster.endpoints(1);
     let port = address(AGENT, 8502);
@@ -375,7 +376,7 @@ async fn the_nodes_learn_of_a_first_caller_at_once_and_pass_over_an_agent_that_h
         }
     });
     sleep(LEASE + Duration::from_millis(300)).await;
-    let mut caller = Caller::of(port, "pay").await;
+    let mut caller = XdsCaller::of(port, "pay").await;
     caller.takes().await;
     sleep(Duration::from_millis(200)).await;
     let listed = cluster.client().at(1).get("/v1/apps/pay/subscribers").await.expect("a list");
@@ -394,7 +395,7 @@ async fn streams_that_lag_on_other_names_hold_no_drain_however_many_they_are() {
     let mut silent = Vec::new();
     register(&cluster, "aaaaaaaaaaaa", 1, json!({})).await;
     for number in 0..4 {
-        // They are other spellings of that app, or like no app at all.
+        // The names are either case variants of that app, or match no app at all.
         let letters = if number < 2 { ["a", "A"] } else { ["b", "c"] };
         let name = |bits| format!("{bits:012b}").replace('0', letters[0]).replace('1', letters[1]);
         let names = Vec::from_iter((1..=600).map(|it| name(number * 600 + it)));
@@ -417,12 +418,12 @@ async fn an_agent_without_nodes_takes_no_list_from_a_caller() {
     let empty = start(settings(2));
     let port = again.serve_xds();
     let other = empty.serve_xds();
-    assert_eq!(Caller::of(port, "pay").await.takes().await, [1, 2, 3]);
-    // What the data directory has may be older than what a caller has.
-    let mut callers = [caller.returned(port).await, Caller::of(other, "pay").await];
+    assert_eq!(XdsCaller::of(port, "pay").await.takes().await, [1, 2, 3]);
+    // The list in the data directory may be older than the caller's.
+    let mut callers = [caller.returned(port).await, XdsCaller::of(other, "pay").await];
     join_all(callers.iter_mut().map(|it| it.gets_nothing_for(4 * LEASE))).await;
     cluster.start_all();
-    assert_eq!(join_all(callers.iter_mut().map(Caller::takes)).await, [[1, 2, 3]; 2]);
+    assert_eq!(join_all(callers.iter_mut().map(XdsCaller::takes)).await, [[1, 2, 3]; 2]);
 }
 
 #[apply(simulated)]
@@ -432,11 +433,11 @@ async fn when_the_token_loses_an_app_its_callers_keep_their_lists_and_new_ones_g
     let token = put_token(&cluster, json!({"grants": ["read pay"]})).await;
     let host = Host::with(&format!("http://{}", cluster.api(1)), token, settings(1), Vec::new());
     let port = host.serve_xds();
-    let mut caller = Caller::of(port, "pay").await;
+    let mut caller = XdsCaller::of(port, "pay").await;
     assert_eq!(caller.takes().await, [1]);
     put_token(&cluster, json!({"grants": ["read cart"]})).await;
     caller.gets_nothing_for(LEASE).await;
-    assert!(Caller::of(port, "pay").await.takes().await.is_empty());
+    assert!(XdsCaller::of(port, "pay").await.takes().await.is_empty());
 }
 
 #[apply(simulated)]
@@ -454,7 +455,7 @@ async fn weights_rise_during_the_warm_up_and_what_xds_cannot_carry_is_left_out()
     }
     sleep(Duration::from_secs(100)).await;
     let host = Host::start(&cluster, 1).await;
-    let mut caller = Caller::of(host.serve_xds(), "pay").await;
+    let mut caller = XdsCaller::of(host.serve_xds(), "pay").await;
     let mut weights = async || {
         let list = caller.gets().await;
         caller.respond(None);
@@ -473,7 +474,7 @@ async fn weights_rise_during_the_warm_up_and_what_xds_cannot_carry_is_left_out()
 }
 
 #[apply(simulated)]
-async fn dns_and_xds_keep_to_a_zone_as_the_vectors_say() {
+async fn dns_and_xds_prefer_a_zone_as_the_test_vectors_specify() {
     #[derive(Deserialize)]
     struct Case {
         name: String,
@@ -509,14 +510,14 @@ async fn dns_and_xds_keep_to_a_zone_as_the_vectors_say() {
             found.split(", ").filter_map(|ip| ip.strip_prefix("10.0.0.")?.parse::<u8>().ok());
         assert_eq!(Vec::from_iter(found), expected, "DNS: {}", case.name);
 
-        // A stream has the zone that it names, or else that of its agent.
+        // A stream uses the zone that it specifies, and defaults to its agent's zone.
         let elsewhere = Host::start(&cluster, 100 + number).await;
         let connection = Connection::to(elsewhere.serve_xds()).await.expect("a connection");
         let mut naming = connection.stream().await.expect("a stream").in_zone(&case.zone);
         naming.ask(ASSIGNMENT, &[&app]);
         for list in [
             naming.list().await.expect("a list").1,
-            Caller::of(host.serve_xds(), &app).await.gets().await,
+            XdsCaller::of(host.serve_xds(), &app).await.gets().await,
         ] {
             let first = list.iter().filter(|(_, (priority, _))| *priority == 0);
             assert_eq!(
@@ -533,9 +534,9 @@ async fn dns_and_xds_keep_to_a_zone_as_the_vectors_say() {
 async fn envoy_gets_the_named_clusters_and_each_other_name_an_empty_list() {
     let cluster = cluster().await;
     let host = Host::start(&cluster, 1).await;
-    let mut caller = Caller::at(host.serve_xds()).await;
-    let mut names = async |kind, asked: &[&str]| {
-        caller.ask(kind, asked);
+    let mut caller = XdsCaller::at(host.serve_xds()).await;
+    let mut names = async |kind, requested: &[&str]| {
+        caller.ask(kind, requested);
         let resources = &caller.response().await.expect("a response").resources;
         // Each resource begins with its name.
         Vec::from_iter(resources.iter().map(|it| {
@@ -588,7 +589,7 @@ async fn bad_input_gets_a_status_and_a_flood_ends_no_other_stream() {
         assert!(found.starts_with(expected), "{found}");
     }
 
-    let mut unread = Caller::at(port).await;
+    let mut unread = XdsCaller::at(port).await;
     let names = Vec::from_iter((0..1_000).map(|it| it.to_string()));
     unread.ask(LISTENER, &Vec::from_iter(names.iter().map(String::as_str)));
     sleep(2 * STALLED_AFTER).await;

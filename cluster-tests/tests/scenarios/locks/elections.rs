@@ -15,7 +15,7 @@ use crate::three_nodes;
 
 const PATH: &str = "/v1/elections/scheduler";
 
-/// Time limit for the eviction of a dead candidate.
+/// Timeout for the eviction of a dead candidate.
 const EVENT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Starts a process that stands for election.
@@ -37,7 +37,7 @@ fn candidate(cluster: &Cluster, host: Host, value: &'static str) -> Process {
 }
 
 #[apply(simulated)]
-async fn a_leader_learns_that_it_was_deposed_although_it_began_to_ask_during_an_outage() {
+async fn a_leader_learns_that_it_was_deposed_although_it_started_watching_during_an_outage() {
     let cluster = three_nodes().start().await;
     let client = Client::new(&cluster.endpoints(0)).expect("a client");
     let session =
@@ -133,13 +133,13 @@ async fn a_victory_that_is_read_after_the_lease_is_an_error() {
     let client = Client::new(&cluster.endpoints(0)).expect("a client");
     let ttl = Duration::from_secs(2);
     let session = SessionSettings { ttl: Some(ttl), ..Default::default() };
-    // Chance decides whether the response or the end of the lease is noticed first.
+    // Whether the client first notices the response or the expiry of the lease is random.
     for _ in 0..16 {
-        let win_and_stand_still = async |_: &str| {
+        let win_and_stall = async |_: &str| {
             advance(ttl).await;
             Ok(())
         };
-        let held = client.keep_session_for(&session, pending::<Error>(), win_and_stand_still).await;
+        let held = client.keep_session_for(&session, pending::<Error>(), win_and_stall).await;
         assert!(matches!(held, Err(Error::Unacknowledged { .. })), "{held:?}");
     }
 }

@@ -1,4 +1,4 @@
-//! Mutual exclusion: processes hold one lock in turn, while nodes and holders die or freeze.
+//! Mutual exclusion: processes hold a lock one at a time, while nodes and holders die or freeze.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ const HOLDERS: usize = 4;
 /// Number of times that the lock has to change hands after each fault.
 const HANDOVERS: usize = 8;
 
-/// Time limit for these handovers. Long enough for an election and a dead holder's TTL.
+/// Timeout for [`HANDOVERS`] handovers. Long enough for an election and a dead holder's TTL.
 const PROGRESS_WITHIN: Duration = Duration::from_secs(20);
 
 #[apply(simulated)]
@@ -37,7 +37,7 @@ async fn a_lock_never_has_two_holders_and_keeps_changing_hands_despite_failures(
         cluster.ready().await;
     }
 
-    // Waiters at a paused node have to notice, and try another one.
+    // Clients that wait for the lock at a paused node have to notice this and try another node.
     let paused = cluster.leader().await;
     cluster.pause(paused);
     changes_hands(&workers).await;

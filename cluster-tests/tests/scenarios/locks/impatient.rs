@@ -1,5 +1,5 @@
-//! Lock holders that give up on slow nodes and ask others, under mixed faults. No hold may be lost
-//! (invariant S16).
+//! Lock holders that give up on slow nodes and retry at others, under mixed faults. No holder may
+//! lose its lock (invariant S16).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -22,15 +22,15 @@ use crate::{operate, three_nodes};
 const LOCKS: usize = 12;
 const CONTENDERS_PER_LOCK: usize = 2;
 
-/// Time after which a contender gives up on a node.
+/// How long a contender waits before it gives up on a node.
 const PATIENCE: Duration = Duration::from_millis(800);
 
-/// The longest hold, which is longer than a node takes to withdraw a request.
+/// Maximum time for which a lock is held. This is longer than a node takes to withdraw a request.
 const HOLD_MS_MAX: usize = 3_000;
 
 const FAULTS_LAST: Duration = Duration::from_secs(20);
 
-/// The longest fault.
+/// Maximum duration of a fault.
 const FAULT_MS_MAX: usize = 3_000;
 
 #[apply(simulated)]
@@ -65,7 +65,7 @@ async fn holders_that_give_up_on_nodes_lose_no_hold_under_mixed_faults() {
     check_leaders(&cluster);
 }
 
-/// Makes one random fault, and ends it after a random time.
+/// Injects one random fault, and heals it after a random time.
 async fn fault(cluster: &mut Cluster, seed: &mut Seed) {
     let client = cluster.client();
     let node = 1 + seed.below(3) as u64;
@@ -131,7 +131,7 @@ struct Contender {
 }
 
 impl Contender {
-    /// Acquires and releases the lock again and again; returns the number of holds.
+    /// Acquires and releases the lock until `end`. Returns how often it held the lock.
     async fn run(mut self, end: Instant) -> usize {
         let mut holds = 0;
         while Instant::now() < end {
@@ -150,8 +150,8 @@ impl Contender {
         holds
     }
 
-    /// Releases the lock, which must still be held. The idempotency key makes each attempt get the
-    /// answer of the one that took effect.
+    /// Releases the lock, which must still be held. Because of the idempotency key, every retry
+    /// gets the response of the attempt that took effect.
     async fn release(&mut self, token: u64) {
         let path = format!("/v1/locks/{}/release", self.lock);
         let key = format!("{} {token}", self.lock);

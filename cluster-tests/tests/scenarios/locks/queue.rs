@@ -112,7 +112,7 @@ async fn a_waiter_keeps_its_place_when_it_reconnects_to_another_node() {
 /// The waiter sends its request to a paused node, gives up on that node, and queues through another
 /// one. When the paused node resumes, it notices that the connection is closed, and drops the request.
 #[apply(simulated)]
-async fn a_waiter_that_has_left_a_hanging_node_waits_on_when_that_node_resumes() {
+async fn a_waiter_that_has_left_a_hanging_node_keeps_waiting_when_that_node_resumes() {
     let mut cluster = three_nodes().start().await;
     let client = cluster.client();
     let (leader, followers) = cluster.leader_and_followers().await;
@@ -134,8 +134,8 @@ async fn a_waiter_that_has_left_a_hanging_node_waits_on_when_that_node_resumes()
     all_nodes_agree(&cluster, &client, "lock=db").await;
 }
 
-/// After a long wait for a lock, the client closes the connection and repeats its request. It keeps
-/// its place in the queue only if the repetition arrives within 2 s. So it must ask the same node
+/// After a long wait for a lock, the client closes the connection and resends its request. It keeps
+/// its place in the queue only if the new request arrives within 2 s. So it must use the same node
 /// again, not the next one, which hangs in this test.
 #[apply(simulated)]
 async fn a_waiter_keeps_its_place_while_the_next_node_of_its_list_hangs() {
@@ -174,7 +174,7 @@ async fn a_waiter_that_disconnects_without_a_leader_leaves_the_queue_once_there_
     let client = cluster.client();
     let (leader, followers) = cluster.leader_and_followers().await;
     let at = client.at(leader);
-    let asked = client.at(followers[0]);
+    let follower = client.at(followers[0]);
     let holder = session(&at, "holder", "10m").await;
     let waiter = session(&at, "waiter", "10m").await;
     let fencing_token = acquire(&at, LOCK, &holder, "0s").await.expect("it is free");
@@ -190,13 +190,13 @@ async fn a_waiter_that_disconnects_without_a_leader_leaves_the_queue_once_there_
     assert!(waiting.await.expect_err("the connection was closed").is_cancelled());
     // Waits until the node's first attempt to dequeue the disconnected waiter has failed. This
     // write goes through the same node after that attempt, so it fails no earlier.
-    let failed = acquire(&asked, LOCK, &holder, "0s").await.expect_err("there is no leader");
+    let failed = acquire(&follower, LOCK, &holder, "0s").await.expect_err("there is no leader");
     assert!(failed.status().is_none_or(|status| status >= 500), "{failed}");
     paused.iter().for_each(|node| cluster.resume_node(*node));
 
-    wait_for_queue_length(&asked, PATH, 0).await;
-    release(&asked, LOCK, fencing_token).await.expect("released");
-    assert!(asked.get(PATH).await.is_err(), "nobody holds it");
+    wait_for_queue_length(&follower, PATH, 0).await;
+    release(&follower, LOCK, fencing_token).await.expect("released");
+    assert!(follower.get(PATH).await.is_err(), "nobody holds it");
     all_nodes_agree(&cluster, &client, "lock=db").await;
 }
 
@@ -297,7 +297,7 @@ async fn touched(at: &NodeClient<'_>, session: &str) -> Option<String> {
 
 /// Waits until the session makes a new lock request, which changes its `ETag` from `before`.
 async fn wait_for_new_request(at: &NodeClient<'_>, session: &str, before: &str) {
-    until("the waiter has repeated its request", LONG, async || match touched(at, session).await {
+    until("the waiter has resent its request", LONG, async || match touched(at, session).await {
         Some(now) if now != before => Ok(()),
         now => Err(format!("{now:?}")),
     })

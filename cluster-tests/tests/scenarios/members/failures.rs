@@ -22,11 +22,11 @@ use crate::three_nodes;
 /// between two of its steps.
 const ROUND_TRIP: Duration = Duration::from_millis(40);
 
-/// Time limit for the cluster to reach the expected members and voters after a failure has ended.
+/// Timeout for the cluster to reach the expected members and voters after a failure has ended.
 const STABLE_WITHIN: Duration = Duration::from_secs(60);
 
-/// Time limit for one node's response to a request for a membership change.
-const RESPONSES_WITHIN: Duration = Duration::from_secs(5);
+/// Timeout for one node's response to a request for a membership change.
+const RESPONDS_WITHIN: Duration = Duration::from_secs(5);
 
 /// An election timeout that suits [`ROUND_TRIP`].
 const ELECTION_TIMEOUT: &str = "1s";
@@ -50,7 +50,7 @@ enum Change {
 enum Failure {
     /// The node is killed and started again.
     Kill,
-    /// The node does not reach the others for a while.
+    /// The node is cut off from the others for a while.
     CutOff,
 }
 
@@ -100,7 +100,7 @@ async fn a_cluster_grows_from_one_node_to_five_and_shrinks_to_three_despite_fail
         assert_eq!(status.cluster_id, cluster_id, "S14: node {id} has another cluster");
     }
     history.check(&cluster).await;
-    println!("all {} acknowledged registrations are kept", history.acknowledged());
+    println!("all {} acknowledged registrations survived", history.acknowledged());
 }
 
 struct Scenario {
@@ -143,7 +143,7 @@ impl Scenario {
             Change::Voters(count) => self.voters = count,
             Change::Remove(id) => drop(self.members.remove(&id)),
         }
-        let client = self.client.with_timeout(RESPONSES_WITHIN);
+        let client = self.client.with_timeout(RESPONDS_WITHIN);
         let failed = async {
             until("the change is in the log", STABLE_WITHIN, async || {
                 let newest = newest_members(&self.cluster, observer);
@@ -172,9 +172,9 @@ impl Scenario {
             votes: bool,
         }
         self.cluster.ready().await;
-        let asked = self.any_member(&[]);
+        let observer = self.any_member(&[]);
         until("the right nodes are members and vote", STABLE_WITHIN, async || {
-            let response = self.client.at(asked).get("/v1/cluster").await;
+            let response = self.client.at(observer).get("/v1/cluster").await;
             let ClusterView { nodes } = response.map_err(|e| e.to_string())?.parse();
             let voters = nodes.iter().filter(|node| node.votes).count();
             let ids: BTreeSet<u64> = nodes.iter().filter_map(|node| node.id.parse().ok()).collect();
@@ -218,9 +218,9 @@ async fn request(client: &Client, change: Change) {
             Change::Join(..) | Change::ReplaceDisk(_) => at.get("/v1/node").await,
         }
     };
-    let mut asked = client.ids().into_iter().cycle();
+    let mut nodes = client.ids().into_iter().cycle();
     until(&format!("{change:?} is accepted"), STABLE_WITHIN, async || {
-        match send(client.at(asked.next().expect("a node"))).await {
+        match send(client.at(nodes.next().expect("a node"))).await {
             // An earlier request has removed the node, but its response was lost.
             Err(rejected) if rejected.code() == "unknown-node" => Ok(()),
             response => response.map(drop),

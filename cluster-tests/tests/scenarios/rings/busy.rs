@@ -35,7 +35,7 @@ const SNAPSHOT_EVERY: u64 = 20;
 const DEATHS_MAX: u32 = 5;
 
 /// Number of entries that a node keeps in its Raft log although its snapshot already covers them.
-const LOG_KEPT: u64 = SNAPSHOT_EVERY / 5;
+const LOG_RETAINED: u64 = SNAPSHOT_EVERY / 5;
 
 /// Limits after which `RotatingWatch` moves to the next node: a number of received lines, or a time
 /// without any line.
@@ -92,7 +92,7 @@ async fn every_ring_epoch_has_one_assignment_on_all_nodes_despite_failures() {
     reference.ends_at(newest).await;
     let checked = watch_history.check();
     assert!(checked.covered.1 >= newest, "{checked:?}");
-    println!("{} answers about rings compared", ring_history.responses());
+    println!("{} responses about rings compared", ring_history.responses());
 }
 
 async fn wait_for_new_epochs(ring_history: &RingHistory) {
@@ -110,11 +110,11 @@ async fn wait_for_new_epochs(ring_history: &RingHistory) {
 async fn wait_for_log_truncation(cluster: &Cluster, nodes: &[u64]) {
     let client = cluster.client();
     for node in nodes {
-        let now = client.at(*node).node().await.expect("it answers").applied;
+        let now = client.at(*node).node().await.expect("it responds").applied;
         let dir = cluster.data_dir(*node).join("snapshots");
         until("the node has a newer snapshot", READY_WITHIN, async || {
             let newest = newest_snapshot(&dir);
-            if newest > Some(now + LOG_KEPT + SNAPSHOT_EVERY) {
+            if newest > Some(now + LOG_RETAINED + SNAPSHOT_EVERY) {
                 Ok(())
             } else {
                 Err(format!("{newest:?}"))
@@ -137,7 +137,7 @@ async fn dies_until_it_needs_a_snapshot(
         cluster.kill(node);
         wait_for_new_epochs(ring_history).await;
         wait_for_log_truncation(cluster, others).await;
-        let missed = client.at(others[0]).node().await.expect("it answers").applied;
+        let missed = client.at(others[0]).node().await.expect("it responds").applied;
         cluster.start(node, &[]);
         until("it has caught up", READY_WITHIN, async || {
             let applied = client.at(node).node().await.map_err(|e| e.to_string())?.applied;
@@ -271,7 +271,8 @@ impl RotatingTask {
                     let listener = Listener::new(format!("node {node}"), interest, Some(from));
                     self.read_stream(stream, listener).await;
                 }
-                // The node is down, or it was restored from a snapshot and lacks earlier changes.
+                // The node is down, or it was restored from a snapshot and is missing earlier
+                // changes.
                 Err(_) => sleep(PAUSE).await,
             }
         }

@@ -72,13 +72,13 @@ async fn a_token_and_a_key_appear_nowhere() {
         (Method::POST, format!("/registry/machine/{CI}{machine}"), CI.into()),
         (Method::POST, format!("/registry/machine/{CI}-misspelt{machine}"), CI.into()),
     ] {
-        let response = respond(&ci, method, &path, &token).await;
+        let response = raw_response(&ci, method, &path, &token).await;
         sources.push((format!("the response to {path}"), response));
     }
     for path in
         ["/metrics", "/v1/events", "/v1/events?kind=token", "/v1/tokens", "/v1/node/diagnostics"]
     {
-        sources.push((path.into(), admin.get(path).await.expect("answered").text));
+        sources.push((path.into(), admin.get(path).await.expect("a response").text));
     }
     let backup = admin.begin(admin.request(Method::GET, "/v1/backup")).await.expect("it begins");
     let file = dir.path().join("backup");
@@ -113,7 +113,8 @@ async fn a_quiet_log_names_who_sent_forbidden_items_read_a_backup_or_asked_to_ch
     assert_eq!(denied().await, before + 1.0);
     let backup = admin.begin(admin.request(Method::GET, "/v1/backup")).await.expect("it begins");
     backup.bytes().await.expect("all of it");
-    // The line does not wait for the outcome, which a client that has left would never get.
+    // The audit line is written before the outcome is known, because the client may disconnect
+    // first.
     admin.delete("/v1/cluster/nodes/7").await.expect_err("there is no such node");
     let log = cluster.last_log(1);
     for words in ["join cart", "for a backup", "asked to remove node 7"] {
@@ -122,13 +123,13 @@ async fn a_quiet_log_names_who_sent_forbidden_items_read_a_backup_or_asked_to_ch
 }
 
 /// Returns the headers and the body of the response to a request with this token.
-async fn respond(at: &NodeClient<'_>, method: Method, path: &str, token: &str) -> String {
+async fn raw_response(at: &NodeClient<'_>, method: Method, path: &str, token: &str) -> String {
     let response = at.request(method, path).bearer_auth(token).send().await.expect("a response");
     let headers = format!("{:?}", response.headers());
     headers + &response.text().await.expect("its body")
 }
 
-/// Adds the path and the content of each file in a directory and its subfolders.
+/// Adds the path and the content of each file in a directory and its subdirectories.
 fn add_files(dir: &Path, sources: &mut Vec<(String, String)>) {
     for path in files_in(dir) {
         if path.is_dir() {
@@ -163,7 +164,7 @@ async fn no_watch_gets_a_change_after_the_revocation_of_its_token() {
     let register = async |id| admin.register("pay", id, "10m").await.expect("registered");
     let writes = async {
         let before = register("before").await.incarnation.0;
-        // The watches have this change by then, and wait for the next one.
+        // By then the watches have received this change, and are waiting for the next one.
         sleep(Duration::from_secs(1)).await;
         let revoked = admin.delete("/v1/tokens/ci").await.expect("revoked").revision;
         register("after").await;
@@ -214,7 +215,7 @@ async fn a_revocation_ends_the_requests_that_wait_for_a_change() {
 }
 
 #[tokio::test]
-async fn a_waiter_whose_token_is_rotated_stays_in_the_queue_to_repeat_its_request() {
+async fn a_waiter_whose_token_is_rotated_stays_in_the_queue_to_retry_its_request() {
     let dir = TempDir::new().expect("a directory");
     let (cluster, client) = secured_node(dir.path(), "info").await;
     let admin = cluster.client();
@@ -234,7 +235,7 @@ async fn a_waiter_whose_token_is_rotated_stays_in_the_queue_to_repeat_its_reques
     let (rejected, rotated_at) = tokio::join!(wait_in_queue(&ci, ACQUIRE, &waiter), rotate);
     assert_eq!(rejected.expect_err("the secret is replaced").status(), Some(401));
     until_nobody_waits(&admin, "/v1/locks/pay").await;
-    assert!(rotated_at.elapsed() >= Duration::from_secs(2), "it had no time to repeat the request");
+    assert!(rotated_at.elapsed() >= Duration::from_secs(2), "it had no time to retry the request");
 }
 
 async fn until_nobody_waits(at: &NodeClient<'_>, lock_or_election: &str) {
@@ -279,7 +280,7 @@ async fn last_revision(mut watch: Stream) -> u64 {
 }
 
 #[apply(simulated)]
-async fn audit_lines_in_the_log_have_a_field_that_others_lack() {
+async fn only_audit_lines_in_the_log_have_the_audit_field() {
     let plan = three_nodes().nodes(1).set("--certs", certificates());
     let mut cluster = plan.set("--allow-unauthenticated", true).start().await;
     cluster.use_token().await;

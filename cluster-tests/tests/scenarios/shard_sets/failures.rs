@@ -114,7 +114,7 @@ impl Scenario {
         self.running.insert(id, worker);
     }
 
-    /// Takes a random worker that is at work out of `running`.
+    /// Removes a random active worker from `running` and returns it.
     fn any_worker(&mut self) -> (String, Worker) {
         let at_work = self.running.iter().filter(|(_, worker)| !worker.held().is_empty());
         let id = fastrand::choice(Vec::from_iter(at_work)).expect("somebody works").0.clone();
@@ -152,7 +152,7 @@ impl Scenario {
         self.running.insert(id, worker);
     }
 
-    /// Returns the shards of a worker on which no other has started since.
+    /// Returns the shards of a worker that no other worker has started since.
     fn not_taken_from(&self, worker: &Worker) -> Vec<String> {
         let mut held = worker.held();
         held.retain(|shard, token| self.workers.fencing_tokens(shard).last() == Some(token));
@@ -162,7 +162,8 @@ impl Scenario {
     async fn keeps_its_shards_until_evicted(&self, id: &str, worker: &Worker) {
         let path = instance(WORKERS_APP, id);
         until("the worker is evicted", TTL * 20, async || {
-            // The order matters: if the worker is registered later, it was so at this moment.
+            // The order of the reads matters: if the worker is still registered at the second read,
+            // it was also registered at the first.
             let has_all = self.not_taken_from(worker).len() == worker.held().len();
             match self.client.at(fastrand::u64(1..=3)).get(&path).await {
                 Ok(_) if has_all => Err("it is there".to_owned()),
@@ -199,17 +200,18 @@ impl Scenario {
             ttl: Some(TRANSPORT_TTL),
             ..Registration::default()
         };
-        let kept = self.registering.keep_alive(&app, &id, registration).await.expect("registered");
-        self.transports.insert((app, id), kept);
+        let keep_alive =
+            self.registering.keep_alive(&app, &id, registration).await.expect("registered");
+        self.transports.insert((app, id), keep_alive);
     }
 
-    /// Deregisters any transport, or lets it expire.
+    /// Deregisters a random transport, or lets it expire.
     async fn remove_transport(&mut self) {
         let key = fastrand::choice(self.transports.keys()).expect("a transport").clone();
-        let ((app, id), kept) = self.transports.remove_entry(&key).expect("it is there");
+        let ((app, id), keep_alive) = self.transports.remove_entry(&key).expect("it is there");
         let now = self.client.at(1).get(&instance(&app, &id)).await.expect("registered").json();
         if fastrand::bool() {
-            kept.leave().await.expect("it leaves");
+            keep_alive.leave().await.expect("it leaves");
         }
         self.departed.insert((app, id, now["incarnation"].as_u64().expect("an incarnation")));
     }

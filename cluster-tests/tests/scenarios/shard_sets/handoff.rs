@@ -32,8 +32,8 @@ async fn one_worker(cluster: &Cluster, client: &Client) -> Vec<HeldShard> {
 async fn wait_for_revocation(at: &NodeClient<'_>, worker: &str, count: usize) -> Vec<HeldShard> {
     until("shards are being revoked", PLANNED_WITHIN, async || {
         let view = view(at, SET, worker).await.map_err(|e| e.to_string())?;
-        let asked: Vec<_> = view.shards.iter().filter(|held| held.revoking).cloned().collect();
-        if asked.len() == count { Ok(asked) } else { Err(format!("{view:?}")) }
+        let revoked: Vec<_> = view.shards.iter().filter(|held| held.revoking).cloned().collect();
+        if revoked.len() == count { Ok(revoked) } else { Err(format!("{view:?}")) }
     })
     .await
 }
@@ -46,7 +46,7 @@ async fn a_new_worker_gets_shards_only_after_their_release() {
     let (leader, followers) = cluster.leader_and_followers().await;
     let at = client.at(followers[0]);
     at.register("fetchers", "new", "10m").await.expect("registered");
-    let asked = wait_for_revocation(&at, "old", SHARDS / 2).await;
+    let revoked = wait_for_revocation(&at, "old", SHARDS / 2).await;
     holds_throughout(
         "the new worker gets no shard early",
         Duration::from_millis(300),
@@ -59,7 +59,7 @@ async fn a_new_worker_gets_shards_only_after_their_release() {
 
     // Release three shards: one with an old fencing token, one that the worker does not hold, and
     // one with its valid fencing token.
-    let [good, late] = [&asked[0], &asked[1]];
+    let [good, late] = [&revoked[0], &revoked[1]];
     let releases = [
         (&*late.shard, Revision(late.fencing_token.0 - 1)),
         ("pay/none", Revision(1)),
@@ -80,8 +80,8 @@ async fn a_new_worker_gets_shards_only_after_their_release() {
         let old = view(&at, SET, "old").await.expect("a view").shards;
         assert_eq!(old.len(), SHARDS - 1, "node {node}");
         assert!(old.contains(late), "node {node}: {old:?}");
-        let kept = first.iter().filter(|held| old.contains(held)).count();
-        assert_eq!(kept, SHARDS / 2, "the remaining shards changed: {old:?}");
+        let unchanged = first.iter().filter(|held| old.contains(held)).count();
+        assert_eq!(unchanged, SHARDS / 2, "the remaining shards changed: {old:?}");
     }
     // Repeating the release changes nothing: the shard has a new holder.
     let again =
@@ -91,22 +91,22 @@ async fn a_new_worker_gets_shards_only_after_their_release() {
 }
 
 #[apply(simulated)]
-async fn a_deleted_shard_is_kept_until_its_worker_releases_it() {
+async fn a_deleted_shard_remains_until_its_worker_releases_it() {
     let cluster = three_nodes().start().await;
     let client = cluster.client();
     one_worker(&cluster, &client).await;
     let (leader, followers) = cluster.leader_and_followers().await;
     let at = client.at(followers[0]);
     at.delete(&instance("pay", "t0")).await.expect("it leaves");
-    let asked = wait_for_revocation(&client.at(leader), "old", 1).await;
-    assert_eq!(asked[0].shard, "pay/t0");
+    let revoked = wait_for_revocation(&client.at(leader), "old", 1).await;
+    assert_eq!(revoked[0].shard, "pay/t0");
     for node in cluster.ids() {
         let listed = shards(&client.at(node), SET).await.expect("shards");
         let deleted: Vec<_> =
             listed.iter().filter(|s| s.deleted).map(|s| s.shard.as_str()).collect();
         assert_eq!(deleted, ["pay/t0"], "node {node}");
     }
-    release(&at, SET, "old", &[("pay/t0", asked[0].fencing_token)]).await.expect("results");
+    release(&at, SET, "old", &[("pay/t0", revoked[0].fencing_token)]).await.expect("results");
     wait_until_assigned(&client.at(leader), SET, SHARDS - 1, 1).await;
 }
 

@@ -1,4 +1,4 @@
-//! Which workers get shards, and how often these move.
+//! Which workers get shards, and how often shards move.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use tokio::time::sleep;
 use super::{are_balanced, wait_until_assigned};
 use crate::three_nodes;
 
-/// Longer than any rebalance is delayed.
+/// Longer than the maximum delay of a rebalance.
 const ALL_PLANNED: Duration = Duration::from_secs(7);
 
 async fn put_static(at: &NodeClient<'_>, set: &str, shards: usize) {
@@ -82,7 +82,7 @@ async fn a_persistent_instance_is_no_worker() {
     assert_eq!(counts(&at, "jobs").await.expect("counts").workers, 1);
 }
 
-/// Counts the shards on which work has begun.
+/// Counts how often work on a shard was started.
 #[derive(Default)]
 struct Starts(AtomicUsize);
 

@@ -1,5 +1,5 @@
-//! Compaction: a watch whose next changes are no longer kept reports this, and never skips changes
-//! silently.
+//! Compaction: a watch whose next changes are no longer retained reports this, and never skips
+//! changes silently.
 
 use cluster_tests::cluster::{Plan, READY_WITHIN};
 use cluster_tests::wait::until;
@@ -10,7 +10,7 @@ use super::{listen_up_to, next, put_many, reference, register};
 use crate::three_nodes;
 
 /// Number of recent changes that a node keeps in memory for watches: the smallest allowed setting.
-const KEPT: usize = 64;
+const CACHE_SIZE: usize = 64;
 
 /// Number of log entries to write. Their events are far larger than a connection's buffers and the
 /// watch cache.
@@ -21,27 +21,27 @@ const ENTRIES: usize = 30;
 const INSTANCES: usize = 15;
 const BYTES: usize = 15_000;
 
-fn few_changes_kept() -> Plan {
+fn small_watch_cache() -> Plan {
     three_nodes()
-        .set("--watch-cache-size", KEPT)
+        .set("--watch-cache-size", CACHE_SIZE)
         .set("--watch-cache-mib", 1)
         .set("--history-mib", 0)
 }
 
 #[apply(simulated)]
 async fn a_watch_from_a_compacted_revision_is_rejected_or_gets_the_initial_state() {
-    let cluster = few_changes_kept().start().await;
+    let cluster = small_watch_cache().start().await;
     let client = cluster.client();
     let old = register(&client, 1, "pay", "old").await;
     let mut newest = old;
-    for i in 0..2 * KEPT {
+    for i in 0..2 * CACHE_SIZE {
         newest = register(&client, 1, "pay", &format!("i{i}")).await;
     }
     cluster.converged().await;
     for node in cluster.ids() {
         let at = client.at(node);
         let rejected = Stream::open(&at, &format!("from={old}"), Form::Lines).await.err();
-        let rejected = rejected.expect("it is not kept");
+        let rejected = rejected.expect("it is compacted");
         assert_eq!((rejected.status(), rejected.code()), (Some(410), "compacted"), "{rejected}");
         let restart_from = rejected.problem().body["restart_from"].as_u64().expect("a revision");
         assert!(restart_from >= newest, "from {restart_from} on it would be rejected again");
@@ -56,14 +56,14 @@ async fn a_watch_from_a_compacted_revision_is_rejected_or_gets_the_initial_state
             assert!(listen_up_to(&mut stream, &mut listener, newest).await);
             let initial_events = &listener.snapshots()[0].events;
             let instances = initial_events.iter().filter(|e| e["kind"] == "instance").count();
-            assert_eq!(instances, 1 + 2 * KEPT, "node {node}");
+            assert_eq!(instances, 1 + 2 * CACHE_SIZE, "node {node}");
         }
     }
 }
 
 #[apply(simulated)]
 async fn a_stalled_watch_ends_with_an_announcement_when_its_events_are_compacted() {
-    let cluster = few_changes_kept().start().await;
+    let cluster = small_watch_cache().start().await;
     let client = cluster.client();
     let (writer, followers) = cluster.leader_and_followers().await;
     let watched = followers[0];
@@ -108,7 +108,7 @@ async fn a_stalled_watch_ends_with_an_announcement_when_its_events_are_compacted
 #[apply(simulated)]
 async fn truncating_the_history_never_hides_events_from_a_running_watch() {
     let cluster = three_nodes()
-        .set("--watch-cache-size", KEPT)
+        .set("--watch-cache-size", CACHE_SIZE)
         // So large that only the number of changes limits the cache.
         .set("--watch-cache-mib", 512)
         .set("--history-retention", "1s")

@@ -25,7 +25,7 @@ fn history_of(cluster: &Cluster, node: u64) -> PathBuf {
 }
 
 #[tokio::test]
-async fn watches_resume_from_the_history_on_disk_also_after_a_restart() {
+async fn watches_resume_from_the_history_on_disk_even_after_a_restart() {
     let mut cluster = little_in_memory().start().await;
     let client = cluster.client();
     let watch_history = WatchHistory::new();
@@ -111,8 +111,8 @@ fn do_damage(history: &Path, damage: &str, seed: &mut Seed) {
         let file = OpenOptions::new().write(true).open(&largest).expect("it can be opened");
         file.set_len(bytes).expect("it can be cut");
     };
-    // Damage the file only after its first quarter. A file without a valid beginning counts as
-    // empty, and would not cause the expected warning.
+    // Damage the file only after its first quarter. A file that does not start with valid data
+    // counts as empty, and would not cause the expected warning.
     let written = written(&largest);
     let offset = written / 4 + seed.below(written * 3 / 4);
     match damage {

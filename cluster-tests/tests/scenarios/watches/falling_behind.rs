@@ -40,7 +40,7 @@ async fn watchers_of_a_node_that_skipped_to_a_snapshot_learn_that_they_missed_ev
         ("&app=pay", Interest::app("pay")),
         ("&app=idle", Interest::app("idle")),
     ] {
-        // Other watches are sent away while the node sleeps.
+        // Watches that do not accept stale data are ended when the node is paused.
         let query = format!("from={before}{query}&consistency=stale");
         let stream = Stream::open(&client.at(asleep), &query, Form::Lines).await.expect("a stream");
         watches.push((stream, Listener::new(query, interest, Some(before))));

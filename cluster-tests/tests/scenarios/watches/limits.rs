@@ -29,17 +29,17 @@ const CONCURRENT_WRITES: usize = 100;
 async fn watches_above_the_limit_are_rejected_until_others_end() {
     let cluster = three_nodes().set("--max-watchers", 2).start().await;
     let client = cluster.client();
-    let known = register(&client, 1, "pay", "a").await;
+    let revision = register(&client, 1, "pay", "a").await;
     let at = client.at(1);
     let mut first = Stream::open(&at, "", Form::Lines).await.expect("a stream");
     next(&mut first).await;
     let waiting = {
         let client = client.clone();
-        let path = format!("/v1/apps/pay/instances?index={known}&wait=5m");
+        let path = format!("/v1/apps/pay/instances?index={revision}&wait=5m");
         tokio::spawn(async move { client.at(1).get(&path).await })
     };
     // The node accepts two watchers, and the stream above is the first. Wait until the long poll
-    // counts as the second. A watch as a probe could take that place itself.
+    // counts as the second. Probing with another watch could take that slot itself.
     until("both places are taken", Duration::from_secs(10), async || {
         let open = Metrics::of(&at).await.expect("metrics").value("roster_watchers", &[]);
         if open == 2.0 { Ok(()) } else { Err(open) }
@@ -49,18 +49,18 @@ async fn watches_above_the_limit_are_rejected_until_others_end() {
     let rejected = at.response(at.request(Method::GET, "/v1/watch")).await.expect("a response");
     assert_eq!(rejected.status(), 503);
     let retry_after = rejected.headers().get("retry-after").expect("Retry-After");
-    let seconds: u64 = retry_after.to_str().expect("text").parse().expect("seconds");
+    let seconds: u64 = retry_after.to_str().expect("a string").parse().expect("seconds");
     assert!((1..=60).contains(&seconds), "{seconds}");
     let problem: serde_json::Value = rejected.json().await.expect("a problem");
     assert_eq!((&problem["code"], &problem["outcome"]), (&json!("overloaded"), &json!("none")));
-    let poll = at.get(&format!("/v1/apps/pay?index={known}&wait=1s")).await;
+    let poll = at.get(&format!("/v1/apps/pay?index={revision}&wait=1s")).await;
     assert_eq!(poll.expect_err("no room").code(), "overloaded");
     // Other nodes accept watches, and this node serves other requests.
     Stream::open(&client.at(2), "", Form::Lines).await.expect("a stream");
     at.list("pay").await.expect("listed");
 
     drop(first);
-    has_room(&client).await;
+    has_capacity(&client).await;
     register(&client, 2, "pay", "b").await;
     waiting.await.expect("no panic").expect("the long poll returned");
     let mut both = Vec::new();
@@ -71,7 +71,7 @@ async fn watches_above_the_limit_are_rejected_until_others_end() {
     .await;
 }
 
-async fn has_room(client: &Client) {
+async fn has_capacity(client: &Client) {
     until("there is room again", Duration::from_secs(10), async || {
         Stream::open(&client.at(1), "", Form::Lines).await.map(drop).map_err(|e| e.to_string())
     })
@@ -86,12 +86,12 @@ async fn a_mass_removal_reaches_watchers_with_tiny_queues_in_full() {
     let (writer, _) = cluster.leader_and_followers().await;
     let at = client.at(writer);
     let session = at.post_once("/v1/sessions", "s", &json!({"ttl": "10m"})).await;
-    let session = session.expect("opened").json()["session"].as_str().expect("text").to_owned();
-    let text = "x".repeat(BYTES);
+    let session = session.expect("opened").json()["session"].as_str().expect("a string").to_owned();
+    let padding = "x".repeat(BYTES);
     let items: Vec<_> = (0..REMOVED_INSTANCES)
         .map(|i| {
             json!({"op": "register", "app": "pay", "id": format!("i{i}"), "ip": "192.0.2.1",
-                   "port": 1, "session": session, "metadata": {"text": text}})
+                   "port": 1, "session": session, "metadata": {"text": padding}})
         })
         .collect();
     at.post_once("/v1/instances:batch", "b", &json!({"items": items})).await.expect("put");

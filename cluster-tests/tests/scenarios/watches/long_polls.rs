@@ -23,7 +23,7 @@ fn poll(client: &Client, node: u64, path: &str, index: u64) -> JoinHandle<CallRe
     tokio::spawn(async move { client.at(node).get(&path).await })
 }
 
-async fn respond(poll: JoinHandle<CallResult>) -> CallResult {
+async fn result_of(poll: JoinHandle<CallResult>) -> CallResult {
     poll.await.expect("it did not panic")
 }
 
@@ -33,7 +33,7 @@ async fn sleeps_through(poll: &JoinHandle<CallResult>, change: impl AsyncFn(usiz
     holds_throughout("the long poll ignores other changes", UNMOVED_FOR, async || {
         change(round).await;
         round += 1;
-        if poll.is_finished() { Err("it was answered") } else { Ok(()) }
+        if poll.is_finished() { Err("it has returned") } else { Ok(()) }
     })
     .await;
 }
@@ -50,33 +50,33 @@ async fn a_long_poll_returns_only_when_its_own_result_changes() {
     register(&client, writer, "pay", "b").await;
     let list = "/v1/apps/pay/instances";
     let one = instance("pay", "a");
-    for (turn, node) in [followers[0], writer].into_iter().enumerate() {
-        let known = client.at(node).get(list).await.expect("listed").revision;
-        let listing = poll(&client, node, list, known);
-        let reading = poll(&client, node, &one, known);
+    for (round, node) in [followers[0], writer].into_iter().enumerate() {
+        let index = client.at(node).get(list).await.expect("listed").revision;
+        let listing = poll(&client, node, list, index);
+        let reading = poll(&client, node, &one, index);
         sleeps_through(&listing, other_change).await;
 
         // A change of instance `b` ends the long poll on the list, but not the one on instance `a`.
         let changed = register(&client, writer, "pay", "b").await;
-        let listed = respond(listing).await.expect("listed");
+        let listed = result_of(listing).await.expect("listed");
         assert!(listed.revision >= changed, "the list is of {} < {changed}", listed.revision);
         sleeps_through(&reading, async |_| {
             register(&client, writer, "pay", "b").await;
         })
         .await;
 
-        let port = 2_000 + turn;
+        let port = 2_000 + round;
         let body = json!({"ip": "192.0.2.1", "port": port, "ttl": "10m"});
         client.at(writer).put(&one, &body).await.expect("updated");
-        assert_eq!(respond(reading).await.expect("read").json()["port"], port, "node {node}");
+        assert_eq!(result_of(reading).await.expect("read").json()["port"], port, "node {node}");
 
         // A long poll also returns when an operator sets the state of the instance.
-        let known = client.at(node).get(&one).await.expect("read").revision;
-        let reading = poll(&client, node, &one, known);
-        let state = if turn == 0 { "draining" } else { "maintenance" };
+        let index = client.at(node).get(&one).await.expect("read").revision;
+        let reading = poll(&client, node, &one, index);
+        let state = if round == 0 { "draining" } else { "maintenance" };
         let path = format!("{one}/override");
         client.at(writer).put(&path, &json!({"state": state})).await.expect("put");
-        assert_eq!(respond(reading).await.expect("read").json()["state"], state);
+        assert_eq!(result_of(reading).await.expect("read").json()["state"], state);
     }
 }
 
@@ -89,19 +89,19 @@ async fn a_long_poll_returns_when_its_object_is_deleted() {
     let one = instance("pay", "a");
     register(&client, writer, "pay", "b").await;
     for node in [followers[0], writer] {
-        let known = register(&client, writer, "pay", "a").await;
-        let listing = poll(&client, node, list, known);
-        let reading = poll(&client, node, &one, known);
+        let index = register(&client, writer, "pay", "a").await;
+        let listing = poll(&client, node, list, index);
+        let reading = poll(&client, node, &one, index);
         deregister(&client, writer, "pay", "a").await;
-        let left = respond(listing).await.expect("listed").json();
+        let left = result_of(listing).await.expect("listed").json();
         assert_eq!(left["instances"].as_array().map(Vec::len), Some(1), "node {node}: {left}");
-        let gone = respond(reading).await.expect_err("it is gone");
+        let gone = result_of(reading).await.expect_err("it is gone");
         assert_eq!((gone.status(), gone.code()), (Some(404), "unknown-instance"));
     }
-    let known = client.at(followers[0]).get(list).await.expect("listed").revision;
-    let listing = poll(&client, followers[0], list, known);
+    let index = client.at(followers[0]).get(list).await.expect("listed").revision;
+    let listing = poll(&client, followers[0], list, index);
     client.at(writer).delete("/v1/apps/pay?cascade=true").await.expect("deleted");
-    let gone = respond(listing).await.expect_err("it is gone");
+    let gone = result_of(listing).await.expect_err("it is gone");
     assert_eq!((gone.status(), gone.code()), (Some(404), "unknown-app"));
 }
 
@@ -126,6 +126,6 @@ async fn a_long_poll_that_times_out_returns_the_current_result() {
     // A long poll returns immediately if its result has already changed since `index`.
     let old = register(&client, writer, "pay", "a").await;
     let new = register(&client, writer, "pay", "c").await;
-    let listed = respond(poll(&client, followers[0], "/v1/apps/pay/instances", old)).await;
+    let listed = result_of(poll(&client, followers[0], "/v1/apps/pay/instances", old)).await;
     assert!(listed.expect("listed").revision >= new);
 }

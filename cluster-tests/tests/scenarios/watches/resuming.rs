@@ -26,13 +26,13 @@ const WRITES_BETWEEN: usize = 40;
 
 /// Size of the watch cache in changes. A watch that resumes from a recent revision is served from
 /// the cache, and one that resumes from an older revision needs the history on disk.
-const KEPT: usize = 400;
+const CACHE_SIZE: usize = 400;
 
 #[apply(simulated)]
 async fn resumed_watches_deliver_one_history_despite_failures() {
     let mut seed = Seed::from_env("resumed_watches");
     let mut cluster =
-        three_nodes().set("--watch-cache-size", KEPT).snapshot_every(100).start().await;
+        three_nodes().set("--watch-cache-size", CACHE_SIZE).snapshot_every(100).start().await;
     let client = cluster.client();
     let watch_history = WatchHistory::new();
     let watching = Watching::start(&cluster, &watch_history, &mut seed);
@@ -102,7 +102,7 @@ struct Watching {
     stop: Arc<AtomicBool>,
     outcomes: Arc<Outcomes>,
     watch_history: WatchHistory,
-    /// Clients that watch everything from the beginning. Their watches resume by themselves.
+    /// Clients that watch everything from the start. Their watches resume automatically.
     full_watches: JoinSet<(Watch, Listener)>,
     others: JoinSet<()>,
 }
@@ -114,7 +114,7 @@ impl Watching {
         let mut full_watches = JoinSet::new();
         for first in 0..2 {
             let client = Resuming::new(&cluster.endpoints(first)).expect("a client");
-            full_watches.spawn(follow(client, stop.clone()));
+            full_watches.spawn(watch_all(client, stop.clone()));
         }
         let mut others = JoinSet::new();
         let mut random_reader = || RandomReader {
@@ -149,12 +149,12 @@ impl Watching {
     }
 }
 
-async fn follow(client: Resuming, stop: Arc<AtomicBool>) -> (Watch, Listener) {
+async fn watch_all(client: Resuming, stop: Arc<AtomicBool>) -> (Watch, Listener) {
     let mut watch = client.watch(WatchRequest::default());
     let mut listener = Listener::new("the client", Interest::all(), None);
     while !stop.load(Ordering::Relaxed) {
         if let Ok(item) = timeout(Duration::from_millis(200), watch.next()).await {
-            listener.take_item(&item.expect("it goes on"));
+            listener.take_item(&item.expect("the watch continues"));
         }
     }
     (watch, listener)
@@ -162,7 +162,7 @@ async fn follow(client: Resuming, stop: Arc<AtomicBool>) -> (Watch, Listener) {
 
 async fn take(watch: &mut Watch, listener: &mut Listener) {
     let item: Item = match timeout(Duration::from_secs(20), watch.next()).await {
-        Ok(item) => item.expect("it goes on"),
+        Ok(item) => item.expect("the watch continues"),
         Err(_) => panic!("no further event after {:?}", listener.upto()),
     };
     listener.take_item(&item);
@@ -191,7 +191,7 @@ impl RandomReader {
         while self.is_running() {
             let node = self.any_node();
             // The newest revision that any client has seen; `from` may be later.
-            let known = self.watch_history.newest();
+            let newest_seen = self.watch_history.newest();
             let from = self.any_revision();
             let interest = Interest::draw(&mut self.seed, &APPS);
             let form = if self.seed.below(3) == 0 { Form::Sse } else { Form::Lines };
@@ -200,7 +200,7 @@ impl RandomReader {
             // Ask for `restart` only if the cluster has certainly reached `from`. Otherwise the new
             // initial state could be older than `from`, which `Listener` reports as an error.
             let restart = self.seed.below(3) == 0;
-            if restart && from.is_none_or(|from| from <= known) {
+            if restart && from.is_none_or(|from| from <= newest_seen) {
                 query += "&restart=initial-state";
             }
             let who = format!("node {node}, asked for {query} as {form:?}");
@@ -211,7 +211,7 @@ impl RandomReader {
                         .fetch_add(1, Ordering::Relaxed);
                     self.listen(stream, Listener::new(who, interest, from)).await;
                 }
-                Err(failed) => self.rejected(&failed, from, known).await,
+                Err(failed) => self.rejected(&failed, from, newest_seen).await,
             }
         }
     }
@@ -222,7 +222,7 @@ impl RandomReader {
         let newest = self.watch_history.newest() as usize;
         match self.seed.below(8) {
             0 => None,
-            1..=4 => Some((newest - self.seed.below(KEPT / 2).min(newest)) as u64),
+            1..=4 => Some((newest - self.seed.below(CACHE_SIZE / 2).min(newest)) as u64),
             5 | 6 => Some(self.seed.below(newest + 1) as u64),
             _ => Some((newest + self.seed.below(20)) as u64),
         }
@@ -249,9 +249,9 @@ impl RandomReader {
         self.watch_history.record(listener);
     }
 
-    /// Counts a rejection; panics if the error is not one of the documented ones. `known` is the
+    /// Counts a rejection; panics if the error is not one of the documented ones. `newest_seen` is the
     /// newest revision that any client had seen before the request.
-    async fn rejected(&self, failed: &CallError, from: Option<u64>, known: u64) {
+    async fn rejected(&self, failed: &CallError, from: Option<u64>, newest_seen: u64) {
         let from = from.unwrap_or(0);
         let problem = failed.problem();
         let number = |name: &str| problem.body[name].as_u64();
@@ -261,7 +261,7 @@ impl RandomReader {
                 // asked for. The check is skipped if `from` is higher than any revision that a
                 // client has seen, since the cluster may not have reached it.
                 assert!(
-                    number("restart_from") >= Some(from) || from > known,
+                    number("restart_from") >= Some(from) || from > newest_seen,
                     "S10: restart_from went back: {problem:?}"
                 );
                 &self.outcomes.compacted

@@ -18,10 +18,10 @@ use crate::{newest_snapshot, three_nodes};
 const SNAPSHOT_EVERY: u64 = 10;
 
 /// A client can only know revisions that its cluster has reached, so a higher revision must come
-/// from another cluster that ran at the same addresses. The node answers `compacted` instead of
-/// waiting for that revision, which makes the client start over.
+/// from another cluster that ran at the same addresses. The node responds with `compacted` instead
+/// of waiting for that revision, which makes the client start over.
 #[apply(simulated)]
-async fn a_revision_that_the_cluster_has_not_reached_is_compacted_at_once() {
+async fn a_revision_that_the_cluster_has_not_reached_is_immediately_reported_as_compacted() {
     let mut cluster = three_nodes().start().await;
     let client = cluster.client();
     let now = register(&client, 1, "pay", "first").await;
@@ -76,7 +76,7 @@ async fn open(client: Client, node: u64, query: String) -> Stream {
 /// If the snapshot contains all log entries, the node has none to apply after the restart. So a
 /// watch must not wait for one.
 #[apply(simulated)]
-async fn a_node_restarted_from_a_complete_snapshot_serves_watches_at_once() {
+async fn a_node_restarted_from_a_complete_snapshot_serves_watches_immediately() {
     let mut cluster = three_nodes().set("--snapshot-every", SNAPSHOT_EVERY).start().await;
     let client = cluster.client();
     let (leader, followers) = cluster.leader_and_followers().await;
@@ -100,13 +100,13 @@ async fn a_node_restarted_from_a_complete_snapshot_serves_watches_at_once() {
     cluster.stop(node).await;
     cluster.start(node, &[]);
     cluster.ready().await;
-    let applied = client.at(node).node().await.expect("it answers").applied;
+    let applied = client.at(node).node().await.expect("it responds").applied;
     let query = format!("from={applied}&wait=100ms");
-    drop(Stream::open(&client.at(node), &query, Form::Lines).await.expect("it follows"));
+    drop(Stream::open(&client.at(node), &query, Form::Lines).await.expect("the watch starts"));
 }
 
 #[apply(simulated)]
-async fn invalid_watch_parameters_are_rejected_at_once() {
+async fn invalid_watch_parameters_are_rejected_immediately() {
     let cluster = three_nodes().nodes(1).start().await;
     let client = cluster.client();
     for (query, code) in [
@@ -197,7 +197,7 @@ async fn after_a_crash_of_the_watched_node_last_event_id_resumes_at_another() {
     missed.retain(|revision| *revision > last_id);
     assert_eq!(received, missed, "not exactly the missed events");
 
-    // `Last-Event-ID` takes precedence over `from`, which a browser repeats from the first request.
+    // `Last-Event-ID` takes precedence over `from`, which a browser resends from the first request.
     let again = Stream::open_after(&client.at(third), "from=1", Form::Sse, Some(missed[18])).await;
     let line = next(&mut again.expect("a stream")).await;
     assert!(matches!(&line, Line::Event(e) if e.revision == missed[19]), "{line:?}");

@@ -10,7 +10,7 @@ import org.springframework.web.bind.annotation.GetMapping;
 import org.springframework.web.bind.annotation.PathVariable;
 import org.springframework.web.bind.annotation.RestController;
 
-/** Breaks the health indicator of the disk. It is wrapped, since its interface differs between the versions of Spring Boot. */
+/** Injects faults into the disk health indicator. It wraps the indicator, whose interface differs between Spring Boot versions. */
 @RestController
 class Faults implements BeanPostProcessor {
     private final ApplicationEventPublisher events;

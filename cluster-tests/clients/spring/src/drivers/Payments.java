@@ -6,7 +6,7 @@ import org.springframework.context.annotation.Bean;
 import org.springframework.context.annotation.Configuration;
 import org.springframework.context.annotation.Profile;
 
-/** Spring Boot starts no gRPC server without a service. */
+/** A placeholder gRPC service, because Spring Boot starts no gRPC server without one. */
 @Configuration(proxyBeanMethods = false)
 @Profile("grpc")
 class Payments {

@@ -15,7 +15,7 @@ import org.springframework.web.bind.annotation.PostMapping;
 import org.springframework.web.bind.annotation.RestController;
 import org.springframework.web.client.RestClient;
 
-/** A Spring Boot service that knows nothing of Roster but its starter. With {@code --calls=true}, it calls the app pay. */
+/** A Spring Boot service whose only link to Roster is the starter. With {@code --calls=true}, it calls the app pay. */
 @SpringBootApplication
 @RestController
 public class Service {
@@ -57,7 +57,7 @@ public class Service {
         return RestClient.builder();
     }
 
-    /** No HTTP client repeats a POST. */
+    /** Uses POST, because no HTTP client retries that. */
     @Bean
     @ConditionalOnProperty("calls")
     ApplicationRunner load(RestClient.Builder http) {

@@ -48,16 +48,16 @@ public final class Driver {
         for (String line = lines.readLine(); line != null; line = lines.readLine()) {
             String[] words = line.split(" ");
             switch (words[0]) {
-                // Runs the command that follows in another thread, which answers it.
-                case "aside" -> (driver.aside = new Thread(() -> driver.answer(Arrays.copyOfRange(words, 1, words.length)))).start();
-                // Interrupts that thread, and has no response.
+                // Runs the rest of the line as a command in another thread, which prints the reply.
+                case "aside" -> (driver.aside = new Thread(() -> driver.reply(Arrays.copyOfRange(words, 1, words.length)))).start();
+                // Interrupts that thread. Prints no reply.
                 case "interrupt" -> driver.aside.interrupt();
-                default -> driver.answer(words);
+                default -> driver.reply(words);
             }
         }
     }
 
-    private void answer(String[] words) {
+    private void reply(String[] words) {
         try {
             System.out.println(run(words));
         } catch (RosterException e) {
@@ -69,7 +69,7 @@ public final class Driver {
 
     private Object run(String[] words) throws IOException {
         switch (words[0]) {
-            // Sets the seconds of the TTLs that follow.
+            // Sets the TTL, in seconds, for later commands.
             case "ttl" -> ttl = Duration.ofSeconds(Long.parseLong(words[1]));
             case "register", "register-if-absent" -> {
                 Instance instance = Instance.of(words[1], words[2], "127.0.0.1", Integer.parseInt(words[3])).withTtl(ttl);
@@ -81,7 +81,7 @@ public final class Driver {
             }
             case "drain" -> {
                 Drain drain = registration.drain(Duration.ofSeconds(Long.parseLong(words[1])));
-                return drain.isComplete() + " " + drain.lacking().size();
+                return drain.isComplete() + " " + drain.lagging().size();
             }
             case "leave" -> registration.close();
             case "leave-interrupted" -> {
@@ -89,11 +89,12 @@ public final class Driver {
                 registration.close();
                 return Thread.interrupted() ? "ok" : "error the interrupt is lost";
             }
-            case "follow" -> cache = roster.follow(words[1]);
+            case "subscribe" -> cache = roster.watchInstances(words[1]);
             case "instances" -> {
                 return ids(cache.list());
             }
-            // Adds three listeners to the empty cache: one fails, one hangs while a file exists, and one notes the ids.
+            // Adds three listeners to the empty cache: one fails, one hangs while a file exists, and one records the
+            // ids.
             case "listen" -> {
                 cache.addListener(instances -> {
                     if (!instances.isEmpty()) {
@@ -104,12 +105,13 @@ public final class Driver {
                 cache.addListener(instances -> hangWhile(new File(words[1])));
                 cache.addListener(instances -> heard = ids(instances));
             }
-            // Follows an election with a listener that notes the value, and then hangs while a file exists.
-            case "follow-leader" -> leader = roster.followLeader(words[1], value -> {
+            // Watches an election with a listener that records the value, and then hangs while a file exists.
+            case "watch-leader" -> leader = roster.watchLeader(words[1], value -> {
                 heard = value.orElse("nobody");
                 hangWhile(new File(words[2]));
             });
-            // Watches the instances of an app with a listener that fails some times, and then notes the number of events.
+            // Watches an app's instances with a listener that fails a given number of times, and then records the
+            // number of events.
             case "watch" -> {
                 AtomicInteger failures = new AtomicInteger(Integer.parseInt(words[2]));
                 roster.watch("kind=instance&app=" + words[1], (events, isInitial) -> {
@@ -130,7 +132,7 @@ public final class Driver {
                 heard = why.code();
                 hangWhile(new File(words[1]));
             });
-            case "old" -> {
+            case "stale" -> {
                 return cache.isStale();
             }
             case "rejected" -> {
@@ -142,7 +144,7 @@ public final class Driver {
                 return choice == null ? "" : choice.instance().id();
             }
             case "call-ended" -> endCall();
-            case "unfollow" -> cache.close();
+            case "unsubscribe" -> cache.close();
             case "lock" -> {
                 return hold(roster.lock(words[1], ttl), Duration.ofSeconds(Long.parseLong(words[2])));
             }
@@ -153,7 +155,7 @@ public final class Driver {
                 return lock.isHeld();
             }
             case "release" -> lock.close();
-            case "ring" -> ring = roster.followRing(words[1]);
+            case "ring" -> ring = roster.watchRing(words[1]);
             case "owner" -> {
                 return Objects.requireNonNullElse(ring.get().owner(words[1]), "");
             }

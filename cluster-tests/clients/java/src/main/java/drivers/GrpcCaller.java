@@ -13,7 +13,7 @@ import java.util.Map;
 import roster.client.Roster;
 import roster.grpc.RosterResolverProvider;
 
-/** Calls roster:///pay. An argument is its service config. */
+/** Calls roster:///pay. The optional argument is the gRPC service config. */
 public final class GrpcCaller implements MethodDescriptor.Marshaller<String> {
     public static void main(String[] arguments) {
         NameResolverRegistry.getDefaultRegistry().register(new RosterResolverProvider(Roster.fromEnvironment("shop")));

@@ -6,7 +6,7 @@ final class Load {
     private Load() {
     }
 
-    /** Makes a call from four threads, again and again, and prints {@code ok} or {@code failed …} for each. */
+    /** Runs a call in a loop on four threads, and prints {@code ok} or {@code failed …} each time. */
     static void start(Runnable call) {
         for (int i = 0; i < 4; i++) {
             new Thread(() -> {

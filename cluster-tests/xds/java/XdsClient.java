@@ -8,7 +8,7 @@ import io.grpc.protobuf.ProtoUtils;
 import io.grpc.stub.ClientCalls;
 
 /** Like ../caller.py. */
-public final class Caller {
+public final class XdsClient {
     public static void main(String[] arguments) throws InterruptedException {
         Channel channel = ManagedChannelBuilder.forTarget(arguments[0]).usePlaintext().build();
         StringValue empty = StringValue.getDefaultInstance();

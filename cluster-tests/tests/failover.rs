@@ -1,8 +1,11 @@
-//! Crashes of the leader while clients write.
+//! Clusters that lose their leader.
+//!
+//! These scenarios are a test binary of their own, so that a plain `cargo test` can run them
+//! without compiling all the others.
 
 use std::time::Duration;
 
-use cluster_tests::cluster::READY_WITHIN;
+use cluster_tests::cluster::{Plan, READY_WITHIN};
 use cluster_tests::history::{History, logged_removals};
 use cluster_tests::load::{Load, Shape};
 use cluster_tests::seed::Seed;
@@ -11,9 +14,12 @@ use cluster_tests::{apply, simulated};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
-use crate::three_nodes;
-
 const KILLS: usize = 3;
+
+/// Returns the configuration of a three-node cluster with default settings.
+fn three_nodes() -> Plan {
+    Plan::new(env!("CARGO_BIN_EXE_roster-under-test"))
+}
 
 #[apply(simulated)]
 async fn killing_the_leader_loses_no_acknowledged_write() {
@@ -45,7 +51,7 @@ async fn killing_the_leader_loses_no_acknowledged_write() {
     let removals = logged_removals(&cluster);
     assert!(removals.is_empty(), "all had heartbeats or a long TTL: {removals:?}");
     history.check(&cluster).await;
-    println!("all {} acknowledged registrations are kept", history.acknowledged());
+    println!("all {} acknowledged registrations survived", history.acknowledged());
 }
 
 #[tokio::test]
@@ -57,19 +63,20 @@ async fn a_cluster_whose_leaders_keep_crashing_is_not_called_healthy() {
         cluster.leader().await;
         cluster.start(leader, &[]);
         cluster.ready().await;
-        // This makes the restarted node ask the others, as it does by itself twice a second.
+        // This makes the restarted node poll the other nodes, which it otherwise does twice a
+        // second.
         cluster.client().at(leader).get("/v1/cluster").await.expect("a response");
     }
     until("`roster cluster show` reports the elections", READY_WITHIN, async || {
         let shown = cluster.run(&["cluster", "show"]).await;
-        let text = String::from_utf8(shown.stdout).expect("a text");
+        let text = String::from_utf8(shown.stdout).expect("UTF-8");
         let is_reported = text.contains("ALARM") && text.contains("5 times within 5 minutes");
         if is_reported { Ok(()) } else { Err(text) }
     })
     .await;
 }
 
-/// Waits for `more` further writes and as many heartbeats.
+/// Waits for `more` additional writes and the same number of heartbeats.
 async fn wait_for_progress(history: &History, load: &Load, more: usize) {
     let writes = history.acknowledged() + more;
     let heartbeats = load.heartbeats() + more as u64;
@@ -86,7 +93,7 @@ async fn wait_for_progress(history: &History, load: &Load, more: usize) {
 }
 
 #[apply(simulated)]
-async fn a_request_retried_after_the_leaders_death_gets_its_first_answer() {
+async fn a_request_retried_after_the_leaders_death_gets_its_original_response() {
     let mut cluster = three_nodes().start().await;
     let client = cluster.client();
     let (leader, followers) = cluster.leader_and_followers().await;
@@ -97,7 +104,7 @@ async fn a_request_retried_after_the_leaders_death_gets_its_first_answer() {
     cluster.leader().await;
     for node in followers {
         let again =
-            client.at(node).post_once("/v1/sessions", "key-1", &body).await.expect("answered");
+            client.at(node).post_once("/v1/sessions", "key-1", &body).await.expect("a response");
         assert_eq!(again.json(), first.json(), "node {node} opened another session");
         assert_eq!(again.status, first.status);
         assert_eq!(again.revision, first.revision);
@@ -115,7 +122,7 @@ async fn slow_disks_do_not_cause_repeated_elections() {
     const DEATHS: u64 = 6;
     let mut cluster = three_nodes().slow_syncs(Duration::from_millis(20)).start().await;
     let client = cluster.client();
-    let before = client.at(cluster.leader().await).node().await.expect("answers").term;
+    let before = client.at(cluster.leader().await).node().await.expect("responds").term;
     for _ in 0..DEATHS {
         let leader = cluster.leader().await;
         cluster.kill(leader);
@@ -123,7 +130,7 @@ async fn slow_disks_do_not_cause_repeated_elections() {
         cluster.start(leader, &[]);
         cluster.ready().await;
     }
-    let elections = client.at(cluster.leader().await).node().await.expect("answers").term - before;
+    let elections = client.at(cluster.leader().await).node().await.expect("responds").term - before;
     println!("{elections} elections for {DEATHS} leader crashes");
     // Elections that keep interrupting each other add up to more than 100.
     assert!(elections <= 2 * DEATHS, "{elections} elections for {DEATHS} leader crashes");
@@ -140,9 +147,9 @@ async fn a_disk_too_slow_for_elections_is_logged() {
     .await;
 }
 
-/// Two nodes get the pre-vote of the slow one, but its vote always comes too late.
+/// The slow node grants its pre-vote to two candidates, but its vote always arrives too late.
 #[apply(simulated)]
-async fn the_only_node_that_can_win_is_elected_although_others_stand_again_and_again() {
+async fn the_only_node_that_can_win_is_elected_although_others_keep_campaigning() {
     let mut cluster = three_nodes().nodes(5).set("--election-timeout", "500ms").start().await;
     let (leader, followers) = cluster.leader_and_followers().await;
     let slow = followers[0];

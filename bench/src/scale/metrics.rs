@@ -1,4 +1,4 @@
-//! The benchmarked figures, and the table of results.
+//! The metrics that the benchmark measures, and the table of results.
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Display};
@@ -11,7 +11,7 @@ use crate::scale::SMALL;
 /// A measured quantity, shown as one line of the results table. `ValueEnum` is derived only to
 /// iterate over the variants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
-pub enum Figure {
+pub enum Metric {
     HeartbeatCpu,
     Register,
     RegisterBatched,
@@ -61,8 +61,8 @@ const MS: Unit = Unit::new("ms", 0);
 const PERCENT: Unit = Unit::new("%", 0);
 const SECONDS: Unit = Unit::new("s", 2);
 
-impl Figure {
-    /// Returns the figure's name and its unit.
+impl Metric {
+    /// Returns the metric's name and its unit.
     fn definition(self) -> (&'static str, Unit) {
         match self {
             Self::HeartbeatCpu => ("heartbeats, 64 connections", CPU),
@@ -87,14 +87,15 @@ impl Figure {
         }
     }
 
-    /// Returns the figure's name in the results table. The number of instances is a separate
+    /// Returns the metric's name in the results table. The number of instances is a separate
     /// column.
     pub fn what(self) -> &'static str {
         self.definition().0
     }
 
-    /// Returns the number of instances at which the figure is measured. `fleet` is the number that
-    /// the run registers in total; returns `None` if that is too few for this figure.
+    /// Returns how many instances are registered while this metric is measured. Some metrics use
+    /// fewer instances than `fleet`, the total for the benchmark run. Returns `None` if `fleet` is
+    /// too small for this metric.
     fn size(self, fleet: usize) -> Option<usize> {
         match self {
             Self::MemorySmall | Self::RestartSmall => Some(fleet.min(SMALL)),
@@ -121,37 +122,37 @@ pub fn grouped(value: f64) -> String {
 /// The results of a run.
 #[derive(Clone, Debug, Default)]
 pub struct Measured {
-    values: BTreeMap<Figure, Result<f64, String>>,
-    notes: BTreeMap<Figure, String>,
+    values: BTreeMap<Metric, Result<f64, String>>,
+    notes: BTreeMap<Metric, String>,
 }
 
 impl Measured {
-    pub fn set(&mut self, figure: Figure, value: f64) {
-        self.values.insert(figure, Ok(value));
+    pub fn set(&mut self, metric: Metric, value: f64) {
+        self.values.insert(metric, Ok(value));
     }
 
-    pub fn fail(&mut self, figure: Figure, why: &str) {
-        self.values.entry(figure).or_insert_with(|| Err(why.to_owned()));
+    pub fn fail(&mut self, metric: Metric, why: &str) {
+        self.values.entry(metric).or_insert_with(|| Err(why.to_owned()));
     }
 
-    /// Adds a note, shown below the figure.
-    pub fn note(&mut self, figure: Figure, note: String) {
-        self.notes.insert(figure, note);
+    /// Adds a note, shown below the metric.
+    pub fn note(&mut self, metric: Metric, note: String) {
+        self.notes.insert(metric, note);
     }
 
-    fn value(&self, figure: Figure) -> Option<f64> {
-        self.values.get(&figure)?.as_ref().ok().copied()
+    fn value(&self, metric: Metric) -> Option<f64> {
+        self.values.get(&metric)?.as_ref().ok().copied()
     }
 
     pub fn has_failed(&self) -> bool {
         self.values.values().any(Result::is_err)
     }
 
-    /// Formats the results of `figures` as a progress message for the terminal.
-    pub fn progress(&self, figures: &[Figure]) -> String {
-        let shown = figures.iter().filter_map(|figure| {
-            let (what, unit) = figure.definition();
-            Some(match self.values.get(figure)? {
+    /// Formats the results of `metrics` as a progress message for the terminal.
+    pub fn progress(&self, metrics: &[Metric]) -> String {
+        let shown = metrics.iter().filter_map(|metric| {
+            let (what, unit) = metric.definition();
+            Some(match self.values.get(metric)? {
                 Ok(value) => format!("{what}: {} {}", unit.show(*value), unit.name),
                 Err(e) => format!("{what}: failed: {e}"),
             })
@@ -164,9 +165,9 @@ impl Measured {
 #[derive(Serialize)]
 pub struct Line {
     what: &'static str,
-    /// Number of registered instances; 0 if the figure does not depend on it.
+    /// Number of registered instances, or 0 if the metric does not depend on that number.
     instances: usize,
-    /// The unit of `measured`.
+    /// The unit of the `measured` value.
     #[serde(flatten)]
     unit: Unit,
     /// `None` if not measured.
@@ -176,18 +177,18 @@ pub struct Line {
 }
 
 impl Line {
-    /// Creates the table line for a figure. `fleet` is the number of instances that the benchmark
-    /// registers; returns `None` if that is too few for this figure.
-    pub fn new(figure: Figure, fleet: usize, results: &Measured) -> Option<Self> {
-        let (what, unit) = figure.definition();
-        let measured = results.value(figure);
+    /// Creates the table line for a metric. `fleet` is the number of instances that the benchmark
+    /// registers; returns `None` if that is too few for this metric.
+    pub fn new(metric: Metric, fleet: usize, results: &Measured) -> Option<Self> {
+        let (what, unit) = metric.definition();
+        let measured = results.value(metric);
         Some(Self {
             what,
-            instances: figure.size(fleet)?,
+            instances: metric.size(fleet)?,
             unit,
             measured,
-            failure: results.values.get(&figure).and_then(|value| value.clone().err()),
-            note: results.notes.get(&figure).cloned(),
+            failure: results.values.get(&metric).and_then(|value| value.clone().err()),
+            note: results.notes.get(&metric).cloned(),
         })
     }
 }
@@ -222,27 +223,27 @@ mod tests {
     #[test]
     fn each_line_shows_its_value_or_why_it_has_none() {
         let mut roster = Measured::default();
-        roster.set(Figure::HeartbeatCpu, 0.05);
-        roster.set(Figure::Register, 15_000.0);
-        roster.fail(Figure::Restart, "there is no leader");
-        let line = |figure| {
-            let line = Line::new(figure, 200_000, &roster).expect("a line").to_string();
+        roster.set(Metric::HeartbeatCpu, 0.05);
+        roster.set(Metric::Register, 15_000.0);
+        roster.fail(Metric::Restart, "there is no leader");
+        let line = |metric| {
+            let line = Line::new(metric, 200_000, &roster).expect("a line").to_string();
             line.split_whitespace().collect::<Vec<_>>().join(" ")
         };
-        let heartbeat = line(Figure::HeartbeatCpu);
+        let heartbeat = line(Metric::HeartbeatCpu);
         assert!(heartbeat.ends_with("200,000 0.0500 CPU s per 1,000"), "{heartbeat}");
-        let register = line(Figure::Register);
+        let register = line(Metric::Register);
         assert!(register.ends_with("200,000 15,000 per second"), "{register}");
-        let restart = line(Figure::Restart);
+        let restart = line(Metric::Restart);
         assert!(restart.ends_with("200,000 - s failed: there is no leader"), "{restart}");
     }
 
     #[test]
     fn a_small_fleet_omits_the_lines_for_large_ones() {
         let none = Measured::default();
-        let figures = Figure::value_variants().iter();
+        let metrics = Metric::value_variants().iter();
         let lines: Vec<Line> =
-            figures.filter_map(|figure| Line::new(*figure, 2_000, &none)).collect();
+            metrics.filter_map(|metric| Line::new(*metric, 2_000, &none)).collect();
         let count = |what: &str| lines.iter().filter(|line| line.what.starts_with(what)).count();
         assert_eq!((count("memory per instance"), count("restart until")), (1, 1));
         assert_eq!(lines.len(), 19);
