@@ -1,8 +1,9 @@
-//! Checks that nothing that nodes store or send each other changes without a level
-//! (docs/internals/formats.md).
+//! Checks that the formats of stored data and of messages between nodes change only when the
+//! cluster version is raised (see docs/internals/formats.md).
 //!
-//! `crates/xtask/formats/level-N.txt` has the definitions of those types, one in each line, as they were when
-//! the level began. They are read from the source, so no field escapes for lack of an example.
+//! `crates/xtask/formats/version-N.txt` records the types that make up these formats, one
+//! definition per line, as they were when cluster version N was introduced. The definitions are
+//! read from the source code, so a change to any field is detected even if no test uses that field.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -10,7 +11,8 @@ use std::{env, fs};
 
 use crate::run::root;
 
-/// All that can be encoded in these files and directories is stored or sent.
+/// Source files and directories whose serializable types are all written to disk or sent between
+/// nodes.
 const STORED_OR_SENT: [&str; 13] = [
     "crates/types/src/health.rs",
     "crates/types/src/names.rs",
@@ -27,7 +29,8 @@ const STORED_OR_SENT: [&str; 13] = [
     "api/src/subscribers.rs",
 ];
 
-/// The types in these count if others refer to them by name.
+/// Additional source files and directories to search for type definitions. A type defined there is
+/// checked for format changes only if a stored or transmitted type refers to it.
 const MAY_BE_PARTS: [&str; 5] = [
     "crates/types/src",
     "crates/wire/src",
@@ -36,8 +39,9 @@ const MAY_BE_PARTS: [&str; 5] = [
     "crates/server/src/watch",
 ];
 
-/// What belongs to a format beside the types that derive their encoding.
-const BEGINNINGS: [&str; 10] = [
+/// Prefixes that identify additional definitions to check. These definitions affect a storage or
+/// wire format even though they do not derive a serde trait.
+const PREFIXES: [&str; 10] = [
     "type ",
     "commands! {",
     "impl Serialize for ",
@@ -50,7 +54,8 @@ const BEGINNINGS: [&str; 10] = [
     "const HASH_SCHEMA",
 ];
 
-/// A definition, on one line and without what does not affect its encoding.
+/// A definition from the source code, reduced to one line and stripped of everything that does not
+/// affect its encoding.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct Item {
     name: String,
@@ -58,12 +63,13 @@ struct Item {
 }
 
 #[test]
-fn what_nodes_store_and_send_changes_only_with_a_level() {
+fn what_nodes_store_and_send_changes_only_with_the_cluster_version() {
     let commands =
         fs::read_to_string(root().join("crates/registry/src/command.rs")).expect("a file");
-    let level = commands.lines().find_map(|it| it.strip_prefix("pub const LEVEL: u32 = "));
-    let level = level.expect("LEVEL is defined").trim_end_matches(';');
-    let file = format!("crates/xtask/formats/level-{level}.txt");
+    let version =
+        commands.lines().find_map(|it| it.strip_prefix("pub const CLUSTER_VERSION: u32 = "));
+    let version = version.expect("CLUSTER_VERSION is defined").trim_end_matches(';');
+    let file = format!("crates/xtask/formats/version-{version}.txt");
     let (aliases, roots) = read(&STORED_OR_SENT).into_iter().partition(Item::is_alias);
     let now = with_parts(roots, [aliases, read(&MAY_BE_PARTS)].concat());
     let limits = limits_of_the_state();
@@ -81,8 +87,8 @@ fn what_nodes_store_and_send_changes_only_with_a_level() {
         gone.chain(now.difference(&pinned).map(|line| format!("+ {line}\n"))).collect();
     assert!(
         changes.is_empty(),
-        "nodes of level {level} would not understand this, so it needs a new level: see \
-         docs/internals/formats.md\n{changes}"
+        "the stored or transmitted formats differ from those of cluster version {version}; raise \
+         the cluster version, see docs/internals/formats.md\n{changes}"
     );
 }
 
@@ -111,7 +117,8 @@ impl Item {
     }
 }
 
-/// Adds those of `others` that `items` refer to, directly or not.
+/// Returns `items` together with all definitions from `others` that they refer to, directly or
+/// indirectly.
 fn with_parts(mut items: Vec<Item>, mut others: Vec<Item>) -> Vec<Item> {
     let mut next = 0;
     while let Some(Item { text, .. }) = items.get(next).cloned() {
@@ -123,7 +130,7 @@ fn with_parts(mut items: Vec<Item>, mut others: Vec<Item>) -> Vec<Item> {
     items
 }
 
-/// Returns the words of a definition, without those that begin a field or a variant.
+/// Returns the identifiers that occur in a definition, except the names of fields and variants.
 fn mentioned(text: &str) -> BTreeSet<&str> {
     let mut found = BTreeSet::new();
     let mut depth = 0;
@@ -141,7 +148,9 @@ fn words(text: &str) -> impl Iterator<Item = &str> {
     text.split(|c: char| !c.is_alphanumeric() && c != '_').filter(|word| !word.is_empty())
 }
 
-/// Returns the limits that the state machine uses. With other ones, a node would reject other commands.
+/// Returns the definitions of the limit constants that the state machine uses. These limits are
+/// checked along with the formats, because nodes with different limits would disagree about which
+/// commands to reject.
 fn limits_of_the_state() -> Vec<String> {
     let code = sources(&root().join("crates/registry/src")).concat();
     let used = BTreeSet::from_iter(words(&code));
@@ -156,7 +165,7 @@ fn read(paths: &[&str]) -> Vec<Item> {
     sources.flat_map(|source| items(&source)).collect()
 }
 
-/// Reads a file, or all in a directory.
+/// Reads a file, or all files in a directory.
 fn sources(path: &Path) -> Vec<String> {
     match fs::read_dir(path) {
         Ok(entries) => entries.flatten().flat_map(|entry| sources(&entry.path())).collect(),
@@ -164,7 +173,7 @@ fn sources(path: &Path) -> Vec<String> {
     }
 }
 
-/// Finds the definitions in a file that rustfmt has formatted.
+/// Extracts the definitions from Rust source code, which must be formatted with rustfmt.
 fn items(source: &str) -> Vec<Item> {
     let code = source.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default();
     let lines = code
@@ -193,7 +202,7 @@ fn items(source: &str) -> Vec<Item> {
         }
         let attributes = std::mem::take(&mut attributes);
         let derives = attributes.iter().any(|it| it.contains("derive(") && it.contains("erialize"));
-        if !derives && !BEGINNINGS.iter().any(|with| text.starts_with(with)) {
+        if !derives && !PREFIXES.iter().any(|prefix| text.starts_with(prefix)) {
             continue;
         }
         while !is_closed(&text) || !text.ends_with(['}', ';']) {

@@ -1,4 +1,5 @@
-//! `cargo xtask`: runs the checks and chores of this repository, the same way on a laptop and in CI.
+//! `cargo xtask`: runs this repository's checks and maintenance tasks, in the same way locally and
+//! in CI.
 
 #[cfg(test)]
 mod formats;
@@ -11,8 +12,8 @@ mod workflows;
 
 use std::process::ExitCode;
 
-use crate::run::{Ended, Report};
-use crate::tasks::{CHECK, CHORES, CI, PROGRAM, Plan, Task, steps};
+use crate::run::{Compiler, Ended, Report};
+use crate::tasks::{BINARIES, CHECK, CHORES, CI, LINT, Plan, Task, steps};
 
 fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
@@ -45,7 +46,7 @@ fn help() -> String {
     format!(
         "Usage: cargo xtask TASK [ARGUMENT]...\n\n  \
          check         Before a commit: {}\n  \
-         ci            All steps. One that lacks a tool fails, unless --may-skip STEP,... names it\n\n\
+         ci            All steps. A step fails if a tool is missing, unless --may-skip STEP,... names it\n\n\
          Steps:\n{}\nChores:\n{}",
         check.join(", "),
         list(&mut steps(CI).chain(only_in_check)),
@@ -72,6 +73,8 @@ fn run_plan(plan: Plan, options: &[&str]) -> Result<bool, String> {
 }
 
 fn run_task(task: &Task, arguments: &[&str]) -> bool {
-    let passes = |task, arguments| run::step(task, arguments, None).ended == Ended::Passed;
-    (!task.needs_program() || passes(&PROGRAM, &[])) && passes(task, arguments)
+    let compiler = if task.name == LINT.name { Compiler::Clippy } else { Compiler::Rustc };
+    let passes =
+        |task, arguments| run::step(task, arguments, compiler, None).ended == Ended::Passed;
+    (!task.needs_binaries() || passes(&BINARIES, &[])) && passes(task, arguments)
 }

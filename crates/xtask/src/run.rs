@@ -1,4 +1,5 @@
-//! Runs steps, and reports how each has ended.
+//! Runs the steps of `cargo xtask`, such as builds and test suites, and reports the result of each
+//! step.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -7,16 +8,16 @@ use std::process::{Command, ExitStatus};
 use std::time::{Duration, Instant};
 use std::{env, fmt, thread};
 
-use crate::tasks::{BUILD, LINT, PROGRAM, Plan, Task};
+use crate::tasks::{BINARIES, BUILD, LINT, Plan, Task};
 
-/// The exit code of a script that lacks a tool, as in automake.
+/// The exit code with which a script reports a missing tool, as in automake.
 const MISSING_TOOL: i32 = 77;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Ended {
     Passed,
     Failed,
-    /// A tool is missing.
+    /// The step was skipped because a required tool is not installed.
     Skipped,
 }
 
@@ -37,6 +38,15 @@ impl fmt::Display for Step {
     }
 }
 
+/// The compiler used to build the workspace's crates.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Compiler {
+    /// Plain rustc. Build artifacts are shared with ordinary `cargo build` and `cargo test` runs.
+    Rustc,
+    /// Clippy, which also lints each crate. Warnings are treated as errors.
+    Clippy,
+}
+
 /// Returns the root of the repository.
 pub fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))
@@ -49,11 +59,13 @@ fn target() -> PathBuf {
     root().join(env::var_os("CARGO_TARGET_DIR").unwrap_or_else(|| "target".into()))
 }
 
-/// Runs a task. With a `log`, its output goes to that file first, and is printed in one piece.
-pub fn step(task: &Task, arguments: &[&str], log: Option<&Path>) -> Step {
+/// Runs a task. If `log` is set, the task's output is written to that file and printed all at once
+/// when the task has finished.
+pub fn step(task: &Task, arguments: &[&str], compiler: Compiler, log: Option<&Path>) -> Step {
     println!("== {} begins", task.name);
     let begun = Instant::now();
-    let status = execute(task, arguments, log).inspect_err(|e| eprintln!("{}: {e}", task.name));
+    let status =
+        execute(task, arguments, compiler, log).inspect_err(|e| eprintln!("{}: {e}", task.name));
     let ended = match status.map(|status| status.code()) {
         Ok(Some(0)) => Ended::Passed,
         Ok(Some(MISSING_TOOL)) => Ended::Skipped,
@@ -65,18 +77,29 @@ pub fn step(task: &Task, arguments: &[&str], log: Option<&Path>) -> Step {
     step
 }
 
-fn execute(task: &Task, arguments: &[&str], log: Option<&Path>) -> io::Result<ExitStatus> {
+fn execute(
+    task: &Task,
+    arguments: &[&str],
+    compiler: Compiler,
+    log: Option<&Path>,
+) -> io::Result<ExitStatus> {
     let mut shell = Command::new("sh");
     shell.args(["-c", &format!(r#"{} "$@""#, task.command), task.name]).args(arguments);
-    shell.current_dir(root()).env("target", target()).env("roster", target().join("debug/roster"));
-    // What `cargo run` says about this package would make build scripts of dependencies run again.
+    shell
+        .current_dir(root())
+        .env("target", target())
+        .env("roster", target().join("xtask/bin/roster"));
+    shell.env("optimized", "--config=.cargo/optimize-server.toml");
+    shell.env("long_suites", "--test=scenarios --test=hostile --test=bench");
+    // `cargo run` sets these variables for this package. If they were inherited, the build scripts of
+    // dependencies would run again.
     for (name, _) in env::vars_os() {
         let is_about_this = |prefix: &&str| name.to_string_lossy().starts_with(*prefix);
         if ["CARGO_PKG_", "CARGO_MANIFEST_"].iter().any(is_about_this) {
             shell.env_remove(name);
         }
     }
-    if task.has_clippy {
+    if compiler == Compiler::Clippy {
         shell.env("RUSTC_WORKSPACE_WRAPPER", root().join("crates/xtask/clippy-rustc"));
     }
     if let Some(log) = log {
@@ -88,21 +111,22 @@ fn execute(task: &Task, arguments: &[&str], log: Option<&Path>) -> io::Result<Ex
     shell.status()
 }
 
-/// How the steps of a plan have ended.
+/// The results of all steps that were run for a [`Plan`].
 pub struct Report {
     steps: Vec<Step>,
     took: Duration,
 }
 
 impl Report {
-    /// Runs a plan. It goes on after a step has failed, unless the code does not compile.
+    /// Runs the steps of a plan and collects their results. A failed step does not stop the run,
+    /// unless the code does not compile.
     pub fn of(plan: Plan) -> Self {
         let begun = Instant::now();
         let mut steps = Vec::new();
         for lanes in plan {
             let run = |task: &Task| {
                 let log = target().join("xtask").join(task.name).with_extension("log");
-                step(task, &[], (lanes.len() > 1).then_some(&log))
+                step(task, &[], Compiler::Clippy, (lanes.len() > 1).then_some(&log))
             };
             thread::scope(|scope| {
                 let start =
@@ -110,7 +134,7 @@ impl Report {
                 let running: Vec<_> = (0..lanes.len()).map(start).collect();
                 steps.extend(running.into_iter().flat_map(|lane| lane.join().expect("no panic")));
             });
-            let builds = [PROGRAM.name, BUILD.name, LINT.name];
+            let builds = [BINARIES.name, BUILD.name, LINT.name];
             if steps.iter().any(|step| step.ended == Ended::Failed && builds.contains(&step.name)) {
                 break;
             }
@@ -118,7 +142,8 @@ impl Report {
         Self { steps, took: begun.elapsed() }
     }
 
-    /// Returns the names of the steps that have failed, or were skipped without permission.
+    /// Returns the names of the steps that failed. A skipped step counts as failed unless it is
+    /// listed in `may_skip`.
     pub fn failed(&self, may_skip: &[&str]) -> Vec<&'static str> {
         let has_failed = |step: &&Step| match step.ended {
             Ended::Passed => false,
@@ -128,7 +153,7 @@ impl Report {
         self.steps.iter().filter(has_failed).map(|step| step.name).collect()
     }
 
-    /// Returns a line for each step, and the result.
+    /// Formats a summary with one line per step, followed by the overall result.
     pub fn summary(&self, may_skip: &[&str]) -> String {
         let steps: String = self.steps.iter().map(|step| format!("{step}\n")).collect();
         let failed = self.failed(may_skip).join(", ");

@@ -1,77 +1,86 @@
-//! All tasks, and the order in which `check` and `ci` run them.
+//! Defines all tasks, and the order in which `cargo xtask check` and `cargo xtask ci` run them.
 
-/// A command with a name.
+/// A named shell command.
 #[derive(Debug)]
 pub struct Task {
     pub name: &'static str,
     pub about: &'static str,
-    /// A command for `sh`, which runs in the repository's root. Further arguments are appended.
-    /// `$target` is Cargo's target directory, and `$roster` the program that [`PROGRAM`] builds.
+    /// A command for `sh`, run in the repository's root. Further arguments are appended. It can use
+    /// these variables:
+    ///
+    /// - `$target`: Cargo's target directory.
+    /// - `$roster`: the binary that [`BINARIES`] builds.
+    /// - `$optimized`: the Cargo option that optimizes the server for the long suites.
+    /// - `$long_suites`: the Cargo options that select the long suites.
     pub command: &'static str,
-    /// True if Clippy checks the crates of the workspace whenever the command compiles one.
-    pub has_clippy: bool,
 }
 
 impl Task {
-    pub fn needs_program(&self) -> bool {
+    /// Returns true if [`BINARIES`] must run before this task.
+    pub fn needs_binaries(&self) -> bool {
         self.command.contains("$roster")
-    }
-
-    /// Marks a task that builds optimized programs, whose code Clippy would change.
-    const fn optimized(self) -> Self {
-        Self { has_clippy: false, ..self }
     }
 }
 
 pub const fn task(name: &'static str, about: &'static str, command: &'static str) -> Task {
-    Task { name, about, command, has_clippy: true }
+    Task { name, about, command }
 }
 
-/// Stages run one after the other. The lanes of a stage run side by side, and the steps of a lane in
-/// their order.
+/// The order in which to run tasks. A plan is a list of stages, which run one after the other. Each
+/// stage consists of lanes that run in parallel. Each lane is a list of tasks that run in order.
 pub type Plan<'a> = &'a [&'a [&'a [Task]]];
 
-/// What to run before a commit.
-pub const CHECK: Plan = &[&[&[FORMAT, LINT]], &[&[QUICK_TESTS]]];
+/// The checks to run before a commit.
+pub const CHECK: Plan = &[&[&[FORMAT, LINT]], &[&[TESTS]]];
 
-/// All checks.
+/// All checks, as run by `cargo xtask ci`.
 pub const CI: Plan = &[
-    &[&[PROGRAM], &[FORMAT, LICENCES, VERSION, WORKFLOWS]],
+    &[&[BINARIES], &[FORMAT, LICENCES, VERSION, WORKFLOWS]],
     // These suites often wait, for example for an expiry, and leave the CPU to the compiler.
-    &[&[BUILD], &[PYTHON, EUREKA, DOCS], &[SENTINEL, CONSUL, SCHEMATHESIS, DEPLOY, KUBERNETES]],
-    &[&[TESTS]],
-    // OpenStack's long lists and the dashboard's pages need the nodes' low-priority threads, which
-    // another suite would starve. Only steps of a still lower priority run beside them.
+    &[&[BUILD], &[PYTHON, EUREKA], &[SENTINEL, CONSUL, SCHEMATHESIS, DEPLOY, KUBERNETES]],
+    &[&[TESTS, DOCS, LONG_TESTS]],
+    // The OpenStack and dashboard tests depend on work that the nodes do in low-priority threads,
+    // such as building long instance lists. Another suite would starve those threads, so only steps
+    // with an even lower priority run alongside these tests.
     &[&[OPENSTACK, DASHBOARD, AGENT, SYSTEMD], &[FUZZER, RUSTDOC, CRATES]],
     &[&[CLIENTS, XDS]],
 ];
 
-/// `--examples` gives the dependencies the features that the tests need, so they are built once.
-pub const PROGRAM: Task = task(
-    "program",
-    "Build the programs",
-    "cargo build --locked --workspace --profile test --bins --examples",
+/// Builds the binaries for the test suites that are written in other languages.
+///
+/// The command passes `--examples` so that Cargo enables the same dependency features as for the
+/// tests. This avoids building the dependencies twice.
+///
+/// The binaries contain an optimized server, and a later unoptimized build would replace them in
+/// Cargo's `debug` directory. They are therefore hard-linked into a separate directory.
+pub const BINARIES: Task = task(
+    "binaries",
+    "Build the binaries that the suites in other languages use",
+    r#"cargo build --locked $optimized --workspace --bins --examples &&
+       mkdir -p "$target/xtask/bin" && cd "$target/debug" &&
+       ln -f roster fuzz conformance-driver ../xtask/bin"#,
 );
 const FORMAT: Task = task("format", "Check the formatting", "cargo fmt --all --check");
 const LICENCES: Task =
     task("licences", "Check the dependencies with cargo-deny", "crates/xtask/deny");
 const VERSION: Task =
-    task("version", "Check that all files have one version", "crates/xtask/check-version");
+    task("version", "Check that all files state the same version", "crates/xtask/check-version");
 const WORKFLOWS: Task =
     task("workflows", "Check GitHub's workflows with actionlint", "crates/xtask/check-workflows");
 pub const BUILD: Task = task(
     "build",
-    "Build the tests, and check all code with Clippy",
-    "nice -n 19 cargo build --locked --workspace --profile test --tests",
+    "Build all tests",
+    "nice -n 19 cargo build --locked --workspace --tests &&
+     nice -n 19 cargo build --locked $optimized --workspace $long_suites",
 );
 pub const LINT: Task = task(
     "lint",
-    "Like build, without optimizing the server",
-    "cargo build --locked --workspace --tests",
+    "Build all tests without optimizations, and check all code with Clippy",
+    "cargo build --locked --workspace --tests $long_suites",
 );
 const RUSTDOC: Task = task(
     "rustdoc",
-    "Check the comments with rustdoc, and the code without the features that tests switch on",
+    "Check the doc comments with rustdoc, and check the code without test-only features",
     "nice -n 19 cargo check --locked && RUSTDOCFLAGS=-Dwarnings nice -n 19 cargo doc --locked --workspace --no-deps --document-private-items",
 );
 const CRATES: Task = task(
@@ -79,16 +88,22 @@ const CRATES: Task = task(
     "Check that the Rust client can be published",
     "nice -n 19 crates/xtask/check-crates",
 );
-/// Tests with real nodes often wait, so more of them run than there are cores.
+/// Tests with real nodes spend much of their time waiting, so more tests run in parallel than there
+/// are cores.
 const TESTS: Task = task(
     "tests",
-    "Run the Rust tests",
-    "RUST_TEST_THREADS=$(($(getconf _NPROCESSORS_ONLN) + 2)) cargo test --locked --workspace --no-fail-fast",
+    "Run the unit, API and CLI tests, and the leader failover tests",
+    "RUST_TEST_THREADS=$(($(getconf _NPROCESSORS_ONLN) + 2)) \
+     cargo test --locked --workspace --no-fail-fast",
 );
-const QUICK_TESTS: Task = task(
-    "quick-tests",
-    "Run the Rust tests that start no cluster",
-    "cargo test --locked --workspace --profile dev --no-fail-fast --lib --bins --test api --test client --test registry",
+/// Runs the long test suites. The tests for the benchmarks run `$target/debug/roster`, so that
+/// binary is built first.
+const LONG_TESTS: Task = task(
+    "long-tests",
+    "Run the scenarios, the fuzzer's test and the benchmarks' tests, or those that match NAME",
+    "cargo build --locked $optimized --workspace --bins --examples &&
+     RUST_TEST_THREADS=$(($(getconf _NPROCESSORS_ONLN) + 2)) \
+     cargo test --locked $optimized --workspace --no-fail-fast $long_suites",
 );
 const FUZZER: Task = task(
     "fuzzer",
@@ -101,8 +116,11 @@ const OPENSTACK: Task =
     task("openstack", "Test the drivers for OpenStack", r#"clients/openstack/run-tests "$roster""#);
 const SENTINEL: Task =
     task("sentinel", "Test the jars for Sentinel", r#"clients/sentinel/run-tests "$roster""#);
-const CLIENTS: Task =
-    task("clients", "Test the four clients alike", r#"cluster-tests/clients/run-tests "$roster""#);
+const CLIENTS: Task = task(
+    "clients",
+    "Run the same scenarios with all four clients",
+    r#"cluster-tests/clients/run-tests "$roster""#,
+);
 const AGENT: Task = task(
     "agent",
     "Test the agent with real programs",
@@ -124,83 +142,83 @@ const SCHEMATHESIS: Task = task(
     "Test the nodes against the OpenAPI document",
     r#"cluster-tests/openapi/run-tests "$roster""#,
 );
+/// Tests the commands in the documentation. Uses the unoptimized binary, because that is what
+/// someone who follows the README builds.
 const DOCS: Task = task(
     "docs",
     "Run the commands of the README and the tutorial, and check all links",
-    r#"cluster-tests/docs/run-tests "$roster""#,
+    r#"cargo build --locked --workspace --bin roster --examples &&
+       cluster-tests/docs/run-tests "$target/debug/roster""#,
 );
 const DEPLOY: Task = task("deploy", "Check the files in deploy/", r#"deploy/check "$roster""#);
 const KUBERNETES: Task = task(
     "kubernetes",
-    "Test the Helm chart and the manual's commands",
+    "Test the Helm chart and the commands in its guide",
     r#"timeout --foreground 600 deploy/check-kubernetes "$roster""#,
 );
 const SYSTEMD: Task =
     task("systemd", "Test the Debian package in a container", r#"deploy/check-package "$roster""#);
 
-/// Tasks that are not checks.
+/// Maintenance tasks, such as regenerating files or building a release. They are not part of
+/// `cargo xtask check` or `cargo xtask ci`.
 pub const CHORES: &[Task] = &[
     task(
         "fuzz",
         "Run the fuzzer with random seeds until one fails, or with SEEDS",
         "cargo run --release --package cluster-tests --bin fuzz --",
-    )
-    .optimized(),
+    ),
     task(
         "scripts",
-        "Write the present effects into the scripts of the state machine",
-        "UPDATE_SCRIPTS=1 cargo test --workspace --profile dev --test registry scripts::",
+        "Update the expected output in the state machine's test scripts",
+        "UPDATE_SCRIPTS=1 cargo test --workspace --test registry scripts::",
     ),
     task(
         "openapi",
         "Write api/openapi.json from the routes",
-        "UPDATE_OPENAPI=1 cargo test --workspace --profile dev --test api checked_in",
+        "UPDATE_OPENAPI=1 cargo test --workspace --test api checked_in",
     ),
-    task("book", "Build the manuals as a book with search", r#"crates/xtask/book "$target/book""#),
+    task("book", "Build the docs as a book with search", r#"crates/xtask/book "$target/book""#),
     task(
         "screenshots",
-        "Take the pictures in docs/guides/dashboard",
+        "Take the screenshots in docs/guides/dashboard",
         r#"cluster-tests/browser/run-tests "$roster" --screenshots"#,
     ),
     task(
         "formats",
-        "Pin what nodes store and send, after LEVEL was raised",
+        "Record the storage and wire formats after raising CLUSTER_VERSION",
         "WRITE_FORMATS=1 cargo test --package xtask formats::",
     ),
     task(
         "keep-data",
-        "Keep a data directory, an agent's directory and a backup of this version for the tests",
+        "Save this version's node data, agent data and backup for the compatibility tests",
         r#"cluster-tests/releases/keep "$roster""#,
     ),
     task(
         "upgrade",
-        "Test an upgrade under load from COMMIT, and the way back",
+        "Test an upgrade under load from COMMIT, and the rollback",
         "crates/xtask/upgrade",
     ),
     task(
         "bench",
         "Measure a million instances (scale), or compare two builds (versus FILE)",
         "cargo build --release && cargo run --release --package roster-bench --",
-    )
-    .optimized(),
+    ),
     task(
         "home",
-        "Name the Go modules, the Maven group and the links after HOME",
+        "Change the Go module paths, the Maven group and the links to the project address HOME",
         "crates/xtask/home",
     ),
-    task("compare", "Measure Roster, etcd and ZooKeeper in turn", "bench/compare/run").optimized(),
+    task("compare", "Benchmark Roster against etcd and ZooKeeper", "bench/compare/run"),
     task(
         "compare-xds",
         "Measure the agent's xDS and go-control-plane in turn",
         r#"cargo build --release && go run -C bench/xds . "$(realpath "$target/release/roster")""#,
-    )
-    .optimized(),
+    ),
     task(
         "release",
         "Set VERSION everywhere, and build the files of that release",
         "crates/xtask/release",
-    )
-    .optimized(),
+    ),
     task(
         "advisories",
         "Look for known vulnerabilities in the dependencies",
@@ -213,7 +231,7 @@ pub fn steps(plan: Plan<'_>) -> impl Iterator<Item = &Task> {
     plan.iter().copied().flatten().copied().flatten()
 }
 
-/// Returns all steps and chores, some of them twice.
+/// Returns all tasks, both checks and maintenance tasks. The result can contain duplicates.
 pub fn all() -> impl Iterator<Item = &'static Task> {
     steps(CI).chain(steps(CHECK)).chain(CHORES)
 }

@@ -1,4 +1,4 @@
-//! Checks that GitHub's workflows name only tasks that exist.
+//! Checks that every task referenced in the GitHub Actions workflows exists.
 
 use std::fs;
 
