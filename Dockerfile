@@ -9,13 +9,13 @@ ARG BASE_IMAGE=gcr.io/distroless/cc-debian12:nonroot
 FROM ${RUST_IMAGE} AS build
 WORKDIR /build
 COPY . .
-# Downloaded crates and compiled dependencies are kept in BuildKit's caches instead of a layer, so a changed source file
+# Downloaded crates and compiled dependencies are stored in BuildKit's caches instead of a layer, so a changed source file
 # only rebuilds the workspace's own crates. All builds on a machine share these caches, and cargo compares file times.
 # Without `touch`, cargo would reuse the crates of another checkout that was built after these files were changed.
 #
-# The debug information, most of the binary, goes into a separate file, roster.debug. `docker build --target
-# symbols --output . .` writes this file to the current directory. If it is beside the binary, backtraces have file names
-# and line numbers. Without it, they have only the names of functions.
+# The debug information, which is most of the binary, goes into a separate file, roster.debug. `docker build --target
+# symbols --output . .` writes this file to the current directory. If it is next to the binary, backtraces show file
+# names and line numbers. Without it, they show only function names.
 RUN --mount=type=cache,id=roster-registry,target=/usr/local/cargo/registry \
     --mount=type=cache,id=roster-target,target=/build/target,sharing=locked \
     find . -path ./target -prune -o -name '*.rs' -exec touch {} + \
@@ -30,7 +30,7 @@ COPY --from=build /symbols/roster.debug /
 
 FROM ${BASE_IMAGE}
 COPY --from=build /image/roster /usr/local/bin/roster
-# A new volume gets the owner of the directory that it is mounted over, so the node can write to it.
+# A new volume inherits the owner of the directory that it is mounted over, so the node can write to it.
 COPY --from=build --chown=65532:65532 /image/data /var/lib/roster
 
 # Numeric, because Kubernetes' runAsNonRoot does not accept names.
@@ -42,7 +42,7 @@ VOLUME /var/lib/roster
 # start the container. compose.yaml and deploy/helm show all settings that a node needs.
 #
 # Client commands such as `docker exec … roster cluster show` and `kubectl exec … roster token create …` call this node over the admin
-# socket in this directory, with all rights.
+# socket in this directory, with full permissions.
 ENV ROSTER_DATA_DIR=/var/lib/roster
 
 # HTTP API and peer port
@@ -53,7 +53,7 @@ EXPOSE 7400 7500
 HEALTHCHECK --interval=10s --timeout=5s --start-period=30s --retries=3 \
     CMD ["/usr/local/bin/roster", "health", "--live"]
 
-# On SIGTERM, a leader hands over its leadership before the process ends.
+# On SIGTERM, a leader hands over its leadership before the process exits.
 STOPSIGNAL SIGTERM
 ENTRYPOINT ["/usr/local/bin/roster"]
 CMD ["serve"]

@@ -10,20 +10,21 @@ x-node: &node
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
   restart: unless-stopped
-  # Besides its own name, each node has the name `roster`. Prometheus asks this name for the registered instances.
+  # Every node also has the alias `roster`, which Prometheus queries to discover the registered instances.
   networks: { default: { aliases: [roster] } }
 
 x-environment: &environment
-  # The same list on every node. The cluster forms by itself once all three are running.
+  # The same list on every node. The cluster forms automatically once all three are running.
   ROSTER_CLUSTER: 1=roster-1:7500,2=roster-2:7500,3=roster-3:7500
   # Listen on all addresses of the container, so that the other nodes and the published port reach this node.
   ROSTER_LISTEN: 0.0.0.0:7400
   ROSTER_PEER_LISTEN: 0.0.0.0:7500
-  # Anybody who reaches the ports can read and change everything. Here, only the containers of this network and the users of
-  # this machine can, because the ports below are published on 127.0.0.1. Before you publish them on other addresses, secure
-  # the nodes: docs/operating/security.md describes ROSTER_CERTS, which takes the place of this setting.
+  # Anyone who can reach the ports can read and change everything. Here that means only the containers on this network
+  # and the users of this machine, because the ports below are published on 127.0.0.1. Before you publish them on other
+  # addresses, secure the nodes: docs/operating/security.md describes ROSTER_CERTS, which replaces this setting.
   ROSTER_ALLOW_UNAUTHENTICATED: "true"
-  # Reject all other names but localhost, so that a web page cannot reach the published ports under a name of its own.
+  # Reject requests for any other host name except localhost, so that a web page cannot reach the published ports
+  # through DNS rebinding.
   ROSTER_HOST_NAMES: roster,roster-1,roster-2,roster-3
 
 services:

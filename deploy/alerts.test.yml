@@ -21,11 +21,11 @@ tests:
       # A worker died, and others took over its shards.
       - { series: 'roster_shards{job="roster", cluster="c", instance="a", state="unassigned"}', values: "0x58 6x2 0x20" }
       - { series: 'roster_history_open{job="roster", cluster="c", instance="a"}', values: "1x80" }
-      # A certificate that lasts for a day.
+      # A certificate that is valid for one day.
       - { series: 'roster_certificate_expires_timestamp_seconds{job="roster", cluster="c", instance="a"}', values: "86400x80" }
       - { series: 'roster_certificate_alarm_timestamp_seconds{job="roster", cluster="c", instance="a"}', values: "77760x80" }
       - { series: 'roster_history_enabled{job="roster", cluster="c", instance="a"}', values: "1x80" }
-      # Node b is configured to keep no history.
+      # Node b has the history disabled.
       - { series: 'roster_history_open{job="roster", cluster="c", instance="b"}', values: "0x80" }
       - { series: 'roster_history_enabled{job="roster", cluster="c", instance="b"}', values: "0x80" }
       # One node has applied more entries, so the hashes cannot be compared.
@@ -77,7 +77,7 @@ tests:
               description: >-
                 All writes, heartbeats and consistent reads fail, and no instance is evicted, until a majority of the
                 nodes can reach each other. Check that the nodes are running and that their peer ports are reachable.
-                `roster diagnose` asks all nodes what is missing.
+                `roster diagnose` queries all nodes and reports what is wrong.
       - eval_time: 6m
         alertname: RosterNotReady
         exp_alerts:
@@ -86,7 +86,7 @@ tests:
               summary: Roster node a of cluster c is running but not ready
               description: >-
                 GET /readyz?verbose on the node lists the failed checks with their reasons. A node that is still loading
-                its state becomes ready by itself.
+                its state becomes ready without intervention.
 
   # No node responds.
   - interval: 15s
@@ -102,7 +102,7 @@ tests:
               description: >-
                 All writes, heartbeats and consistent reads fail, and no instance is evicted, until a majority of the
                 nodes can reach each other. Check that the nodes are running and that their peer ports are reachable.
-                `roster diagnose` asks all nodes what is missing.
+                `roster diagnose` queries all nodes and reports what is wrong.
 
   # A slow disk, a lagging follower, frequent leader changes, a full disk, and a failed history.
   - interval: 15s
@@ -121,10 +121,10 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, job: roster, cluster: c, instance: a }
             exp_annotations:
-              summary: Roster node a keeps no history because of an error
+              summary: Roster node a is not recording history because of an error
               description: >-
-                Watchers that were disconnected for long cannot resume on this node and have to list everything again.
-                Search the node's log for "history" to find the error, correct it, and restart the node.
+                Watchers that were disconnected for a long time cannot resume on this node and have to list everything
+                again. Search the node's log for "history" to find the error, correct it, and restart the node.
       - eval_time: 15m
         alertname: RosterLogSyncSlow
         exp_alerts:
@@ -151,7 +151,7 @@ tests:
               summary: Roster cluster c changed its leader more than 3 times in 15 minutes
               description: >-
                 Writes fail during each election. Each new leader gives all sessions a full TTL, so dead instances are
-                detected late. Check the nodes for slow disks, a lack of CPU time, and packet loss between them.
+                detected late. Check the nodes for slow disks, CPU starvation, and packet loss between them.
       - eval_time: 1m
         alertname: RosterDiskReadOnly
         exp_alerts:
@@ -159,8 +159,8 @@ tests:
             exp_annotations:
               summary: Roster node a accepts no writes because its disk is nearly full
               description: >-
-                Free space on the file system of its data directory, but delete nothing in the directory itself. The node
-                accepts writes again by itself once the free space exceeds --disk-reserve-mib by a tenth.
+                Free space on the file system of its data directory, but delete nothing in the directory itself. The
+                node resumes writes automatically once the free space exceeds --disk-reserve-mib by a tenth.
 
   # Two of three disks are full, and a shard set has no worker.
   - interval: 15s
@@ -181,13 +181,13 @@ tests:
               description: >-
                 No node is ready, although there is a leader, probably because the disks of a majority of the nodes are
                 nearly full. `roster cluster show` lists the full disks, and GET /readyz?verbose the failed checks of a
-                node. Free some space on the disks; the cluster accepts writes again by itself.
+                node. Free some space on the disks; the cluster then resumes writes automatically.
       - eval_time: 3m
         alertname: RosterShardsUnassigned
         exp_alerts:
           - exp_labels: { severity: critical, job: roster, cluster: c }
             exp_annotations:
-              summary: Nobody works on 6 shards of Roster cluster c
+              summary: No worker holds 6 shards of Roster cluster c
               description: >-
                 Their shard set has no worker in service. `roster shards sets` shows which set that is and the app of its
                 workers. Start an instance of that app, or put one that is draining or in maintenance back into service
@@ -203,7 +203,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, job: roster, cluster: c }
             exp_annotations:
-              summary: Suspect workers hold 16 shards of Roster cluster c; nobody works on them
+              summary: Suspect workers hold 16 shards of Roster cluster c; they are not being processed
               description: >-
                 Their holders send no heartbeats, but self-preservation or an operator's override delays their eviction.
                 `roster shards sets` shows which set that is and the app of its workers. If they are really gone, run
@@ -224,7 +224,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, job: roster, cluster: c, scope: app }
             exp_annotations:
-              summary: "Many instances of Roster cluster c expired at once; evictions are slowed down (scope app: 2)"
+              summary: "Many instances of Roster cluster c expired at the same time; evictions are slowed down (scope app: 2)"
               description: >-
                 The cause may be a network failure rather than dead instances, so they stay registered as suspect and are
                 evicted gradually. `roster cluster evictions` shows the affected apps and nodes. If the instances
@@ -246,10 +246,10 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, job: roster, cluster: c }
             exp_annotations:
-              summary: Roster cluster c evicts expired instances 29.8s after the end of their TTL
+              summary: Roster cluster c evicts expired instances 29.8s after their TTL ended
               description: >-
-                Clients still see dead instances during this time. Either more instances expire than the 10,000 that are
-                evicted per second, or the leader is overloaded: check its CPU and disk.
+                Clients still see dead instances during this time. Either instances expire faster than the eviction
+                limit of 10,000 per second, or the leader is overloaded: check its CPU and disk.
 
   # Two nodes with different states at the same index.
   - interval: 15s
@@ -266,9 +266,9 @@ tests:
             exp_annotations:
               summary: Nodes of Roster cluster c have different states
               description: >-
-                At least one node has wrong data, because of a bug in Roster or faulty memory. Compare `state_hashes` in
-                GET /v1/node on all nodes to find the one that differs. Stop it, keep its data directory for the bug report,
-                and start it with an empty data directory and --replace-disk.
+                At least one node has corrupt data, because of a bug in Roster or faulty memory. Compare `state_hashes`
+                in GET /v1/node on all nodes to find the one that differs. Stop it, keep its data directory for the bug
+                report, and start it with an empty data directory and --replace-disk.
 
   # Closed watchers, rejected heartbeats, too many of them, and limits that are nearly reached.
   - interval: 15s
@@ -297,9 +297,8 @@ tests:
             exp_annotations:
               summary: Roster node a closes watchers that cannot keep up
               description: >-
-                These clients read too slowly, or resume from changes that are no longer kept, and may have to list
-                everything again. Check the clients. To keep more changes, raise --watch-cache-mib and
-                --history-mib.
+                These clients read too slowly, or resume from changes that are no longer retained, and may have to list
+                everything again. Check the clients. To retain more changes, raise --watch-cache-mib and --history-mib.
       - eval_time: 25m
         alertname: RosterHeartbeatsRejected
         exp_alerts:
@@ -314,10 +313,10 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, job: roster, cluster: c }
             exp_annotations:
-              summary: 2 ids of Roster cluster c are used by several Sentinel transports each
+              summary: 2 ids of Roster cluster c are each shared by several Sentinel transports
               description: >-
                 Transports on several machines send the same address, as behind Docker's NAT, so only one of them is
-                registered. `roster cluster show` names them. Give each its own address with
+                registered. `roster cluster show` lists them. Give each its own address with
                 csp.sentinel.heartbeat.client.ip.
       - eval_time: 25m
         alertname: RosterSentinelHeartbeatsRejected
@@ -326,14 +325,14 @@ tests:
             exp_annotations:
               summary: "Roster cluster c rejects heartbeats of Sentinel transports: invalid-ip"
               description: >-
-                These machines are missing on the dashboards, and their own logs show no error. The nodes log each one
-                with the remedy, once per hour.
+                These machines are missing from the dashboards, and their own logs show no error. The nodes log each
+                machine and how to fix it, once per hour.
       - eval_time: 25m
         alertname: RosterTooManyHeartbeats
         exp_alerts:
           - exp_labels: { severity: warning, job: roster, cluster: c }
             exp_annotations:
-              summary: Roster cluster c gets too many heartbeats
+              summary: Roster cluster c receives too many heartbeats
               description: >-
                 The nodes may be overloaded soon. Run an agent on each host, put the instances of a process on one session, or
                 use longer TTLs. If the nodes have CPU to spare, raise --max-heartbeats-per-second.
@@ -371,9 +370,9 @@ tests:
             exp_annotations:
               summary: A certificate of Roster node a expires in 10d 0h 0m 0s
               description: >-
-                Once it has expired, clients and other nodes refuse connections to this node. Replace the files in its
-                --certs directory, which it uses without a restart. `roster cert show` says who signed them and when each one
-                expires.
+                Once it has expired, clients and other nodes refuse to connect to this node. Replace the files in its
+                --certs directory; the node reloads them without a restart. `roster cert show` says who signed them and
+                when each one expires.
 
   # A node restarts in two minutes. Later, two are scaled away.
   - interval: 1m
@@ -386,10 +385,10 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, job: roster, cluster: c }
             exp_annotations:
-              summary: 2 of the nodes that vote in Roster cluster c do not answer
+              summary: 2 voting nodes of Roster cluster c do not respond
               description: >-
-                They still count for the majority. `roster cluster show` names them. Start them again, or remove those that
-                are gone for good with `roster node remove`.
+                They still count towards the majority. `roster cluster show` lists them. Restart them, or remove any
+                that are permanently gone with `roster node remove`.
 
   # A node heals itself, and an operator deletes its old files five minutes later.
   - interval: 1m
@@ -401,13 +400,13 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, job: roster, cluster: c, instance: a }
             exp_annotations:
-              summary: Roster node a has healed itself from a damaged or outdated disk
+              summary: Roster node a has recovered from a damaged or outdated disk
               description: >-
-                Nothing is lost, but the disk may be failing. `roster cluster show` says what was wrong. Check the disk, then
-                delete set-aside in the data directory.
+                Nothing is lost, but the disk may be failing. `roster cluster show` says what was wrong. Check the disk,
+                then delete the set-aside directory in the data directory.
       - { eval_time: 8m, alertname: RosterDiskHealed, exp_alerts: [] }
 
-  # Two tokens come near their end after ten minutes, and are rotated ten minutes later.
+  # Two tokens are about to expire after ten minutes, and are rotated ten minutes later.
   - interval: 1m
     input_series:
       - { series: 'roster_tokens_expiring{job="roster", cluster="c", instance="a"}', values: "0x9 2x9 0x10" }
@@ -421,8 +420,8 @@ tests:
             exp_annotations:
               summary: 2 tokens of Roster cluster c expire soon or have just expired
               description: >-
-                The instances and locks of their clients end with them. `roster token list` shows which they are. Rotate
-                those that are in use, and revoke the others.
+                When a token expires, its clients lose their instances and locks. `roster token list` shows the affected
+                tokens. Rotate the ones that are in use, and revoke the others.
       - { eval_time: 25m, alertname: RosterTokenExpires, exp_alerts: [] }
 
   # Node a sent the last backup after an hour, and was restarted later. Node b had sent an earlier one.
@@ -440,8 +439,8 @@ tests:
               summary: The last backup of Roster cluster c is 1d 3h 0m 0s old
               description: >-
                 If the disks of all nodes are lost, everything since that backup is lost. Look at the job that runs
-                `roster backup`: with systemd, `journalctl -u roster-backup`. A full disk or a revoked token may have ended
-                it.
+                `roster backup`: with systemd, `journalctl -u roster-backup`. A full disk or a revoked token may have
+                made it fail.
 
   # Two of three instances of an app are gone.
   - interval: 15s
@@ -472,13 +471,13 @@ tests:
             exp_annotations:
               summary: Roster agent h of cluster c does not respond
               description: >-
-                If it has ended, the services of its host were evicted, and nobody answers DNS there. `roster host list` shows
-                whether the cluster still hears from it. Check that the host and the agent are running, then read the agent's
-                log.
+                If the agent has exited, the services of its host were evicted, and DNS queries on that host fail.
+                `roster host list` shows whether the cluster still hears from it. Check that the host and the agent are
+                running, then read the agent's log.
       - { eval_time: 12m, alertname: RosterNodeDown, exp_alerts: [] }
       - { eval_time: 12m, alertname: RosterNoLeader, exp_alerts: [] }
 
-  # An agent is cut off. Then the cluster loses its leader, and at last all nodes, which is not reported for each agent.
+  # An agent is cut off. Then the cluster loses its leader, and finally all its nodes, which must not raise an alert for each agent.
   - interval: 15s
     input_series:
       - { series: 'roster_agent_ready{job="roster-agents", cluster="c", instance="h"}', values: "0x80" }
@@ -492,10 +491,10 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, job: roster-agents, cluster: c, instance: h }
             exp_annotations:
-              summary: Roster agent h is out of touch with cluster c
+              summary: Roster agent h has lost contact with cluster c
               description: >-
-                The services of its host may be missing in the cluster, and its responses may be old. GET /readyz on the agent
-                gives the reason. Check its --endpoint, its token and the network.
+                The services of its host may be missing from the cluster, and its responses may be stale. GET /readyz on
+                the agent gives the reason. Check its --endpoint, its token and the network.
       - { eval_time: 4m, alertname: RosterNotReady, exp_alerts: [] }
       - { eval_time: 9m, alertname: RosterAgentNotReady, exp_alerts: [] }
       - { eval_time: 19m, alertname: RosterAgentNotReady, exp_alerts: [] }
@@ -515,18 +514,19 @@ tests:
             exp_annotations:
               summary: Cluster c rejects 2 services of Roster agent h
               description: >-
-                They are not registered, or their records are old. The agent's log names each one with the reason, such as a
-                missing grant or a quota. The agent keeps trying.
+                They are not registered, or their records are stale. The agent's log names each one with the reason,
+                such as a missing grant or a quota. The agent keeps retrying.
       - { eval_time: 3m, alertname: RosterAgentServicesReplaced, exp_alerts: [] }
       - eval_time: 20m
         alertname: RosterAgentServicesReplaced
         exp_alerts:
           - exp_labels: { severity: warning, job: roster-agents, cluster: c, instance: h }
             exp_annotations:
-              summary: Other processes have the ids of 1 services of Roster agent h
+              summary: Other processes have taken over the ids of 1 services of Roster agent h
               description: >-
-                Callers do not find these services. Two machines have the same name, or two processes on one run the same
-                service. The agent's log names the ids. Stop one of the two, or give each an id or a --hostname of its own.
+                Callers cannot find these services. Two machines have the same name, or two processes on one machine run
+                the same service. The agent's log names the ids. Stop one of the two, or give each its own id or
+                --hostname.
 
   # One agent fails a tenth of its DNS queries, another a few of very many.
   - interval: 15s
@@ -542,10 +542,10 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, job: roster-agents, cluster: c, instance: h }
             exp_annotations:
-              summary: Roster agent h answers 10% of its DNS queries with SERVFAIL
+              summary: Roster agent h responds to 10% of its DNS queries with SERVFAIL
               description: >-
-                It is asked about apps that it does not have and cannot fetch: no node answers, its token may not read them, or
-                a client asks about too many names. See GET /readyz on the agent, and its log.
+                The agent receives queries for apps that it has not cached and cannot fetch: no node responds, its token
+                may not read them, or a client queries too many names. See GET /readyz on the agent, and its log.
 
   # One remote cluster is down, another rejects the token, and a third works.
   - interval: 15s
@@ -562,11 +562,11 @@ tests:
             exp_annotations:
               summary: Roster agent h cannot use the datacentre dc2
               description: >-
-                Its callers could not fail over to it. The agent's log says whether the cluster there does not answer or rejects
-                the token. Check --remote, --remote-ca-file and --remote-token-file.
+                The agent's callers cannot fail over to that datacentre. The agent's log says whether the remote cluster
+                does not respond or rejects the token. Check --remote, --remote-ca-file and --remote-token-file.
           - exp_labels: { severity: warning, job: roster-agents, cluster: c, instance: h, datacenter: dc3 }
             exp_annotations:
               summary: Roster agent h cannot use the datacentre dc3
               description: >-
-                Its callers could not fail over to it. The agent's log says whether the cluster there does not answer or rejects
-                the token. Check --remote, --remote-ca-file and --remote-token-file.
+                The agent's callers cannot fail over to that datacentre. The agent's log says whether the remote cluster
+                does not respond or rejects the token. Check --remote, --remote-ca-file and --remote-token-file.

@@ -1,4 +1,4 @@
-# Alert rules for Prometheus. `critical` alerts need a reaction at once, `warning` alerts within a day.
+# Alert rules for Prometheus. `critical` alerts need attention immediately, `warning` alerts within a day.
 # docs/operating/metrics.md explains the metrics, deploy/alerts.test.yml tests the rules. All nodes of a cluster must have the same
 # `cluster` and `job` labels.
 
@@ -6,7 +6,7 @@ groups:
   - name: roster
     rules:
       - alert: RosterNoLeader
-        # No node that responds knows a leader, or no node responds at all.
+        # None of the responding nodes has a leader, or no node responds at all.
         expr: >-
           max by (cluster, job) (roster_raft_has_leader) == 0
           or max by (cluster, job) (up{job="roster"}) == 0
@@ -15,9 +15,9 @@ groups:
         annotations:
           summary: "Roster cluster {{ $labels.cluster }} has no leader"
           description: >-
-            All writes, heartbeats and consistent reads fail, and no instance is evicted, until a majority of the nodes can
-            reach each other. Check that the nodes are running and that their peer ports are reachable.
-            `roster diagnose` asks all nodes what is missing.
+            All writes, heartbeats and consistent reads fail, and no instance is evicted, until a majority of the nodes
+            can reach each other. Check that the nodes are running and that their peer ports are reachable. `roster
+            diagnose` queries all nodes and reports what is wrong.
 
       - alert: RosterNodeDown
         expr: up{job="roster"} == 0
@@ -30,24 +30,24 @@ groups:
             Check that the process is running and that Prometheus can reach it, then read its log.
 
       - alert: RosterVoterSilent
-        # A node that was scaled away is no target any more, so RosterNodeDown does not see it.
+        # A node that was removed by scaling down is no longer a scrape target, so RosterNodeDown does not fire for it.
         expr: max by (cluster, job) (roster_raft_voters_silent) > 0
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $value }} of the nodes that vote in Roster cluster {{ $labels.cluster }} do not answer"
+          summary: "{{ $value }} voting nodes of Roster cluster {{ $labels.cluster }} do not respond"
           description: >-
-            They still count for the majority. `roster cluster show` names them. Start them again, or remove those that are
-            gone for good with `roster node remove`.
+            They still count towards the majority. `roster cluster show` lists them. Restart them, or remove any that
+            are permanently gone with `roster node remove`.
 
       - alert: RosterDiskHealed
         expr: roster_disk_healed > 0
         labels: { severity: warning }
         annotations:
-          summary: "Roster node {{ $labels.instance }} has healed itself from a damaged or outdated disk"
+          summary: "Roster node {{ $labels.instance }} has recovered from a damaged or outdated disk"
           description: >-
-            Nothing is lost, but the disk may be failing. `roster cluster show` says what was wrong. Check the disk, then delete
-            set-aside in the data directory.
+            Nothing is lost, but the disk may be failing. `roster cluster show` says what was wrong. Check the disk,
+            then delete the set-aside directory in the data directory.
 
       - alert: RosterNotReady
         expr: roster_ready == 0
@@ -56,8 +56,8 @@ groups:
         annotations:
           summary: "Roster node {{ $labels.instance }} of cluster {{ $labels.cluster }} is running but not ready"
           description: >-
-            GET /readyz?verbose on the node lists the failed checks with their reasons. A node that is still loading its state
-            becomes ready by itself.
+            GET /readyz?verbose on the node lists the failed checks with their reasons. A node that is still loading its
+            state becomes ready without intervention.
 
       - alert: RosterLeaderChanges
         expr: max by (cluster, job) (increase(roster_raft_leader_changes_total[15m])) > 3
@@ -66,8 +66,8 @@ groups:
         annotations:
           summary: "Roster cluster {{ $labels.cluster }} changed its leader more than 3 times in 15 minutes"
           description: >-
-            Writes fail during each election. Each new leader gives all sessions a full TTL, so dead instances are detected
-            late. Check the nodes for slow disks, a lack of CPU time, and packet loss between them.
+            Writes fail during each election. Each new leader gives all sessions a full TTL, so dead instances are
+            detected late. Check the nodes for slow disks, CPU starvation, and packet loss between them.
 
       - alert: RosterFollowerLags
         expr: max by (cluster, job, node) (roster_raft_follower_lag_entries) > 10000
@@ -95,7 +95,7 @@ groups:
         expr: max by (cluster, job, scope) (roster_self_preservation_active) > 0
         labels: { severity: critical }
         annotations:
-          summary: "Many instances of Roster cluster {{ $labels.cluster }} expired at once; evictions are slowed down (scope {{ $labels.scope }}: {{ $value }})"
+          summary: "Many instances of Roster cluster {{ $labels.cluster }} expired at the same time; evictions are slowed down (scope {{ $labels.scope }}: {{ $value }})"
           description: >-
             The cause may be a network failure rather than dead instances, so they stay registered as suspect and are evicted
             gradually. `roster cluster evictions` shows the affected apps and nodes. If the instances are really gone,
@@ -108,7 +108,7 @@ groups:
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: "Nobody works on {{ $value }} shards of Roster cluster {{ $labels.cluster }}"
+          summary: "No worker holds {{ $value }} shards of Roster cluster {{ $labels.cluster }}"
           description: >-
             Their shard set has no worker in service. `roster shards sets` shows which set that is and the app of its workers.
             Start an instance of that app, or put one that is draining or in maintenance back into service with
@@ -119,7 +119,7 @@ groups:
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: "Suspect workers hold {{ $value }} shards of Roster cluster {{ $labels.cluster }}; nobody works on them"
+          summary: "Suspect workers hold {{ $value }} shards of Roster cluster {{ $labels.cluster }}; they are not being processed"
           description: >-
             Their holders send no heartbeats, but self-preservation or an operator's override delays their eviction.
             `roster shards sets` shows which set that is and the app of its workers. If they are really gone, run
@@ -134,10 +134,10 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "Roster cluster {{ $labels.cluster }} evicts expired instances {{ $value | humanizeDuration }} after the end of their TTL"
+          summary: "Roster cluster {{ $labels.cluster }} evicts expired instances {{ $value | humanizeDuration }} after their TTL ended"
           description: >-
-            Clients still see dead instances during this time. Either more instances expire than the 10,000 that are evicted per
-            second, or the leader is overloaded: check its CPU and disk.
+            Clients still see dead instances during this time. Either instances expire faster than the eviction limit of
+            10,000 per second, or the leader is overloaded: check its CPU and disk.
 
       - alert: RosterHeartbeatsRejected
         expr: sum by (cluster, job) (rate(roster_heartbeat_requests_rejected_total[5m])) > 1
@@ -154,10 +154,11 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $value }} ids of Roster cluster {{ $labels.cluster }} are used by several Sentinel transports each"
+          summary: "{{ $value }} ids of Roster cluster {{ $labels.cluster }} are each shared by several Sentinel transports"
           description: >-
-            Transports on several machines send the same address, as behind Docker's NAT, so only one of them is registered.
-            `roster cluster show` names them. Give each its own address with csp.sentinel.heartbeat.client.ip.
+            Transports on several machines send the same address, as behind Docker's NAT, so only one of them is
+            registered. `roster cluster show` lists them. Give each its own address with
+            csp.sentinel.heartbeat.client.ip.
 
       - alert: RosterSentinelHeartbeatsRejected
         expr: sum by (cluster, job, reason) (rate(roster_sentinel_heartbeats_rejected_total[5m])) > 0
@@ -166,15 +167,15 @@ groups:
         annotations:
           summary: "Roster cluster {{ $labels.cluster }} rejects heartbeats of Sentinel transports: {{ $labels.reason }}"
           description: >-
-            These machines are missing on the dashboards, and their own logs show no error. The nodes log each one with the
-            remedy, once per hour.
+            These machines are missing from the dashboards, and their own logs show no error. The nodes log each machine
+            and how to fix it, once per hour.
 
       - alert: RosterTooManyHeartbeats
         expr: max by (cluster, job) (roster_too_many_heartbeats) == 1
         for: 15m
         labels: { severity: warning }
         annotations:
-          summary: "Roster cluster {{ $labels.cluster }} gets too many heartbeats"
+          summary: "Roster cluster {{ $labels.cluster }} receives too many heartbeats"
           description: >-
             The nodes may be overloaded soon. Run an agent on each host, put the instances of a process on one session, or
             use longer TTLs. If the nodes have CPU to spare, raise --max-heartbeats-per-second.
@@ -189,9 +190,9 @@ groups:
         annotations:
           summary: "Roster cluster {{ $labels.cluster }} accepts no writes"
           description: >-
-            No node is ready, although there is a leader, probably because the disks of a majority of the nodes are nearly full.
-            `roster cluster show` lists the full disks, and GET /readyz?verbose the failed checks of a node. Free some space on
-            the disks; the cluster accepts writes again by itself.
+            No node is ready, although there is a leader, probably because the disks of a majority of the nodes are
+            nearly full. `roster cluster show` lists the full disks, and GET /readyz?verbose the failed checks of a
+            node. Free some space on the disks; the cluster then resumes writes automatically.
 
       - alert: RosterDiskReadOnly
         expr: roster_disk_writable == 0
@@ -199,8 +200,8 @@ groups:
         annotations:
           summary: "Roster node {{ $labels.instance }} accepts no writes because its disk is nearly full"
           description: >-
-            Free space on the file system of its data directory, but delete nothing in the directory itself. The node accepts writes
-            again by itself once the free space exceeds --disk-reserve-mib by a tenth.
+            Free space on the file system of its data directory, but delete nothing in the directory itself. The node
+            resumes writes automatically once the free space exceeds --disk-reserve-mib by a tenth.
 
       - alert: RosterDiskFillsUp
         expr: roster_disk_free_bytes < 3 * roster_disk_reserve_bytes and roster_disk_writable == 1
@@ -221,9 +222,9 @@ groups:
         annotations:
           summary: "Nodes of Roster cluster {{ $labels.cluster }} have different states"
           description: >-
-            At least one node has wrong data, because of a bug in Roster or faulty memory. Compare `state_hashes` in
-            GET /v1/node on all nodes to find the one that differs. Stop it, keep its data directory for the bug report, and start
-            it with an empty data directory and --replace-disk.
+            At least one node has corrupt data, because of a bug in Roster or faulty memory. Compare `state_hashes` in
+            GET /v1/node on all nodes to find the one that differs. Stop it, keep its data directory for the bug report,
+            and start it with an empty data directory and --replace-disk.
 
       - alert: RosterWatchersClosed
         expr: sum by (cluster, job, instance) (rate(roster_watchers_closed_total[10m])) > 0.1
@@ -232,19 +233,19 @@ groups:
         annotations:
           summary: "Roster node {{ $labels.instance }} closes watchers that cannot keep up"
           description: >-
-            These clients read too slowly, or resume from changes that are no longer kept, and may have to list everything again.
-            Check the clients. To keep more changes, raise --watch-cache-mib and --history-mib.
+            These clients read too slowly, or resume from changes that are no longer retained, and may have to list
+            everything again. Check the clients. To retain more changes, raise --watch-cache-mib and --history-mib.
 
       - alert: RosterHistoryOff
-        # Nodes with --history-mib 0 keep no history on purpose, so they raise no alert.
+        # Nodes with --history-mib 0 have the history disabled on purpose, so they raise no alert.
         expr: roster_history_open == 0 unless roster_history_enabled == 0
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "Roster node {{ $labels.instance }} keeps no history because of an error"
+          summary: "Roster node {{ $labels.instance }} is not recording history because of an error"
           description: >-
-            Watchers that were disconnected for long cannot resume on this node and have to list everything again. Search the
-            node's log for "history" to find the error, correct it, and restart the node.
+            Watchers that were disconnected for a long time cannot resume on this node and have to list everything
+            again. Search the node's log for "history" to find the error, correct it, and restart the node.
 
       - alert: RosterMemoryHigh
         # Set the threshold to about three quarters of the memory that a node may use.
@@ -277,8 +278,9 @@ groups:
         annotations:
           summary: "A certificate of Roster node {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
           description: >-
-            Once it has expired, clients and other nodes refuse connections to this node. Replace the files in its --certs
-            directory, which it uses without a restart. `roster cert show` says who signed them and when each one expires.
+            Once it has expired, clients and other nodes refuse to connect to this node. Replace the files in its
+            --certs directory; the node reloads them without a restart. `roster cert show` says who signed them and when
+            each one expires.
 
       - alert: RosterTokenExpires
         expr: max by (cluster, job) (roster_tokens_expiring) > 0
@@ -286,20 +288,20 @@ groups:
         annotations:
           summary: "{{ $value }} tokens of Roster cluster {{ $labels.cluster }} expire soon or have just expired"
           description: >-
-            The instances and locks of their clients end with them. `roster token list` shows which they are. Rotate those
-            that are in use, and revoke the others.
+            When a token expires, its clients lose their instances and locks. `roster token list` shows the affected
+            tokens. Rotate the ones that are in use, and revoke the others.
 
       - alert: RosterBackupOld
         # There is no alert before the first backup, because the metric has no value until then. A restarted node
-        # forgets the time of its last backup, so the values of the last 7 days count.
+        # forgets the time of its last backup, so the rule looks back over the last 7 days.
         expr: >-
           time() - max by (cluster, job) (max_over_time(roster_backup_served_timestamp_seconds[7d])) > 26 * 3600
         labels: { severity: warning }
         annotations:
           summary: "The last backup of Roster cluster {{ $labels.cluster }} is {{ $value | humanizeDuration }} old"
           description: >-
-            If the disks of all nodes are lost, everything since that backup is lost. Look at the job that runs
-            `roster backup`: with systemd, `journalctl -u roster-backup`. A full disk or a revoked token may have ended it.
+            If the disks of all nodes are lost, everything since that backup is lost. Look at the job that runs `roster
+            backup`: with systemd, `journalctl -u roster-backup`. A full disk or a revoked token may have made it fail.
 
       - alert: RosterAppInstancesLow
         # An example: replace the app and the number. Apps have this metric after `roster app put pay --metrics`.
@@ -321,21 +323,22 @@ groups:
         annotations:
           summary: "Roster agent {{ $labels.instance }} of cluster {{ $labels.cluster }} does not respond"
           description: >-
-            If it has ended, the services of its host were evicted, and nobody answers DNS there. `roster host list` shows
-            whether the cluster still hears from it. Check that the host and the agent are running, then read the agent's log.
+            If the agent has exited, the services of its host were evicted, and DNS queries on that host fail. `roster
+            host list` shows whether the cluster still hears from it. Check that the host and the agent are running,
+            then read the agent's log.
 
       - alert: RosterAgentNotReady
-        # Without a leader no agent is ready, and RosterNoLeader says so once.
+        # Without a leader no agent is ready. RosterNoLeader already reports that, once for the whole cluster.
         expr: >-
           roster_agent_ready == 0
           unless on (cluster) max by (cluster) (roster_raft_has_leader or up{job="roster"} * 0) == 0
         for: 2m
         labels: { severity: warning }
         annotations:
-          summary: "Roster agent {{ $labels.instance }} is out of touch with cluster {{ $labels.cluster }}"
+          summary: "Roster agent {{ $labels.instance }} has lost contact with cluster {{ $labels.cluster }}"
           description: >-
-            The services of its host may be missing in the cluster, and its responses may be old. GET /readyz on the agent gives
-            the reason. Check its --endpoint, its token and the network.
+            The services of its host may be missing from the cluster, and its responses may be stale. GET /readyz on the
+            agent gives the reason. Check its --endpoint, its token and the network.
 
       - alert: RosterAgentServicesRejected
         expr: roster_agent_services_rejected > 0
@@ -344,19 +347,19 @@ groups:
         annotations:
           summary: "Cluster {{ $labels.cluster }} rejects {{ $value }} services of Roster agent {{ $labels.instance }}"
           description: >-
-            They are not registered, or their records are old. The agent's log names each one with the reason, such as a missing
-            grant or a quota. The agent keeps trying.
+            They are not registered, or their records are stale. The agent's log names each one with the reason, such as
+            a missing grant or a quota. The agent keeps retrying.
 
       - alert: RosterAgentServicesReplaced
-        # During a deployment, the old process is replaced for a moment before it ends.
+        # During a deployment, the old process is briefly in the replaced state before it exits.
         expr: roster_agent_services_replaced > 0
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "Other processes have the ids of {{ $value }} services of Roster agent {{ $labels.instance }}"
+          summary: "Other processes have taken over the ids of {{ $value }} services of Roster agent {{ $labels.instance }}"
           description: >-
-            Callers do not find these services. Two machines have the same name, or two processes on one run the same service.
-            The agent's log names the ids. Stop one of the two, or give each an id or a --hostname of its own.
+            Callers cannot find these services. Two machines have the same name, or two processes on one machine run the
+            same service. The agent's log names the ids. Stop one of the two, or give each its own id or --hostname.
 
       - alert: RosterAgentDnsFails
         expr: >-
@@ -365,10 +368,10 @@ groups:
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "Roster agent {{ $labels.instance }} answers {{ $value | humanizePercentage }} of its DNS queries with SERVFAIL"
+          summary: "Roster agent {{ $labels.instance }} responds to {{ $value | humanizePercentage }} of its DNS queries with SERVFAIL"
           description: >-
-            It is asked about apps that it does not have and cannot fetch: no node answers, its token may not read them, or a
-            client asks about too many names. See GET /readyz on the agent, and its log.
+            The agent receives queries for apps that it has not cached and cannot fetch: no node responds, its token may
+            not read them, or a client queries too many names. See GET /readyz on the agent, and its log.
 
       - alert: RosterAgentRemoteUnusable
         expr: roster_agent_remote_up == 0 or roster_agent_remote_rejected == 1
@@ -378,5 +381,5 @@ groups:
         annotations:
           summary: "Roster agent {{ $labels.instance }} cannot use the datacentre {{ $labels.datacenter }}"
           description: >-
-            Its callers could not fail over to it. The agent's log says whether the cluster there does not answer or rejects the
-            token. Check --remote, --remote-ca-file and --remote-token-file.
+            The agent's callers cannot fail over to that datacentre. The agent's log says whether the remote cluster
+            does not respond or rejects the token. Check --remote, --remote-ca-file and --remote-token-file.

@@ -1,5 +1,5 @@
-# What the Helm chart uses of cert-manager and of the Prometheus Operator, for deploy/check-kubernetes. The API server rejects
-# a field that is not named here: look it up in that project's reference before you add it.
+# The parts of the cert-manager and Prometheus Operator CRDs that the Helm chart uses, for deploy/check-kubernetes. The
+# API server rejects any field that is not listed here. Look a field up in that project's reference before you add it.
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata: { name: issuers.cert-manager.io }
@@ -80,23 +80,23 @@ spec:
               type: object
               required: [selector, endpoints]
               properties:
-                selector: { type: object, properties: { matchLabels: { type: object, additionalProperties: &text { type: string } } } }
+                selector: { type: object, properties: { matchLabels: { type: object, additionalProperties: &string { type: string } } } }
                 endpoints:
                   type: array
                   items:
                     type: object
                     properties:
-                      port: *text
-                      interval: *text
+                      port: *string
+                      interval: *string
                       scheme: { type: string, enum: [http, https] }
                       tlsConfig:
                         type: object
                         properties:
-                          serverName: *text
+                          serverName: *string
                           ca:
                             type: object
                             properties:
-                              secret: &key { type: object, required: [key], properties: { name: *text, key: *text } }
+                              secret: &key { type: object, required: [key], properties: { name: *string, key: *string } }
                       authorization: { type: object, properties: { credentials: *key } }
                       relabelings:
                         type: array
@@ -104,6 +104,6 @@ spec:
                           type: object
                           properties:
                             action: { type: string, enum: [replace] }
-                            sourceLabels: { type: array, items: *text }
-                            targetLabel: *text
-                            replacement: *text
+                            sourceLabels: { type: array, items: *string }
+                            targetLabel: *string
+                            replacement: *string

@@ -22,18 +22,18 @@ scrape_configs:
 
   # The agents, each started with `--metrics-listen 0.0.0.0:7600`. List them in files such as agents/web.yml:
   #   - targets: ["web-1:7600", "web-2:7600"]
-  # Take the list from your inventory, not from Roster: that forgets a dead host, so no alert would fire for it.
+  # Take the list from your inventory, not from Roster: Roster forgets a dead host, so no alert would fire for it.
   - job_name: roster-agents
     file_sd_configs:
       - files: [agents/*.yml]
     relabel_configs:
       - { target_label: cluster, replacement: roster }
 
-  # The instances that are registered in Roster and name the path of their metrics in their metadata, as metrics_path.
+  # Scrapes the instances registered in Roster that have a metrics_path entry in their metadata.
   # docs/guides/discovery/prometheus.md lists the labels.
   - job_name: roster-apps
     http_sd_configs:
-      # `roster` is a host name with the addresses of all nodes, so that Prometheus asks another node if one is dead.
+      # The host name `roster` resolves to all nodes, so that Prometheus can query another node if one is down.
       - url: http://roster:7400/v1/prometheus/targets
         # If the nodes require TLS and tokens, use https:// above and these lines. The token needs the grant `read *`.
         #tls_config: { ca_file: /etc/prometheus/roster-ca.crt, server_name: node.roster }

@@ -2,8 +2,8 @@
 # base2histogram: the first histogram of a process takes 26 MB.
 #
 # Expected: a histogram takes about 2 KB, as its documentation says.
-# Happens: the first one also builds lookup tables for each of the 16 widths that exist, although
-# it needs those of its own width only. The tables stay until the process ends.
+# Happens: the first histogram also builds lookup tables for all 16 supported widths, although it
+# only needs the tables for its own width. The tables stay in memory until the process exits.
 #
 # Seen with base2histogram 0.2.3 on 2026-12-22:
 #   first histogram: 26807240 bytes

@@ -1,12 +1,12 @@
 #!/usr/bin/env bash
 # Consul: with EnableTagOverride, a service that registers new tags just after a restart of its
-# agent gets 200, and then its old tags back.
+# agent receives 200, but then reverts to its old tags.
 #
 # Expected: the option lets others change the tags in the catalogue. If nobody has, the tags are
 # those of the last registration, as they are at any other time. Patroni sets the option, and
 # registers again to move the tag `primary`.
-# Happens: the agent's first comparison with the catalogue takes the old tags there for such a
-# change, and overwrites the new ones.
+# Happens: the agent's first sync with the catalogue mistakes the old tags there for such a change,
+# and overwrites the new tags.
 #
 # Seen with Consul 1.7.3 from conda-forge, on 2026-12-31:
 #   registered replica: ["replica"]

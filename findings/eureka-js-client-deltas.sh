@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
-# eureka-js-client with shouldUseDelta: when one of three instances stops, the client forgets all.
+# eureka-js-client with shouldUseDelta: when one of three instances stops, the client drops all three.
 #
 # Expected: getInstancesByAppId returns the two that are left.
 # Happens: for each deleted instance in a delta, the client removes the first instance of its list,
 # whichever that is. Eureka repeats a deletion in its deltas for 3 minutes, and the client removes
-# one more each time until it meets the instance that stopped. It never fetches the whole list
-# again. getInstancesByVipAddress is right.
+# one more each time until it reaches the instance that stopped. It never fetches the whole list
+# again. getInstancesByVipAddress is not affected.
 #
 # Seen with eureka-js-client 4.5.0 and Eureka's server of Spring Cloud 2025.1.0 on 2026-12-22:
 #   at first: 10.0.0.3 10.0.0.2 10.0.0.1

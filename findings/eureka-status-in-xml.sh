@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Eureka's server: an instance that was taken out of service is DOWN, but only if it is read alone
-# and in XML.
+# Eureka's server: an instance that was taken out of service is reported as DOWN, but only when it
+# is requested individually and in XML.
 #
 # Expected: an instance has the same status, however it is read.
 # Happens: GET apps/APP/ID in XML, which is the default format, says DOWN for OUT_OF_SERVICE. The

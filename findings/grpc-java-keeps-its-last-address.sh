@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
-# grpc-java: round_robin goes on calling a server that its resolver has withdrawn.
+# grpc-java: round_robin keeps calling a server that its resolver has withdrawn.
 #
 # Expected: when a resolver says that a service has no addresses, its former servers get no more calls, whatever the
 # balancer is.
-# Happens: pick_first fails the calls. round_robin refuses the empty list, and keeps its connections. So the last
-# instance of a service cannot be taken out of it, unless the resolver invents an address.
+# Happens: pick_first fails the calls. round_robin rejects the empty list and keeps its connections. So the last
+# instance of a service cannot be removed, unless the resolver invents an address.
 #
 # Seen with grpc-java 1.85.1 on 2026-12-31:
 #   pick_first: OK with one address, UNAVAILABLE with none

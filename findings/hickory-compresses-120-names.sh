@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
 # hickory-proto: name compression stops after 120 names of a message.
 #
-# Expected: every record of an answer has the name of the question, so each takes a pointer of two
-# bytes for it, and an A record 16 bytes. A server can then compute how many records fit.
+# Expected: every answer record has the same name as the question, so the name is a two-byte pointer
+# and an A record takes 16 bytes. A server can then compute how many records fit.
 # Happens: from the 120th record on, the name is written in full. With `pay.service.example`, a
-# record then takes 35 bytes, and an answer by TCP holds less than half of the addresses it could.
+# record then takes 35 bytes, and a TCP response holds less than half of the addresses it could.
 #
 # Seen with hickory-proto 0.26.4 on 2026-12-29:
 #   record 119 takes 16 bytes

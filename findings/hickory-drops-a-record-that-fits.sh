@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
-# hickory-proto: an answer that fits the size limit is truncated.
+# hickory-proto: a response that fits the size limit is truncated.
 #
 # Expected: with `BinEncoder::set_max_size(n)`, a message of at most n bytes is written whole.
 # Happens: the encoder writes a record's name in full before it compresses it, and gives up if that
-# does not fit. The last record is dropped and the answer marked as truncated, so resolvers ask
-# again by TCP, and those without TCP miss an instance.
+# does not fit. The last record is dropped and the response is marked as truncated, so resolvers
+# retry over TCP, and resolvers without TCP miss an instance.
 #
 # Seen with hickory-proto 0.26.4 on 2026-12-29:
 #   no limit: 510 bytes, 29 records, truncated: false

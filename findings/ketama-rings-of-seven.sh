@@ -7,7 +7,7 @@
 # disagree with 14. hashring computes the points of a server as 1/7 * 40 * 7 in floating point,
 # gets 39.99..., and rounds it down to 39. uhashring divides last and gets 40.
 #
-# Seen with hashring 3.2.0 and uhashring 2.5 on 2026-12-22, keys of 10000 on another server:
+# Seen with hashring 3.2.0 and uhashring 2.5 on 2026-12-22, keys (of 10000) placed differently:
 #   6 servers: 0
 #   7 servers: 163
 #   8 servers: 0

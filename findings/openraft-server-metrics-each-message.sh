@@ -2,8 +2,8 @@
 # openraft: a follower's server metrics change with each message from its leader.
 #
 # Expected: `Raft::server_metrics` wakes its subscribers when the vote, the role, the leader or the members
-# change. The FAQ recommends it to those who want to hear of the server's state and not of its data.
-# Happens: since 0.10.1 these metrics have the time of the last contact with the leader. So each heartbeat
+# change. The FAQ recommends it for observing the server's state without being woken by data changes.
+# Happens: since 0.10.1 these metrics include the time of the last contact with the leader. So each heartbeat
 # and each entry wakes all subscribers, although nothing else has changed.
 #
 # Seen with openraft 0.10.2 on 2027-01-01:

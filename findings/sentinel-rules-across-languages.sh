@@ -2,7 +2,7 @@
 # Sentinel: a flow rule that Java wrote blocks every call in Go, and the other way round.
 #
 # Expected: a Java and a Go service can read the same rules, for example from one key in etcd. The
-# JSON texts look alike: resource, controlBehavior, maxQueueingTimeMs and more are in both.
+# JSON documents look alike: resource, controlBehavior, maxQueueingTimeMs and more are in both.
 # Happens: the limit is called count in Java and threshold in Go. Each ignores the other's name
 # without an error, takes 0 as the limit, and blocks every call.
 #

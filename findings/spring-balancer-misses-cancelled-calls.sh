@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
 # Spring Cloud LoadBalancer: a WebClient call that Reactor's `timeout` cancels starts, but never completes.
 #
-# Expected: a LoadBalancerLifecycle gets `onComplete` for each `onStartRequest`, with SUCCESS, FAILED or DISCARD, so that it
+# Expected: a LoadBalancerLifecycle receives `onComplete` for each `onStartRequest`, with SUCCESS, FAILED or DISCARD, so that it
 # can count the open calls of an instance.
-# Happens: it does after the HTTP client's own timeout. After `Mono.timeout`, it hears nothing, and the call stays open in
-# its count for ever.
+# Happens: it does after the HTTP client's own timeout. After `Mono.timeout`, `onComplete` is never called, and the call
+# counts as open forever.
 #
 # Seen with spring-cloud-commons 5.1.1 and spring-webflux 7.1.1 on 2026-12-31:
 #   timeout of the HTTP client: [started, FAILED]

@@ -7,7 +7,7 @@
 # 4 times "1" and 2 times "11" are the same point, and 15 of the 32 points of "1" are also points
 # of "11". When 11 leaves, the others delete these points. A member that starts later has them.
 # From then on the members disagree, and some objects belong to nobody. When 1 leaves too,
-# run_watchers fails in each member that saw 11 leave, also in all later calls.
+# run_watchers fails in each member that saw 11 leave, and keeps failing on later calls.
 #
 # Seen with tooz 9.1.0 on 2026-12-22:
 #   objects without a member: 366 of 10000

@@ -2,8 +2,8 @@
 # turmoil: a partition looks like a dead process.
 #
 # Expected: `partition` drops the messages between two hosts, as its documentation says. So a new
-# connection gets no answer, and runs into the caller's time limit.
-# Happens: the connection is refused at once, exactly as if nothing listened on the port. Code that
+# connection receives no response, and times out.
+# Happens: the connection is refused immediately, exactly as if nothing listened on the port. Code that
 # tells a dead peer from an unreachable one takes the wrong path in every simulated partition.
 #
 # Seen with turmoil 0.7.2 on 2026-12-29:

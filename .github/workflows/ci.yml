@@ -16,8 +16,8 @@ jobs:
   ci:
     runs-on: ubuntu-24.04
     timeout-minutes: 150
-    # As root on Debian, the steps install their own tools. Some create networks and mounts, which takes --privileged, and
-    # some wait for the end of orphans, which takes --init.
+    # When run as root on Debian, the steps install their own tools. Some steps create networks and mounts, which
+    # requires --privileged. Others wait for orphaned processes to exit, which requires --init.
     container:
       image: rust:bookworm
       options: --privileged --init
@@ -41,5 +41,6 @@ jobs:
           apt-get install --yes --no-install-recommends default-jdk-headless maven python3-dev python3-venv iproute2 procps
       - name: Let root use the checkout of the runner's user
         run: git config --global --add safe.directory "$PWD"
-      # The step systemd boots a container of its own, which may be impossible inside this one. If it does boot, it must pass.
+      # The systemd step boots its own container, which may be impossible inside this one. If it does boot, it must
+      # pass.
       - run: .ci/run --may-skip systemd

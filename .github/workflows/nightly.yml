@@ -1,4 +1,4 @@
-# What takes too long for each commit, or can fail without one.
+# Checks that take too long to run on every commit, or that can start failing without a commit.
 name: Nightly
 
 on:
@@ -12,13 +12,13 @@ permissions:
 jobs:
   fuzz:
     runs-on: ubuntu-24.04
-    # Only a seed that hangs should reach this.
+    # Only a seed that hangs should reach this timeout.
     timeout-minutes: 240
     steps:
       - uses: actions/checkout@v6
         with:
           persist-credentials: false
-      - name: Run 500 seeds from a random one on
+      - name: Run 500 consecutive seeds, starting at a random one
         run: |
           first=$(shuf --input-range 0-4000000000 --head-count 1)
           echo "first seed: $first"
@@ -31,7 +31,7 @@ jobs:
       - uses: actions/checkout@v6
         with:
           persist-credentials: false
-      # The standard library is checked, too, so this is the latest one.
+      # The standard library is scanned too, so use the latest Go release.
       - uses: actions/setup-go@v6
         with:
           go-version: stable

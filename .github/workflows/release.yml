@@ -20,14 +20,14 @@ jobs:
         with:
           init-shell: none
       - run: cargo xtask release "${GITHUB_REF_NAME#v}"
-      - name: Check that the tagged commit had this version and its date already
+      - name: Check that the tagged commit already has this version and its release date
         run: git diff --exit-code
       - uses: actions/upload-artifact@v6
         with:
           name: release-files
           path: target/release-files
 
-  # A job of its own, so that no build tool runs with the right to write.
+  # A separate job, so that no build tool runs with write permission.
   attach:
     needs: build
     runs-on: ubuntu-24.04

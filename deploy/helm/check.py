@@ -1,4 +1,4 @@
-"""Checks what the Helm chart renders, and runs real nodes, an agent, Prometheus and a load balancer with it.
+"""Checks what the Helm chart renders, and uses it to run real nodes, an agent, Prometheus and a load balancer.
 
 deploy/check runs this. Its argument is a temporary directory.
 """
@@ -31,9 +31,9 @@ def run(*command, **environment):
 
 
 def output(*command, **environment):
-    ended = run(*command, **environment)
-    assert ended.returncode == 0, f"{command}: {ended.stdout}{ended.stderr}"
-    return ended.stdout
+    result = run(*command, **environment)
+    assert result.returncode == 0, f"{command}: {result.stdout}{result.stderr}"
+    return result.stdout
 
 
 def helm(values):
@@ -65,23 +65,23 @@ def wrong_values_are_rejected():
         "external.sourceRanges=null": "external.sourceRanges",
         "tls.extraNames=null": "tls.extraNames",
     }.items():
-        ended = run(*helm(values))
-        assert ended.returncode and message in ended.stderr, f"{values}: {ended.stderr or 'accepted'}"
+        result = run(*helm(values))
+        assert result.returncode and message in result.stderr, f"{values}: {result.stderr or 'accepted'}"
 
 
 def the_schema_has_the_settings_of_a_node():
     kinds = {bool: "boolean", int: "integer", str: "string"}
     lines = re.findall(r"^#?([a-z_]+) = (.*)", (CHART / "../../roster.toml").read_text(), re.MULTILINE)
-    of_the_chart = "node_id data_dir certs cluster join listen peer_listen advertise_api advertise_peer".split()
-    wanted = {key: {"type": kinds[type(yaml.safe_load(value))]} for key, value in lines if key not in of_the_chart}
-    known = json.loads((CHART / "values.schema.json").read_text())["properties"]["settings"]["properties"]
-    different = {key: wanted.get(key) for key in wanted.keys() | known.keys() if wanted.get(key) != known.get(key)}
+    set_by_chart = "node_id data_dir certs cluster join listen peer_listen advertise_api advertise_peer".split()
+    wanted = {key: {"type": kinds[type(yaml.safe_load(value))]} for key, value in lines if key not in set_by_chart}
+    in_schema = json.loads((CHART / "values.schema.json").read_text())["properties"]["settings"]["properties"]
+    different = {key: wanted.get(key) for key in wanted.keys() | in_schema.keys() if wanted.get(key) != in_schema.get(key)}
     assert not different, f"values.schema.json differs from roster.toml, which has {different}"
 
 
 def only_nodes_get_their_key():
-    own = render("tls.secretName=own,tls.trustSecretName=own-trust")
-    for chart, key, trust in (render(), "roster-certs", "roster-trust"), (own, "own", "own-trust"):
+    custom = render("tls.secretName=own,tls.trustSecretName=own-trust")
+    for chart, key, trust in (render(), "roster-certs", "roster-trust"), (custom, "own", "own-trust"):
         users = {secret: {name for name, one in chart.items() if f'"{secret}"' in json.dumps(one)} for secret in (key, trust)}
         assert users[key] - {"Certificate/roster"} == {"StatefulSet/roster"}, users
         assert users[trust] >= {"DaemonSet/roster-agent", "CronJob/roster-backup", "ServiceMonitor/roster"}, users
@@ -96,7 +96,7 @@ def pods_have_their_annotations():
         assert pod["metadata"]["annotations"] == {"of": component}, pod["metadata"]
 
 
-def policies_admit_whom_they_should():
+def network_policies_admit_the_right_sources():
     def admitted(chart, policy, component):
         """Returns the sources for each port of a pod."""
         spec, pod = chart[f"NetworkPolicy/{policy}"]["spec"], pods(chart)[component]
@@ -122,7 +122,7 @@ def start(*command, **environment):
 
 
 def start_nodes(chart):
-    """Starts nodes with the chart's settings and names. As outside Kubernetes, the addresses that they advertise lead nowhere."""
+    """Starts nodes with the chart's settings and names. Their advertised addresses are unreachable, as they are from outside Kubernetes."""
     certificate = chart["Certificate/roster"]["spec"]
     assert certificate["ipAddresses"] == [OUTSIDE] and OUTSIDE not in certificate["dnsNames"], certificate
     output(ROSTER, "cert", "create", "certs", "0=" + ",".join(certificate["dnsNames"] + certificate["ipAddresses"]))
@@ -143,7 +143,7 @@ def start_nodes(chart):
 
 
 def a_client_outside_needs_one_address(chart, apis):
-    """HAProxy does what the service does: it passes connections on to the nodes that are ready."""
+    """HAProxy stands in for the Kubernetes service: it forwards connections to the nodes that are ready."""
     [port] = free_ports(1)
     ready = pods(chart)["node"]["spec"]["containers"][0]["readinessProbe"]["httpGet"]["path"]
     servers = "".join(f"server {node} {api} check check-ssl verify none inter 500ms\n" for node, api in enumerate(apis))
@@ -164,7 +164,7 @@ def a_client_outside_needs_one_address(chart, apis):
 
 
 def prometheus_scrapes_nodes_and_agents(chart, apis, client):
-    """Turns the ServiceMonitors into jobs, as the Prometheus Operator does."""
+    """Converts the ServiceMonitors to scrape jobs, as the Prometheus Operator does."""
     metrics, web = (f"127.0.0.1:{port}" for port in free_ports(2))
     start(ROSTER, "agent", "--no-listen", "--data-dir=agent", "--dns=127.0.0.1:0", "--dns-app=*", f"--metrics-listen={metrics}", **client)
     files = {("roster-trust", "ca.crt"): "certs/ca.crt", ("roster-prometheus", "token"): "roster-prometheus"}
@@ -187,8 +187,8 @@ def prometheus_scrapes_nodes_and_agents(chart, apis, client):
     start("prometheus", "--config.file=prometheus.yml", "--storage.tsdb.path=prometheus", f"--web.listen-address={web}", "--log.level=warn")
 
     def scraped():
-        with contextlib.suppress(OSError), urllib.request.urlopen(f"http://{web}/api/v1/targets", timeout=10) as answer:
-            targets = json.load(answer)["data"]["activeTargets"]
+        with contextlib.suppress(OSError), urllib.request.urlopen(f"http://{web}/api/v1/targets", timeout=10) as response:
+            targets = json.load(response)["data"]["activeTargets"]
             return all(one["health"] == "up" for one in targets) and [one["labels"] for one in targets]
 
     found = sorted((one["cluster"], one["job"], one["instance"]) for one in wait_until("all targets are up", scraped))
@@ -200,7 +200,7 @@ wrong_values_are_rejected()
 the_schema_has_the_settings_of_a_node()
 only_nodes_get_their_key()
 pods_have_their_annotations()
-policies_admit_whom_they_should()
+network_policies_admit_the_right_sources()
 with contextlib.ExitStack() as running:
     chart = render()
     apis = start_nodes(chart)

@@ -36,8 +36,7 @@ x-service: &service
 services:
   sentinel-dashboard-1:
     <<: *dashboard
-    # Browsers send the cookies of one host name to all its ports, so the session cookie of each dashboard needs a name
-    # of its own.
+    # Browsers send a host's cookies to all of its ports, so each dashboard needs a different session cookie name.
     environment: { <<: *environment, SERVER_SERVLET_SESSION_COOKIE_NAME: sentinel_dashboard_1 }
     ports: ["127.0.0.1:8081:8080"]
   sentinel-dashboard-2:

@@ -1,13 +1,13 @@
 image:
-  # Your registry, with an image of this repository's Dockerfile.
+  # The repository in your registry to which you pushed an image built from Roster's Dockerfile.
   repository: roster
-  # The chart's appVersion if empty.
+  # Defaults to the chart's appVersion.
   tag: ""
   pullPolicy: IfNotPresent
   pullSecrets: []
 
 replicas: 3
-# The number of nodes that create the cluster; further ones join it. Do not change it later.
+# The number of nodes that create the cluster; any additional nodes join it. Do not change it later.
 founders: 3
 # Nodes are spread over the values of this label.
 topologyKey: kubernetes.io/hostname
@@ -24,8 +24,9 @@ resources:
   requests: { cpu: 250m, memory: 256Mi }
   limits: { memory: 8Gi }
 
-# Keys of deploy/roster.toml. With these, the sum in docs/operating/security.md fits the memory limit, with eight cores and lists of up
-# to 32 MiB. The chart sets the ids, addresses and directories itself.
+# Node settings, with the keys of deploy/roster.toml. With these values, the memory estimate in
+# docs/operating/security.md fits the memory limit, assuming eight cores and lists of up to 32 MiB. The chart sets the
+# ids, addresses and directories itself.
 settings:
   log_format: json
   max_state_mib: 256
@@ -34,34 +35,35 @@ settings:
   max_watchers: 8000
 
 tls:
-  # Without TLS there are no tokens: everybody who reaches the nodes may do everything.
+  # Without TLS there are no tokens: anyone who can reach the nodes has full access.
   enabled: true
-  # A secret of your own with ca.crt, tls.crt and tls.key, instead of one from cert-manager.
+  # An existing secret with ca.crt, tls.crt and tls.key, to use instead of one from cert-manager.
   secretName: ""
-  # With it, another secret with only its ca.crt, for the clients.
+  # Required with secretName: a second secret that contains only ca.crt, for the clients.
   trustSecretName: ""
-  # The issuer of cert-manager, such as { name: ours, kind: ClusterIssuer }. It must put its CA into ca.crt, and issue
-  # certificates for node.roster to nobody else. If empty, the chart creates a CA for this cluster alone.
-  # The chart also asks it for roster-trust.invalid, whose secret gives clients the CA.
+  # The cert-manager issuer, such as { name: ours, kind: ClusterIssuer }. It must put its CA into ca.crt, and must not
+  # issue certificates for node.roster to anyone else. If empty, the chart creates a dedicated CA for this cluster. The
+  # chart also requests a certificate for roster-trust.invalid, whose secret provides the CA to clients.
   issuerRef: {}
-  # Further names or IP addresses by which clients call the nodes.
+  # Additional host names or IP addresses that clients use to connect to the nodes.
   extraNames: []
   clusterDomain: cluster.local
 
 networkPolicy:
-  # It has no effect unless the cluster's network plugin enforces it.
+  # The policy has no effect unless the cluster's network plugin enforces it.
   enabled: true
-  # Only pods in namespaces with these labels reach the nodes, and the agents' metrics. That of Prometheus needs them, too.
+  # Only pods in namespaces with these labels can reach the nodes and the agents' metrics. Prometheus's namespace needs
+  # the labels too.
   clientNamespaceLabels: { roster-clients: "true" }
 
-# The service RELEASE-external, for clients outside Kubernetes. Put the name by which they call it into tls.extraNames.
+# The service RELEASE-external, for clients outside Kubernetes. Add the host name that they use to tls.extraNames.
 external:
   enabled: false
   # LoadBalancer or NodePort.
   type: LoadBalancer
-  # The networks of these clients, such as 192.0.2.0/24, and that of the load balancer if it hides their addresses.
+  # The clients' networks, such as 192.0.2.0/24. Include the load balancer's network if it hides their addresses.
   sourceRanges: []
-  # Kubernetes chooses one if 0.
+  # If 0, Kubernetes chooses a port.
   nodePort: 0
   # Settings of your load balancer, such as a private or a fixed address.
   annotations: {}
@@ -72,30 +74,30 @@ serviceMonitor:
   # The labels by which your Prometheus selects monitors, such as { release: kube-prometheus-stack }.
   labels: {}
   interval: 15s
-  # A secret whose key `token` is any valid token, without a line break at its end.
+  # A secret whose key `token` contains any valid token, without a trailing newline.
   tokenSecretName: roster-prometheus
 
 backup:
   enabled: false
   schedule: "7 * * * *"
   keep: 48
-  # A secret whose key `token` has the grant `admin *`.
+  # A secret whose key `token` contains a token with the grant `admin *`.
   tokenSecretName: roster-backup
   podAnnotations: {}
   storage:
     size: 10Gi
-    # It must allow ReadWriteMany, since the nodes mount the volume for a restore.
+    # The storage class must support ReadWriteMany, because the nodes mount the volume for a restore.
     className: ""
 
-# An agent on every machine, which answers DNS behind the service RELEASE-dns.
+# Runs an agent on every machine to serve DNS behind the service RELEASE-dns.
 agents:
   enabled: false
-  # The apps that DNS shows to every pod: names, beginnings such as pay-*, or *.
+  # The apps that every pod can resolve through DNS: names, prefixes such as pay-*, or *.
   dnsApps: []
   dnsZone: roster
-  # A secret whose key `token` may read these apps.
+  # A secret whose key `token` contains a token that may read these apps.
   tokenSecretName: roster-agent
-  # A fixed address of the service, to which CoreDNS can forward the zone.
+  # A fixed IP address for the service, to which CoreDNS can forward the zone.
   clusterIP: ""
   tolerations: []
   podAnnotations: {}

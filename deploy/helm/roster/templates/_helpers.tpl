@@ -7,17 +7,17 @@
 
 {{- define "roster.secret" }}{{ .Values.tls.secretName | default (printf "%s-certs" .Release.Name) }}{{ end }}
 
-{{/* The secret that has the CA, and no key of the nodes. */}}
+{{/* The name of the secret that contains the CA certificate, but not the nodes' private key. */}}
 {{- define "roster.trust" }}
 {{- with .Values.tls }}
 {{- if or (ne (empty .secretName) (empty .trustSecretName)) (and .secretName (eq .secretName .trustSecretName)) }}
-{{- fail "tls.secretName and tls.trustSecretName go together: the first has the nodes' key, the second is another secret with only ca.crt" }}
+{{- fail "tls.secretName and tls.trustSecretName must be set together and must differ: the first contains the nodes' key, the second only ca.crt" }}
 {{- end }}
 {{- .trustSecretName | default (printf "%s-trust" $.Release.Name) }}
 {{- end }}
 {{- end }}
 
-{{/* The addresses of the founders, separated by commas. Takes (list . PREFIX PORT). */}}
+{{/* The addresses of the founding nodes, separated by commas. Takes (list . PREFIX PORT). */}}
 {{- define "roster.addresses" }}
 {{- $name := (first .).Release.Name }}
 {{- range $id := until (int (first .).Values.founders) }}{{ if $id }},{{ end }}{{ index $ 1 }}{{ $name }}-{{ $id }}.{{ $name }}-nodes:{{ last $ }}{{ end }}
@@ -25,8 +25,7 @@
 
 {{- define "roster.pod" -}}
 automountServiceAccountToken: false
-# Kubernetes would add environment variables for its services. Their names begin with ROSTER_, as those of Roster's
-# settings do.
+# Kubernetes would add environment variables for its services, whose ROSTER_ prefix collides with Roster's settings.
 enableServiceLinks: false
 {{- with .Values.image.pullSecrets }}
 imagePullSecrets: {{ toJson . }}
@@ -49,7 +48,7 @@ securityContext:
   capabilities: { drop: [ALL] }
 {{- end }}
 
-{{/* The environment of a client of the nodes, whose volume `credentials` is roster.credentials. */}}
+{{/* Environment variables for a client container. It must mount the volume that roster.credentials defines. */}}
 {{- define "roster.client" -}}
 - name: ROSTER_ENDPOINT
   value: {{ include "roster.addresses" (list . (printf "%s://" (include "roster.scheme" .)) 7400) | quote }}

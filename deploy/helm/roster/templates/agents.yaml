@@ -1,5 +1,5 @@
 {{- if .Values.agents.enabled }}
-{{- if not .Values.agents.dnsApps }}{{ fail "name the apps that DNS shows in agents.dnsApps, or * for all" }}{{ end }}
+{{- if not .Values.agents.dnsApps }}{{ fail "set agents.dnsApps to the apps to expose through DNS, or to * for all" }}{{ end }}
 apiVersion: v1
 kind: Service
 metadata:
@@ -25,7 +25,8 @@ spec:
     matchLabels: {{ include "roster.labels" (list . "agent") }}
   policyTypes: [Ingress]
   ingress:
-    # From anywhere: every pod gets these answers through CoreDNS anyway, and a DNS cache on a machine asks from no pod's address.
+    # Allow DNS from anywhere: every pod can query it through CoreDNS anyway, and a node-local DNS cache does not send
+    # its queries from a pod address.
     - ports:
         - { port: dns, protocol: UDP }
         - { port: dns-tcp, protocol: TCP }
@@ -78,7 +79,8 @@ spec:
             - { name: dns, containerPort: 8600, protocol: UDP }
             - { name: dns-tcp, containerPort: 8600, protocol: TCP }
             - { name: metrics, containerPort: 7600 }
-          # Not /readyz: that fails on all agents while no node answers, and the service would lose their cached responses.
+          # Do not use /readyz: it fails on all agents while no node responds, and the service would then stop serving
+          # their cached responses.
           readinessProbe:
             tcpSocket: { port: dns-tcp }
             periodSeconds: 2
@@ -90,7 +92,7 @@ spec:
             - { name: credentials, mountPath: /etc/roster/credentials, readOnly: true }
             - { name: data, mountPath: /var/lib/roster }
       volumes:
-        # The cache outlasts a restart of the container, but not the pod.
+        # The cache survives a container restart, but is deleted with the pod.
         - { name: data, emptyDir: {} }
         {{- include "roster.credentials" (list . .Values.agents.tokenSecretName) | nindent 8 }}
 {{- end }}

@@ -31,7 +31,8 @@ spec:
   ca: { secretName: {{ $name }}-ca }
 ---
 {{- end }}
-# cert-manager writes its CA only beside a key. This key is of no use: it is that of a server which cannot exist.
+# cert-manager only writes its CA to a secret that also has a key. This key is harmless: it is for a server name that
+# cannot exist.
 apiVersion: cert-manager.io/v1
 kind: Certificate
 metadata:
@@ -53,7 +54,7 @@ spec:
   usages: [digital signature, server auth, client auth]
   issuerRef: {{ $issuer }}
   dnsNames:
-    # By this name, a node knows another node.
+    # Nodes recognise each other by this name.
     - node.roster
     {{- $hosts := list $name (printf "%s-readers" $name) }}
     {{- range until (int .Values.replicas) }}

@@ -1,9 +1,9 @@
 {{- with .Values.external }}
 {{- if .enabled }}
-{{- if not $.Values.tls.enabled }}{{ fail "external.enabled needs tls.enabled: without tokens, everybody outside could do everything" }}{{ end }}
-{{- if not .sourceRanges }}{{ fail "name the networks of the clients in external.sourceRanges, or 0.0.0.0/0 for all" }}{{ end }}
+{{- if not $.Values.tls.enabled }}{{ fail "external.enabled needs tls.enabled: without tokens, every external client would have full access" }}{{ end }}
+{{- if not .sourceRanges }}{{ fail "set external.sourceRanges to the clients' networks, or to 0.0.0.0/0 for all" }}{{ end }}
 {{- if not (or $.Values.tls.secretName $.Values.tls.extraNames) }}
-{{- fail "clients outside would reject the certificate: put the name or address by which they call into tls.extraNames" }}
+{{- fail "external clients would reject the certificate: list the name or address that they use in tls.extraNames" }}
 {{- end }}
 apiVersion: v1
 kind: Service
@@ -15,7 +15,7 @@ metadata:
   {{- end }}
 spec:
   type: {{ .type }}
-  # Keeps the addresses of the clients, which the network policy needs.
+  # Preserves the clients' source addresses, which the network policy needs.
   externalTrafficPolicy: Local
   {{- if eq .type "LoadBalancer" }}
   loadBalancerSourceRanges: {{ toJson .sourceRanges }}

@@ -21,7 +21,7 @@ spec:
       {{- if .Values.tls.enabled }}
       scheme: https
       tlsConfig:
-        # Prometheus calls the address of a pod, which no certificate has.
+        # Prometheus connects to the pod's IP address, which is not in any certificate.
         serverName: node.roster
         ca:
           secret: { name: {{ include "roster.trust" . }}, key: ca.crt }

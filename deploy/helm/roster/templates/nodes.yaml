@@ -7,7 +7,7 @@ metadata:
   name: {{ .Release.Name }}
   labels: {{ include "roster.labels" (list . "node") }}
 spec:
-  # Clients use this service's address, which leads to a node that is ready.
+  # Clients use this service's address, which routes to a node that is ready.
   selector: {{ include "roster.labels" (list . "node") }}
   ports:
     - { name: api, port: 7400, targetPort: api }
@@ -18,8 +18,8 @@ metadata:
   name: {{ .Release.Name }}-readers
   labels: {{ include "roster.labels" (list . "node") }}
 spec:
-  # For Prometheus and clients of Consul, which get old data while there is no leader. Then no node is ready, and the service
-  # above leads nowhere. This name has the addresses of all nodes, ready or not, and clients try one after another.
+  # For Prometheus and Consul clients, which accept stale data while there is no leader. At such times no node is ready,
+  # so the service above has no endpoints. This name resolves to all nodes, ready or not, and clients try them in order.
   #
   # A pod has only one readiness probe. It cannot be the one for readers, /readyz?stale: writes would go to nodes
   # that are cut off, and rollouts and the disruption budget would stop a second node before the first one votes again.
@@ -33,7 +33,7 @@ apiVersion: v1
 kind: Service
 metadata:
   name: {{ .Release.Name }}-nodes
-  # The last label lets the ServiceMonitor find each node once.
+  # The last label makes the ServiceMonitor select only this service, so that each node is scraped once.
   labels: {{ include "roster.labels" (list . "node") | fromYaml | merge (dict "roster-metrics" "true") | toJson }}
 spec:
   # Gives each node a DNS name, even before the node is ready: nodes must find each other to become ready.
@@ -136,7 +136,7 @@ spec:
             # The same list on every node.
             - name: ROSTER_CLUSTER
               value: "{{ range $id := until (int .Values.founders) }}{{ if $id }},{{ end }}{{ $id }}={{ $.Release.Name }}-{{ $id }}.{{ $.Release.Name }}-nodes:7500{{ end }}"
-            # Nodes that are not on the list, since the StatefulSet was scaled, join the cluster through these.
+            # Nodes that were added by scaling up are not in that list, and join the cluster through these addresses.
             - name: ROSTER_JOIN
               value: {{ include "roster.addresses" (list . "" 7500) | quote }}
             - name: ROSTER_ADVERTISE_API
@@ -157,7 +157,7 @@ spec:
             - { name: api, containerPort: 7400 }
             - { name: peer, containerPort: 7500 }
           # When a pod stops, the service still sends it new connections until all machines have been notified. So the
-          # node keeps running for this time before it gets SIGTERM.
+          # node keeps running for this time before it receives SIGTERM.
           lifecycle:
             preStop:
               sleep: { seconds: 5 }
