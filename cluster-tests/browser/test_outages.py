@@ -26,7 +26,9 @@ def test_without_disk_space_on_a_majority_the_cluster_is_read_only(cluster: Clus
         cluster.start_node(node, "--disk-reserve-mib", str(10**9))
     browser.until("the cluster is read-only", lambda: health(browser) == "Read-only")
     assert "health-bad" in browser.find("#health a").get_attribute("class")
-    assert f"no disk space on nodes {' and '.join(others)}" in browser.find("#health a").get_attribute("title")
+    # The cluster is already read-only while the second node is still starting, and reported as not responding.
+    reason = f"no disk space on nodes {' and '.join(others)}"
+    browser.until("both nodes are named", lambda: reason in browser.find("#health a").get_attribute("title"))
     browser.open(cluster.base(leader), "cluster")
     assert "No alarms." not in browser.text()
     for node in others:
