@@ -82,7 +82,8 @@ async fn the_status_shows_the_worst_scopes_and_counts_the_others() {
     let cluster = ok(&server, "GET /v1/cluster", "").await;
     let alarms = cluster["alarms"].as_array().expect("a list").iter();
     let details = alarms.filter_map(|alarm| alarm["detail"].as_str());
-    let suspended: Vec<_> = details.filter(|text| text.contains("until the override expires")).collect();
+    let suspended: Vec<_> =
+        details.filter(|text| text.contains("until the override expires")).collect();
     assert!(matches!(suspended[..], [one] if one.contains("app-150")), "{suspended:?}");
     ok(&server, &format!("PUT {SELF_PRESERVATION}"), r#"{"scope":"all","mode":"suspend"}"#).await;
     assert_eq!(rates().await, (0.0, 0.0));
