@@ -560,13 +560,13 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, job: roster-agents, cluster: c, instance: h, datacenter: dc2 }
             exp_annotations:
-              summary: Roster agent h cannot use the datacentre dc2
+              summary: Roster agent h cannot use the datacenter dc2
               description: >-
-                The agent's callers cannot fail over to that datacentre. The agent's log says whether the remote cluster
+                The agent's callers cannot fail over to that datacenter. The agent's log says whether the remote cluster
                 does not respond or rejects the token. Check --remote, --remote-ca-file and --remote-token-file.
           - exp_labels: { severity: warning, job: roster-agents, cluster: c, instance: h, datacenter: dc3 }
             exp_annotations:
-              summary: Roster agent h cannot use the datacentre dc3
+              summary: Roster agent h cannot use the datacenter dc3
               description: >-
-                The agent's callers cannot fail over to that datacentre. The agent's log says whether the remote cluster
+                The agent's callers cannot fail over to that datacenter. The agent's log says whether the remote cluster
                 does not respond or rejects the token. Check --remote, --remote-ca-file and --remote-token-file.

@@ -379,7 +379,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "Roster agent {{ $labels.instance }} cannot use the datacentre {{ $labels.datacenter }}"
+          summary: "Roster agent {{ $labels.instance }} cannot use the datacenter {{ $labels.datacenter }}"
           description: >-
-            The agent's callers cannot fail over to that datacentre. The agent's log says whether the remote cluster
+            The agent's callers cannot fail over to that datacenter. The agent's log says whether the remote cluster
             does not respond or rejects the token. Check --remote, --remote-ca-file and --remote-token-file.

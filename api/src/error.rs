@@ -287,7 +287,7 @@ impl ApiError {
     pub fn changes_compacted(from: Revision, restart_from: Revision) -> Self {
         let detail = format!(
             "some changes after revision {from} are no longer retained on this node; list again, or \
-             watch without from= or with restart=initial-state"
+             add `restart=initial-state` to the watch request"
         );
         Self::new(Code::Compacted, detail).with(|p| p.restart_from = Some(restart_from))
     }

@@ -27,7 +27,7 @@ ROWS = """
 return [...document.querySelectorAll('table')].filter(table => table.caption.textContent === arguments[0])
     .flatMap(table => [...table.tBodies[0].rows].map(row => [...row.cells].filter(cell => !cell.matches('.check')).map(cell => cell.textContent.trim())))
 """
-FIGURES = """
+STATS = """
 return Object.fromEntries([...document.querySelectorAll('main .stat')].map(stat => [
     stat.querySelector('dt').textContent, stat.querySelector('dd').textContent]))
 """
@@ -79,7 +79,7 @@ class Browser:
 
     def stats(self) -> dict[str, str]:
         """Returns the page's stats (labelled values) by caption."""
-        return self.run(FIGURES)
+        return self.run(STATS)
 
     def text(self, selector: str = "main") -> str:
         return self.run(TEXT, selector)

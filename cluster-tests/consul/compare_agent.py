@@ -1,5 +1,5 @@
 """Sends the same generated registrations, reports and restarts to an agent of Consul and to one of Roster, and compares their
-responses field by field. The arguments are the address of a new node with the datacentre `east`, and a seed.
+responses field by field. The arguments are the address of a new node with the datacenter `east`, and a seed.
 
 It fails on any difference that docs/guides/from-consul.md does not list, and on any listed difference that did not occur.
 """

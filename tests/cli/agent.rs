@@ -112,11 +112,11 @@ async fn an_agent_reloads_its_file_and_keeps_the_old_config_if_the_new_one_is_in
 async fn the_options_of_xds_and_of_other_datacenters_are_checked() {
     for (options, expected) in [
         ("--xds=0.0.0.0:0", "requires --xds-app"),
-        ("--remote=127.0.0.1:1", "must start with the datacentre name"),
+        ("--remote=127.0.0.1:1", "must start with the datacenter name"),
         ("--remote=service=127.0.0.1:1", "is reserved in DNS names"),
         (
             "--remote=dc2=127.0.0.1:1 --remote=DC2=127.0.0.1:2",
-            "--remote is given more than once for the datacentre dc2",
+            "--remote is given more than once for the datacenter dc2",
         ),
         (
             "--remote=dc2=127.0.0.1:1 --remote-token-file=dc3=token",

@@ -105,7 +105,7 @@ async fn the_debug_log_explains_why_a_service_is_missing_from_dns() {
         ("blue.web.service.roster", A, "NXDOMAIN", "has the tag blue"),
         ("payroll.service.roster", A, "NXDOMAIN", "unknown app"),
         ("cart.service.roster", A, "NXDOMAIN", "not allowed by --dns-app"),
-        ("web.service.mars.roster", A, "NXDOMAIN", "unknown datacentre"),
+        ("web.service.mars.roster", A, "NXDOMAIN", "unknown datacenter"),
         ("web.service.consul", A, "REFUSED", "outside the zone roster"),
     ] {
         // The first queries may arrive before the services are registered.

@@ -417,7 +417,7 @@ impl Mark {
             }
             Self::Compacted { restart_from } => {
                 let detail = "this node no longer retains the changes that this watch needs; list \
-                              again and watch from the list's revision, or watch without from=";
+                              again and watch from the list's revision, or omit `from`";
                 (None, Some(restart_from), Some(detail))
             }
             Self::Forbidden => {

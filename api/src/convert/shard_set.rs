@@ -113,14 +113,14 @@ fn scaling_policy(body: ScalingBody) -> Result<ScalingPolicy, Invalid> {
     let policy = ScalingPolicy {
         shards_per_worker: body.shards_per_worker.ok_or(invalid("needs shards_per_worker"))?.0,
         min: body.min.unwrap_or(Integer(1)).0,
-        max: body.max.ok_or(invalid("must include max, the maximum number of workers"))?.0,
+        max: body.max.ok_or(invalid("must include `max`, the maximum number of workers"))?.0,
         cooldown_ms: body.cooldown.unwrap_or(COOLDOWN).0,
     };
     if policy.shards_per_worker == 0 {
-        return Err(invalid("must set shards_per_worker to at least 1"));
+        return Err(invalid("must set `shards_per_worker` to at least 1"));
     }
     if policy.max == 0 || policy.min > policy.max {
-        return Err(invalid("must set max to at least 1 and no less than min"));
+        return Err(invalid("must set `max` to at least 1 and no less than `min`"));
     }
     Ok(policy)
 }

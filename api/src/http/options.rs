@@ -35,7 +35,7 @@ pub struct ApiOptions {
     pub limits: NodeLimits,
     /// The version reported by `/version`.
     pub version: String,
-    /// The name of the cluster's datacentre, in lower case.
+    /// The name of the cluster's datacenter, in lower case.
     pub datacenter: String,
     /// The request counters for metrics.
     pub traffic: Traffic,

@@ -231,7 +231,7 @@ async fn standbys(
         standbys.push(ranking.standbys(shard));
         if timer.maybe_yield().await.is_err() {
             let detail =
-                "computing the standbys of so many shards takes too long; use a smaller limit";
+                "computing standbys for this many shards takes too long; lower `limit`";
             return Err(ApiError::too_large(detail));
         }
     }

@@ -202,7 +202,7 @@ function appStats(app) {
     app.warm_up ? stat('Warm-up', app.warm_up) : null,
     app.settle ? stat('Settling time', app.settle) : null,
     app.own_zone_first ? stat('Own zone first', `from ${number(app.own_zone_first)} up`) : null,
-    app.failover ? stat('Failover', 'to other datacentres') : null,
+    app.failover ? stat('Failover', 'to other datacenters') : null,
     stat('More', [
       link(`#/events?app=${encodeURIComponent(app.app)}`, 'Events'), ' ',
       link(route('subscribers', app.app), 'Subscribers'), ' ',

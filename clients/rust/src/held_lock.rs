@@ -78,7 +78,7 @@ impl HeldLock {
         self.session.id()
     }
 
-    /// Returns the lease: the time for which this process may act as the lock's holder.
+    /// Returns the lease, which tells how much longer this process can rely on holding the lock.
     pub fn lease(&self) -> &Lease {
         self.session.lease()
     }

@@ -31,7 +31,7 @@ pub struct Registration {
     pub hostname: String,
     /// The version of the instance's software.
     pub version: String,
-    /// The location of the instance, such as a data centre.
+    /// The location of the instance, such as a datacenter.
     pub zone: String,
     /// Weight in rings and shard sets, 1 to 1,024; default 1.
     pub weight: Option<u16>,

@@ -155,8 +155,8 @@ pub struct Options {
     /// heartbeat interval, capped at 5 s.
     pub heartbeat_timeout_min: Duration,
     /// Time without any data after which a watch reconnects. Even without changes, nodes send a
-    /// progress message (bookmark) every 10 s. A subscriber's watch receives one every second and
-    /// reconnects after 2 s of silence.
+    /// progress message (bookmark) at least every 10 s. A subscriber's watch receives one every
+    /// second and reconnects after 2 s of silence.
     pub idle_timeout: Duration,
     /// Initial upper bound of the random pause between attempts. The bound doubles each time all
     /// nodes have been tried.

@@ -149,7 +149,7 @@ impl KeepAlive {
         self.status.borrow().clone()
     }
 
-    /// Returns the lease: the time for which this process may act as the instance.
+    /// Returns the lease, which tells how much longer the instance is guaranteed to be registered.
     pub fn lease(&self) -> Lease {
         self.lease.clone()
     }

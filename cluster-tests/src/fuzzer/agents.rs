@@ -87,7 +87,7 @@ struct Machine {
     present_since: Cell<Option<Duration>>,
     /// The agent's latest response to each of four queries. The first two entries are for a DNS
     /// query and a Consul query that specify only the service. The last two are for queries that
-    /// also specify a tag and a datacentre.
+    /// also specify a tag and a datacenter.
     responses: RefCell<[Option<Targets>; 4]>,
     has_faults: Cell<bool>,
     is_calm: Cell<bool>,

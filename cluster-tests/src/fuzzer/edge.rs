@@ -46,7 +46,7 @@ const HOMEBOUND: &str = "homebound";
 const ROAMING: &str = "roaming";
 
 /// The port that the instances of the test apps [`HOMEBOUND`] and [`ROAMING`] use in the agent's
-/// own datacentre. In the remote datacentre, each app has one instance that is never removed. Those
+/// own datacenter. In the remote datacenter, each app has one instance that is never removed. Those
 /// instances also use this port.
 const STAYING: u16 = 1;
 

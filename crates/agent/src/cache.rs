@@ -44,7 +44,7 @@ const FIRST_WAIT: Duration = Duration::from_secs(3);
 /// Maximum time that a reader waits for a cached name to be refreshed.
 const REFRESH_WAIT: Duration = Duration::from_millis(500);
 
-/// How long the datacentre name is cached before a query triggers a new lookup.
+/// How long the datacenter name is cached before a query triggers a new lookup.
 const DATACENTER_FOR: Duration = Duration::from_secs(60);
 
 /// Maximum number of cached apps. The least recently queried are evicted first.
@@ -53,7 +53,7 @@ const APPS_MAX: usize = 10_000;
 const ABSENT_MAX: usize = 1_000;
 
 pub(crate) struct Cache {
-    /// The name of the remote datacentre, or `None` for the agent's own cluster.
+    /// The name of the remote datacenter, or `None` for the agent's own cluster.
     pub remote: Option<String>,
     state: Mutex<State>,
     /// Notified when a name needs a lookup.
@@ -65,7 +65,7 @@ pub(crate) struct Cache {
     /// Notified when a watch disconnects from its node. Long-poll requests to the nodes restart on
     /// this signal, instead of waiting until they detect the failure themselves.
     pub moved: Notify,
-    /// The cluster's datacentre name. The nodes include this name in every lookup response.
+    /// The cluster's datacenter name. The nodes include this name in every lookup response.
     datacenter: watch::Sender<Result<String, Unknown>>,
     wanted: watch::Receiver<Arc<Wanted>>,
     progress: watch::Receiver<Progress>,
@@ -95,7 +95,7 @@ struct State {
     began_after: Revision,
     /// When a lookup last succeeded.
     looked_up_at: Option<Instant>,
-    /// True if the cache needs the datacentre name. That name is part of every lookup response, so
+    /// True if the cache needs the datacenter name. That name is part of every lookup response, so
     /// the cache then sends a lookup request even if it has no apps to look up.
     wants_datacenter: bool,
 }
@@ -264,7 +264,7 @@ impl Cache {
         }
     }
 
-    /// Returns the cluster's datacentre name if it is cached, without waiting. Schedules a lookup
+    /// Returns the cluster's datacenter name if it is cached, without waiting. Schedules a lookup
     /// if the name is missing or due for a refresh.
     pub fn try_datacenter(&self) -> Option<String> {
         let mut state = self.state.lock();
@@ -275,7 +275,7 @@ impl Cache {
         self.datacenter.borrow().clone().ok()
     }
 
-    /// Returns the cluster's datacentre name, waiting at most [`FIRST_WAIT`]. Fails if the name is
+    /// Returns the cluster's datacenter name, waiting at most [`FIRST_WAIT`]. Fails if the name is
     /// still unknown. A default name would be harmful, because clients keep using the first name
     /// that they receive.
     pub async fn datacenter(&self) -> Result<String, Unknown> {
@@ -495,7 +495,7 @@ impl Cache {
                 overlay.apply(&mut apps, &wanted, &progress);
                 let mut policies = BTreeMap::from_iter(entry.policies());
                 if self.remote.is_some() {
-                    // A zone in another datacentre is never local, even if it has the same name.
+                    // A zone in another datacenter is never local, even if it has the same name.
                     policies.values_mut().for_each(|it| it.own_zone_first = None);
                 }
                 Listing::after(before, apps, policies, entry.changed, state.began_after)

@@ -42,6 +42,8 @@ const HEAD_BYTES_MAX: usize = 32 * 1024;
 /// Limit on the total size of the responses that clients have not read yet. Identical responses are
 /// counted once. When the limit is reached, new large responses are rejected.
 const OUTBOX_BYTES_MAX: usize = 256 << 20;
+
+/// Responses up to this size are exempt from [`OUTBOX_BYTES_MAX`].
 const SMALL_RESPONSE_BYTES: usize = 128 << 10;
 
 /// Limits the memory used by large responses that clients have not read yet. Identical responses

@@ -19,24 +19,24 @@ pub(crate) struct Datacenter {
     pub cache: Arc<Cache>,
 }
 
-/// The local datacentre, followed by the remote ones in failover order.
+/// The local datacenter, followed by the remote ones in failover order.
 pub(crate) struct Datacenters(pub Vec<Datacenter>);
 
-/// The datacentres in which to look for instances. The numbers are indexes into [`Datacenters`].
+/// The datacenters in which to look for instances. The numbers are indexes into [`Datacenters`].
 #[derive(Clone, Copy)]
 pub(crate) enum Scope {
     Only(usize),
-    /// Prefers the local datacentre. Fails over to another datacentre only if the app's policy in
-    /// the local datacentre allows failover.
+    /// Prefers the local datacenter. Fails over to another datacenter only if the app's policy in
+    /// the local datacenter allows failover.
     ByPolicy,
-    /// Prefers the given datacentre, and fails over regardless of the app's policy.
+    /// Prefers the given datacenter, and fails over regardless of the app's policy.
     Preferably(usize),
 }
 
 impl Datacenter {
     /// Returns the cached apps for a key (see [`key_of`](crate::cache::key_of)) without waiting.
     ///
-    /// A cache miss normally returns `None`. If the datacentre is remote and its cluster is down, a
+    /// A cache miss normally returns `None`. If the datacenter is remote and its cluster is down, a
     /// miss returns an error instead, so that the caller does not wait for that cluster.
     pub fn try_get(&self, key: &str) -> Option<Result<View, Unknown>> {
         self.cache.try_get(key).map(Ok).or_else(|| {
@@ -61,7 +61,7 @@ impl Datacenters {
         &self[HOME].cache
     }
 
-    /// Returns the remote datacentres with their names.
+    /// Returns the remote datacenters with their names.
     pub fn remotes(&self) -> impl Iterator<Item = (&str, &Datacenter)> {
         self.iter().filter_map(|it| Some((it.cache.remote.as_deref()?, it)))
     }
@@ -70,16 +70,16 @@ impl Datacenters {
         self.iter().position(|it| it.cache.remote.as_deref() == Some(name))
     }
 
-    /// Chooses the datacentre whose instances a client should get, and returns the cached instances
-    /// of that datacentre.
+    /// Chooses the datacenter whose instances a client should get, and returns the cached instances
+    /// of that datacenter.
     ///
-    /// The `look` callback reads the cache of the datacentre with the given index. It returns
+    /// The `look` callback reads the cache of the datacenter with the given index. It returns
     /// `None` if the read would have to wait, and this function then returns `None` too.
     ///
     /// Several cached apps can have the same name apart from letter case. The `app_in` callback
     /// picks the one that the client requested.
     ///
-    /// Failover happens only if the preferred datacentre has no instance that is up. An unreachable
+    /// Failover happens only if the preferred datacenter has no instance that is up. An unreachable
     /// cluster never causes a failover.
     pub fn choose(
         &self,
@@ -117,7 +117,7 @@ impl Datacenters {
                     datacenter = self[place].cache.remote.as_deref(),
                     app = app_in(&near.listing).map(|it| it.as_str()),
                     %error,
-                    "cannot fail over to this datacentre"
+                    "cannot fail over to this datacenter"
                 );
             });
             match view.ok().filter(|far| has(far, is_up)) {

@@ -36,10 +36,10 @@ pub(crate) struct Who {
     pub address: Option<IpAddr>,
 }
 
-/// Identifies a cached copy of an app by its datacentre, app name and version.
+/// Identifies a cached copy of an app by its datacenter, app name and version.
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Mark {
-    /// The name of the remote datacentre, or `None` for the local one.
+    /// The name of the remote datacenter, or `None` for the local one.
     pub remote: Option<String>,
     pub app: String,
     #[serde(skip)]
@@ -84,7 +84,7 @@ pub(crate) struct Downstreams {
     /// Notified when there are changes to persist.
     pub changed: Arc<Notify>,
     /// Notified the first time that a downstream client is sent instances from a particular
-    /// datacentre.
+    /// datacenter.
     pub arrivals: watch::Sender<()>,
     /// Notified when a downstream client responds or unsubscribes, so that tasks waiting for its
     /// acknowledgement can check again.
@@ -219,11 +219,11 @@ impl Downstreams {
         all
     }
 
-    /// Builds the report that the agent sends to the nodes of one datacentre. The report describes
-    /// the agent's clients that use instance lists from that datacentre.
+    /// Builds the report that the agent sends to the nodes of one datacenter. The report describes
+    /// the agent's clients that use instance lists from that datacenter.
     ///
     /// The `is_current` callback receives the version of a cached app. It returns whether the
-    /// agent's cache for that datacentre still holds this version.
+    /// agent's cache for that datacenter still holds this version.
     pub fn report(
         &self,
         remote: Option<&str>,
@@ -299,12 +299,12 @@ impl List {
     }
 
     /// Identifies the cached copies of the app that the client may still be using. Returns one
-    /// entry per datacentre.
+    /// entry per datacenter.
     fn marks_in_use(&self) -> Vec<Mark> {
         one_for_each_datacenter([&*self.acknowledged.marks, &self.sent.marks].concat())
     }
 
-    /// Returns the version of the app in each datacentre's cache. A datacentre is included if the
+    /// Returns the version of the app in each datacenter's cache. A datacenter is included if the
     /// client may be using its instances, or is about to receive them. In contrast,
     /// [`Self::marks_in_use`] covers only the instances that were already sent.
     fn marks(&self) -> Vec<Mark> {
@@ -362,7 +362,7 @@ impl Presence {
     }
 
     /// Returns true if all instances that the client may be using for `name` are from the local
-    /// datacentre. Returns false if their origin is unknown.
+    /// datacenter. Returns false if their origin is unknown.
     pub fn is_at_home(&self, name: &str) -> bool {
         let all = self.downstreams.all.lock();
         let marks_in_use =

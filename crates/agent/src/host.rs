@@ -378,7 +378,7 @@ fn health_of(monitors: &BTreeMap<String, Monitor>) -> Health {
 }
 
 /// Formats the names and outputs of failing checks as one string of limited length. Each output is
-/// truncated to an equal share of the space that the check names leave free.
+/// truncated to an equal share of the space that remains after the names.
 fn named(checks: &[(&String, Health)]) -> String {
     let names: usize = checks.iter().map(|(name, _)| name.len() + ": ; ".len()).sum();
     let each = HEALTH_DETAIL_BYTES_MAX.saturating_sub(names) / checks.len();

@@ -41,7 +41,7 @@ pub(crate) struct Registrar {
     pub progress: watch::Receiver<Progress>,
     /// Notified when the [`RestartState`] should be persisted.
     pub state_changed: Arc<Notify>,
-    /// The agent's cache for the local datacentre. The registrar invalidates this cache after
+    /// The agent's cache for the local datacenter. The registrar invalidates this cache after
     /// flushing its changes to the cluster.
     cache: Arc<Cache>,
     store: Arc<Store>,

@@ -20,6 +20,8 @@ use crate::settings::Settings;
 
 /// Maximum length of the host name. Together with the service id, it must fit into an instance id.
 const NAME_BYTES_MAX: usize = 255;
+
+/// Maximum length of a service id.
 const ID_BYTES_MAX: usize = 512;
 
 /// Maximum number of checks of one service.
@@ -174,7 +176,7 @@ fn validate_id(what: &str, id: &str, bytes_max: usize) -> Result<(), String> {
 fn validate_ip(address: &str) -> Result<(), String> {
     match address.parse::<IpAddr>() {
         Ok(ip) if ip.is_unspecified() => Err(format!(
-            "ip {address} stands for all interfaces; use an address that other hosts can reach"
+            "ip {address} is a wildcard address; use an address that other hosts can reach"
         )),
         Err(_) if !is_host_name(address) => {
             Err(format!("ip {address:?} must be an IP address or a host name, without a port"))

@@ -24,7 +24,7 @@ pub struct Settings {
     /// The directory in which registrations, check results, the session and the cache are persisted
     /// across restarts.
     pub data_dir: Option<PathBuf>,
-    /// The clusters in other datacentres, in failover order. Their names must be unique.
+    /// The clusters in other datacenters, in failover order. Their names must be unique.
     pub remotes: Vec<Remote>,
 }
 
@@ -38,10 +38,10 @@ impl Settings {
     }
 }
 
-/// A cluster in another datacentre.
+/// A cluster in another datacenter.
 #[derive(Clone, Debug)]
 pub struct Remote {
-    /// The datacentre name that clients use in queries. It must be a lower-case DNS label.
+    /// The datacenter name that clients use in queries. It must be a lower-case DNS label.
     pub name: String,
     pub client: Client,
 }

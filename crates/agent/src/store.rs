@@ -44,7 +44,7 @@ impl StateFile {
         Self(Cow::Borrowed(name), pause)
     }
 
-    /// Prefixes the file name with the name of the remote datacentre `remote`. If `remote` is
+    /// Prefixes the file name with the name of the remote datacenter `remote`. If `remote` is
     /// `None`, the file name is unchanged.
     pub fn of(self, remote: Option<&str>) -> Self {
         let Self(name, pause) = self;

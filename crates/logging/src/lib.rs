@@ -39,7 +39,7 @@ pub enum LogFormat {
 /// An error that prevents logging from starting.
 #[derive(Debug, thiserror::Error)]
 pub enum LogError {
-    #[error("{0:?} is not a log filter: {1}; write a level such as info, or roster=debug")]
+    #[error("{0:?} is not a log filter: {1}; expected a level such as info, or roster=debug")]
     Filter(String, ParseError),
     #[error(transparent)]
     Started(#[from] TryInitError),

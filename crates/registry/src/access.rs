@@ -79,7 +79,7 @@ impl Grant {
 /// The reason why a string could not be parsed as a grant.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidGrant {
-    #[error("{0:?} is not a grant; write an access level and a name, such as \"join pay-*\"")]
+    #[error("{0:?} is not a grant; expected an access level and a name, such as \"join pay-*\"")]
     NoPattern(SmolStr),
     #[error("{0:?} does not begin with read, join, operate or admin")]
     UnknownLevel(SmolStr),

@@ -291,7 +291,7 @@ pub struct AppPolicy {
     /// that zone has at least this many instances that are up.
     #[serde(default)]
     pub own_zone_first: Option<u16>,
-    /// Whether agents fail over to other datacentres while none of the app's instances is up.
+    /// Whether agents fail over to other datacenters while none of the app's instances is up.
     #[serde(default)]
     pub failover: bool,
 }
@@ -1268,7 +1268,7 @@ impl EncodedCommand {
                 Ok((Some(author), &rest[head..]))
             }
             [format, ..] => Err(UnreadableCommand(format!(
-                "it has format {format}; this binary reads {FORMAT} and {FORMAT_WITH_AUTHOR}"
+                "unsupported format version {format} (expected {FORMAT} or {FORMAT_WITH_AUTHOR})"
             ))),
             [] => Err(UnreadableCommand("it is empty".into())),
         }

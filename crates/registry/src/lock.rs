@@ -229,7 +229,7 @@ impl LockQueue {
         let actual = (positions.len(), positions.last().copied());
         if actual != (self.holding, self.last_holder) {
             return Err(format!(
-                "the holders are {actual:?}, not {:?}",
+                "wrong holder count or last holder: expected {actual:?}, found {:?}",
                 (self.holding, self.last_holder)
             ));
         }

@@ -182,7 +182,7 @@ impl Ring {
         })
     }
 
-    /// The number of slots, held and vacant.
+    /// The number of slots, including vacant ones.
     pub fn slots(&self) -> usize {
         self.table.slots.len()
     }

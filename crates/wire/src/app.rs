@@ -60,8 +60,8 @@ pub struct PolicyBody {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<u16>, maximum = 65535))]
     pub own_zone_first: Option<Integer<u16>>,
-    /// Whether agents direct DNS and xDS clients to other datacentres when none of the app's
-    /// instances is up in the local datacentre.
+    /// Whether agents direct DNS and xDS clients to other datacenters when none of the app's
+    /// instances is up in the local datacenter.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub failover: Option<bool>,
 }
@@ -97,7 +97,7 @@ pub struct AppView {
     /// long as at least this many instances are up there. Absent if zones are ignored.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub own_zone_first: Option<u16>,
-    /// Whether agents fail over to other datacentres. Absent if false.
+    /// Whether agents fail over to other datacenters. Absent if false.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub failover: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -165,7 +165,7 @@ pub struct AppLookup {
     /// has a higher revision.
     #[cfg_attr(feature = "openapi", schema(value_type = u64))]
     pub began_after: Revision,
-    /// The name of the cluster's datacentre.
+    /// The name of the cluster's datacenter.
     pub datacenter: String,
 }
 

@@ -23,8 +23,10 @@ pub const LAST_CONTACT: HeaderName = HeaderName::from_static("x-consul-lastconta
 /// at least 2 s between configuration updates, and consul-template has to reload a proxy.
 pub const SETTLES_IN: Duration = Duration::from_secs(4);
 
-/// Default and maximum wait of a blocking query.
+/// Default wait time for a blocking query.
 const WAIT: Millis = Millis(5 * 60 * 1000);
+
+/// Maximum wait time for a blocking query.
 const WAIT_MAX: Millis = Millis(10 * 60 * 1000);
 
 /// Maximum number of tags in a query. The limit bounds the cost of filtering, because every queried
@@ -34,10 +36,10 @@ const TAGS_MAX: usize = 16;
 /// The metadata key that identifies instances registered by Sentinel's transport module.
 const SENTINEL_TRANSPORT_KEY: &str = "app_type";
 
-/// DNS labels that have a special meaning in Consul's DNS names, and so cannot name a datacentre.
+/// DNS labels that have a special meaning in Consul's DNS names, and so cannot name a datacenter.
 const RESERVED_LABELS: [&str; 4] = ["addr", "node", "query", "service"];
 
-/// The reason why a string cannot be the name of a datacentre.
+/// The reason why a string cannot be the name of a datacenter.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidDatacenter {
     #[error("{0:?} is reserved in DNS names; choose another name")]
@@ -48,7 +50,7 @@ pub enum InvalidDatacenter {
     NotDnsLabel(String),
 }
 
-/// Validates a datacentre name and returns it in lower case, as it appears in responses.
+/// Validates a datacenter name and returns it in lower case, as it appears in responses.
 ///
 /// # Errors
 /// Fails if the name is not a valid DNS label, or is a reserved one.
@@ -62,12 +64,12 @@ pub fn datacenter_name(text: &str) -> Result<String, InvalidDatacenter> {
     }
 }
 
-/// Fails if a client requested a datacentre other than `own`, the cluster's datacentre.
+/// Fails if a client requested a datacenter other than `own`, the cluster's datacenter.
 pub fn check_datacenter(requested: Option<&str>, own: &str) -> Result<(), Invalid> {
     match requested {
         Some(requested) if requested != own => Err((
             "dc",
-            format!("must be {own}, the only datacentre that these nodes serve (--datacenter)"),
+            format!("must be {own}, the only datacenter that these nodes serve (--datacenter)"),
         )),
         Some(_) | None => Ok(()),
     }

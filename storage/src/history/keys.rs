@@ -264,7 +264,7 @@ fn checksum(key: &[u8], value: &[u8]) -> u64 {
 /// The reason why a record or a block cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Unreadable {
-    #[error("it has format {0}, not {FORMAT}")]
+    #[error("unsupported format version {0} (expected {FORMAT})")]
     Format(u8),
     #[error("its checksum is wrong")]
     Checksum,

@@ -340,7 +340,7 @@ async fn a_backup_of_a_later_version_is_verified_but_rejected_with_both_versions
     for (format, header, why) in [
         (1_u32, [fields, &end].concat(), "the cluster version is 99"),
         (1, least.clone(), "missing field"),
-        (2, least, "it has format 2"),
+        (2, least, "unsupported format version 2"),
     ] {
         let length = header.len() as u32;
         let checksum = XxHash64::oneshot(0, &header);

@@ -45,7 +45,7 @@ from .transport import (
 _NDJSON = "application/x-ndjson"
 
 # Longest silence of a node before the watch reconnects. Even without changes, nodes send a progress
-# message (`bookmark`) every 10 s.
+# message (`bookmark`) at least every 10 s.
 _IDLE_SECONDS_MAX = 20.0
 
 # For a subscriber, which receives a bookmark every second: the idle timeout, and the maximum

@@ -1,4 +1,4 @@
-//! The name of the cluster's datacentre, which agents learn from the nodes.
+//! The name of the cluster's datacenter, which agents learn from the nodes.
 
 use std::time::Duration;
 

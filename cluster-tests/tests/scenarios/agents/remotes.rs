@@ -1,4 +1,4 @@
-//! An agent with clusters in several datacentres (invariants S23 and L9).
+//! An agent with clusters in several datacenters (invariants S23 and L9).
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ use super::xds::{A_MOMENT, XdsCaller, drain, put, register};
 use super::{Host, dns, lasting, settings, status};
 use crate::three_nodes;
 
-/// The node ids of `dc2` and `dc3`. Each is also the id of that datacentre's first instance.
+/// The node ids of `dc2` and `dc3`. Each is also the id of that datacenter's first instance.
 const SECOND: u8 = 20;
 const THIRD: u8 = 30;
 
@@ -36,7 +36,7 @@ async fn three_datacenters() -> ([Cluster; 3], Host) {
     (all, host)
 }
 
-/// Starts an agent of the first cluster. That cluster is also among the agent's remote datacentres,
+/// Starts an agent of the first cluster. That cluster is also among the agent's remote datacenters,
 /// as happens when all hosts share one list.
 fn agent_of(all: &[Cluster; 3], settings: Settings) -> Host {
     let remote = |(name, place): (&str, usize)| Remote {
@@ -130,7 +130,7 @@ async fn callers_fail_over_in_order_if_the_policy_allows_it_and_come_back() {
     set_health(&home, 1, "healthy").await;
     expect(1).await;
 
-    // When a whole datacentre dies, self-preservation leaves its instances in service.
+    // When a whole datacenter dies, self-preservation leaves its instances in service.
     put(&home, "cluster/evictions", json!({"scope": "all", "mode": "suspend", "expires": "1h"}))
         .await;
     register(&home, "pay", 1, json!({"ttl": "1s"})).await;

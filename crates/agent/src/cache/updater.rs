@@ -264,7 +264,7 @@ impl CacheUpdater {
                 tracing::warn!(
                     configured = name,
                     reported = datacenter,
-                    "the cluster given with --remote reports a different datacentre name than the \
+                    "the cluster given with --remote reports a different datacenter name than the \
                      configured one; check the node addresses in that option"
                 );
             }

@@ -74,7 +74,7 @@ pub(super) fn router(client: Client, cache: Arc<Cache>, tasks: Tasks) -> Router 
 
 struct Catalog {
     client: Client,
-    /// The cache of the local datacentre.
+    /// The cache of the local datacenter.
     cache: Arc<Cache>,
     tasks: Tasks,
     /// Serializes catalog changes within this agent, so conflicts arise only between agents.
@@ -155,14 +155,14 @@ async fn deregister(
 }
 
 impl Catalog {
-    /// Parses a request body. Fails if the body or the query string names a datacentre other than
+    /// Parses a request body. Fails if the body or the query string names a datacenter other than
     /// the local one. This is stricter than Consul, which ignores the query string.
     async fn fields(&self, uri: &Uri, body: &[u8]) -> Result<Fields, Rejection> {
         let mut fields = Fields::parse(body).map_err(bad_request)?;
         let in_body = fields.take::<String>("Datacenter").map_err(bad_request)?;
         for named in [in_body, parameter(uri, "dc"), parameter(uri, "datacenter")] {
             let named = named.as_deref().filter(|it| !it.is_empty());
-            require_own(&self.cache, named, "because the agent cannot write to other datacentres")
+            require_own(&self.cache, named, "because the agent cannot write to other datacenters")
                 .await?;
         }
         Ok(fields)

@@ -51,7 +51,7 @@ pub(super) fn router(
 }
 
 /// Parses the query string of a request. Returns the parsed query and the position of the requested
-/// datacentre in `datacenters`.
+/// datacenter in `datacenters`.
 pub(super) async fn query(
     datacenters: &Datacenters,
     uri: &Uri,
@@ -62,12 +62,12 @@ pub(super) async fn query(
     if let Some(place) = requested.and_then(|name| datacenters.place_of_remote(name)) {
         return Ok((query, place));
     }
-    require_own(datacenters.home_cache(), requested, "or a datacentre configured with --remote")
+    require_own(datacenters.home_cache(), requested, "or a datacenter configured with --remote")
         .await?;
     Ok((query, HOME))
 }
 
-/// Fails if the client requested a datacentre other than the local one. `hint` is appended to the
+/// Fails if the client requested a datacenter other than the local one. `hint` is appended to the
 /// error message.
 pub(super) async fn require_own(
     cache: &Cache,
@@ -78,13 +78,13 @@ pub(super) async fn require_own(
     match datacenter(cache).await? {
         own if own == requested => Ok(()),
         own => Err(bad_request(format!(
-            "the requested datacentre must be {own} (the cluster's --datacenter setting) {hint}"
+            "the requested datacenter must be {own} (the cluster's --datacenter setting) {hint}"
         ))),
     }
 }
 
 pub(super) async fn datacenter(cache: &Cache) -> Result<String, Rejection> {
-    cache.datacenter().await.map_err(|why| not_known("cannot get the datacentre name", &why))
+    cache.datacenter().await.map_err(|why| not_known("cannot get the datacenter name", &why))
 }
 
 fn invalid((name, why): Invalid) -> Rejection {

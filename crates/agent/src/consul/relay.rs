@@ -73,7 +73,7 @@ type PollKey = (String, u64, bool);
 
 struct Relays {
     datacenters: Arc<Datacenters>,
-    /// One relay per datacentre, in the same order as `datacenters`.
+    /// One relay per datacenter, in the same order as `datacenters`.
     all: Vec<Arc<Relay>>,
     outbox: Arc<Outbox>,
 }
@@ -142,8 +142,8 @@ pub(super) fn router(
         .with_state(Arc::new(Relays { datacenters, all, outbox }))
 }
 
-/// Lists the local and remote datacentres. The agent builds this list, because the nodes do not
-/// know about other datacentres.
+/// Lists the local and remote datacenters. The agent builds this list, because the nodes do not
+/// know about other datacenters.
 async fn list_datacenters(
     State(relays): State<Arc<Relays>>,
     uri: Uri,

@@ -64,7 +64,7 @@ async fn services(
     uri: Uri,
 ) -> Result<Json<Map<String, Value>>, Rejection> {
     reject_filter(&uri)?;
-    // VictoriaMetrics skips services whose datacentre differs from the one in `agent/self`.
+    // VictoriaMetrics skips services whose datacenter differs from the one in `agent/self`.
     let datacenter = views.datacenters.home_cache().try_datacenter();
     let entry = |(id, entry): (&String, &Entry)| {
         let mut view = service_view(&entry.service);

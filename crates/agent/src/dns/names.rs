@@ -21,8 +21,8 @@ pub(super) enum Node {
         tag: Option<String>,
         types: &'static [RecordType],
     },
-    /// A query for an app's instances with datacentre failover, like a Consul prepared query. The
-    /// answer comes from the first datacentre in which the app has instances.
+    /// A query for an app's instances with datacenter failover, like a Consul prepared query. The
+    /// answer comes from the first datacenter in which the app has instances.
     Query {
         label: String,
         types: &'static [RecordType],
@@ -34,7 +34,7 @@ pub(super) enum Node {
 
 impl Node {
     /// Parses a DNS name. Returns the object that the name refers to, and the name's optional
-    /// datacentre label. Returns `None` if the name is under `origin` but matches no known pattern.
+    /// datacenter label. Returns `None` if the name is under `origin` but matches no known pattern.
     pub fn of(name: &Name, origin: &Name) -> Option<(Self, Option<String>)> {
         if !origin.zone_of(name) {
             let name = name.to_lowercase().to_ascii();

@@ -74,8 +74,8 @@ pub(super) enum Reason {
     /// The name is outside the zone. Holds the configured zone.
     WrongZone(String),
     UnknownName,
-    /// The name's datacentre label matches neither the local nor a remote datacentre. Holds the
-    /// local datacentre's name.
+    /// The name's datacenter label matches neither the local nor a remote datacenter. Holds the
+    /// local datacenter's name.
     WrongDatacenter(String),
     /// The response needs data that has not been fetched yet.
     NoDataYet,
@@ -126,7 +126,7 @@ impl fmt::Display for Reason {
                 f.write_str("the name does not match a form such as APP.service.ZONE")
             }
             Self::WrongDatacenter(local) => {
-                write!(f, "unknown datacentre; expected {local} or one configured with --remote")
+                write!(f, "unknown datacenter; expected {local} or one configured with --remote")
             }
             Self::NoDataYet => f.write_str("no data from the cluster yet"),
             Self::LookupFailed(error) => write!(f, "no data from the cluster: {error}"),

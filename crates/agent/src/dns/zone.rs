@@ -87,7 +87,7 @@ pub struct Zone {
     host_zone: String,
     /// The name of this host in lower case, and its address.
     own: (String, Found),
-    /// The host address cache of each datacentre, in the same order as `datacenters`.
+    /// The host address cache of each datacenter, in the same order as `datacenters`.
     hosts: Vec<Arc<Addresses>>,
     foreign: Arc<Addresses>,
     responses: [Counter; CODES.len()],
@@ -112,8 +112,8 @@ impl Reply {
     }
 }
 
-/// Data that is needed for a response but is not in the cache. This can be the datacentre name, an
-/// app, or the addresses of a name. An app is identified by the index of its datacentre and by its
+/// Data that is needed for a response but is not in the cache. This can be the datacenter name, an
+/// app, or the addresses of a name. An app is identified by the index of its datacenter and by its
 /// DNS label.
 pub(super) enum CacheMiss {
     Datacenter,

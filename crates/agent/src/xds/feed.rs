@@ -124,7 +124,7 @@ pub(super) enum Standing {
     /// The endpoint list may be outdated, because it was loaded from disk or came from a node
     /// without a leader. An xDS client may have received a newer list before the agent restarted.
     Unconfirmed,
-    /// The list comes from a remote datacentre, because the local datacentre is known to have no
+    /// The list comes from a remote datacenter, because the local datacenter is known to have no
     /// available instances. The list may be stale, because the remote nodes have not yet confirmed
     /// that it is current.
     LeavesHome,
@@ -230,7 +230,7 @@ impl Maker {
                 continue;
             }
             fetched.clear();
-            // The first response from the nodes reveals the datacentre name, which can change how
+            // The first response from the nodes reveals the datacenter name, which can change how
             // the name parses.
             if self.parse(name).0 != app {
                 continue;
@@ -263,7 +263,7 @@ impl Maker {
     }
 
     /// Splits an xDS name into its app and scope. A `.DATACENTER` suffix restricts the scope to
-    /// that datacentre.
+    /// that datacenter.
     fn parse<'a>(&self, name: &'a str) -> (&'a str, Scope) {
         let datacenters = &self.context.datacenters;
         let qualified = name.rsplit_once('.').filter(|(app, _)| AppName::check(app).is_ok());

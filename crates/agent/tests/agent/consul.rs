@@ -76,7 +76,7 @@ async fn invalid_requests_are_rejected_with_a_reason_and_change_nothing() {
         (register, "{}", 400, "Name is missing"),
         (register, r#"{"Name":"a","Prot":1}"#, 400, "unknown field \"Prot\""),
         (register, r#"{"Name":"a","Port":65536}"#, 400, "Port"),
-        (register, r#"{"Name":"a","Address":"0.0.0.0"}"#, 400, "all interfaces"),
+        (register, r#"{"Name":"a","Address":"0.0.0.0"}"#, 400, "wildcard address"),
         (register, r#"{"Name":"a","Check":{"TTL":"soon"}}"#, 400, "TTL"),
         (register, r#"{"Name":"a","Check":{"HTTP":"a","Interval":"1s"}}"#, 400, "not a URL"),
         (

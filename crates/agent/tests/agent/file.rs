@@ -201,7 +201,7 @@ fn hcl_1_only_syntax_gets_an_error_that_suggests_the_fix() {
         ("connect { sidecar_service {} }", "3: put each attribute, block and closing `}`"),
         ("check {", "4: the file ends before the `}`"),
         ("port = 089", "3: a number that begins with 0 is octal"),
-        ("port = 40 + 40", "3: write a quoted string, a number"),
+        ("port = 40 + 40", "3: expected a quoted string, a number"),
     ];
     let texts = cases.map(|(text, _)| format!("service {{\nname = \"web\"\n{text}\n}}\n"));
     let cases = texts.iter().zip(cases).map(|(text, (_, expected))| (text.as_str(), expected));

@@ -39,9 +39,9 @@ pub struct AgentCommand {
     validate: bool,
     #[command(flatten)]
     host: HostOptions,
-    /// Directory for persisting registrations, check results and the cache across restarts. When
-    /// set, SIGTERM leaves the services registered for the next agent, and SIGINT deregisters them
-    /// [default: none]
+    /// Directory for persisting registrations, check results and the cache across restarts. With
+    /// this option, SIGTERM leaves the services registered so that the agent can restart, and
+    /// SIGINT deregisters them [default: none]
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
     /// Address for Consul's agent API; can be repeated. On a non-loopback address, each client must
@@ -54,7 +54,7 @@ pub struct AgentCommand {
     /// If a port is in use or its address does not exist yet, keep retrying instead of exiting
     #[arg(long)]
     wait_for_ports: bool,
-    /// Also serve /metrics and /readyz on this address, which is safe to expose to other hosts
+    /// Also serve /metrics and /readyz on this address. Both are safe to expose to other hosts
     #[arg(long, value_name = "ADDRESS")]
     metrics_listen: Option<SocketAddr>,
     /// Serve DNS over UDP and TCP on this address, such as 127.0.0.1:8600; can be repeated
@@ -93,7 +93,7 @@ pub struct AgentCommand {
 
 #[derive(Debug, clap::Args)]
 struct RemoteOptions {
-    /// Name and node addresses of a cluster in another datacentre, such as
+    /// Name and node addresses of a cluster in another datacenter, such as
     /// dc2=10.2.0.1:7400,10.2.0.2:7400; can be repeated, in failover order
     #[arg(long, value_name = "NAME=ADDRESSES", value_parser = named)]
     remote: Vec<(String, String)>,
@@ -109,7 +109,7 @@ struct RemoteOptions {
 fn named(text: &str) -> Result<(String, String), String> {
     let (name, value) = text
         .split_once('=')
-        .ok_or("the value must start with the datacentre name, followed by =")?;
+        .ok_or("the value must start with the datacenter name, followed by =")?;
     let name = datacenter_name(name).map_err(|e| e.to_string())?;
     Ok((name, value.into()))
 }
@@ -127,12 +127,12 @@ impl RemoteOptions {
             for (name, _) in all {
                 if count(all, name) > 1 {
                     return Err(format!(
-                        "{flag} is given more than once for the datacentre {name}"
+                        "{flag} is given more than once for the datacenter {name}"
                     ));
                 }
                 if count(remote, name) == 0 {
                     return Err(format!(
-                        "{flag} refers to the datacentre {name}, which is not defined with --remote"
+                        "{flag} refers to the datacenter {name}, which is not defined with --remote"
                     ));
                 }
             }
@@ -200,12 +200,12 @@ impl HostOptions {
             Some(name) => name.clone(),
             None => hostname::get()
                 .map(|name| name.to_string_lossy().into_owned())
-                .map_err(|e| format!("cannot read the name of this host: {e}; give --hostname"))?,
+                .map_err(|e| format!("cannot read the name of this host: {e}; specify --hostname"))?,
         };
         let ip = self.ip.clone().or_else(|| Some(own_address(&connection)?.to_string()));
         let ip = ip.ok_or_else(|| {
             format!(
-                "cannot determine this host's address: no route to {}; give --ip",
+                "cannot determine this host's address: no route to {}; specify --ip",
                 connection.endpoints
             )
         })?;

@@ -128,7 +128,7 @@ struct Put {
     #[arg(long, value_name = "COUNT")]
     own_zone_first: Option<u16>,
     /// When no instance of this app is up, let agents direct DNS and xDS clients to the other
-    /// datacentres that the agent is configured with
+    /// datacenters that the agent is configured with
     #[arg(long)]
     failover: bool,
     /// Fail if the app already exists

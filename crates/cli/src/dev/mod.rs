@@ -59,8 +59,10 @@ const TOKEN_FILE: &str = "token";
 /// Exit code used when a second stop signal, such as Ctrl-C, interrupts the cleanup.
 pub(crate) const INTERRUPTED: u8 = 130;
 
-/// Timeouts for a new cluster to become ready, and for a node to stop.
+/// Timeout for a new cluster to become ready.
 const READY_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Timeout for a node to stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// The warning that a node logs at startup if it was built without optimizations.

@@ -131,7 +131,7 @@ fn find_free_range(count: u16) -> Result<(u16, Vec<TcpListener>), CommandError> 
     };
     (0..TRIES)
         .find_map(|_| port_range(fastrand::u16(RANGE)))
-        .ok_or_else(|| format!("found no {count} consecutive free ports in {RANGE:?}").into())
+        .ok_or_else(|| format!("cannot find {count} consecutive free ports in {RANGE:?}").into())
 }
 
 #[cfg(test)]

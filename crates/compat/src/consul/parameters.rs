@@ -9,7 +9,7 @@ roster_api::parameters! {
     ConsulPoll [
         query("index", reference::<Number>(), "Blocks until the list changes after this `X-Consul-Index`. Returns the unchanged list if `wait` elapses first."),
         query("wait", reference::<Millis>(), "Maximum wait, at most 10m [default: 5m]."),
-        query("dc", text(), "The datacentre. Only the cluster's own datacentre is accepted."),
+        query("dc", text(), "The datacenter. Only the cluster's own datacenter is accepted."),
     ]
     /// The health check status to filter by.
     CheckStatus [

@@ -596,7 +596,7 @@ async fn members(api: Api, query: ConsulQuery) -> HandlerResult {
     of_all(api, query, GlobalList::Members).await
 }
 
-/// Describes the Consul agent. Clients read the name of their datacentre from it.
+/// Describes the Consul agent. Clients read the name of their datacenter from it.
 #[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/v1/agent/self",
@@ -611,14 +611,14 @@ async fn agent(api: Api) -> ApiResponse {
     ApiResponse::json(&AgentSelf::new("", "", &api.options.datacenter))
 }
 
-/// Lists the datacentres. The list contains only the cluster's own datacentre.
+/// Lists the datacenters. The list contains only the cluster's own datacenter.
 #[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/v1/catalog/datacenters",
     operation_id = "consulDatacenters",
     tag = "consul",
     responses(
-        (status = 200, description = "The datacentres.", body = Vec<String>),
+        (status = 200, description = "The datacenters.", body = Vec<String>),
         Rejected::<{ UNAUTHENTICATED | FORBIDDEN | NOT_READY | OVERLOADED }>,
     ),
 ))]

@@ -85,7 +85,7 @@ fn the_bytes_of_a_registration() {
 fn a_command_with_an_unknown_format_is_rejected_with_an_explanation() {
     for format in [0, 3, 255] {
         let error = encoded(vec![format, 0xc0]).decode().expect_err("nobody knows it").to_string();
-        let expected = format!("it has format {format}; this binary reads 1");
+        let expected = format!("unsupported format version {format} (expected 1");
         assert!(error.contains(&expected), "{error}");
     }
 }

@@ -29,9 +29,11 @@ pub use self::settings::{ConfigError, Settings, flag, variable};
 use crate::logging;
 use crate::runtime::ThreadCounts;
 
-/// Maximum number of changes queued for one watcher. The next constant limits their total size. A
-/// watcher that falls further behind catches up from the watch cache or the on-disk event history.
+/// Maximum number of changes queued for one watcher. A watcher that falls further behind catches up
+/// from the watch cache or the on-disk event history.
 const WATCH_QUEUE_CHANGES_MAX: usize = 1_024;
+
+/// Maximum total size of the changes queued for one watcher.
 const WATCH_QUEUE_BYTES_MAX: u64 = 4 << 20;
 
 /// Limits each watcher's queue to the size of the watch cache divided by this number. A node with a
@@ -58,7 +60,7 @@ pub struct Config {
     /// The initial nodes of a new cluster. If this node is joining a running cluster, the list
     /// contains only this node.
     pub cluster: ClusterList,
-    /// The name of the cluster's datacentre, in lower case.
+    /// The name of the cluster's datacenter, in lower case.
     pub datacenter: String,
     /// Peer addresses from `--join`, which this node uses to find a running cluster. A node that is
     /// listed in `--cluster` uses them only with `--replace-disk`. Without that flag, such a node
@@ -149,19 +151,19 @@ impl FromStr for ClusterList {
                 id.trim().parse().map_err(|_| format!("{id:?} is not a node id (a number)"))?;
             let address = host_and_port(address.trim())?;
             if nodes.insert(id, address).is_some() {
-                return Err(format!("node {id} is on the list twice"));
+                return Err(format!("node {id} is listed twice"));
             }
         }
         let mut addresses: Vec<_> = nodes.values().collect();
         addresses.sort();
         if let Some(pair) = addresses.windows(2).find(|pair| pair[0] == pair[1]) {
             return Err(format!(
-                "{} is on the list twice; each node needs its own address",
+                "{} is listed twice; each node needs its own address",
                 pair[0]
             ));
         }
         match nodes.len() {
-            0 => Err("the list is empty; write 1=HOST:7500,2=HOST:7500,3=HOST:7500".into()),
+            0 => Err("the list is empty; expected 1=HOST:7500,2=HOST:7500,3=HOST:7500".into()),
             _ => Ok(Self(nodes)),
         }
     }

@@ -139,7 +139,7 @@ settings! {
     /// All nodes in the cluster with their peer addresses, as ID=HOST:PORT,… (use the same list on
     /// every node). A node with an empty data directory uses this list to find the other nodes
     cluster: String as "LIST";
-    /// Name of the cluster's datacentre, as shown to Consul clients and used in DNS names. Must be
+    /// Name of the cluster's datacenter, as shown to Consul clients and used in DNS names. Must be
     /// the same on every node. Agents fetch it from the nodes
     datacenter: String as "NAME" = "dc1",
         |name: String| datacenter_name(&name).map_err(|e| e.to_string());

@@ -159,7 +159,7 @@ impl Identity {
         let fields = Value::Object(fields);
         let identity = match &fields["format"] {
             format if *format == FORMAT => Self::deserialize(&fields).map_err(|e| e.to_string()),
-            format => Err(format!("it has format {format}, not {FORMAT}")),
+            format => Err(format!("unsupported format version {format} (expected {FORMAT})")),
         };
         match identity {
             Err(why) if is_intact => {
@@ -461,7 +461,7 @@ mod tests {
         for part in [
             "was written by Roster 7.1.0 (cluster version 9)",
             &Binary::this().to_string(),
-            "format 2",
+            "format version 2",
         ] {
             assert!(error.to_string().contains(part), "{error}");
         }

@@ -200,9 +200,9 @@ struct ScopeInSelfPreservation {
     /// evictions. The mode ends once this has lasted for the configured window.
     quiet_since: Option<u64>,
     bucket: Bucket,
-    /// True if self-preservation, which slows down mass evictions, started for this app while it
-    /// was already active for the whole registry. The app has its own eviction rate limit. However,
-    /// the app is not reported separately, so that a single outage raises only one alarm.
+    /// True if this app is not reported separately, because the whole registry was already in
+    /// self-preservation when the app entered it. This way, one outage raises only one alarm. The
+    /// app still has its own eviction rate limit.
     is_hidden: bool,
 }
 

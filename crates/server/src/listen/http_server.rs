@@ -70,9 +70,10 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// acknowledging TCP segments.
 const STALLED: Duration = Duration::from_secs(60);
 
-/// HTTP/2 flow control window for a client connection, and the send buffer size for each of its
-/// responses, in bytes.
+/// HTTP/2 flow control window for a client connection.
 const CLIENT_WINDOW_BYTES: u32 = 128 * 1024;
+
+/// Size of the send buffer for each HTTP/2 response to a client.
 const CLIENT_STREAM_BUFFER_BYTES: usize = 64 * 1024;
 
 /// Maximum number of concurrent requests on a client's HTTP/2 connection. RFC 9113 recommends at

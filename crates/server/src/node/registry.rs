@@ -494,7 +494,7 @@ fn quorum_alarm(
     Some(Alarm::new("quorum-at-risk", since_ms.unwrap_or_else(wall_ms), detail))
 }
 
-/// Returns an alarm if the nodes are configured with different datacentre names.
+/// Returns an alarm if the nodes are configured with different datacenter names.
 fn datacenters_alarm(responses: &[(NodeId, PeerNode, Option<StatusResponse>)]) -> Option<Alarm> {
     let all = || responses.iter().filter_map(|(id, _, it)| Some((id, &it.as_ref()?.datacenter)));
     let (_, (newest, since_ms)) = all().max_by_key(|(_, (_, started_ms))| started_ms)?;

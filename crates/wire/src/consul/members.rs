@@ -13,7 +13,7 @@ const VERSION: &str = "1.7.3";
 const ALIVE: u8 = 1;
 const FAILED: u8 = 4;
 
-/// The description of a Consul agent. Clients read the names of their node and datacentre from it.
+/// The description of a Consul agent. Clients read the names of their node and datacenter from it.
 #[derive(Serialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "PascalCase")]

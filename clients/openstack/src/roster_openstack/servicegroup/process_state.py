@@ -86,7 +86,7 @@ class ProcessState:
         return self._members.get((self.settings.app(group), host))
 
     def close(self) -> None:
-        """Ends the threads and connections. Registrations are left to expire."""
+        """Stops the threads and closes the connections. Registrations are left to expire."""
         with self._lock:
             groups = list(self._groups.values())
         for group in groups:

@@ -92,7 +92,7 @@ fn shape(text: &str, expression: &Expression) -> Result<Shape, At<String>> {
             let value = heredoc(source, it.delimiter.as_str()).filter(|_| ends_line);
             value.map(Value::from).ok_or("the end of this heredoc needs a line of its own")
         }
-        _ => Err("write a quoted string, a number, true, false, a list or an object"),
+        _ => Err("expected a quoted string, a number, true, false, a list or an object"),
     };
     value.map(Shape::Plain).map_err(|problem| (at, problem.into()))
 }

@@ -84,7 +84,7 @@ pub(super) struct Register {
     /// Version of the software that the instance runs
     #[arg(long, default_value = "", value_name = "TEXT", hide_default_value = true)]
     version: String,
-    /// Zone or data centre in which the instance runs
+    /// Zone or datacenter in which the instance runs
     #[arg(long, default_value = "", value_name = "NAME", hide_default_value = true)]
     zone: String,
     /// Weight from 1 to 1,024. Instances get hash ring keys and shards in proportion to their

@@ -20,7 +20,7 @@ import java.util.function.LongConsumer;
 public final class Watch implements AutoCloseable {
     /** If a subscriber has been disconnected from all nodes for this long, drains stop waiting for it. */
     static final long LEASE_MS = 5_000;
-    /** Idle timeouts. Nodes send a line every second on a subscriber's watch, and every 8 s on other watches. */
+    /** Idle timeouts. Nodes send a line every second on a subscriber's watch, otherwise at least every 10 s. */
     private static final int SUBSCRIBER_SILENCE_MS = 2_000;
     private static final int SILENCE_MS = 15_000;
     private static final long START_WITHIN_MS = 5_000;
