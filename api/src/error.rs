@@ -393,7 +393,10 @@ impl ApiError {
             ),
             Some(_) => return self,
         };
-        self.with(|p| (p.incarnation, p.detail) = (Some(current), detail))
+        self.with(|p| {
+            p.incarnation = Some(current);
+            p.detail = detail;
+        })
     }
 
     /// Creates the error for a reply whose type does not match the command, which indicates a bug

@@ -165,7 +165,8 @@ impl HeartbeatLoad {
             match self.heartbeat().await {
                 Ok(terms) => {
                     self.schedule.succeeded(terms.heartbeat_interval.duration(), sent.elapsed());
-                    (self.ttl, self.renewed_at) = (terms.ttl.duration(), sent);
+                    self.ttl = terms.ttl.duration();
+                    self.renewed_at = sent;
                 }
                 Err(failed) if failed.status() == Some(404) => {
                     let lost = format!("{}: {failed}", self.path);

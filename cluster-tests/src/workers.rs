@@ -124,7 +124,10 @@ impl Worker {
     /// Allows the worker to keep working on its current shards or lock after other workers take
     /// them over.
     pub fn allow_overlap(&self) {
-        self.work.for_each_hold(|hold| (hold.is_excused, hold.may_overlap) = (true, true));
+        self.work.for_each_hold(|hold| {
+            hold.is_excused = true;
+            hold.may_overlap = true;
+        });
     }
 
     pub fn kill(&self) {

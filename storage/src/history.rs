@@ -106,7 +106,8 @@ impl Since {
         }
         self.found |= at.stamp.wall_ms > self.wall_ms;
         if !self.found && at.stamp.wall_ms >= self.latest_ms {
-            (self.latest_ms, self.after) = (at.stamp.wall_ms, at.revision);
+            self.latest_ms = at.stamp.wall_ms;
+            self.after = at.revision;
         }
     }
 

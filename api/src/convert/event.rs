@@ -78,7 +78,8 @@ fn event_view(
                 holder: held.holder.as_ref().map(ToString::to_string),
             });
             if let Some(HeldView { set, holder }) = held.next() {
-                (view.set, view.holder) = (Some(set), holder);
+                view.set = Some(set);
+                view.holder = holder;
             }
             view.also_held = held.collect();
         }
@@ -105,11 +106,13 @@ fn event_view(
                 fencing_token: *fencing_token,
                 revoking: *revoking,
             };
-            (view.set, view.shard) = (Some(set.to_string()), Some(shard.to_string()));
+            view.set = Some(set.to_string());
+            view.shard = Some(shard.to_string());
             value = Some(EventValue::Work(assignment));
         }
         Event::AssignmentEnded { set, shard, fencing_token, .. } => {
-            (view.set, view.shard) = (Some(set.to_string()), Some(shard.to_string()));
+            view.set = Some(set.to_string());
+            view.shard = Some(shard.to_string());
             view.fencing_token = Some(*fencing_token);
         }
         Event::LockRequestPut { lock, lock_request }

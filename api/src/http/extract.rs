@@ -165,9 +165,9 @@ pub const STALE_READ: ReadParams =
     ReadParams { consistency: Consistency::Stale, min_revision: None };
 
 /// Extracts the precondition of a write: `If-None-Match: *` or `If-Match: "r<revision>"`.
-pub(crate) struct When(pub Condition);
+pub(crate) struct Precondition(pub Condition);
 
-impl<S: Send + Sync> FromRequestParts<S> for When {
+impl<S: Send + Sync> FromRequestParts<S> for Precondition {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, ApiError> {

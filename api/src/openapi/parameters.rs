@@ -13,7 +13,7 @@ use utoipa::openapi::schema::{ArrayBuilder, ObjectBuilder, Type};
 use utoipa::openapi::{Ref, RefOr, Required, Schema};
 
 use crate::http::extract::{
-    App, DocumentKey, Host, Id, Key, Lock, NodeNumber, Session, Set, SetWorker, Token, When,
+    App, DocumentKey, Host, Id, Key, Lock, NodeNumber, Precondition, Session, Set, SetWorker, Token,
 };
 
 /// Defines marker types that implement `IntoParams` with the given parameters.
@@ -51,7 +51,7 @@ params_of! {
     Lock [path::<Name>("name", "The name of the lock or election.")]
     Token [path::<TokenText>("name", "The token.")]
     NodeNumber [path::<Number>("node", "The id of the node.")]
-    When [
+    Precondition [
         header("If-Match", reference::<Tag>(), "Applies the write only if the object's last change was at this revision (otherwise 412 `precondition-failed`)."),
         header("If-None-Match", words(&["*"]), "Applies the write only if the object does not exist yet (otherwise 412). Cannot be combined with `If-Match`."),
     ]

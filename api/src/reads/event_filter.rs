@@ -10,7 +10,7 @@ use smol_str::SmolStr;
 
 use crate::convert::event::{MatchedEvent, Matching};
 use crate::error::Invalid;
-use crate::reads::filter::Wanted;
+use crate::reads::filter::InstanceFilter;
 
 /// Builds the event filter from the parameters `app=`, `lock=`, `election=` and `kind=`. Each may
 /// be given several times, and `kind=` also accepts a comma-separated list.
@@ -64,7 +64,7 @@ fn kind(word: &str) -> Result<Kind, Invalid> {
 /// Applies a watcher's filter to an event.
 pub(crate) fn filter_event(
     notification: Notification<'_>,
-    wanted: &Wanted,
+    wanted: &InstanceFilter,
 ) -> Option<MatchedEvent> {
     let matching = matching(notification.event, wanted)?;
     Some(MatchedEvent { position: notification.position, matching })
@@ -72,7 +72,7 @@ pub(crate) fn filter_event(
 
 /// Matches an event against a filter on instances. Returns `None` if the instance matched neither
 /// before nor after the change. Events about anything other than instances always match.
-pub(crate) fn matching(event: &Event, wanted: &Wanted) -> Option<Matching> {
+pub(crate) fn matching(event: &Event, wanted: &InstanceFilter) -> Option<Matching> {
     let matches = |key: &InstanceKey, seen: &InstanceState| {
         wanted.matches(&key.app, &key.id, &seen.instance, seen.state.as_str())
     };

@@ -22,13 +22,13 @@ pub(crate) fn states(text: &str) -> Result<Vec<State>, Invalid> {
 
 /// A filter that selects instances by label selector, search string and state.
 #[derive(Default)]
-pub struct Wanted {
+pub struct InstanceFilter {
     filter: Option<Selector>,
     search: Option<String>,
     states: Option<Vec<State>>,
 }
 
-impl Wanted {
+impl InstanceFilter {
     pub fn new(filter: Option<&str>, search: Option<&str>) -> Result<Self, Invalid> {
         let search = search.filter(|text| !text.is_empty()).map(search_text).transpose()?;
         Ok(Self { filter: filter.map(Selector::parse).transpose()?, search, states: None })
@@ -129,7 +129,7 @@ mod tests {
     }
 
     fn matched(filter: Option<&str>, search: Option<&str>) -> Result<bool, String> {
-        let wanted = Wanted::new(filter, search).map_err(|e| e.why)?;
+        let wanted = InstanceFilter::new(filter, search).map_err(|e| e.why)?;
         let app = "pay".parse().expect("app");
         let id = "10.0.0.1:8719".parse().expect("id");
         Ok(wanted.matches(&app, &id, &instance(), "up"))

@@ -32,7 +32,7 @@ use crate::http::conventions::record_read;
 use crate::http::frames::Frames;
 use crate::http::response::ApiResponse;
 use crate::reads::background::YieldTimer;
-use crate::reads::filter::Wanted;
+use crate::reads::filter::InstanceFilter;
 use crate::reads::pinned_versions::{PinnedVersion, PinnedVersions};
 use crate::registry::Consistency;
 use crate::state::Api;
@@ -374,11 +374,15 @@ pub(crate) struct Matches {
 impl Page {
     /// Collects one page of a search, yielding to other tasks regularly. The page has fewer items
     /// than the limit if the time runs out.
-    pub async fn matches(&self, wanted: &Wanted) -> Result<Matches, ApiError> {
+    pub async fn matches(&self, wanted: &InstanceFilter) -> Result<Matches, ApiError> {
         self.matches_within(SEARCH_TIME, wanted).await
     }
 
-    async fn matches_within(&self, time: Duration, wanted: &Wanted) -> Result<Matches, ApiError> {
+    async fn matches_within(
+        &self,
+        time: Duration,
+        wanted: &InstanceFilter,
+    ) -> Result<Matches, ApiError> {
         let mut timer = YieldTimer::within(time);
         let mut after = self.after.as_deref().map(key_of_cursor).transpose()?;
         let mut keys = Vec::new();
@@ -400,7 +404,7 @@ impl Page {
     /// the end of the list.
     fn step(
         &self,
-        wanted: &Wanted,
+        wanted: &InstanceFilter,
         after: Option<&InstanceKey>,
         keys: &mut Vec<InstanceKey>,
     ) -> Option<InstanceKey> {
@@ -638,7 +642,8 @@ mod tests {
     #[tokio::test]
     async fn a_search_out_of_time_returns_a_short_page_and_continues_with_the_next() {
         const INSTANCES: usize = 3 * SEARCH_STEP + 7;
-        let wanted = Wanted::new(Some("id notin (i0000,i0007)"), None).expect("it is understood");
+        let wanted =
+            InstanceFilter::new(Some("id notin (i0000,i0007)"), None).expect("it is understood");
         let mut page = page(INSTANCES, INSTANCES);
         let whole = page.matches(&wanted).await.unwrap_or_else(|_| panic!("it is found"));
         assert_eq!(whole.continue_after, None);

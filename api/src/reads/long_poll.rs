@@ -20,7 +20,7 @@ use crate::error::{ApiError, Invalid};
 use crate::http::access::Subject;
 use crate::reads::background::YieldTimer;
 use crate::reads::event_filter::matching;
-use crate::reads::filter::Wanted;
+use crate::reads::filter::InstanceFilter;
 use crate::registry::{FeedItem, SubscribeError};
 use crate::state::Api;
 use crate::subscribers::{Progress, Protocol, Subscription};
@@ -113,7 +113,7 @@ pub(crate) fn changes_app(event: &Event) -> bool {
 pub(crate) fn members_changed(
     version: &Version,
     name: &AppName,
-    wanted: &Wanted,
+    wanted: &InstanceFilter,
     index: Revision,
 ) -> Option<Revision> {
     let changed = version.catalog.app(name)?.record.members_changed;
@@ -216,7 +216,7 @@ impl Api {
         &self,
         poll: Poll,
         interest: EventFilter,
-        wanted: &Arc<Wanted>,
+        wanted: &Arc<InstanceFilter>,
         last_change: impl FnOnce(&Version, Revision) -> Option<Revision> + Send,
     ) -> Result<(), ApiError> {
         if !wanted.is_costly() {
@@ -283,7 +283,11 @@ impl Api {
     }
 }
 
-async fn any_wanted(changes: Vec<Arc<Change>>, interest: EventFilter, wanted: Arc<Wanted>) -> bool {
+async fn any_wanted(
+    changes: Vec<Arc<Change>>,
+    interest: EventFilter,
+    wanted: Arc<InstanceFilter>,
+) -> bool {
     let mut timer = YieldTimer::within(Duration::MAX);
     for change in &changes {
         for event in &change.events {
@@ -298,7 +302,7 @@ async fn any_wanted(changes: Vec<Arc<Change>>, interest: EventFilter, wanted: Ar
 
 /// Returns true if an event affects an app's document list or instance list. The filter `wanted`
 /// applies to the instance list. Changes to the app's policy affect neither list.
-pub(crate) fn changes_list(event: &Event, wanted: &Wanted) -> bool {
+pub(crate) fn changes_list(event: &Event, wanted: &InstanceFilter) -> bool {
     let policy = matches!(event, Event::AppPut { created: false, .. });
     !policy && matching(event, wanted).is_some()
 }

@@ -30,7 +30,7 @@ use crate::http::budget::{Budget, Claim, Resource};
 use crate::http::in_flight::holding;
 use crate::reads::background::{INLINE_ITEMS_MAX, YieldTimer};
 use crate::reads::event_filter::filter_event;
-use crate::reads::filter::Wanted;
+use crate::reads::filter::InstanceFilter;
 use crate::reads::pinned_versions::PinnedVersion;
 use crate::registry::{Feed, FeedItem, SubscribeError};
 use crate::state::Api;
@@ -62,7 +62,7 @@ const COSTLY_CHUNK_BYTES: usize = 8 * 1024;
 /// The parameters of a watch.
 pub(crate) struct WatchOptions {
     pub interest: EventFilter,
-    pub wanted: Wanted,
+    pub wanted: InstanceFilter,
     /// Sends only events about the assignments of shards to workers in this shard set.
     pub set: Option<ShardSetName>,
     pub format: Format,

@@ -16,7 +16,7 @@ use roster_wire::query::{
 use crate::convert::app::policy;
 use crate::error::Invalid;
 use crate::http::access::Subject;
-use crate::http::extract::{App, Content, When};
+use crate::http::extract::{App, Content, Precondition};
 use crate::http::query::Query;
 use crate::http::response::{ApiResponse, HandlerResult};
 use crate::reads::background::INLINE_ITEMS_MAX;
@@ -99,7 +99,7 @@ async fn list(
     let ListAppsParams { after, q: search, state } = params;
     let mut paging = Paging::new(paging)?;
     paging.start_after(after.map(|app| app.as_str().to_owned()))?;
-    let wanted = Wanted::new(search.as_deref(), state.as_deref())?;
+    let wanted = AppFilter::new(search.as_deref(), state.as_deref())?;
     let listed = ListId { search, state, ..ListId::new("apps", None) };
     let page = api.page(listed, reading, paging).await?;
     let count = page.catalog().app_count();
@@ -115,14 +115,14 @@ async fn list(
 }
 
 /// The filter for listing apps.
-struct Wanted {
+struct AppFilter {
     /// The lower-cased search string that the app's name must contain.
     search: Option<String>,
     /// The app must have an instance in one of these states.
     states: Option<Vec<State>>,
 }
 
-impl Wanted {
+impl AppFilter {
     fn new(search: Option<&str>, state: Option<&str>) -> Result<Self, Invalid> {
         let states = state.map(states).transpose()?;
         Ok(Self { search: search.map(str::to_lowercase), states })
@@ -140,7 +140,7 @@ impl Wanted {
     }
 }
 
-fn render(page: &Page, wanted: &Wanted) -> HandlerResult {
+fn render(page: &Page, wanted: &AppFilter) -> HandlerResult {
     let catalog = page.catalog();
     let after = page.after(AppName::new)?;
     let apps = catalog.apps_after(after.as_ref());
@@ -191,7 +191,7 @@ async fn read(
     path = "/v1/apps/{app}",
     operation_id = "putApp",
     tag = "apps",
-    params(App, When),
+    params(App, Precondition),
     request_body = Option<PolicyBody>,
     responses(
         (
@@ -207,7 +207,7 @@ async fn read(
 async fn put(
     api: Api,
     App(app): App,
-    When(condition): When,
+    Precondition(condition): Precondition,
     _: Query<()>,
     content: Content,
 ) -> HandlerResult {
@@ -224,7 +224,7 @@ async fn put(
     path = "/v1/apps/{app}",
     operation_id = "deleteApp",
     tag = "apps",
-    params(App, When, DeleteAppParams),
+    params(App, Precondition, DeleteAppParams),
     responses(
         (status = 200, description = "The app was deleted.", body = AppDeleted),
         Rejected::<{
@@ -236,7 +236,7 @@ async fn put(
 async fn delete(
     api: Api,
     App(app): App,
-    When(condition): When,
+    Precondition(condition): Precondition,
     Query(DeleteAppParams { cascade }): Query<DeleteAppParams>,
 ) -> HandlerResult {
     let command = DeleteApp { app: app.clone(), cascade, condition };

@@ -230,8 +230,7 @@ async fn standbys(
     for shard in shards {
         standbys.push(ranking.standbys(shard));
         if timer.maybe_yield().await.is_err() {
-            let detail =
-                "computing standbys for this many shards takes too long; lower `limit`";
+            let detail = "computing standbys for this many shards takes too long; lower `limit`";
             return Err(ApiError::too_large(detail));
         }
     }

@@ -13,10 +13,10 @@ use smol_str::{SmolStr, ToSmolStr, format_smolstr};
 use crate::convert::document::DocumentBody;
 use crate::convert::scalar::short_text;
 use crate::error::Invalid;
-use crate::http::extract::{App, Content, DocumentKey, Origin, When};
+use crate::http::extract::{App, Content, DocumentKey, Origin, Precondition};
 use crate::http::query::Query;
 use crate::http::response::{ApiResponse, HandlerResult};
-use crate::reads::filter::Wanted;
+use crate::reads::filter::InstanceFilter;
 use crate::reads::lists::{ListId, Paging};
 use crate::reads::long_poll::{Poll, changes_list, document_changed, in_app};
 use crate::route::{Routes, routes};
@@ -64,7 +64,7 @@ async fn list(
         paging.require_first_page()?;
         let last_change =
             |version: &Version, _| Some(version.catalog.app(&name)?.documents_changed());
-        let matters = |event: &Event| changes_list(event, &Wanted::default());
+        let matters = |event: &Event| changes_list(event, &InstanceFilter::default());
         api.await_change(
             poll,
             in_app(&name, [Kind::App, Kind::Document], None),
@@ -131,7 +131,7 @@ fn find_document<'a>(version: &'a Version, key: &DocumentKey) -> Result<&'a Docu
     path = "/v1/apps/{app}/documents/{name}",
     operation_id = "putDocument",
     tag = "documents",
-    params(DocumentKey, When, CreateAppParams, AuthorParams),
+    params(DocumentKey, Precondition, CreateAppParams, AuthorParams),
     request_body = AnyDocument,
     responses(
         (
@@ -152,7 +152,7 @@ fn find_document<'a>(version: &'a Version, key: &DocumentKey) -> Result<&'a Docu
 async fn put(
     api: Api,
     key: DocumentKey,
-    When(condition): When,
+    Precondition(condition): Precondition,
     origin: Origin,
     Query((creation, params)): Query<(CreateAppParams, AuthorParams)>,
     content: Content,
@@ -173,7 +173,7 @@ async fn put(
     path = "/v1/apps/{app}/documents/{name}",
     operation_id = "deleteDocument",
     tag = "documents",
-    params(DocumentKey, When, AuthorParams),
+    params(DocumentKey, Precondition, AuthorParams),
     responses(
         (status = 200, description = "The document was deleted.", body = DocumentChanged),
         Rejected::<{
@@ -184,7 +184,7 @@ async fn put(
 async fn delete(
     api: Api,
     key: DocumentKey,
-    When(condition): When,
+    Precondition(condition): Precondition,
     origin: Origin,
     Query(params): Query<AuthorParams>,
 ) -> HandlerResult {

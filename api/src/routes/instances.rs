@@ -20,12 +20,12 @@ use roster_wire::query::{
 use crate::convert::instance::{self, RegisterHow, registered_view, with_last_heartbeat};
 use crate::convert::scalar::reason;
 use crate::error::{ApiError, decided_with_session};
-use crate::http::extract::{App, Content, Key, LINEARIZABLE_READ, Unconditional, When};
+use crate::http::extract::{App, Content, Key, LINEARIZABLE_READ, Precondition, Unconditional};
 use crate::http::query::Query;
 use crate::http::response::{ApiResponse, HandlerResult};
 use crate::reads::background::{INLINE_BYTES_MAX, INLINE_ITEMS_MAX};
 use crate::reads::drain::Drain;
-use crate::reads::filter::Wanted;
+use crate::reads::filter::InstanceFilter;
 use crate::reads::lists::{ListId, Matches, Page, Paging, cursor_of_key, list_body};
 use crate::reads::long_poll::{Poll, in_app, instance_changed, members_changed};
 use crate::reads::shared_responses::{Compression, ListRequest};
@@ -70,7 +70,7 @@ pub(super) fn routes() -> Routes {
     path = "/v1/apps/{app}/instances/{id}",
     operation_id = "registerInstance",
     tag = "instances",
-    params(Key, When, RegisterParams),
+    params(Key, Precondition, RegisterParams),
     request_body = InstanceBody,
     responses(
         (
@@ -94,7 +94,7 @@ pub(super) fn routes() -> Routes {
 async fn register(
     api: Api,
     Key(key): Key,
-    When(condition): When,
+    Precondition(condition): Precondition,
     Query(RegisterParams { create_app, takeover }): Query<RegisterParams>,
     content: Content,
 ) -> HandlerResult {
@@ -186,7 +186,7 @@ async fn fetch_last_heartbeats(
     path = "/v1/apps/{app}/instances/{id}",
     operation_id = "patchInstance",
     tag = "instances",
-    params(Key, When, IncarnationParams),
+    params(Key, Precondition, IncarnationParams),
     request_body = PatchBody,
     responses(
         (
@@ -204,7 +204,7 @@ async fn fetch_last_heartbeats(
 async fn patch(
     api: Api,
     Key(key): Key,
-    When(condition): When,
+    Precondition(condition): Precondition,
     Query(IncarnationParams { incarnation }): Query<IncarnationParams>,
     content: Content,
 ) -> HandlerResult {
@@ -288,7 +288,7 @@ async fn set_health(
     path = "/v1/apps/{app}/instances/{id}",
     operation_id = "deregisterInstance",
     tag = "instances",
-    params(Key, When, DeregisterParams),
+    params(Key, Precondition, DeregisterParams),
     responses(
         (status = 200, description = "The instance was deregistered.", body = ChangedView),
         Rejected::<{
@@ -300,7 +300,7 @@ async fn set_health(
 async fn deregister(
     api: Api,
     Key(key): Key,
-    When(condition): When,
+    Precondition(condition): Precondition,
     Query(params): Query<DeregisterParams>,
 ) -> HandlerResult {
     let incarnation = params.incarnation;
@@ -318,7 +318,7 @@ struct ListQuery {
     paging: Paging,
     heartbeats: bool,
     listed: ListId,
-    wanted: Arc<Wanted>,
+    wanted: Arc<InstanceFilter>,
 }
 
 fn query(
@@ -328,7 +328,7 @@ fn query(
 ) -> Result<ListQuery, ApiError> {
     let paging = Paging::new(paging)?;
     let SearchParams { filter, q: search, state, heartbeats } = params;
-    let wanted = Wanted::new(filter.as_deref(), search.as_deref())?;
+    let wanted = InstanceFilter::new(filter.as_deref(), search.as_deref())?;
     let wanted = Arc::new(wanted.in_states(state.as_deref())?);
     let listed = ListId { filter, search, state, ..ListId::new("instances", app) };
     Ok(ListQuery { paging, heartbeats, listed, wanted })
@@ -383,7 +383,7 @@ async fn render_app(
     api: Api,
     name: AppName,
     page: Page,
-    wanted: Arc<Wanted>,
+    wanted: Arc<InstanceFilter>,
     heartbeats: bool,
 ) -> HandlerResult {
     let app = page.catalog().app(&name).ok_or_else(|| Rejection::UnknownApp(name.clone()))?;
@@ -468,7 +468,7 @@ async fn search(
 async fn render_in_background(
     api: &Api,
     page: Page,
-    wanted: Arc<Wanted>,
+    wanted: Arc<InstanceFilter>,
     heartbeats: bool,
 ) -> HandlerResult {
     if !heartbeats {

@@ -214,8 +214,10 @@ impl QueueEntry {
             Ok(Some(lock_requested)) => Ok(self.disarm(lock_requested)),
             Ok(None) if stays => Ok(self.disarm(AcquireOutcome::Waits { at: queued_at })),
             Ok(None) => match self.leave().await? {
-                Left::Won { fencing_token, at } => Ok(AcquireOutcome::Won { fencing_token, at }),
-                Left::Gone { at } => Err(self.still_held(at).await),
+                LeaveOutcome::Won { fencing_token, at } => {
+                    Ok(AcquireOutcome::Won { fencing_token, at })
+                }
+                LeaveOutcome::Gone { at } => Err(self.still_held(at).await),
             },
             Err(Interrupted::Ended(why)) => Err(self.disarm(why)),
             Err(Interrupted::Rejected(why)) => Err(self.reject(why)),
@@ -223,8 +225,10 @@ impl QueueEntry {
             // still win, so the error tells the client that the outcome is unknown.
             Err(Interrupted::WatchFailed(why)) if stays => Err(self.disarm(why.unknown())),
             Err(Interrupted::WatchFailed(why)) => match self.leave().await? {
-                Left::Won { fencing_token, at } => Ok(AcquireOutcome::Won { fencing_token, at }),
-                Left::Gone { .. } => Err(why),
+                LeaveOutcome::Won { fencing_token, at } => {
+                    Ok(AcquireOutcome::Won { fencing_token, at })
+                }
+                LeaveOutcome::Gone { .. } => Err(why),
             },
         }
     }
@@ -381,12 +385,12 @@ impl QueueEntry {
     /// Removes the waiter from the queue when its wait times out, unless it has acquired the lock
     /// meanwhile. If the removal fails, `self` stays in the `Queued` stage. Dropping `self` then
     /// retries the removal in the background.
-    async fn leave(&mut self) -> Result<Left, ApiError> {
+    async fn leave(&mut self) -> Result<LeaveOutcome, ApiError> {
         let left = self.api.registry.clean_up(self.withdrawal(false)).await;
         let left = left.map_err(ApiError::unknown)?;
         match decided(self.disarm(left))? {
-            (at, QueueExit::Holds { fencing_token }) => Ok(Left::Won { fencing_token, at }),
-            (at, QueueExit::Left | QueueExit::NotQueued) => Ok(Left::Gone { at }),
+            (at, QueueExit::Holds { fencing_token }) => Ok(LeaveOutcome::Won { fencing_token, at }),
+            (at, QueueExit::Left | QueueExit::NotQueued) => Ok(LeaveOutcome::Gone { at }),
             (at, QueueExit::StillQueued) => {
                 Err(ApiError::lock_request_taken_over(&self.lock).at(at))
             }
@@ -418,7 +422,7 @@ impl QueueEntry {
 
 /// The result of an attempt to leave a lock's queue. Either the waiter acquired the lock before it
 /// could leave, or it is no longer queued.
-enum Left {
+enum LeaveOutcome {
     Won { fencing_token: Revision, at: Revision },
     Gone { at: Revision },
 }

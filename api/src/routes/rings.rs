@@ -22,7 +22,7 @@ use crate::convert::ring::{
     Side, key_within_limit, keys_within_limits, put_ring, replicas, ring_after, simulated_view,
 };
 use crate::error::{ApiError, Invalid};
-use crate::http::extract::{App, Content, When};
+use crate::http::extract::{App, Content, Precondition};
 use crate::http::query::{Query, binary_parameter};
 use crate::http::response::{ApiResponse, HandlerResult};
 use crate::reads::background::{INLINE_ITEMS_MAX, YieldTimer};
@@ -80,7 +80,7 @@ pub(super) fn routes() -> Routes {
     path = "/v1/apps/{app}/ring",
     operation_id = "putRing",
     tag = "rings",
-    params(App, When),
+    params(App, Precondition),
     request_body = Option<RingBody>,
     responses(
         (
@@ -101,7 +101,7 @@ pub(super) fn routes() -> Routes {
 async fn put(
     api: Api,
     App(app): App,
-    When(condition): When,
+    Precondition(condition): Precondition,
     _: Query<()>,
     content: Content,
 ) -> HandlerResult {
@@ -117,13 +117,18 @@ async fn put(
     path = "/v1/apps/{app}/ring",
     operation_id = "deleteRing",
     tag = "rings",
-    params(App, When),
+    params(App, Precondition),
     responses(
         (status = 200, description = "The ring was deleted.", body = RingChanged),
         Rejected::<{ WRITE | UNKNOWN_APP | NO_RING | RING_EXISTS | PRECONDITION_FAILED }>,
     ),
 ))]
-async fn delete(api: Api, App(app): App, When(condition): When, _: Query<()>) -> HandlerResult {
+async fn delete(
+    api: Api,
+    App(app): App,
+    Precondition(condition): Precondition,
+    _: Query<()>,
+) -> HandlerResult {
     let command = DeleteRing { app: app.clone(), condition };
     let (revision, ()) = api.propose(command).await?;
     Ok(changed(&app, None, revision))
@@ -137,7 +142,7 @@ async fn delete(api: Api, App(app): App, When(condition): When, _: Query<()>) ->
     path = "/v1/apps/{app}/ring/compact",
     operation_id = "compactRing",
     tag = "rings",
-    params(App, When),
+    params(App, Precondition),
     responses(
         (
             status = 200,
@@ -148,7 +153,12 @@ async fn delete(api: Api, App(app): App, When(condition): When, _: Query<()>) ->
         Rejected::<{ WRITE | UNKNOWN_APP | NO_RING | RING_EXISTS | PRECONDITION_FAILED }>,
     ),
 ))]
-async fn compact(api: Api, App(app): App, When(condition): When, _: Query<()>) -> HandlerResult {
+async fn compact(
+    api: Api,
+    App(app): App,
+    Precondition(condition): Precondition,
+    _: Query<()>,
+) -> HandlerResult {
     let command = CompactRing { app: app.clone(), condition };
     let (revision, epoch) = api.propose(command).await?;
     Ok(changed(&app, Some(epoch), revision))

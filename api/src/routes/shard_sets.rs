@@ -13,7 +13,7 @@ use roster_wire::shard_set::{PlanBody, PlanView, ShardSetBody, ShardSetChanged, 
 
 use crate::convert::shard_set::{put_shard_set, scaling_view, simulate};
 use crate::error::ApiError;
-use crate::http::extract::{Content, Set, When};
+use crate::http::extract::{Content, Precondition, Set};
 use crate::http::query::Query;
 use crate::http::response::{ApiResponse, HandlerResult};
 use crate::reads::lists::{ListId, Paging};
@@ -104,7 +104,7 @@ pub(super) fn find_shard_set<'a>(
     path = "/v1/shard-sets/{set}",
     operation_id = "putShardSet",
     tag = "shard sets",
-    params(Set, When),
+    params(Set, Precondition),
     request_body = ShardSetBody,
     responses(
         (
@@ -127,7 +127,7 @@ pub(super) fn find_shard_set<'a>(
 async fn put(
     api: Api,
     Set(set): Set,
-    When(condition): When,
+    Precondition(condition): Precondition,
     _: Query<()>,
     content: Content,
 ) -> HandlerResult {
@@ -143,13 +143,18 @@ async fn put(
     path = "/v1/shard-sets/{set}",
     operation_id = "deleteShardSet",
     tag = "shard sets",
-    params(Set, When),
+    params(Set, Precondition),
     responses(
         (status = 200, description = "The shard set was deleted.", body = ShardSetChanged),
         Rejected::<{ WRITE | UNKNOWN_SHARD_SET | SHARD_SET_EXISTS | PRECONDITION_FAILED }>,
     ),
 ))]
-async fn delete(api: Api, Set(set): Set, When(condition): When, _: Query<()>) -> HandlerResult {
+async fn delete(
+    api: Api,
+    Set(set): Set,
+    Precondition(condition): Precondition,
+    _: Query<()>,
+) -> HandlerResult {
     let command = DeleteShardSet { set: set.clone(), condition };
     let (revision, ()) = api.propose(command).await?;
     Ok(changed(&set, revision))

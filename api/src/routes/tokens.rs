@@ -11,7 +11,7 @@ use roster_wire::token::{TokenBody, TokenChanged, TokenList, TokenView, WhoamiVi
 
 use crate::convert::token::{put_token, usage};
 use crate::http::access::Subject;
-use crate::http::extract::{Content, Token, When};
+use crate::http::extract::{Content, Precondition, Token};
 use crate::http::query::Query;
 use crate::http::response::{ApiResponse, HandlerResult};
 use crate::route::{Routes, routes};
@@ -83,7 +83,7 @@ async fn read(api: Api, Token(name): Token, Query(reading): Query<ReadParams>) -
     path = "/v1/tokens/{name}",
     operation_id = "putToken",
     tag = "tokens",
-    params(Token, When),
+    params(Token, Precondition),
     request_body = TokenBody,
     responses(
         (status = 200, description = "The token was changed.", body = TokenChanged, headers(("ETag" = Tag))),
@@ -96,7 +96,7 @@ async fn read(api: Api, Token(name): Token, Query(reading): Query<ReadParams>) -
 async fn put(
     api: Api,
     Token(name): Token,
-    When(condition): When,
+    Precondition(condition): Precondition,
     _: Query<()>,
     content: Content,
 ) -> HandlerResult {
@@ -113,7 +113,7 @@ async fn put(
     path = "/v1/tokens/{name}",
     operation_id = "deleteToken",
     tag = "tokens",
-    params(Token, When),
+    params(Token, Precondition),
     responses(
         (status = 200, description = "The token is revoked.", body = TokenChanged),
         Rejected::<{ WRITE | UNKNOWN_TOKEN | TOKEN_EXISTS | PRECONDITION_FAILED | NEEDS_UPGRADE }>,
@@ -122,7 +122,7 @@ async fn put(
 async fn delete(
     api: Api,
     Token(name): Token,
-    When(condition): When,
+    Precondition(condition): Precondition,
     _: Query<()>,
 ) -> HandlerResult {
     let command = DeleteToken { name: name.clone(), condition };

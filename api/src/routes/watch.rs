@@ -16,7 +16,7 @@ use crate::error::{ApiError, Invalid};
 use crate::http::query::Query;
 use crate::http::response::{ApiResponse, HandlerResult};
 use crate::reads::event_filter::event_filter;
-use crate::reads::filter::Wanted;
+use crate::reads::filter::InstanceFilter;
 use crate::reads::watch_stream::{WatchOptions, WatchStream};
 use crate::route::{Routes, routes};
 use crate::state::Api;
@@ -107,7 +107,7 @@ fn options(
     }
     Ok(WatchOptions {
         interest: api.registry.narrowed(interest)?,
-        wanted: Wanted::new(filter.as_deref(), None)?,
+        wanted: InstanceFilter::new(filter.as_deref(), None)?,
         set,
         format: format(headers),
         from,

@@ -71,7 +71,8 @@ fn ring_request(app: &str) -> Result<Call, Error> {
 fn parse_ring(response: &ApiResponse, app: &str) -> Result<View, Error> {
     let description: Description = response.json_or_msgpack()?;
     if description.group != app {
-        let detail = format!("expected the ring of {app:?}, got the ring of {:?}", description.group);
+        let detail =
+            format!("expected the ring of {app:?}, got the ring of {:?}", description.group);
         return Err(response.invalid_response(detail));
     }
     View::try_from(description).map_err(|why| response.invalid_response(why.to_string()))

@@ -370,7 +370,8 @@ impl WatchConnection {
         let limit = self.limit();
         match self.open(limit).await {
             Ok(lines) => {
-                (self.stream, self.has_advanced) = (Some(lines), false);
+                self.stream = Some(lines);
+                self.has_advanced = false;
                 self.connected = Some(Instant::now());
                 self.started = true;
                 self.client.record_response();
@@ -487,7 +488,8 @@ impl WatchConnection {
         match self.state.take(message, &mut self.ready) {
             Ok(Next::Continue) => Ok(()),
             Ok(Next::Complete) => {
-                (self.is_forbidden, self.has_advanced) = (false, true);
+                self.is_forbidden = false;
+                self.has_advanced = true;
                 self.idle_timeout = usual_idle_timeout(&self.client, &self.request);
                 self.stream.iter_mut().for_each(|lines| lines.idle_timeout = self.idle_timeout);
                 self.backoff.reset();

@@ -448,7 +448,8 @@ impl Machine {
             if id == "fickle" {
                 it.is_broken = !it.is_broken;
             } else {
-                (it.version, it.is_removed) = (it.version + 1, fastrand::bool());
+                it.version += 1;
+                it.is_removed = fastrand::bool();
             }
             it.was_unfit = Some(now());
             log(format!("{}: {id} is now {it:?}", self.name()));

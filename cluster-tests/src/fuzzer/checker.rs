@@ -433,7 +433,10 @@ impl Checker {
     /// Records that the client will send all heartbeats for `session` to `node`. Also records
     /// `sent` as the time at which the session was last renewed.
     pub fn is_loyal(&self, session: u64, node: Host, sent: Duration) {
-        self.promise(session, |lease| (lease.loyal_to, lease.renewed) = (Some(node), Some(sent)));
+        self.promise(session, |lease| {
+            lease.loyal_to = Some(node);
+            lease.renewed = Some(sent);
+        });
     }
 
     /// Simulates a write to an external store that checks fencing tokens. A client calls this only

@@ -151,8 +151,8 @@ impl Fuzzer {
         let mut node = operated.unwrap_or_else(|| self.favourite_member());
         if operated.is_some() || one_in(3) {
             if let Some(rare) = self.wait_for_rare_state(operated).await {
-                (node, fault) =
-                    (rare, any([fault, fault, any([Fault::Kill, Fault::PowerFailure])]));
+                node = rare;
+                fault = any([fault, fault, any([Fault::Kill, Fault::PowerFailure])]);
             }
         } else if !one_in(3) {
             self.clients.surge();

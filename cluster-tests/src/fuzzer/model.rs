@@ -296,7 +296,8 @@ impl Model {
                 let number =
                     resumed.unwrap_or_else(|| self.open_session(Some(name.clone()), author));
                 let session = self.touch(number);
-                (session.ttl_ms, session.host) = (ttl_ms.unwrap_or(TTL_MS_DEFAULT), host.clone());
+                session.ttl_ms = ttl_ms.unwrap_or(TTL_MS_DEFAULT);
+                session.host = host.clone();
                 return Ok(Reply::Opened(number));
             }
             Write::DrainHost(host) => self.set_host_drain(host, Some(payer))?,
@@ -491,7 +492,8 @@ impl Model {
         live.metadata.extend(
             patch.metadata.iter().filter_map(|(name, value)| Some((name.clone(), value.clone()?))),
         );
-        (live.revision, live.health) = (self.revision, patch.health.unwrap_or(live.health));
+        live.revision = self.revision;
+        live.health = patch.health.unwrap_or(live.health);
         let incarnation = live.incarnation;
         self.instances.insert(patch.key.clone(), live);
         Ok(Reply::Changed { incarnation })
@@ -533,7 +535,8 @@ impl Model {
 
     fn touch(&mut self, session: u64) -> &mut Session {
         let session = self.sessions.get_mut(&session).expect("it was checked");
-        (session.touched, session.is_suspect) = (self.revision, false);
+        session.touched = self.revision;
+        session.is_suspect = false;
         session
     }
 

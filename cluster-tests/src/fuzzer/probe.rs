@@ -155,7 +155,8 @@ impl Probe {
     pub fn release_beside(&self, nodes: BTreeSet<Host>) {
         let mut state = self.0.lock();
         if state.outdated.is_disjoint(&nodes) {
-            (state.releases, state.outdated) = (state.releases + 1, nodes);
+            state.releases += 1;
+            state.outdated = nodes;
         }
     }
 

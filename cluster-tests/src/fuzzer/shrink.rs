@@ -26,7 +26,8 @@ pub fn shrink(mut case: Case, mut outcome: Outcome, progress: impl Fn(&Case)) ->
         let tried = run(&smaller);
         if invariant(&tried) == invariant(&outcome) && tried.parts.len() < outcome.parts.len() {
             progress(&smaller);
-            (case, outcome) = (smaller, tried);
+            case = smaller;
+            outcome = tried;
         }
     }
     (case, outcome)

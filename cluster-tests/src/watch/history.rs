@@ -227,7 +227,8 @@ fn replay(seen: &Seen, changes: &Changes, first: &Snapshot, checked: &mut Checke
     lists.sort_by_key(|list| list.revision);
     let mut snapshots: Vec<_> = seen.snapshots.iter().filter(|s| within(s.revision)).collect();
     snapshots.sort_by_key(|snapshot| snapshot.revision);
-    (checked.lists, checked.snapshots) = (lists.len(), snapshots.len());
+    checked.lists = lists.len();
+    checked.snapshots = snapshots.len();
 
     let mut state = State::default();
     first.events.iter().for_each(|event| state.insert_initial(event));

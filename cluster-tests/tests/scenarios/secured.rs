@@ -191,7 +191,8 @@ impl Ca {
         let mut params = CertificateParams::new(names).expect("names");
         params.extended_key_usages =
             vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-        (params.not_before, params.not_after) = (begin.into(), end.into());
+        params.not_before = begin.into();
+        params.not_after = end.into();
         let key = KeyPair::generate().expect("a key");
         let certificate = params.signed_by(&key, &self.issuer).expect("it is signed").pem();
         Pair { certificate, key: key.serialize_pem() }

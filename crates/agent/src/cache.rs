@@ -27,8 +27,8 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, timeout, timeout_at};
 pub(crate) use updater::CacheUpdater;
 
-use crate::downstreams::Stamp;
-use crate::host::Wanted;
+use crate::downstreams::EntryVersion;
+use crate::host::DesiredState;
 use crate::publish::Progress;
 
 /// How long a name stays cached after its last query. The limit does not apply while an entry is
@@ -67,7 +67,7 @@ pub(crate) struct Cache {
     pub moved: Notify,
     /// The cluster's datacenter name. The nodes include this name in every lookup response.
     datacenter: watch::Sender<Result<String, Unknown>>,
-    wanted: watch::Receiver<Arc<Wanted>>,
+    wanted: watch::Receiver<Arc<DesiredState>>,
     progress: watch::Receiver<Progress>,
 }
 
@@ -83,7 +83,7 @@ struct State {
     /// The error from the last round, or `None` if that round succeeded.
     failure: Option<Unknown>,
     /// The number of the oldest round that is still fresh enough for a read with
-    /// [`Need::Ordered`]. Such a read does not use results from older rounds. See
+    /// [`Freshness::Ordered`]. Such a read does not use results from older rounds. See
     /// [`Cache::invalidate`].
     floor: u64,
     /// Set while new apps are being loaded. The loaded data will be at this revision or a later
@@ -156,7 +156,7 @@ enum Stage {
 
 /// The freshness that a read requires.
 #[derive(Clone, Copy, PartialEq)]
-pub(crate) enum Need {
+pub(crate) enum Freshness {
     /// The read accepts the data that is currently in the cache, even if it is out of date.
     Cached,
     /// The result must not be older than any data that this host has already written or read.
@@ -175,7 +175,7 @@ pub(crate) struct View {
     /// True if, at any time since this agent started, a node has confirmed that the cached instance
     /// list is up to date.
     pub was_confirmed: bool,
-    pub stamp: Stamp,
+    pub stamp: EntryVersion,
 }
 
 /// The reason why the cache cannot return a result for a name.
@@ -230,7 +230,7 @@ impl Cache {
     pub fn new(
         remote: Option<String>,
         persisted: PersistedCache,
-        wanted: watch::Receiver<Arc<Wanted>>,
+        wanted: watch::Receiver<Arc<DesiredState>>,
         progress: watch::Receiver<Progress>,
     ) -> Self {
         let entry = |(key, (changed, apps)): (String, (_, BTreeMap<_, _>))| {
@@ -311,7 +311,7 @@ impl Cache {
 
     /// Waits until the entry for `key` changes. Returns immediately if the entry is missing or has
     /// already changed after version `since`. Spurious wakeups are possible.
-    pub async fn wait_for_update(&self, key: &str, since: Stamp) {
+    pub async fn wait_for_update(&self, key: &str, since: EntryVersion) {
         let is_same = |entry: &&Entry| entry.changes == since.changes;
         let updates =
             self.state.lock().entries.get(key).filter(is_same).map(|it| it.updates.subscribe());
@@ -326,7 +326,7 @@ impl Cache {
         self.wants.notify_one();
     }
 
-    /// Invalidates the cache for reads that use [`Need::Ordered`]. Each such read then waits until
+    /// Invalidates the cache for reads that use [`Freshness::Ordered`]. Each such read then waits until
     /// the requested name has been fetched from the cluster again.
     ///
     /// Call this method when the host has written or read data that the cache may not have received
@@ -379,11 +379,11 @@ impl Cache {
     /// Looks up the apps that are cached under `key` (see [`key_of`]), without waiting. Returns
     /// `None` if the lookup fails or the result is not available yet.
     pub fn try_get(&self, key: &str) -> Option<View> {
-        self.read(&mut self.state.lock(), key, Need::Cached, &mut None).ok()?.ok()
+        self.read(&mut self.state.lock(), key, Freshness::Cached, &mut None).ok()?.ok()
     }
 
     /// Returns the apps that match `name`, which must be valid. Waits at most [`FIRST_WAIT`].
-    pub async fn get(&self, name: &str, need: Need) -> Result<View, Unknown> {
+    pub async fn get(&self, name: &str, freshness: Freshness) -> Result<View, Unknown> {
         let key = key_of(name);
         let mut pending = None;
         loop {
@@ -391,7 +391,7 @@ impl Cache {
                 let mut state = self.state.lock();
                 let updates =
                     state.entries.entry(key.clone()).or_insert_with(Entry::new).updates.subscribe();
-                match self.read(&mut state, &key, need, &mut pending) {
+                match self.read(&mut state, &key, freshness, &mut pending) {
                     Ok(response) => return response,
                     Err(until) => (updates, until),
                 }
@@ -408,7 +408,7 @@ impl Cache {
     pub async fn wait(
         &self,
         name: &str,
-        mut need: Need,
+        mut freshness: Freshness,
         has: impl Fn(&Listing) -> bool,
         until: Instant,
     ) -> Result<View, Unknown> {
@@ -419,11 +419,11 @@ impl Cache {
                 entry.awaited_at = Some(Instant::now());
                 entry.updates.subscribe()
             };
-            let view = self.get(name, need).await?;
+            let view = self.get(name, freshness).await?;
             if !has(&view.listing) || until <= Instant::now() {
                 return Ok(view);
             }
-            need = Need::Cached;
+            freshness = Freshness::Cached;
             // Poll as well, because no event announces a new app, or a local change during an
             // outage.
             drop(timeout_at(until.min(Instant::now() + ABSENT_FOR), updates.changed()).await);
@@ -437,7 +437,7 @@ impl Cache {
         &self,
         state: &mut State,
         key: &str,
-        need: Need,
+        freshness: Freshness,
         pending: &mut Option<PendingRead>,
     ) -> Result<Result<View, Unknown>, Instant> {
         let now = Instant::now();
@@ -448,15 +448,15 @@ impl Cache {
             entry.apps.is_empty() && last.is_none_or(|it| it.ended_at + ABSENT_FOR <= now);
         let PendingRead(queried_at, round) = *pending.get_or_insert(PendingRead(
             now,
-            match need {
+            match freshness {
                 _ if is_absence_expired => state.round + 1,
-                Need::Consistent => state.round + 1,
-                Need::Ordered => state.floor,
-                Need::Cached => 1,
+                Freshness::Consistent => state.round + 1,
+                Freshness::Ordered => state.floor,
+                Freshness::Cached => 1,
             },
         ));
         // An expired negative result must not be served: the app may exist by now.
-        let may_be_stale = !entry.apps.is_empty() && need != Need::Consistent;
+        let may_be_stale = !entry.apps.is_empty() && freshness != Freshness::Consistent;
         let failure = last.filter(|it| it.number >= round).and_then(|it| it.failure.as_ref());
         if let Some(why) = failure.filter(|_| !may_be_stale) {
             return Ok(Err(why.clone()));
@@ -468,7 +468,7 @@ impl Cache {
             entry.wanted_at = Some(now);
             self.wants.notify_one();
         }
-        if !is_verified || (entry.is_behind() && need != Need::Cached) {
+        if !is_verified || (entry.is_behind() && freshness != Freshness::Cached) {
             // All readers share the wait for a refresh, so that an outage delays only the first.
             let since = entry.wanted_at.or(last.map(|it| it.ended_at)).unwrap_or(now);
             let wait = if last.is_some() { REFRESH_WAIT } else { FIRST_WAIT };
@@ -501,14 +501,15 @@ impl Cache {
                 Listing::after(before, apps, policies, entry.changed, state.began_after)
             }
         };
-        (entry.listing, entry.made_with) = (Some(listing.clone()), Some(overlay));
+        entry.listing = Some(listing.clone());
+        entry.made_with = Some(overlay);
         let as_of = entry.apps.values().map(|app| app.as_of).min().unwrap_or_default();
         let was_confirmed = entry.apps.values().all(|app| app.confirmed.is_some());
         Ok(Ok(View {
             listing,
             stale_for,
             was_confirmed,
-            stamp: Stamp { changes: entry.changes, as_of },
+            stamp: EntryVersion { changes: entry.changes, as_of },
         }))
     }
 
@@ -604,7 +605,8 @@ impl Entry {
     /// Records that the entry's apps changed at `revision`, and wakes waiting readers.
     fn touch(&mut self, revision: Revision) {
         self.changes += 1;
-        (self.changed, self.made_with) = (self.changed.max(revision), None);
+        self.changed = self.changed.max(revision);
+        self.made_with = None;
         self.updates.send_replace(());
     }
 }

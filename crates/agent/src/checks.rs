@@ -55,12 +55,15 @@ const RESTART_GRACE: Duration = Duration::from_secs(15);
 /// Deserializes and validates a list of checks. Validation runs inside a serde visitor, because
 /// only errors raised there carry a position in the file.
 pub(crate) fn valid<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Check>, D::Error> {
-    Ok(Vec::<Valid>::deserialize(deserializer)?.into_iter().map(|Valid(check)| check).collect())
+    Ok(Vec::<ValidatedCheck>::deserialize(deserializer)?
+        .into_iter()
+        .map(|ValidatedCheck(check)| check)
+        .collect())
 }
 
-struct Valid(Check);
+struct ValidatedCheck(Check);
 
-impl<'de> Deserialize<'de> for Valid {
+impl<'de> Deserialize<'de> for ValidatedCheck {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         deserializer.deserialize_map(Validator)
     }
@@ -69,15 +72,15 @@ impl<'de> Deserialize<'de> for Valid {
 struct Validator;
 
 impl<'de> Visitor<'de> for Validator {
-    type Value = Valid;
+    type Value = ValidatedCheck;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("a check")
     }
 
-    fn visit_map<A: MapAccess<'de>>(self, fields: A) -> Result<Valid, A::Error> {
+    fn visit_map<A: MapAccess<'de>>(self, fields: A) -> Result<ValidatedCheck, A::Error> {
         let check = Check::deserialize(MapAccessDeserializer::new(fields))?;
-        check.validate().map(|()| Valid(check)).map_err(A::Error::custom)
+        check.validate().map(|()| ValidatedCheck(check)).map_err(A::Error::custom)
     }
 }
 
@@ -203,14 +206,14 @@ pub(crate) struct Monitor {
 struct Verdict {
     /// The id of the check, for logging.
     id: String,
-    tally: Mutex<Tally>,
+    state: Mutex<CheckState>,
     /// Notified when the service reports its status, which restarts the TTL.
     reported: Notify,
     context: Arc<Context>,
 }
 
 #[derive(Clone)]
-struct Tally {
+struct CheckState {
     health: Health,
     /// When the check last switched between healthy and not healthy.
     since: Instant,
@@ -227,7 +230,7 @@ pub(crate) struct LastResult {
     at_ms: u64,
 }
 
-impl Tally {
+impl CheckState {
     fn new(health: Health, at_ms: u64) -> Self {
         Self { health, since: Instant::now(), streak: 0, at_ms }
     }
@@ -245,28 +248,28 @@ impl Monitor {
         check: &Check,
         context: &Arc<Context>,
     ) -> Self {
-        before.iter().for_each(|it| it.verdict.tally.lock().since = Instant::now());
-        let tally = match before {
+        before.iter().for_each(|it| it.verdict.state.lock().since = Instant::now());
+        let state = match before {
             Some(before) if (Check { id: check.id.clone(), ..before.check.clone() }) == *check => {
                 return before;
             }
-            Some(before) => before.verdict.tally.lock().clone(),
+            Some(before) => before.verdict.state.lock().clone(),
             None => {
                 let status = if check.starts_healthy {
                     HealthStatus::Healthy
                 } else {
                     HealthStatus::Starting
                 };
-                Tally::new(Health::new(status, ""), wall_ms())
+                CheckState::new(Health::new(status, ""), wall_ms())
             }
         };
-        Self::start(id, check, tally, Duration::MAX, context)
+        Self::start(id, check, state, Duration::MAX, context)
     }
 
     /// Starts a check with no previous result, and runs it immediately.
     pub fn probing_now(id: &str, check: &Check, context: &Arc<Context>) -> Self {
-        let tally = Tally::new(Health::new(HealthStatus::Starting, ""), wall_ms());
-        Self::start(id, check, tally, Duration::ZERO, context)
+        let state = CheckState::new(Health::new(HealthStatus::Starting, ""), wall_ms());
+        Self::start(id, check, state, Duration::ZERO, context)
     }
 
     /// Resumes a check after the agent has restarted. `last` is the result saved before the
@@ -280,7 +283,7 @@ impl Monitor {
         if health.status == HealthStatus::Healthy && left.is_zero() {
             health = Health::new(HealthStatus::Starting, "");
         }
-        Self::start(id, check, Tally::new(health, at_ms), left, context)
+        Self::start(id, check, CheckState::new(health, at_ms), left, context)
     }
 
     /// Spawns a task that runs a health check. The first run starts no later than `within` from
@@ -289,13 +292,13 @@ impl Monitor {
     fn start(
         id: &str,
         check: &Check,
-        tally: Tally,
+        state: CheckState,
         within: Duration,
         context: &Arc<Context>,
     ) -> Self {
         let verdict = Verdict {
             id: id.into(),
-            tally: Mutex::new(tally),
+            state: Mutex::new(state),
             reported: Notify::new(),
             context: context.clone(),
         };
@@ -310,18 +313,18 @@ impl Monitor {
     }
 
     pub fn last_result(&self) -> LastResult {
-        let tally = self.verdict.tally.lock();
-        LastResult { health: tally.health.clone(), at_ms: tally.at_ms }
+        let state = self.verdict.state.lock();
+        LastResult { health: state.health.clone(), at_ms: state.at_ms }
     }
 
     pub fn health(&self) -> Health {
-        self.verdict.tally.lock().health.clone()
+        self.verdict.state.lock().health.clone()
     }
 
     /// Returns when the check stopped being healthy, or `None` if it is healthy.
     pub fn failing_since(&self) -> Option<Instant> {
-        let tally = self.verdict.tally.lock();
-        (tally.health.status != HealthStatus::Healthy).then_some(tally.since)
+        let state = self.verdict.state.lock();
+        (state.health.status != HealthStatus::Healthy).then_some(state.since)
     }
 
     /// Records the status that a service reported for its TTL check.
@@ -376,19 +379,19 @@ impl Verdict {
             Err(_) => (HealthStatus::Unhealthy, check.unhealthy_after.unwrap_or(UNHEALTHY_AFTER)),
         };
         let status = {
-            let mut tally = self.tally.lock();
-            let status = tally.health.status;
-            tally.streak += 1;
+            let mut state = self.state.lock();
+            let status = state.health.status;
+            state.streak += 1;
             if outcome.is_ok() == (status == HealthStatus::Healthy) {
                 status
-            } else if tally.streak >= needed {
+            } else if state.streak >= needed {
                 next
             } else {
                 tracing::debug!(
                     check = self.id,
                     status = status.as_str(),
                     outcome = ?outcome.as_deref().map(short).map_err(|why| short(why)),
-                    streak = tally.streak,
+                    streak = state.streak,
                     threshold = needed,
                     "the check keeps its status until enough consecutive runs give the new result"
                 );
@@ -401,23 +404,25 @@ impl Verdict {
     }
 
     fn set(&self, status: HealthStatus, detail: &str) {
-        let mut tally = self.tally.lock();
+        let mut state = self.state.lock();
         let health = Health::new(status, short(detail));
         let [was_healthy, is_healthy] =
-            [tally.health.status, status].map(|it| it == HealthStatus::Healthy);
+            [state.health.status, status].map(|it| it == HealthStatus::Healthy);
         if was_healthy != is_healthy {
-            tally.since = Instant::now();
+            state.since = Instant::now();
         }
-        if tally.health != health && !(was_healthy && is_healthy) {
+        if state.health != health && !(was_healthy && is_healthy) {
             tracing::debug!(
                 check = self.id,
-                previous = tally.health.status.as_str(),
+                previous = state.health.status.as_str(),
                 status = status.as_str(),
                 detail = health.detail.as_str(),
                 "check result changed"
             );
             self.context.changed.notify_one();
         }
-        (tally.health, tally.streak, tally.at_ms) = (health, 0, wall_ms());
+        state.health = health;
+        state.streak = 0;
+        state.at_ms = wall_ms();
     }
 }

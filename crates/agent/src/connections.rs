@@ -182,9 +182,10 @@ pub(crate) fn accept<F: Future<Output = ()> + Send + 'static>(
 fn close_one(open: &mut Vec<Arc<Connection>>) {
     let mut counts = BTreeMap::<_, isize>::new();
     open.iter().for_each(|it| *counts.entry(it.client).or_default() += 1);
-    let rank = |place: &usize| (-counts[&open[*place].client], *open[*place].activity.lock());
-    if let Some(place) = (0..open.len()).min_by_key(rank) {
-        open.remove(place).end.cancel();
+    let rank =
+        |position: &usize| (-counts[&open[*position].client], *open[*position].activity.lock());
+    if let Some(position) = (0..open.len()).min_by_key(rank) {
+        open.remove(position).end.cancel();
     }
 }
 

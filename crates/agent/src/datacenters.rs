@@ -66,7 +66,7 @@ impl Datacenters {
         self.iter().filter_map(|it| Some((it.cache.remote.as_deref()?, it)))
     }
 
-    pub fn place_of_remote(&self, name: &str) -> Option<usize> {
+    pub fn index_of_remote(&self, name: &str) -> Option<usize> {
         self.iter().position(|it| it.cache.remote.as_deref() == Some(name))
     }
 
@@ -93,7 +93,7 @@ impl Datacenters {
         };
         let is_up = |state| state == State::Up;
         let first = match scope {
-            Scope::Only(place) | Scope::Preferably(place) => place,
+            Scope::Only(dc_index) | Scope::Preferably(dc_index) => dc_index,
             Scope::ByPolicy => HOME,
         };
         let near = match look(first)? {
@@ -111,10 +111,10 @@ impl Datacenters {
             return Some(Ok(near));
         }
         let mut unconfirmed = None;
-        for place in (0..self.len()).filter(|place| *place != first) {
-            let view = look(place)?.inspect_err(|error| {
+        for dc_index in (0..self.len()).filter(|dc_index| *dc_index != first) {
+            let view = look(dc_index)?.inspect_err(|error| {
                 tracing::debug!(
-                    datacenter = self[place].cache.remote.as_deref(),
+                    datacenter = self[dc_index].cache.remote.as_deref(),
                     app = app_in(&near.listing).map(|it| it.as_str()),
                     %error,
                     "cannot fail over to this datacenter"

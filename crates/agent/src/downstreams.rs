@@ -29,7 +29,7 @@ pub(crate) const LISTS_MAX: usize = 10_000;
 
 /// A caller's self-reported identity, and its address.
 #[derive(Clone, Serialize, Deserialize)]
-pub(crate) struct Who {
+pub(crate) struct DownstreamIdentity {
     pub app: Option<String>,
     pub protocol: String,
     /// The caller's IP address, or `None` if it runs on this host.
@@ -43,12 +43,12 @@ pub(crate) struct Mark {
     pub remote: Option<String>,
     pub app: String,
     #[serde(skip)]
-    pub stamp: Stamp,
+    pub stamp: EntryVersion,
 }
 
 /// The version of a cache entry. The default value is older than any real version.
 #[derive(Clone, Copy, Default, PartialEq)]
-pub(crate) struct Stamp {
+pub(crate) struct EntryVersion {
     /// A counter that is incremented whenever the entry's apps change.
     pub changes: u64,
     /// The cache entry includes all changes up to this revision.
@@ -57,7 +57,7 @@ pub(crate) struct Stamp {
 
 /// Records which version of each cached app was used to build an instance list.
 #[derive(Clone, Default)]
-pub(crate) struct Basis {
+pub(crate) struct SourceVersions {
     /// The list's version, which changes only when its content does. 0 if there is no known
     /// version.
     pub version: u64,
@@ -66,9 +66,9 @@ pub(crate) struct Basis {
     pub detail: Option<Arc<str>>,
 }
 
-/// A shared handle to the `Basis` of a subscription's newest instance list. The `Basis` records
+/// A shared handle to the `SourceVersions` of a subscription's newest instance list. The `SourceVersions` records
 /// which versions of the cached apps were used to build the list.
-pub(crate) type Newest = Arc<Mutex<Basis>>;
+pub(crate) type Newest = Arc<Mutex<SourceVersions>>;
 
 pub(crate) struct Downstreams {
     /// The id under which this agent subscribes to the nodes. After a restart, the agent reuses its
@@ -92,7 +92,7 @@ pub(crate) struct Downstreams {
 }
 
 struct Downstream {
-    who: Who,
+    who: DownstreamIdentity,
     /// The caller's subscriptions, keyed by the requested name.
     lists: BTreeMap<String, List>,
     /// The time at which the last instance list was sent to the client. `None` if the client has
@@ -111,8 +111,8 @@ struct Downstream {
 
 #[derive(Default)]
 struct List {
-    acknowledged: Basis,
-    sent: Basis,
+    acknowledged: SourceVersions,
+    sent: SourceVersions,
     newest: Newest,
     rejection: Option<String>,
 }
@@ -129,7 +129,7 @@ pub(crate) struct PersistedDownstreams {
 struct PersistedDownstream {
     id: String,
     former: Option<String>,
-    who: Who,
+    who: DownstreamIdentity,
     lists: BTreeMap<String, Arc<[Mark]>>,
     /// The remaining time to wait for the caller to reconnect. It counts down only while an agent
     /// is running.
@@ -237,9 +237,9 @@ impl Downstreams {
                 else {
                     continue;
                 };
-                let basis = list.acknowledged_basis();
+                let sources = list.acknowledged_sources();
                 let rejection = list.rejection.as_ref();
-                let revision = match basis.marks.iter().find(is_here) {
+                let revision = match sources.marks.iter().find(is_here) {
                     Some(mark) if is_current(mark) => None,
                     mark => Some(Integer(mark.map_or(0, |it| it.stamp.as_of.0))),
                 };
@@ -253,7 +253,7 @@ impl Downstreams {
                     connected: expected_until.is_none(),
                     stalled: owes_since.is_some_and(|since| since.elapsed() >= STALLED_AFTER),
                     revision,
-                    detail: rejection.or_else(|| basis.detail.as_deref().map(Into::into)),
+                    detail: rejection.or_else(|| sources.detail.as_deref().map(Into::into)),
                 });
             }
         }
@@ -261,7 +261,7 @@ impl Downstreams {
     }
 
     /// Adds a newly connected caller. `name` does not have to be unique.
-    pub fn enter(self: &Arc<Self>, name: &str, who: Who) -> Presence {
+    pub fn enter(self: &Arc<Self>, name: &str, who: DownstreamIdentity) -> Presence {
         let id = new_subscriber_id_on(&format!("{:.24}-{name:.24}", self.host));
         self.all().insert(id.clone(), Downstream::new(who));
         Presence { downstreams: self.clone(), id }
@@ -269,7 +269,7 @@ impl Downstreams {
 }
 
 impl Downstream {
-    fn new(who: Who) -> Self {
+    fn new(who: DownstreamIdentity) -> Self {
         let (lists, owes_since, expected_until, is_inherited, former) = Default::default();
         Self { who, lists, owes_since, expected_until, is_inherited, former }
     }
@@ -283,15 +283,18 @@ impl Downstream {
 
 impl List {
     fn of_unknown_age(marks: Arc<[Mark]>) -> Self {
-        Self { acknowledged: Basis { marks, ..Basis::default() }, ..Self::default() }
+        Self {
+            acknowledged: SourceVersions { marks, ..SourceVersions::default() },
+            ..Self::default()
+        }
     }
 
-    /// Returns the [`Basis`] of the list that the client last acknowledged. If the cache has been
-    /// updated since then but the list is still the same, returns the updated `Basis`.
-    fn acknowledged_basis(&self) -> Basis {
+    /// Returns the [`SourceVersions`] of the list that the client last acknowledged. If the cache has been
+    /// updated since then but the list is still the same, returns the updated `SourceVersions`.
+    fn acknowledged_sources(&self) -> SourceVersions {
         let newest = self.newest.lock();
         let version = self.acknowledged.version;
-        Basis::clone(if version > 0 && version == newest.version {
+        SourceVersions::clone(if version > 0 && version == newest.version {
             &newest
         } else {
             &self.acknowledged
@@ -342,7 +345,7 @@ impl Presence {
             return false;
         }
         // The caller may have applied a list whose acknowledgement was lost.
-        let unknown = |mark| Mark { stamp: Stamp::default(), ..mark };
+        let unknown = |mark| Mark { stamp: EntryVersion::default(), ..mark };
         let marks = before.iter().flat_map(List::marks_in_use).map(unknown).collect();
         all.entry(self.id.clone()).and_modify(|caller| {
             caller.lists.insert(name.into(), List { newest, ..List::of_unknown_age(marks) });
@@ -378,16 +381,16 @@ impl Presence {
 
     /// Records that an instance list is being sent to the client, and that the client's response is
     /// pending.
-    pub fn record_sent(&self, name: &str, basis: Basis) {
+    pub fn record_sent(&self, name: &str, sources: SourceVersions) {
         self.change(|caller| {
             caller.owes_since = Some(Instant::now());
             let Some(list) = caller.lists.get_mut(name) else { return };
             let is_known = |new: &Mark| list.sent.marks.iter().any(|it| it.remote == new.remote);
-            if !basis.marks.iter().all(is_known) {
+            if !sources.marks.iter().all(is_known) {
                 self.downstreams.changed.notify_one();
                 self.downstreams.arrivals.send_replace(());
             }
-            list.sent = basis;
+            list.sent = sources;
         });
     }
 

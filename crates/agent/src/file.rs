@@ -52,18 +52,18 @@ impl Format {
 
 /// A line of a file, counted from 1.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Place<'a> {
+struct Location<'a> {
     path: &'a Path,
     line: usize,
 }
 
-impl Place<'_> {
+impl Location<'_> {
     fn error(self, problem: String) -> AgentError {
         AgentError::InFile { path: self.path.into(), line: self.line, problem }
     }
 }
 
-impl std::fmt::Display for Place<'_> {
+impl std::fmt::Display for Location<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{}:{}", self.path.display(), self.line)
     }
@@ -88,9 +88,9 @@ pub fn read(paths: &[impl AsRef<Path>]) -> Result<Definitions, AgentError> {
         let open_dir = (metadata.is_dir() && !is_trusted(&metadata)).then_some(path);
         files.extend(found.into_iter().map(|file| (file, open_dir)));
     }
-    let mut sum = Sum::default();
-    files.iter().try_for_each(|(file, open_dir)| sum.add(file, *open_dir))?;
-    sum.end()
+    let mut merged = MergedDefinitions::default();
+    files.iter().try_for_each(|(file, open_dir)| merged.add(file, *open_dir))?;
+    merged.end()
 }
 
 fn files_in(dir: &Path) -> Result<Vec<PathBuf>, AgentError> {
@@ -132,14 +132,14 @@ fn is_trusted(metadata: &Metadata) -> bool {
 
 /// The definitions accumulated from the files read so far.
 #[derive(Default)]
-struct Sum<'a> {
+struct MergedDefinitions<'a> {
     /// The services, keyed by id.
-    services: BTreeMap<String, (Place<'a>, Format, Service)>,
-    checks: Vec<(Place<'a>, (String, Check))>,
-    without_effect: Vec<(Place<'a>, String)>,
+    services: BTreeMap<String, (Location<'a>, Format, Service)>,
+    checks: Vec<(Location<'a>, (String, Check))>,
+    without_effect: Vec<(Location<'a>, String)>,
 }
 
-impl<'a> Sum<'a> {
+impl<'a> MergedDefinitions<'a> {
     /// Reads one file and adds its definitions.
     ///
     /// If other users can modify the directory that contains the file, pass that directory as
@@ -147,26 +147,27 @@ impl<'a> Sum<'a> {
     fn add(&mut self, path: &'a Path, open_dir: Option<&Path>) -> Result<(), AgentError> {
         let (metadata, text) = read_file(path).map_err(|e| AgentError::io("read", path, e))?;
         let ends: Vec<_> = text.match_indices('\n').map(|(at, _)| at).collect();
-        let place = |at: usize| Place { path, line: 1 + ends.partition_point(|end| *end < at) };
+        let location =
+            |at: usize| Location { path, line: 1 + ends.partition_point(|end| *end < at) };
         let format = Format::of(path).unwrap_or(Format::Toml);
         let content = match format {
             Format::Toml => toml::parse(&text),
             Format::Json => consul::parse_json(&text),
             Format::Hcl => consul::parse_hcl(&text),
         };
-        let content = content.map_err(|(at, problem)| place(at).error(problem))?;
+        let content = content.map_err(|(at, problem)| location(at).error(problem))?;
         let open = (!is_trusted(&metadata)).then_some(path).or(open_dir);
         if let Some((open, at)) = open.zip(content.first_privileged()) {
             let path = path.into();
-            let line = place(at).line;
+            let line = location(at).line;
             return Err(AgentError::Untrusted { path, line, open: open.into() });
         }
         for (at, service) in content.services {
-            self.add_service(place(at), format, service)?;
+            self.add_service(location(at), format, service)?;
         }
-        self.checks.extend(content.checks.into_iter().map(|(at, it)| (place(at), it)));
+        self.checks.extend(content.checks.into_iter().map(|(at, it)| (location(at), it)));
         self.without_effect
-            .extend(content.without_effect.into_iter().map(|(at, it)| (place(at), it)));
+            .extend(content.without_effect.into_iter().map(|(at, it)| (location(at), it)));
         Ok(())
     }
 
@@ -174,15 +175,15 @@ impl<'a> Sum<'a> {
     /// duplicate id that involves a TOML file is an error.
     fn add_service(
         &mut self,
-        place: Place<'a>,
+        location: Location<'a>,
         format: Format,
         service: Service,
     ) -> Result<(), AgentError> {
-        service.validate().map_err(|error| place.error(error.message))?;
+        service.validate().map_err(|error| location.error(error.message))?;
         let id = service.id().to_owned();
-        match self.services.insert(id.clone(), (place, format, service)) {
+        match self.services.insert(id.clone(), (location, format, service)) {
             Some((earlier, of_earlier, _)) if [format, of_earlier].contains(&Format::Toml) => {
-                return Err(place.error(format!(
+                return Err(location.error(format!(
                     "an earlier service has the id {id:?}, at {earlier}; set another `id`"
                 )));
             }
@@ -190,7 +191,7 @@ impl<'a> Sum<'a> {
                 earlier,
                 format!(
                     "this definition of the service {id:?} is ignored, because the definition at \
-                     {place} has the same id"
+                     {location} has the same id"
                 ),
             )),
             None => {}
@@ -200,28 +201,29 @@ impl<'a> Sum<'a> {
 
     fn end(mut self) -> Result<Definitions, AgentError> {
         let mut check_ids = BTreeSet::new();
-        let mut claim = |place: Place<'_>, id: String| {
-            let taken =
-                || place.error(format!("the check id {id:?} is already in use; set a unique `id`"));
+        let mut claim = |location: Location<'_>, id: String| {
+            let taken = || {
+                location.error(format!("the check id {id:?} is already in use; set a unique `id`"))
+            };
             check_ids.insert(id.clone()).then_some(()).ok_or_else(taken)
         };
         let mut in_order: Vec<_> = self.services.values().collect();
-        in_order.sort_by_key(|(place, ..)| *place);
-        for (place, _, service) in in_order {
-            service.named_checks().try_for_each(|(id, _)| claim(*place, id))?;
+        in_order.sort_by_key(|(location, ..)| *location);
+        for (location, _, service) in in_order {
+            service.named_checks().try_for_each(|(id, _)| claim(*location, id))?;
         }
-        for (place, (id, check)) in self.checks {
-            let unknown = || place.error(format!("no file has a service with the id {id:?}"));
+        for (location, (id, check)) in self.checks {
+            let unknown = || location.error(format!("no file has a service with the id {id:?}"));
             let (.., service) = self.services.get_mut(&id).ok_or_else(unknown)?;
-            claim(place, check.id.clone().unwrap_or_default())?;
+            claim(location, check.id.clone().unwrap_or_default())?;
             // Fix the ids of the existing checks first, because default ids depend on the number of
             // checks.
             let own = service.named_checks().map(|(id, it)| Check { id: Some(id), ..it.clone() });
             service.checks = own.chain([check]).collect();
-            service.validate().map_err(|error| place.error(error.message))?;
+            service.validate().map_err(|error| location.error(error.message))?;
         }
         self.without_effect.sort();
-        let line = |(place, text)| format!("{place}: {text}");
+        let line = |(location, text)| format!("{location}: {text}");
         Ok(Definitions {
             services: self.services.into_values().map(|(.., service)| service).collect(),
             without_effect: self.without_effect.into_iter().map(line).collect(),

@@ -40,7 +40,7 @@ pub(crate) type Key = (String, String);
 
 /// The desired state: the instances that should be registered for this host.
 #[derive(Debug, Default)]
-pub(crate) struct Wanted {
+pub(crate) struct DesiredState {
     /// A version number that is incremented on every change.
     pub number: u64,
     pub instances: BTreeMap<Key, Arc<Registration>>,
@@ -107,7 +107,7 @@ pub(crate) struct SharedHost {
     host: Mutex<Host>,
     /// Notified when the services or their check results change.
     changed: Arc<Notify>,
-    wanted: watch::Sender<Arc<Wanted>>,
+    wanted: watch::Sender<Arc<DesiredState>>,
 }
 
 impl SharedHost {
@@ -123,7 +123,7 @@ impl SharedHost {
         let changed = Arc::new(Notify::new());
         let mut host = Host::new(settings, changed.clone(), limits);
         host.restore(stored, of_file, results);
-        let wanted = Wanted { number: 1, instances: host.instances() };
+        let wanted = DesiredState { number: 1, instances: host.instances() };
         Self { host: Mutex::new(host), changed, wanted: watch::Sender::new(Arc::new(wanted)) }
     }
 
@@ -149,19 +149,19 @@ impl SharedHost {
         self.wanted.send_if_modified(|wanted| {
             let is_new = wanted.instances != instances;
             if is_new {
-                *wanted = Arc::new(Wanted { number: wanted.number + 1, instances });
+                *wanted = Arc::new(DesiredState { number: wanted.number + 1, instances });
             }
             is_new
         });
     }
 
     /// Returns the instances that should currently be registered.
-    pub fn wanted(&self) -> Arc<Wanted> {
+    pub fn wanted(&self) -> Arc<DesiredState> {
         self.wanted.borrow().clone()
     }
 
     /// Subscribes to changes of [`Self::wanted`].
-    pub fn subscribe(&self) -> watch::Receiver<Arc<Wanted>> {
+    pub fn subscribe(&self) -> watch::Receiver<Arc<DesiredState>> {
         self.wanted.subscribe()
     }
 

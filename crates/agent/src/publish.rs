@@ -28,7 +28,7 @@ use roster_wire::session::SessionView;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::host::{Key, SharedHost, Wanted};
+use crate::host::{DesiredState, Key, SharedHost};
 use crate::settings::Settings;
 use crate::tasks::Tasks;
 use slot::{Slot, Writer};
@@ -76,7 +76,7 @@ const PROBATION_PER_TTL: f64 = 0.4;
 pub(crate) const UNACKNOWLEDGED: &str =
     "heartbeats are not acknowledged: either no node is responding or the token is no longer valid";
 
-/// The result of the latest attempt to publish a [`Wanted`] state. The maps are keyed by service
+/// The result of the latest attempt to publish a [`DesiredState`] state. The maps are keyed by service
 /// id.
 #[derive(Debug, Default)]
 pub(crate) struct Progress {
@@ -168,7 +168,7 @@ impl Publisher {
         }
     }
 
-    async fn reconcile(&mut self, mut changes: watch::Receiver<Arc<Wanted>>) {
+    async fn reconcile(&mut self, mut changes: watch::Receiver<Arc<DesiredState>>) {
         let mut was_failing = false;
         loop {
             let wanted = changes.borrow_and_update().clone();
@@ -238,7 +238,7 @@ impl Publisher {
 
     /// Sends the writes that bring the cluster in line with `wanted`. An error means that the
     /// attempt should be retried soon.
-    async fn publish(&mut self, wanted: &Wanted) -> Result<(), Error> {
+    async fn publish(&mut self, wanted: &DesiredState) -> Result<(), Error> {
         let ttl = self.settings.ttl.unwrap_or(Duration::from_millis(TTL_MS_DEFAULT));
         let probation = PROBATION.min(ttl.mul_f64(PROBATION_PER_TTL));
         for key in wanted.instances.keys() {
@@ -292,7 +292,7 @@ impl Publisher {
 
     /// Updates the shared [`Progress`]. If `failure` is a permanent error, such as an invalid
     /// access token, every service is reported as rejected.
-    fn report(&self, wanted: &Wanted, failure: Option<Error>) {
+    fn report(&self, wanted: &DesiredState, failure: Option<Error>) {
         let of_all =
             failure.as_ref().filter(|why| !why.is_retryable() && !why.is(Code::UnknownSession));
         let mut progress = Progress {

@@ -231,7 +231,9 @@ impl<'a, M: Iterator<Item = (&'a str, &'a str)> + Clone> From<Fields<'a, M>> for
         let mut keys = 0;
         let mut values = 0;
         for (key, value) in metadata.clone() {
-            (entries, keys, values) = (entries + 1, keys + key.len(), values + value.len());
+            entries += 1;
+            keys += key.len();
+            values += value.len();
         }
         // Reserve two bytes per length prefix or number: values below 64 take one byte, and most
         // others take two.

@@ -637,8 +637,8 @@ impl ShardTable {
                 let mut candidate = Candidate::new(self.seed, id, worker.weight, &worker.zone);
                 candidate.surplus = elsewhere.of(id);
                 if let Some(worker_shards) = self.index.worker_shards(id) {
-                    (candidate.retained, candidate.incoming) =
-                        (worker_shards.retained.clone(), worker_shards.incoming.clone());
+                    candidate.retained = worker_shards.retained.clone();
+                    candidate.incoming = worker_shards.incoming.clone();
                 }
                 candidate
             })
@@ -666,7 +666,8 @@ impl ShardTable {
     fn assign(&mut self, at: Revision, key: &PlanKey, target: InstanceId) {
         self.change(key, |shard| {
             if shard.holder.is_none() {
-                (shard.holder, shard.fencing_token) = (Some(target), at);
+                shard.holder = Some(target);
+                shard.fencing_token = at;
                 shard.next = None;
             } else if shard.holder.as_ref() == Some(&target) {
                 shard.next = None;

@@ -82,7 +82,8 @@ fn order(a: &str, b: &str) -> Ordering {
         if first != other {
             return u64::from_be_bytes(*first).cmp(&u64::from_be_bytes(*other));
         }
-        (a, b) = (rest, other_rest);
+        a = rest;
+        b = other_rest;
     }
     // Zero padding makes "a" and "a\0" compare as equal, so the length breaks ties.
     first_eight(a).cmp(&first_eight(b)).then(a.len().cmp(&b.len()))

@@ -113,7 +113,8 @@ impl Applier {
                 changes.push(Arc::new(change));
             }
             responses.extend(responder.map(|responder| (responder, outcome)));
-            (count, total) = (count + 1, total + work);
+            count += 1;
+            total += work;
         }
         sometimes!(count > 1, "several entries were applied in one batch");
         let version = state.version.clone();

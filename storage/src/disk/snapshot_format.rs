@@ -615,7 +615,9 @@ impl<'a> Checked<'a> {
     fn header(&mut self) -> Result<Header, DiskError> {
         let (format, bytes) = self.preamble()?;
         if format != FORMAT {
-            return Err(self.damaged(format!("unsupported format version {format} (expected {FORMAT})")));
+            return Err(
+                self.damaged(format!("unsupported format version {format} (expected {FORMAT})"))
+            );
         }
         let header: Header = rmp_serde::from_slice(&bytes).map_err(|e| self.damaged(e))?;
         ensure_cluster_version(header.cluster_version).map_err(|why| self.damaged(why))?;

@@ -498,7 +498,8 @@ impl Network {
         wake(&mut port.acceptor);
         let owner = Some(port.owner);
         let socket = self.socket(id);
-        (socket.owner, socket.state) = (owner, State::Open);
+        socket.owner = owner;
+        socket.state = State::Open;
         self.send(id, Payload::SynAck);
     }
 }

@@ -158,8 +158,9 @@ impl Seen {
 
         let before = self.step_before(revision, catalog).clone();
         let mut step = Step { applied: Some((id, catalog.clone())), time: now(), ..before.clone() };
-        (step.model.revision, step.write, step.response) =
-            (revision, Write::Other, Ok(Reply::Done));
+        step.model.revision = revision;
+        step.write = Write::Other;
+        step.response = Ok(Reply::Done);
         let mut command = None;
         if let EntryPayload::Normal(proposal) = &entry.payload {
             let command = command.insert(proposal.command.decode().expect("it was applied"));
@@ -181,7 +182,8 @@ impl Seen {
                 .as_ref()
                 .and_then(|it| Some(before.model.tokens.get(&it.name)?.changed > it.known_at));
             if changed == Some(true) && response == Err(Code::Unauthenticated) {
-                (entry.write, entry.idempotency) = (Write::Other, None);
+                entry.write = Write::Other;
+                entry.idempotency = None;
             }
             if limit!(TIMERS_PER_ENTRY_MAX) < TIMERS_PER_ENTRY_MAX {
                 entry.postponed = translate::overridden(catalog);
@@ -197,7 +199,8 @@ impl Seen {
             if response.is_ok() {
                 self.took_effect(&entry, &before.model, &step.model);
             }
-            (step.write, step.response) = (entry.write, response);
+            step.write = entry.write;
+            step.response = response;
         }
         let records = step.model.records();
         if let Some(wrong) = difference(&records, |_| true, &translate::records(catalog)) {

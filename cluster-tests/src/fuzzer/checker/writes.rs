@@ -48,7 +48,8 @@ impl Checker {
     pub fn sends(&self, name: &str) {
         let mut seen = self.0.lock();
         let sent = seen.sent.entry(name.into()).or_default();
-        (sent.allowed, sent.why_not) = (sent.allowed + 1, None);
+        sent.allowed += 1;
+        sent.why_not = None;
     }
 
     /// Decrements the number of times that the write `name` may be applied. Call this when an
@@ -56,7 +57,8 @@ impl Checker {
     pub fn must_not_be_applied(&self, name: &str, why: &'static str) {
         let mut seen = self.0.lock();
         let sent = seen.sent.get_mut(name).expect("it was sent");
-        (sent.allowed, sent.why_not) = (sent.allowed - 1, Some(why));
+        sent.allowed -= 1;
+        sent.why_not = Some(why);
         sent.check(name);
     }
 

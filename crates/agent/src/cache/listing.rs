@@ -15,7 +15,7 @@ use roster_wire::consul::Extras;
 use roster_wire::instance::{InstanceView, service_id};
 use serde::{Deserialize, Serialize};
 
-use crate::host::Wanted;
+use crate::host::DesiredState;
 use crate::publish::Progress;
 
 /// Maximum number of derived values, such as encoded responses, that are cached per listing.
@@ -106,7 +106,7 @@ fn profile_of(record: &Registration) -> Profile {
 /// The parameters for merging this host's own services into a cached list of instances.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) struct LocalOverlay {
-    /// The version of the local services; see [`Wanted::number`].
+    /// The version of the local services; see [`DesiredState::number`].
     pub number: u64,
     pub session: Option<SessionId>,
     pub is_stale: bool,
@@ -124,7 +124,7 @@ impl LocalOverlay {
     pub fn apply(
         self,
         apps: &mut BTreeMap<AppName, Instances>,
-        wanted: &Wanted,
+        wanted: &DesiredState,
         progress: &Progress,
     ) {
         let is_own = |listed: &Listed| Some(listed.instance.session) == self.session;

@@ -273,7 +273,8 @@ impl CacheUpdater {
         let mut new = Vec::new();
         {
             let mut state = self.cache.state.lock();
-            (state.looked_up_at, state.wants_datacenter) = (Some(Instant::now()), false);
+            state.looked_up_at = Some(Instant::now());
+            state.wants_datacenter = false;
             for (key, apps) in &mut names {
                 apps.retain(|app, _| key_of(app) == *key);
                 let is_new =
@@ -323,7 +324,8 @@ impl CacheUpdater {
         }
         let mut state = self.cache.state.lock();
         let mut has_missed = false;
-        (state.round_began_at, state.round_ended_at) = (None, Some(Instant::now()));
+        state.round_began_at = None;
+        state.round_ended_at = Some(Instant::now());
         state.failure.clone_from(&failure);
         for key in keys {
             let Some(entry) = state.entries.get_mut(key) else { continue };
@@ -331,13 +333,18 @@ impl CacheUpdater {
                 || Unknown::Rejected(format!("the token needs the grant \"read {key}\""));
             let failure = failure.clone().or_else(|| (!entry.is_readable).then(unreadable));
             match &failure {
-                None => (entry.verified, entry.wanted_at) = (number, None),
+                None => {
+                    entry.verified = number;
+                    entry.wanted_at = None;
+                }
                 // Drop the apps, because drains do not wait for an agent that may not watch them.
                 Some(Unknown::Rejected(_)) => {
                     if !take(&mut entry.apps).is_empty() {
                         self.cache.regroup();
                     }
-                    (entry.verified, entry.wanted_at, entry.made_with) = (0, None, None);
+                    entry.verified = 0;
+                    entry.wanted_at = None;
+                    entry.made_with = None;
                 }
                 Some(Unknown::Unreachable(_)) if !entry.apps.is_empty() || entry.is_pinned => {}
                 Some(Unknown::Unreachable(_)) => entry.wanted_at = None,
@@ -452,7 +459,8 @@ impl CacheUpdater {
                             "the cache received the app's full instance list"
                         );
                         state.change(&name, revision, |it| {
-                            (it.instances, it.policy) = (instances, policy);
+                            it.instances = instances;
+                            it.policy = policy;
                         });
                     }
                     state.confirm(apps, revision);
@@ -543,7 +551,8 @@ impl State {
         });
         let keys = Vec::from_iter(due.into_iter().take(NAMES_AT_ONCE).map(|(key, _)| key.clone()));
         let keys = in_queries(&keys).next().unwrap_or_default().into();
-        (self.round, self.round_began_at) = (self.round + 1, Some(Instant::now()));
+        self.round += 1;
+        self.round_began_at = Some(Instant::now());
         Some((self.round, keys))
     }
 
@@ -589,7 +598,8 @@ impl State {
             if app.as_of < app.expected {
                 entry.updates.send_replace(());
             }
-            (app.as_of, app.confirmed) = (app.as_of.max(revision), Some(now));
+            app.as_of = app.as_of.max(revision);
+            app.confirmed = Some(now);
         }
     }
 }

@@ -184,7 +184,9 @@ impl Probe {
         if url.host() != self.url.host() {
             check.headers.clear();
             check.body.clear();
-            (check.cert_file, check.key_file, check.tls_server_name) = (None, None, None);
+            check.cert_file = None;
+            check.key_file = None;
+            check.tls_server_name = None;
         }
         Self::of(url, check).map_err(|error| error.message)
     }

@@ -17,7 +17,7 @@ use roster_wire::consul::{
 use tokio::time::Instant;
 
 use super::rejection::{Rejection, bad_request};
-use crate::cache::{Cache, Listing, Need, Unknown, View};
+use crate::cache::{Cache, Freshness, Listing, Unknown, View};
 use crate::connections::Outbox;
 use crate::datacenters::{Datacenters, HOME};
 use crate::yield_queue::YieldQueue;
@@ -59,8 +59,8 @@ pub(super) async fn query(
     let pairs = form_urlencoded::parse(uri.query().unwrap_or_default().as_bytes());
     let query = Query::parse(pairs.into_owned()).map_err(invalid)?;
     let requested = query.datacenter.as_deref();
-    if let Some(place) = requested.and_then(|name| datacenters.place_of_remote(name)) {
-        return Ok((query, place));
+    if let Some(dc_index) = requested.and_then(|name| datacenters.index_of_remote(name)) {
+        return Ok((query, dc_index));
     }
     require_own(datacenters.home_cache(), requested, "or a datacenter configured with --remote")
         .await?;
@@ -125,19 +125,20 @@ pub(super) fn respond(
 impl Reads {
     async fn read(&self, name: &str, form: Form, uri: &Uri) -> Result<Response, Rejection> {
         AppName::check(name).map_err(|why| bad_request(format!("the name {why}")))?;
-        let (query, place) = query(&self.datacenters, uri).await?;
-        let cache = &self.datacenters[place].cache;
-        let need = if query.is_consistent { Need::Consistent } else { Need::Ordered };
+        let (query, dc_index) = query(&self.datacenters, uri).await?;
+        let cache = &self.datacenters[dc_index].cache;
+        let freshness =
+            if query.is_consistent { Freshness::Consistent } else { Freshness::Ordered };
         let until = Instant::now() + query.wait;
         let mut view = match query.index {
-            0 => cache.get(name, need).await,
-            known => cache.wait(name, need, |listing| index(listing) == known, until).await,
+            0 => cache.get(name, freshness).await,
+            known => cache.wait(name, freshness, |listing| index(listing) == known, until).await,
         };
         let size = |view: &View| view.listing.apps.values().map(|it| it.len()).sum::<usize>();
         if view.as_ref().is_ok_and(|view| size(view) > CHEAP_INSTANCES_MAX) {
             self.queue.wait().await;
             // A drain may have been acknowledged meanwhile.
-            view = cache.get(name, Need::Cached).await;
+            view = cache.get(name, Freshness::Cached).await;
         }
         let View { listing, stale_for, .. } =
             view.map_err(|why| not_known(&format!("service {name:?}"), &why))?;

@@ -175,9 +175,9 @@ async fn checks(
 }
 
 async fn read(relays: Arc<Relays>, path: &str, uri: Uri) -> Result<Response, Rejection> {
-    let (Query { index, wait, is_consistent, .. }, place) =
+    let (Query { index, wait, is_consistent, .. }, dc_index) =
         query(&relays.datacenters, &uri).await?;
-    let relay = &relays.all[place];
+    let relay = &relays.all[dc_index];
     let wait = if wait.is_zero() { WAIT_MAX } else { wait.min(WAIT_MAX) };
     let cached = || relay.cached.lock().get(path).cloned();
     let response = match relay.poll(path, index, is_consistent, wait) {

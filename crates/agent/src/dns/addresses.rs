@@ -68,12 +68,12 @@ pub(super) struct Addresses {
     /// never.
     absent_after: Option<Duration>,
     permits: Arc<Semaphore>,
-    known: Mutex<BTreeMap<String, Known>>,
+    known: Mutex<BTreeMap<String, CachedLookup>>,
     /// The lookups that are running or waiting for a permit.
     lookups: SingleFlight<String, ()>,
 }
 
-struct Known {
+struct CachedLookup {
     found: Found,
     expires_at: Instant,
     failing_since: Option<Instant>,
@@ -203,7 +203,7 @@ impl Addresses {
             oldest.map(|(name, _)| name.clone()).and_then(|name| known.remove(&name));
         }
         let expires_at = now + if found.is_empty() { ABSENT_FOR } else { FOUND_FOR };
-        known.insert(name, Known { found, expires_at, failing_since, refresh_began: now });
+        known.insert(name, CachedLookup { found, expires_at, failing_since, refresh_began: now });
     }
 }
 

@@ -20,7 +20,7 @@ use super::query_log::{self, QueryLog, Reason, StateCounts};
 use super::settings::Settings;
 use super::target::{Host, Target};
 use crate::agent::Agent;
-use crate::cache::{Cache, Listed, Listing, Need, Unknown, View};
+use crate::cache::{Cache, Freshness, Listed, Listing, Unknown, View};
 use crate::datacenters::{Datacenters, HOME, Scope};
 use crate::error::AgentError;
 use crate::service::is_host_name;
@@ -178,12 +178,12 @@ impl Search {
     fn app(
         &mut self,
         datacenters: &Datacenters,
-        place: usize,
+        dc_index: usize,
         label: &str,
     ) -> Option<Result<View, Unknown>> {
-        datacenters[place].try_get(label).or_else(|| {
-            let fetched = self.apps.get(&(place, label.into())).cloned();
-            self.miss = fetched.is_none().then(|| CacheMiss::App(place, label.into()));
+        datacenters[dc_index].try_get(label).or_else(|| {
+            let fetched = self.apps.get(&(dc_index, label.into())).cloned();
+            self.miss = fetched.is_none().then(|| CacheMiss::App(dc_index, label.into()));
             fetched
         })
     }
@@ -260,9 +260,9 @@ impl Zone {
                     drop(self.datacenters.home_cache().datacenter().await);
                     search.has_awaited_datacenter = true;
                 }
-                Some(CacheMiss::App(place, label)) => {
-                    let view = datacenters[place].cache.get(&label, Need::Cached).await;
-                    search.apps.insert((place, label), view);
+                Some(CacheMiss::App(dc_index, label)) => {
+                    let view = datacenters[dc_index].cache.get(&label, Freshness::Cached).await;
+                    search.apps.insert((dc_index, label), view);
                 }
                 Some(CacheMiss::Addresses(source, name)) => {
                     let found = source.get(&name).await;
@@ -287,8 +287,8 @@ impl Zone {
         if let Some(log) = &reply.log {
             log.write(reply.code);
         }
-        let place = CODES.iter().position(|(code, _)| *code == reply.code);
-        self.responses[place.unwrap_or(CODES.len() - 1)].inc();
+        let position = CODES.iter().position(|(code, _)| *code == reply.code);
+        self.responses[position.unwrap_or(CODES.len() - 1)].inc();
         reply.bytes
     }
 
@@ -430,7 +430,7 @@ impl Zone {
             search.explain(|| Reason::UnknownName);
             return Some(false);
         };
-        let remote = datacenter.as_ref().and_then(|it| self.datacenters.place_of_remote(it));
+        let remote = datacenter.as_ref().and_then(|it| self.datacenters.index_of_remote(it));
         if let Some(requested) = datacenter.as_ref().filter(|_| remote.is_none()) {
             let local = search.datacenter(self.datacenters.home_cache())?;
             if *requested != local {
@@ -438,8 +438,8 @@ impl Zone {
                 return Some(false);
             }
         }
-        let place = remote.unwrap_or(HOME);
-        let scope = if datacenter.is_some() { Scope::Only(place) } else { Scope::ByPolicy };
+        let dc_index = remote.unwrap_or(HOME);
+        let scope = if datacenter.is_some() { Scope::Only(dc_index) } else { Scope::ByPolicy };
         let (records, types) = match node {
             Node::Empty => return Some(true),
             Node::Apex if wanted == RecordType::SOA => return only(self.soa()),
@@ -447,11 +447,11 @@ impl Zone {
             Node::Address(ip) => return only(record(ADDRESS_TTL, ip.into())),
             Node::App { label, tag, types } => (self.of_app(&label, tag, scope, search)?, types),
             Node::Query { label, types } => {
-                (self.of_app(&label, None, Scope::Preferably(place), search)?, types)
+                (self.of_app(&label, None, Scope::Preferably(dc_index), search)?, types)
             }
-            Node::Host(host) if host == self.own.0 && place == HOME => at(self.own.1.clone()),
+            Node::Host(host) if host == self.own.0 && dc_index == HOME => at(self.own.1.clone()),
             Node::Host(host) => {
-                let found = search.addresses(&self.hosts[place], host)?;
+                let found = search.addresses(&self.hosts[dc_index], host)?;
                 if found.is_empty() {
                     search.explain(|| Reason::UnknownHost);
                 }
@@ -514,7 +514,7 @@ impl Zone {
             return Some(Arc::default());
         }
         let datacenters = &self.datacenters;
-        let look = |place| search.app(datacenters, place, label);
+        let look = |dc_index| search.app(datacenters, dc_index, label);
         let chosen = datacenters.choose(scope, |listing| self.app_in(listing, label), look)?;
         let View { listing, stale_for, .. } =
             chosen.map_err(|error| search.explain(|| Reason::LookupFailed(error))).ok()?;

@@ -12,7 +12,7 @@ use super::content::{At, Content};
 use crate::checks::Check;
 use crate::consul_schema::{self, Fields, IGNORED_OF_CHECK, IGNORED_OF_SERVICE};
 use crate::service::Service;
-use tree::{Node, Object, Shape, is_named, quoted};
+use tree::{Node, NodeKind, Object, is_named, quoted};
 
 /// Consul's default timeout for a check that runs a command.
 const COMMAND_TIMEOUT: &str = "30s";
@@ -81,9 +81,9 @@ impl Content {
     }
 
     fn add_file(&mut self, top: Node) -> Result<(), At<String>> {
-        let mut top = match top.shape {
-            Shape::Object(fields) => Object { at: top.at, fields },
-            Shape::Plain(Value::Null) => return Ok(()),
+        let mut top = match top.kind {
+            NodeKind::Object(fields) => Object { at: top.at, fields },
+            NodeKind::Plain(Value::Null) => return Ok(()),
             _ => return Err((top.at, r#"write one object, as in `{"services": […]}`"#.into())),
         };
         for service in top.take_objects("services", "service")? {
@@ -109,14 +109,14 @@ impl Content {
         }
         self.ignore_fields(&mut object, &["connect", "proxy"], NO_MESH);
         self.ignore_fields(&mut object, &IGNORED_OF_SERVICE, "Roster has no equivalent");
-        let warning = object.find("weights").and_then(|weights| match &weights.shape {
-            Shape::Object(fields) => fields.iter().find(|(key, _)| is_named(key, "warning")),
-            Shape::Plain(_) | Shape::List(_) => None,
+        let warning = object.find("weights").and_then(|weights| match &weights.kind {
+            NodeKind::Object(fields) => fields.iter().find(|(key, _)| is_named(key, "warning")),
+            NodeKind::Plain(_) | NodeKind::List(_) => None,
         });
         if let Some((_, node)) = warning {
             self.ignore(node.at, "the weight `warning`", "Roster has no warning status");
         }
-        if let Some(Node { at, shape: Shape::Plain(Value::Bool(true)) }) =
+        if let Some(Node { at, kind: NodeKind::Plain(Value::Bool(true)) }) =
             object.find("enable_tag_override")
         {
             self.ignore(

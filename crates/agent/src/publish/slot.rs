@@ -41,7 +41,7 @@ pub(super) struct Writer<'a> {
 #[derive(Default)]
 pub(super) struct Slot {
     wanted: Option<Arc<Registration>>,
-    seen: Seen,
+    seen: ObservedState,
     /// The latest incarnation that this agent registered, or `None` if it has not registered the
     /// instance yet.
     pub incarnation: Option<Incarnation>,
@@ -65,7 +65,7 @@ pub(super) struct Slot {
 
 /// The last known state of this instance id in the cluster.
 #[derive(Default)]
-enum Seen {
+enum ObservedState {
     /// The state is unknown, so the agent must read the instance before writing it. A conditional
     /// write cannot replace this read. If the instance was restored from a backup, the condition
     /// would be evaluated as if the instance did not exist.
@@ -119,7 +119,8 @@ impl Slot {
         self.proven_at =
             is_healthy.then(|| self.proven_at.unwrap_or_else(|| Instant::now() + probation));
         self.rejected.take_if(|it| wanted.is_none_or(|wanted| !are_alike(wanted, &it.record)));
-        (self.wanted, self.is_probed) = (wanted.cloned(), is_probed);
+        self.wanted = wanted.cloned();
+        self.is_probed = is_probed;
     }
 
     pub fn is_wanted(&self) -> bool {
@@ -142,7 +143,11 @@ impl Slot {
     /// Returns the revision at which the agent saw that another process had registered this
     /// instance id. Returns `None` if the agent knows of no such registration.
     pub fn duplicate_read_at(&self) -> Option<Revision> {
-        if let Seen::Duplicate(duplicate) = &self.seen { Some(duplicate.read_at) } else { None }
+        if let ObservedState::Duplicate(duplicate) = &self.seen {
+            Some(duplicate.read_at)
+        } else {
+            None
+        }
     }
 
     /// Returns the time at which this service may take over its id from another process that has
@@ -158,15 +163,15 @@ impl Slot {
     /// stopped responding. Returns true only once for each such process.
     pub fn take_need_of_probe(&mut self) -> bool {
         let has_stopped = match &self.seen {
-            Seen::Absent => true,
-            Seen::Duplicate(duplicate) => !duplicate.may_respond() && !duplicate.is_silent,
-            Seen::Unknown | Seen::Own(_) => false,
+            ObservedState::Absent => true,
+            ObservedState::Duplicate(duplicate) => !duplicate.may_respond() && !duplicate.is_silent,
+            ObservedState::Unknown | ObservedState::Own(_) => false,
         };
         has_stopped && std::mem::take(&mut self.has_shared_address)
     }
 
     fn invalidate(&mut self) {
-        self.seen = Seen::Unknown;
+        self.seen = ObservedState::Unknown;
     }
 
     pub fn invalidate_duplicate(&mut self) {
@@ -178,7 +183,8 @@ impl Slot {
     /// Forgets what the cluster last reported about this instance. Called when the session has
     /// ended, because the cluster then removes all of the session's instances.
     pub fn forget(&mut self) {
-        (self.seen, self.rejected) = (Seen::Unknown, None);
+        self.seen = ObservedState::Unknown;
+        self.rejected = None;
     }
 
     /// Compares the locally known state of the instance with the cluster's state, and discards the
@@ -189,8 +195,10 @@ impl Slot {
     /// missing.
     pub fn audit(&mut self, as_of: Revision, listed: Option<Revision>) {
         let differs = match &self.seen {
-            Seen::Own(own) => own.revision <= as_of && listed != Some(own.revision),
-            Seen::Absent | Seen::Unknown | Seen::Duplicate(_) => listed.is_some(),
+            ObservedState::Own(own) => own.revision <= as_of && listed != Some(own.revision),
+            ObservedState::Absent | ObservedState::Unknown | ObservedState::Duplicate(_) => {
+                listed.is_some()
+            }
         };
         if differs {
             self.invalidate();
@@ -202,27 +210,29 @@ impl Slot {
         let put =
             |record: &Registration, revision| Some(Step::Put(record.clone().into(), revision));
         match (&self.seen, self.wanted.as_deref()) {
-            (Seen::Unknown, _) => Some(Step::Read),
-            (Seen::Own(own), None) => Some(Step::Delete(own.incarnation)),
-            (Seen::Own(own), Some(wanted)) if is_rejected => {
+            (ObservedState::Unknown, _) => Some(Step::Read),
+            (ObservedState::Own(own), None) => Some(Step::Delete(own.incarnation)),
+            (ObservedState::Own(own), Some(wanted)) if is_rejected => {
                 let record = with_health_of(wanted, &own.record);
                 put(&record, Some(own.revision))
                     .filter(|_| self.has_unconfirmed_write || record != own.record)
             }
-            (Seen::Own(own), Some(wanted))
+            (ObservedState::Own(own), Some(wanted))
                 if self.has_unconfirmed_write || *wanted != own.record =>
             {
                 put(wanted, Some(own.revision))
             }
-            (Seen::Absent, Some(wanted)) if !is_rejected && !self.has_shared_address => {
+            (ObservedState::Absent, Some(wanted)) if !is_rejected && !self.has_shared_address => {
                 put(wanted, None)
             }
-            (Seen::Duplicate(duplicate), Some(wanted))
+            (ObservedState::Duplicate(duplicate), Some(wanted))
                 if !is_rejected && self.may_replace(duplicate, wanted) =>
             {
                 put(wanted, Some(duplicate.revision))
             }
-            (Seen::Absent | Seen::Own(_) | Seen::Duplicate(_), _) => None,
+            (ObservedState::Absent | ObservedState::Own(_) | ObservedState::Duplicate(_), _) => {
+                None
+            }
         }
     }
 
@@ -248,7 +258,7 @@ impl Slot {
                 return Ok(());
             };
             // The request may change the cluster even if it fails or is cancelled.
-            let before = std::mem::replace(&mut self.seen, Seen::Unknown);
+            let before = std::mem::replace(&mut self.seen, ObservedState::Unknown);
             self.seen = match step {
                 Step::Read => self.read(writer, key).await?,
                 Step::Put(record, revision) => {
@@ -262,7 +272,7 @@ impl Slot {
                         // The instance is already gone, or belongs to another process by now.
                         Err(error) => tracing::debug!(app, id, %error, "deregistration rejected"),
                     }
-                    Seen::Absent
+                    ObservedState::Absent
                 }
             };
         }
@@ -274,11 +284,11 @@ impl Slot {
         })
     }
 
-    async fn read(&mut self, writer: &Writer<'_>, (app, id): &Key) -> Result<Seen, Error> {
+    async fn read(&mut self, writer: &Writer<'_>, (app, id): &Key) -> Result<ObservedState, Error> {
         let response = match writer.client.send(get(app, id)?).await {
             Err(why) if is_general_failure(&why) => return Err(why),
             // If the token may not read the app, a write will say so.
-            Err(_) => return Ok(Seen::Absent),
+            Err(_) => return Ok(ObservedState::Absent),
             Ok(response) => response,
         };
         let instance: Instance = response.json()?;
@@ -297,10 +307,10 @@ impl Slot {
                 self.wanted.as_ref().is_some_and(|it| have_same_address(it, &live.record));
             self.has_shared_address |=
                 self.incarnation.is_none() && self.is_probed && is_here && live.may_respond();
-            return Ok(Seen::Duplicate(live));
+            return Ok(ObservedState::Duplicate(live));
         }
         self.incarnation = Some(live.incarnation);
-        Ok(Seen::Own(live))
+        Ok(ObservedState::Own(live))
     }
 
     async fn put(
@@ -309,8 +319,8 @@ impl Slot {
         (app, id): &Key,
         record: Registration,
         replaces: Option<Revision>,
-        before: Seen,
-    ) -> Result<Seen, Error> {
+        before: ObservedState,
+    ) -> Result<ObservedState, Error> {
         let on_session = Registration { session: Some(writer.session.into()), ..record.clone() };
         let call = on_session.call(app, id)?;
         let call = match replaces {
@@ -338,7 +348,7 @@ impl Slot {
                 self.has_unconfirmed_write = false;
                 self.has_shared_address = false;
                 self.rejected.take_if(|_| is_whole);
-                Ok(Seen::Own(Live {
+                Ok(ObservedState::Own(Live {
                     record,
                     incarnation,
                     revision,
@@ -349,7 +359,7 @@ impl Slot {
             Err(why) if why.is(Code::InstanceExists) || why.is(Code::PreconditionFailed) => {
                 tracing::debug!(app, id, error = %why, "the instance changed concurrently; reading it again");
                 self.has_unconfirmed_write = false;
-                Ok(Seen::Unknown)
+                Ok(ObservedState::Unknown)
             }
             Err(why) if is_general_failure(&why) || why.is(Code::UnknownSession) || !is_whole => {
                 Err(why)
@@ -371,7 +381,7 @@ impl Slot {
     }
 
     fn report_duplicate(&mut self, (app, id): &Key) {
-        let duplicate = if let Seen::Duplicate(duplicate) = &self.seen {
+        let duplicate = if let ObservedState::Duplicate(duplicate) = &self.seen {
             Some(&duplicate.record)
         } else {
             None

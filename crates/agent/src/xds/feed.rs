@@ -20,10 +20,10 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::messages::{ASSIGNMENT, ClusterLoadAssignment, LocalityLbEndpoints, Resources};
-use crate::cache::{Listed, Listing, Need, Unknown, View, key_of};
+use crate::cache::{Freshness, Listed, Listing, Unknown, View, key_of};
 use crate::checks::short;
 use crate::datacenters::{Datacenters, HOME, Scope};
-use crate::downstreams::{Basis, Downstreams, Mark, Newest, Stamp};
+use crate::downstreams::{Downstreams, EntryVersion, Mark, Newest, SourceVersions};
 use crate::tasks::Tasks;
 use crate::yield_queue::YieldQueue;
 
@@ -107,19 +107,19 @@ pub(super) fn is_valid(name: &str) -> bool {
 pub(super) struct Feed {
     /// The latest list. It is `None` until data is available, because a client would treat an empty
     /// list as authoritative.
-    pub offers: watch::Receiver<Option<Offer>>,
+    pub updates: watch::Receiver<Option<FeedUpdate>>,
     pub newest: Newest,
 }
 
 #[derive(Clone)]
-pub(super) struct Offer {
+pub(super) struct FeedUpdate {
     pub list: Arc<List>,
-    pub standing: Standing,
-    pub basis: Basis,
+    pub status: ListStatus,
+    pub sources: SourceVersions,
 }
 
 #[derive(Clone, Copy, PartialEq)]
-pub(super) enum Standing {
+pub(super) enum ListStatus {
     Confirmed,
     /// The endpoint list may be outdated, because it was loaded from disk or came from a node
     /// without a leader. An xDS client may have received a newer list before the agent restarted.
@@ -160,17 +160,22 @@ impl Feed {
     /// Starts a background task that produces endpoint lists for `name`. The name must be valid. If
     /// `name` is `None`, the task produces only an empty endpoint list.
     fn start(tasks: &Tasks, context: Arc<FeedContext>, name: Option<String>) -> Self {
-        let (sender, offers) = watch::channel(None);
+        let (sender, updates) = watch::channel(None);
         let newest = Newest::default();
         let (made_of, left_out) = Default::default();
-        let mut maker =
-            Maker { context: context.clone(), sender, newest: newest.clone(), made_of, left_out };
-        let closed = maker.sender.clone();
+        let mut updater = FeedUpdater {
+            context: context.clone(),
+            sender,
+            newest: newest.clone(),
+            made_of,
+            left_out,
+        };
+        let closed = updater.sender.clone();
         tasks.spawn(async move {
             let made = async {
                 match name {
-                    Some(name) => context.queue.pace(maker.run(&name)).await,
-                    None => maker.withhold(),
+                    Some(name) => context.queue.pace(updater.run(&name)).await,
+                    None => updater.withhold(),
                 }
                 std::future::pending::<()>().await;
             };
@@ -179,13 +184,13 @@ impl Feed {
                 () = made => {}
             }
         });
-        Self { offers, newest }
+        Self { updates, newest }
     }
 }
 
-struct Maker {
+struct FeedUpdater {
     context: Arc<FeedContext>,
-    sender: watch::Sender<Option<Offer>>,
+    sender: watch::Sender<Option<FeedUpdate>>,
     newest: Newest,
     /// The cache snapshot from which the last endpoint list was built. It is `None` while the
     /// weights of new instances are still ramping up, because the list must then be rebuilt even if
@@ -196,7 +201,7 @@ struct Maker {
     left_out: usize,
 }
 
-impl Maker {
+impl FeedUpdater {
     async fn run(&mut self, name: &str) {
         let context = self.context.clone();
         let mut fetched = BTreeMap::new();
@@ -207,24 +212,24 @@ impl Maker {
             let mut miss = None;
             let key = key_of(app);
             let mut first_was_confirmed = None;
-            let look = |place: usize| {
+            let look = |dc_index: usize| {
                 let known =
-                    datacenters[place].try_get(&key).or_else(|| fetched.get(&place).cloned());
-                miss = known.is_none().then_some(place);
+                    datacenters[dc_index].try_get(&key).or_else(|| fetched.get(&dc_index).cloned());
+                miss = known.is_none().then_some(dc_index);
                 if let Some(Ok(View { stamp, was_confirmed: was, .. })) = &known {
-                    seen.push((place, *stamp));
+                    seen.push((dc_index, *stamp));
                     first_was_confirmed.get_or_insert(*was);
                 }
                 known
             };
             let chosen = datacenters.choose(scope, |listing| app_in(listing, app), look);
-            let change = |(place, stamp): &(usize, Stamp)| {
-                datacenters[*place].cache.wait_for_update(&key, *stamp)
+            let change = |(dc_index, stamp): &(usize, EntryVersion)| {
+                datacenters[*dc_index].cache.wait_for_update(&key, *stamp)
             };
             let mut changes = FuturesUnordered::from_iter(seen.iter().map(change));
-            if let Some(place) = miss {
+            if let Some(dc_index) = miss {
                 tokio::select! {
-                    view = datacenters[place].cache.get(app, Need::Cached) => drop(fetched.insert(place, view)),
+                    view = datacenters[dc_index].cache.get(app, Freshness::Cached) => drop(fetched.insert(dc_index, view)),
                     Some(()) = changes.next() => fetched.clear(),
                 }
                 continue;
@@ -237,18 +242,18 @@ impl Maker {
             }
             match chosen {
                 Some(Ok(view)) => {
-                    let mark = |(place, stamp): &(usize, Stamp)| Mark {
-                        remote: datacenters[*place].cache.remote.clone(),
+                    let mark = |(dc_index, stamp): &(usize, EntryVersion)| Mark {
+                        remote: datacenters[*dc_index].cache.remote.clone(),
                         app: app.into(),
                         stamp: *stamp,
                     };
-                    let standing = match (view.was_confirmed, first_was_confirmed) {
-                        (true, _) => Standing::Confirmed,
-                        (false, Some(true)) => Standing::LeavesHome,
-                        (false, _) => Standing::Unconfirmed,
+                    let status = match (view.was_confirmed, first_was_confirmed) {
+                        (true, _) => ListStatus::Confirmed,
+                        (false, Some(true)) => ListStatus::LeavesHome,
+                        (false, _) => ListStatus::Unconfirmed,
                     };
                     let marks = seen.iter().map(mark).collect();
-                    self.make(app, view.listing, standing, marks);
+                    self.make(app, view.listing, status, marks);
                 }
                 Some(Err(Unknown::Rejected(_))) => self.withhold(),
                 Some(Err(Unknown::Unreachable(_))) | None => {}
@@ -269,7 +274,7 @@ impl Maker {
         let qualified = name.rsplit_once('.').filter(|(app, _)| AppName::check(app).is_ok());
         let in_place = qualified.and_then(|(app, last)| {
             let at_home = || (datacenters.home_cache().try_datacenter()? == last).then_some(HOME);
-            Some((app, Scope::Only(datacenters.place_of_remote(last).or_else(at_home)?)))
+            Some((app, Scope::Only(datacenters.index_of_remote(last).or_else(at_home)?)))
         });
         in_place.unwrap_or((name, Scope::ByPolicy))
     }
@@ -277,13 +282,13 @@ impl Maker {
     fn withhold(&mut self) {
         self.made_of = None;
         self.leave_out(0);
-        self.offer(Some(Content::default()), Standing::Withheld, Basis::default());
+        self.publish(Some(Content::default()), ListStatus::Withheld, SourceVersions::default());
     }
 
-    fn make(&mut self, app: &str, listing: Arc<Listing>, standing: Standing, marks: Arc<[Mark]>) {
-        let basis = Basis { marks, ..self.newest.lock().clone() };
+    fn make(&mut self, app: &str, listing: Arc<Listing>, status: ListStatus, marks: Arc<[Mark]>) {
+        let sources = SourceVersions { marks, ..self.newest.lock().clone() };
         if self.made_of.as_ref().is_some_and(|it| Arc::ptr_eq(it, &listing)) {
-            return self.offer(None, standing, basis);
+            return self.publish(None, status, sources);
         }
         let policy = app_in(&listing, app).map(|it| listing.policy(it)).unwrap_or_default();
         let mut content = Content { own_zone_first: policy.own_zone_first, ..Content::default() };
@@ -314,7 +319,11 @@ impl Maker {
         }
         self.leave_out(left_out.len());
         self.made_of = is_warm.then(|| listing.clone());
-        self.offer(Some(content), standing, Basis { detail: detail.map(Into::into), ..basis });
+        self.publish(
+            Some(content),
+            status,
+            SourceVersions { detail: detail.map(Into::into), ..sources },
+        );
     }
 
     fn leave_out(&mut self, count: usize) {
@@ -323,10 +332,10 @@ impl Maker {
     }
 
     /// Publishes an endpoint list. Notifies the subscribed xDS streams if the list's content or its
-    /// status (`standing`) has changed. If `content` is `None`, the previous content is kept.
-    fn offer(&self, content: Option<Content>, standing: Standing, basis: Basis) {
-        self.sender.send_if_modified(|offer| {
-            let before = offer.take();
+    /// status has changed. If `content` is `None`, the previous content is kept.
+    fn publish(&self, content: Option<Content>, status: ListStatus, sources: SourceVersions) {
+        self.sender.send_if_modified(|update| {
+            let before = update.take();
             let list = match (content, before.clone()) {
                 (None, Some(same)) => same.list,
                 (Some(content), Some(same)) if same.list.content == content => same.list,
@@ -337,16 +346,16 @@ impl Maker {
                 }),
             };
             let version = list.version;
-            let basis = Basis { version, ..basis };
-            *self.newest.lock() = basis.clone();
-            *offer = Some(Offer { list, standing, basis });
-            before.is_none_or(|it| (it.list.version, it.standing) != (version, standing))
+            let sources = SourceVersions { version, ..sources };
+            *self.newest.lock() = sources.clone();
+            *update = Some(FeedUpdate { list, status, sources });
+            before.is_none_or(|it| (it.list.version, it.status) != (version, status))
         });
         self.context.downstreams.progress.send_replace(());
     }
 }
 
-impl Drop for Maker {
+impl Drop for FeedUpdater {
     fn drop(&mut self) {
         self.leave_out(0);
     }

@@ -30,13 +30,13 @@ use roster_wire::subscriber::STALLED_AFTER;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::feed::{FEEDS_MAX, Feed, Feeds, Offer, Standing};
+use super::feed::{FEEDS_MAX, Feed, FeedUpdate, Feeds, ListStatus};
 use super::messages::{
     ASSIGNMENT, CLUSTER, Cluster, DiscoveryRequest, LISTENER, Listener, METHOD, PREFIX_BYTES,
     Resources,
 };
 use crate::checks::short;
-use crate::downstreams::{Downstreams, LISTS_MAX, Presence, Who};
+use crate::downstreams::{DownstreamIdentity, Downstreams, LISTS_MAX, Presence};
 use crate::metrics::{GaugeGuard, Metrics};
 use crate::yield_queue::YieldQueue;
 
@@ -173,7 +173,7 @@ async fn converse(shared: &Streams, peer: &Peer, call: &mut Call) -> End {
         }
     };
     let node = first.node.take().unwrap_or_default();
-    let who = Who {
+    let who = DownstreamIdentity {
         app: Some(short(&node.cluster)).filter(|app| !app.is_empty()),
         protocol: "xds".into(),
         address: Some(peer.address).filter(|address| !address.is_loopback()),
@@ -288,7 +288,7 @@ struct Stream<'a> {
 
 struct Subscription {
     _feed: Arc<Feed>,
-    offers: watch::Receiver<Option<Offer>>,
+    updates: watch::Receiver<Option<FeedUpdate>>,
     /// True if the client may still have an endpoint list that it received on a previous xDS
     /// stream.
     came_with_one: bool,
@@ -308,16 +308,16 @@ struct Sent {
 
 impl Subscription {
     /// Returns the endpoint list that should be sent to the client now, if any.
-    fn due(&mut self, is_at_home: impl FnOnce() -> bool) -> Option<Offer> {
-        let offer = self.offers.borrow_and_update().clone()?;
+    fn due(&mut self, is_at_home: impl FnOnce() -> bool) -> Option<FeedUpdate> {
+        let update = self.updates.borrow_and_update().clone()?;
         let has_no_newer = self.sent.is_some() || !self.came_with_one;
-        let is_better = match offer.standing {
-            Standing::Confirmed => true,
-            Standing::Unconfirmed => has_no_newer,
-            Standing::LeavesHome => has_no_newer || is_at_home(),
-            Standing::Withheld => self.sent.is_none() && !self.came_with_one,
+        let is_better = match update.status {
+            ListStatus::Confirmed => true,
+            ListStatus::Unconfirmed => has_no_newer,
+            ListStatus::LeavesHome => has_no_newer || is_at_home(),
+            ListStatus::Withheld => self.sent.is_none() && !self.came_with_one,
         };
-        (is_better && self.sent != Some(offer.list.version)).then_some(offer)
+        (is_better && self.sent != Some(update.list.version)).then_some(update)
     }
 }
 
@@ -357,7 +357,7 @@ impl Stream<'_> {
         let Some(all) = self.assignments.as_mut().filter(|it| !it.is_empty()) else {
             return pending().await;
         };
-        let changes = all.values_mut().map(|it| it.offers.changed().boxed());
+        let changes = all.values_mut().map(|it| it.updates.changed().boxed());
         select_all(changes).await.0.map_err(|_| End::Lost)
     }
 
@@ -458,10 +458,10 @@ impl Stream<'_> {
             if !self.presence.subscribe(&name, feed.newest.clone(), former) {
                 return Err(too_many(LISTS_MAX, "subscriptions"));
             }
-            let offers = feed.offers.clone();
+            let updates = feed.updates.clone();
             all.insert(
                 name,
-                Subscription { _feed: feed, offers, came_with_one, sent: None, sent_as: 0 },
+                Subscription { _feed: feed, updates, came_with_one, sent: None, sent_as: 0 },
             );
         }
         if came_with_one {
@@ -477,10 +477,11 @@ impl Stream<'_> {
         let due = all
             .iter_mut()
             .filter_map(|(name, it)| Some((it.due(|| self.presence.is_at_home(name))?, name, it)));
-        let (offer, name, subscription) = due.min_by_key(|(.., it)| it.sent_as)?;
-        (subscription.sent, subscription.sent_as) = (Some(offer.list.version), self.responses + 1);
-        self.presence.record_sent(name, offer.basis);
-        let resources = offer.list.respond(name, &self.zone, self.is_java);
+        let (update, name, subscription) = due.min_by_key(|(.., it)| it.sent_as)?;
+        subscription.sent = Some(update.list.version);
+        subscription.sent_as = self.responses + 1;
+        self.presence.record_sent(name, update.sources);
+        let resources = update.list.respond(name, &self.zone, self.is_java);
         let name = name.clone();
         let sent = Sent { name, version: self.next_version(), at: Instant::now() };
         Some(resources.framed(&self.unacknowledged.insert(sent).version))

@@ -196,12 +196,13 @@ impl HostOptions {
         roster_logging::start(&self.log, self.log_format, io::sink)
             .map_err(|error| CommandError::Usage(format!("--log: {error}")))?;
         let connection = self.connection.connection()?;
-        let name = match &self.hostname {
-            Some(name) => name.clone(),
-            None => hostname::get()
-                .map(|name| name.to_string_lossy().into_owned())
-                .map_err(|e| format!("cannot read the name of this host: {e}; specify --hostname"))?,
-        };
+        let name =
+            match &self.hostname {
+                Some(name) => name.clone(),
+                None => hostname::get().map(|name| name.to_string_lossy().into_owned()).map_err(
+                    |e| format!("cannot read the name of this host: {e}; specify --hostname"),
+                )?,
+            };
         let ip = self.ip.clone().or_else(|| Some(own_address(&connection)?.to_string()));
         let ip = ip.ok_or_else(|| {
             format!(

@@ -16,8 +16,8 @@ use crate::commands::instance::key_and_value;
 use crate::show::output::CommandError;
 use crate::supervise::executable::check_command;
 use crate::supervise::family::reaping;
-use crate::supervise::process::{Process, Reach, exit_with};
-use crate::supervise::shutdown::{Caught, DEBOUNCE, STOPS, Signals};
+use crate::supervise::process::{Process, SignalTarget, exit_with};
+use crate::supervise::shutdown::{DEBOUNCE, ReceivedSignal, STOPS, Signals};
 
 #[derive(Debug, clap::Args)]
 pub struct RunService {
@@ -196,7 +196,7 @@ impl RunService {
         signals: &mut Signals,
     ) -> Result<(), CommandError> {
         let id = &service.id().to_owned();
-        let reach = if self.signal_all { Reach::All } else { Reach::Command };
+        let reach = if self.signal_all { SignalTarget::All } else { SignalTarget::Command };
         let process = match &self.command[..] {
             [] => None,
             command => Some(Process::start(command, &[], reach).await?),
@@ -254,7 +254,7 @@ impl RunService {
         };
         let began = Instant::now();
         let is_duplicate =
-            |caught: &Caught| caught.signal == first.signal && began.elapsed() < DEBOUNCE;
+            |caught: &ReceivedSignal| caught.signal == first.signal && began.elapsed() < DEBOUNCE;
         let mut drained = pin!(self.drain(agent, id));
         let stop = loop {
             tokio::select! {

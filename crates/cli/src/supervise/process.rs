@@ -19,7 +19,7 @@ use crate::supervise::family::{
     adopt_orphans, descendants, group_of, ignores, kill_descendants, own_children, reap,
     through_shells, traps_term, with_descendants,
 };
-use crate::supervise::shutdown::{Caught, SIGNAL_OFFSET, STOPS, Signals};
+use crate::supervise::shutdown::{ReceivedSignal, SIGNAL_OFFSET, STOPS, Signals};
 
 /// Converts a child's exit status to a result that makes `roster` exit with the same code.
 pub(crate) fn exit_with(status: ExitStatus) -> Result<(), CommandError> {
@@ -33,7 +33,7 @@ pub(crate) fn exit_with(status: ExitStatus) -> Result<(), CommandError> {
 
 /// Which processes receive a forwarded signal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Reach {
+pub(crate) enum SignalTarget {
     /// Signal only the command itself, so that a server can shut down its own worker processes.
     ///
     /// If the command is or starts a shell, SIGINT and SIGQUIT are also sent to the shell's
@@ -60,7 +60,7 @@ pub(crate) struct Process {
     /// The helper process that leads the command's process group. `None` when running in a
     /// terminal, where the command does not get its own process group.
     guard: Option<Guard>,
-    reach: Reach,
+    target: SignalTarget,
     /// The stream of SIGCHLD signals.
     sigchld: Stream,
     /// The last stop signal that was sent to the command.
@@ -75,9 +75,9 @@ impl Process {
     pub async fn start(
         command: &[OsString],
         variables: &[(&str, &str)],
-        reach: Reach,
+        target: SignalTarget,
     ) -> Result<Self, CommandError> {
-        Self::spawn(command, variables, reach).await.map_err(|e| {
+        Self::spawn(command, variables, target).await.map_err(|e| {
             let executable = command.first().map(OsString::as_os_str).unwrap_or_default();
             note(&format!("cannot run {}: {e}", executable.display()));
             CommandError::Code(NOT_RUN)
@@ -87,7 +87,7 @@ impl Process {
     async fn spawn(
         command: &[OsString],
         variables: &[(&str, &str)],
-        reach: Reach,
+        target: SignalTarget,
     ) -> io::Result<Self> {
         adopt_orphans();
         let sigchld = signal(SignalKind::child())?;
@@ -100,7 +100,15 @@ impl Process {
             command.process_group(guard.group().as_raw_nonzero().get());
         }
         let pid = Pid::from_child(&command.spawn()?);
-        Ok(Self { pid, status: None, guard, reach, sigchld, stop: None, signalled: HashSet::new() })
+        Ok(Self {
+            pid,
+            status: None,
+            guard,
+            target,
+            sigchld,
+            stop: None,
+            signalled: HashSet::new(),
+        })
     }
 
     /// Waits for the command to exit, reaping orphans in the meantime. Cancel safe.
@@ -126,11 +134,11 @@ impl Process {
 
     /// Forwards a signal to the command or, if it has exited, to the processes that it left behind.
     /// Skips processes that already received the signal from the terminal (Ctrl-C, Ctrl-\).
-    pub fn pass_on(&mut self, Caught { signal, is_from_terminal }: Caught) {
+    pub fn pass_on(&mut self, ReceivedSignal { signal, is_from_terminal }: ReceivedSignal) {
         let roots = if self.status.is_none() { vec![self.pid] } else { self.children() };
         if is_from_terminal {
             self.send_outside(group_of(getpid()), self.recipients(roots, signal), signal);
-        } else if self.reach == Reach::All {
+        } else if self.target == SignalTarget::All {
             self.signal_all(signal);
         } else {
             self.send_outside(None, self.recipients(roots, signal), signal);
@@ -229,13 +237,13 @@ impl Process {
     }
 
     /// Returns the processes to which `signal` should be sent: the processes in `roots`, plus any
-    /// descendants that the [`Reach`] setting includes.
+    /// descendants that the [`SignalTarget`] setting includes.
     fn recipients(&self, roots: Vec<Pid>, signal: Signal) -> Vec<Pid> {
-        match self.reach {
-            Reach::Command if signal != Signal::INT && signal != Signal::QUIT => roots,
-            Reach::Command => through_shells(roots, traps_term),
-            Reach::Script => through_shells(roots, |_| false),
-            Reach::All => with_descendants(roots, |_, _| true),
+        match self.target {
+            SignalTarget::Command if signal != Signal::INT && signal != Signal::QUIT => roots,
+            SignalTarget::Command => through_shells(roots, traps_term),
+            SignalTarget::Script => through_shells(roots, |_| false),
+            SignalTarget::All => with_descendants(roots, |_, _| true),
         }
     }
 

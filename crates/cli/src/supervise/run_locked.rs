@@ -10,7 +10,7 @@ use rustix::process::Signal;
 use tokio::time::{Instant, timeout_at};
 
 use crate::show::output::{CONFLICT, CommandError, note};
-use crate::supervise::process::{Process, Reach, exit_with};
+use crate::supervise::process::{Process, SignalTarget, exit_with};
 use crate::supervise::shutdown::Signals;
 
 /// The session's TTL is divided by this number to get the grace period between SIGTERM and SIGKILL.
@@ -58,7 +58,7 @@ impl LockedCommand<'_> {
     ) -> Result<(), CommandError> {
         let token = held.fencing_token().to_string();
         let variables = [self.name, ("ROSTER_FENCING_TOKEN", &token)];
-        let mut process = Process::start(self.command, &variables, Reach::Script).await?;
+        let mut process = Process::start(self.command, &variables, SignalTarget::Script).await?;
         let loss = tokio::select! {
             status = wait_for_exit(&mut process, signals) => {
                 process.dismiss_guard();

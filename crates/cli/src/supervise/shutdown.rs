@@ -113,7 +113,7 @@ pub fn on_signals() -> io::Result<StopSignals> {
 
 /// A signal that this process has received.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Caught {
+pub(crate) struct ReceivedSignal {
     pub signal: Signal,
     /// Whether the signal came from the terminal, as with Ctrl-C. If so, the whole process group
     /// has received it.
@@ -171,14 +171,14 @@ impl Signals {
     }
 
     /// Waits for a signal. Cancel safe.
-    pub async fn caught(&mut self) -> Caught {
+    pub async fn caught(&mut self) -> ReceivedSignal {
         let of_terminals = [Signal::INT, Signal::QUIT, Signal::TSTP, Signal::WINCH];
         loop {
             let arrived =
                 self.0.pending().find_map(|one| Some((with_number(one.signal)?, one.process)));
             if let Some((signal, sender)) = arrived {
                 let is_from_terminal = sender.is_none() && of_terminals.contains(&signal);
-                return Caught { signal, is_from_terminal };
+                return ReceivedSignal { signal, is_from_terminal };
             }
             // The signal handler writes a byte to this socket for each signal.
             drop(self.0.get_read_mut().read_u8().await);

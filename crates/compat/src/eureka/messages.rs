@@ -64,7 +64,7 @@ pub(crate) fn status_named(name: &str) -> Option<&'static str> {
 /// health and metadata), so they are removed with the instance. They are independent of any drain
 /// or maintenance that an operator sets in Roster.
 #[derive(Clone, Copy)]
-pub(crate) struct Standing {
+pub(crate) struct EurekaStatus {
     pub status: &'static str,
     /// The status that was forced through Eureka's override API, if any. The override applies only
     /// when the instance reports its own status as `UP` or `OUT_OF_SERVICE`. If the instance
@@ -72,7 +72,7 @@ pub(crate) struct Standing {
     pub overridden: Option<&'static str>,
 }
 
-impl Standing {
+impl EurekaStatus {
     pub fn of(instance: &Instance) -> Self {
         let health = instance.profile.health();
         let status = match health.status {
@@ -161,7 +161,7 @@ pub(crate) struct Registration {
     /// field are filled in later, because they depend on any existing registration.
     profile: Profile,
     stored: Map<String, Value>,
-    standing: Standing,
+    standing: EurekaStatus,
     dirty_ms: Option<u64>,
 }
 
@@ -269,7 +269,7 @@ impl Registration {
                 ..Profile::default()
             },
             stored,
-            standing: Standing {
+            standing: EurekaStatus {
                 status: status("status").unwrap_or("UP"),
                 overridden: overridden.filter(|status| *status != "UNKNOWN"),
             },
@@ -289,7 +289,7 @@ impl Registration {
     /// registered instance, if any. If the registration has no `lastDirtyTimestamp`, `now_ms` is
     /// used.
     pub fn profile(&self, live: Option<&Instance>, now_ms: u64) -> Result<Profile, Invalid> {
-        let standing = self.standing.after(live.map(Standing::of));
+        let standing = self.standing.after(live.map(EurekaStatus::of));
         let mut metadata = BTreeMap::clone(&self.profile.metadata);
         metadata.extend(standing.overridden.map(|status| (OVERRIDE.into(), status.into())));
         metadata_within(metadata.iter().map(|(key, value)| (key.as_str(), value.as_str())))?;
@@ -318,7 +318,7 @@ pub(crate) fn status(member: &Member<'_>) -> &'static str {
     match member.state {
         State::Draining | State::Maintenance => "OUT_OF_SERVICE",
         State::Up | State::Suspect | State::Starting | State::Unhealthy => {
-            Standing::of(member.instance).status
+            EurekaStatus::of(member.instance).status
         }
     }
 }
@@ -343,7 +343,7 @@ pub(crate) fn instance(member: &Member<'_>, ttl_ms: u64, action: &str) -> Value 
         "hostName": endpoint.host,
         "ipAddr": endpoint.host,
         "status": status(member),
-        "overriddenStatus": Standing::of(instance).overridden.unwrap_or("UNKNOWN"),
+        "overriddenStatus": EurekaStatus::of(instance).overridden.unwrap_or("UNKNOWN"),
         "port": port_value(stored_port("port").unwrap_or((endpoint.port, true))),
         "securePort": port_value(stored_port("securePort").unwrap_or((SECURE_PORT, false))),
         "countryId": 1,

@@ -50,8 +50,8 @@ use tokio::time::Instant;
 
 use crate::discovery::{Apps, Member, cached_lists, instance_count, joined, push_item};
 use crate::eureka::messages::{
-    Registration, STATUSES, Standing, dirty_ms, instance, is_plain_key, payload_dirtied, read_xml,
-    status, status_named, vips, write_xml,
+    EurekaStatus, Registration, STATUSES, dirty_ms, instance, is_plain_key, payload_dirtied,
+    read_xml, status, status_named, vips, write_xml,
 };
 use crate::eureka::query::{DirtyParams, EndOverrideParams, OverrideParams, RegionsParams};
 use crate::eureka::vips::{FIELDS, is_shown};
@@ -886,7 +886,7 @@ async fn heartbeat(
     result.map_err(|why| ApiError::from(why).at(revision))?;
     let is_outdated = |version: Arc<Version>| {
         version.catalog.instance(&key).is_some_and(|live| {
-            Standing::of(live).status == "UNKNOWN"
+            EurekaStatus::of(live).status == "UNKNOWN"
                 || sent_ms.is_some_and(|sent| dirty_ms(live).is_some_and(|stored| stored < sent))
         })
     };
@@ -947,7 +947,7 @@ async fn override_status(
     let sent_ms = dirty.last_dirty_timestamp;
     let status = status_value(&params.value)?;
     // As in Eureka, setting the status that the instance already has creates no override.
-    let after = Standing { status, overridden: Some(status) };
+    let after = EurekaStatus { status, overridden: Some(status) };
     set_standing(&api, key, sent_ms, |before| (before.status != status).then_some(after)).await
 }
 
@@ -972,7 +972,7 @@ async fn clear_override(
 ) -> Result<ApiResponse, ApiError> {
     let sent_ms = dirty.last_dirty_timestamp;
     let status = status_value(params.value.as_deref().unwrap_or("UNKNOWN"))?;
-    let after = Standing { status, overridden: None };
+    let after = EurekaStatus { status, overridden: None };
     set_standing(&api, key, sent_ms, |before| before.overridden.map(|_| after)).await
 }
 
@@ -987,12 +987,12 @@ async fn set_standing(
     api: &Api,
     key: InstanceKey,
     sent_ms: Option<u64>,
-    after: impl Fn(Standing) -> Option<Standing>,
+    after: impl Fn(EurekaStatus) -> Option<EurekaStatus>,
 ) -> Result<ApiResponse, ApiError> {
     let key = upper_key(key)?;
     let patch = |catalog: &Catalog, condition| {
         let live = catalog.instance(&key).ok_or_else(|| unknown_instance(&key))?;
-        let Some(after) = after(Standing::of(live)) else { return Ok(None) };
+        let Some(after) = after(EurekaStatus::of(live)) else { return Ok(None) };
         Ok(Some(Command::Patch(Patch {
             key: key.clone(),
             incarnation: None,

@@ -7,7 +7,7 @@ use roster_api::error::ApiError;
 use roster_api::http::query::Query;
 use roster_api::http::response::{ApiResponse, HandlerResult};
 use roster_api::reads::background::{TimedOut, YieldTimer};
-use roster_api::reads::filter::Wanted;
+use roster_api::reads::filter::InstanceFilter;
 use roster_api::reads::lists::ListCache;
 use roster_api::reads::shared_responses::{Compression, ListRequest};
 use roster_api::route::{Routes, routes};
@@ -66,7 +66,7 @@ async fn targets(
     compression: Compression,
     Query(TargetsParams { app, filter }): Query<TargetsParams>,
 ) -> HandlerResult {
-    let wanted = Wanted::new(filter.as_deref(), None)?;
+    let wanted = InstanceFilter::new(filter.as_deref(), None)?;
     let apps = app.map_or_else(|| Apps::readable(&api), |app| Ok(Apps::One(app)))?;
     let version = api.read_even_without_leader(apps.subject()).await?;
     let cache_key = format!("prometheus {apps:?} {filter:?}");
@@ -110,7 +110,11 @@ fn encode(catalog: &Catalog, name: &AppName, app: &App) -> Bytes {
     list.into()
 }
 
-async fn matching(version: &Version, apps: &Apps, wanted: &Wanted) -> Result<Bytes, TimedOut> {
+async fn matching(
+    version: &Version,
+    apps: &Apps,
+    wanted: &InstanceFilter,
+) -> Result<Bytes, TimedOut> {
     let mut timer = YieldTimer::default();
     let mut list = Vec::new();
     for (name, app) in apps.of(&version.catalog) {

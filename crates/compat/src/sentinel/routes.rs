@@ -101,7 +101,7 @@ pub(crate) fn routes() -> Routes {
 /// An error from a Sentinel API handler. The variant determines the response format.
 /// `SentinelResponse` uses the error format of Sentinel's dashboard, `NotANumber` uses that of the
 /// dashboard's web framework, and `Error` uses Roster's own format.
-enum Declined {
+enum SentinelError {
     /// An error that is sent with HTTP status 200. In the body, `code` is -1 and `msg` is the given
     /// string.
     SentinelResponse(MachineRejection, String),
@@ -110,24 +110,24 @@ enum Declined {
     Error(ApiError),
 }
 
-impl<E: Into<ApiError>> From<E> for Declined {
+impl<E: Into<ApiError>> From<E> for SentinelError {
     fn from(error: E) -> Self {
         Self::Error(error.into())
     }
 }
 
-fn respond(uri: &Uri, result: Result<ApiResponse, Declined>) -> Response {
+fn respond(uri: &Uri, result: Result<ApiResponse, SentinelError>) -> Response {
     match result {
         Ok(response) => response.into_response(),
-        Err(Declined::SentinelResponse(_, msg)) => {
+        Err(SentinelError::SentinelResponse(_, msg)) => {
             ApiResponse::json(&Envelope::fail(-1, msg)).into_response()
         }
-        Err(Declined::NotANumber) => {
+        Err(SentinelError::NotANumber) => {
             let status = StatusCode::BAD_REQUEST;
             let body = BadRequest::at(uri.path(), status.as_u16());
             (status, ApiResponse::json(&body)).into_response()
         }
-        Err(Declined::Error(error)) => error.into_response(),
+        Err(SentinelError::Error(error)) => error.into_response(),
     }
 }
 
@@ -136,10 +136,10 @@ fn success() -> ApiResponse {
 }
 
 /// Parses a numeric field. An empty string is treated as missing.
-fn number<T: std::str::FromStr>(field: Option<&str>) -> Result<Option<T>, Declined> {
+fn number<T: std::str::FromStr>(field: Option<&str>) -> Result<Option<T>, SentinelError> {
     match field.map(str::trim) {
         None | Some("") => Ok(None),
-        Some(value) => value.parse().map(Some).map_err(|_| Declined::NotANumber),
+        Some(value) => value.parse().map(Some).map_err(|_| SentinelError::NotANumber),
     }
 }
 
@@ -159,7 +159,10 @@ struct MachineHeartbeat {
 
 /// Validates a heartbeat as Sentinel's dashboard does, in the same order and with the same
 /// messages.
-fn validate(fields: &MachineForm, Origin(origin): &Origin) -> Result<MachineHeartbeat, Declined> {
+fn validate(
+    fields: &MachineForm,
+    Origin(origin): &Origin,
+) -> Result<MachineHeartbeat, SentinelError> {
     let app_type: i32 = number(fields.app_type.as_deref())?.unwrap_or(0);
     let heartbeat_version: Option<i64> = number(fields.version.as_deref())?;
     let start_time: Option<u64> = number(fields.start_time.as_deref())?;
@@ -214,8 +217,8 @@ fn validate(fields: &MachineForm, Origin(origin): &Origin) -> Result<MachineHear
     })
 }
 
-fn rejected(why: MachineRejection, msg: impl Into<String>) -> Declined {
-    Declined::SentinelResponse(why, msg.into())
+fn rejected(why: MachineRejection, msg: impl Into<String>) -> SentinelError {
+    SentinelError::SentinelResponse(why, msg.into())
 }
 
 fn units(value: &str) -> usize {
@@ -250,9 +253,9 @@ async fn heartbeat(api: Api, uri: Uri, origin: Origin, content: Content) -> Resp
     let fields = read_form(&uri, &content);
     let result = handle_heartbeat(&api, &fields, &origin).await;
     let why = match &result {
-        Err(Declined::SentinelResponse(why, msg)) => Some((*why, msg.as_str())),
-        Err(Declined::NotANumber) => Some((MachineRejection::NotANumber, "not a number")),
-        Ok(_) | Err(Declined::Error(_)) => None,
+        Err(SentinelError::SentinelResponse(why, msg)) => Some((*why, msg.as_str())),
+        Err(SentinelError::NotANumber) => Some((MachineRejection::NotANumber, "not a number")),
+        Ok(_) | Err(SentinelError::Error(_)) => None,
     };
     if let Some((why, detail)) = why {
         let machine = sender_of(&fields, &origin);
@@ -276,7 +279,7 @@ async fn handle_heartbeat(
     api: &Api,
     fields: &MachineForm,
     origin: &Origin,
-) -> Result<ApiResponse, Declined> {
+) -> Result<ApiResponse, SentinelError> {
     let mut machine = validate(fields, origin)?;
     // A stale read is good enough to detect whether the heartbeat's fields differ from the
     // registered instance.
@@ -738,9 +741,9 @@ async fn handle_removal(
     api: &Api,
     name: AppName,
     fields: &RemovedForm,
-) -> Result<ApiResponse, Declined> {
-    let ip = fields.ip.as_deref().ok_or(Declined::NotANumber)?;
-    let port: i64 = number(fields.port.as_deref())?.ok_or(Declined::NotANumber)?;
+) -> Result<ApiResponse, SentinelError> {
+    let ip = fields.ip.as_deref().ok_or(SentinelError::NotANumber)?;
+    let port: i64 = number(fields.port.as_deref())?.ok_or(SentinelError::NotANumber)?;
     let version: Arc<Version> = api.read(&name, LINEARIZABLE_READ).await?;
     let failed = || ApiResponse::json(&Envelope::fail(1, "remove failed"));
     let Some(app) = version.catalog.app(&name) else { return Ok(success()) };

@@ -185,7 +185,9 @@ impl Restorer {
                 return None;
             }
             Record::Session { id, mut value } => {
-                (value.attachments, value.suspect, value.touched) = (0, false, revision);
+                value.attachments = 0;
+                value.suspect = false;
+                value.touched = revision;
                 self.sessions.push((id, value));
                 return None;
             }
@@ -204,7 +206,8 @@ impl Restorer {
                 // If the session is missing from the backup, keep the old id.
                 // `Catalog::verify_records` then reports the inconsistency.
                 instance.session = self.attach(instance.session).unwrap_or(instance.session);
-                (instance.incarnation, instance.revision) = (revision.into(), revision);
+                instance.incarnation = revision.into();
+                instance.revision = revision;
                 Record::Instance { key, value }
             }
             Record::Document { app, name, value } => {

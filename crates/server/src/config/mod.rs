@@ -157,10 +157,7 @@ impl FromStr for ClusterList {
         let mut addresses: Vec<_> = nodes.values().collect();
         addresses.sort();
         if let Some(pair) = addresses.windows(2).find(|pair| pair[0] == pair[1]) {
-            return Err(format!(
-                "{} is listed twice; each node needs its own address",
-                pair[0]
-            ));
+            return Err(format!("{} is listed twice; each node needs its own address", pair[0]));
         }
         match nodes.len() {
             0 => Err("the list is empty; expected 1=HOST:7500,2=HOST:7500,3=HOST:7500".into()),

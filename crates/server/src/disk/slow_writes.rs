@@ -66,7 +66,8 @@ impl WriteSpeed {
             return None;
         }
         let mean = Duration::from_nanos((all.sum - self.nanoseconds) / new_writes);
-        (self.writes, self.nanoseconds) = (writes, all.sum);
+        self.writes = writes;
+        self.nanoseconds = all.sum;
         // The threshold for "fast again" is lower than the one for "too slow", so that a borderline
         // disk does not flap between the two.
         let changed = if self.slow { mean * 4 < election } else { mean * 2 > election };

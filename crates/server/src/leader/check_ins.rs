@@ -38,7 +38,8 @@ impl CheckIns {
         }
         self.latest.extend(members.difference(&self.members).map(|node| (*node, now)));
         self.latest.retain(|node, at| members.contains(node) || now < *at + LEASE);
-        (self.term, self.members) = (term, members);
+        self.term = term;
+        self.members = members;
     }
 
     fn serving(&self, now: Instant) -> BTreeSet<NodeId> {

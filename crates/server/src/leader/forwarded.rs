@@ -15,7 +15,7 @@ const BYTES_PER_YIELD: usize = 64 * 1024;
 
 /// The reason why the leader rejects a forwarded command.
 #[derive(Debug, thiserror::Error)]
-pub enum Unacceptable {
+pub enum InvalidCommand {
     #[error("the command is {0} bytes long; the limit is {COMMAND_BYTES_MAX}")]
     TooLarge(usize),
     #[error(transparent)]
@@ -35,7 +35,7 @@ impl Leader {
     pub async fn propose_forwarded(
         &self,
         commands: Vec<EncodedCommand>,
-    ) -> Result<Vec<Proposed>, Unacceptable> {
+    ) -> Result<Vec<Proposed>, InvalidCommand> {
         let cluster_version =
             self.published.peek(|version| version.catalog.clock().cluster_version);
         let mut bytes = 0;
@@ -54,19 +54,19 @@ impl Leader {
 /// Validates a forwarded command. The command must be within the size limit, decode successfully,
 /// contain only valid numbers, and be supported by `cluster_version`. This ensures that every node
 /// can store, read and apply it.
-fn check(encoded: &EncodedCommand, cluster_version: u32) -> Result<(), Unacceptable> {
+fn check(encoded: &EncodedCommand, cluster_version: u32) -> Result<(), InvalidCommand> {
     if encoded.len() > COMMAND_BYTES_MAX {
-        return Err(Unacceptable::TooLarge(encoded.len()));
+        return Err(InvalidCommand::TooLarge(encoded.len()));
     }
     let command = encoded.decode()?;
     if command.cluster_version() > cluster_version {
-        return Err(Unacceptable::ClusterVersion {
+        return Err(InvalidCommand::ClusterVersion {
             needed: command.cluster_version(),
             cluster_version,
         });
     }
     if !has_valid_numbers(&command) {
-        return Err(Unacceptable::Numbers);
+        return Err(InvalidCommand::Numbers);
     }
     Ok(())
 }
@@ -104,6 +104,6 @@ mod tests {
         let cluster_version = Command::Tick.cluster_version();
         check(&encoded, cluster_version).expect("the cluster version is high enough");
         let why = check(&encoded, cluster_version - 1).expect_err("it is rejected");
-        assert!(matches!(why, Unacceptable::ClusterVersion { needed: 1, .. }), "{why}");
+        assert!(matches!(why, InvalidCommand::ClusterVersion { needed: 1, .. }), "{why}");
     }
 }

@@ -466,7 +466,8 @@ impl EvictionPolicy {
                     preserved.removed += pending.expired.weight();
                 }
             }
-            (pending.expired.may_preserve, pending.fault_of) = (may_preserve, None);
+            pending.expired.may_preserve = may_preserve;
+            pending.fault_of = None;
             self.add_pending(pending);
         }
     }

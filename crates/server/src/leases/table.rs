@@ -922,8 +922,8 @@ mod tests {
                 for marked in proposals.try_iter() {
                     self.expire(marked, touched, registered);
                 }
-                (touched, registered) =
-                    (Revision(round), if round.is_multiple_of(3) { stale } else { now });
+                touched = Revision(round);
+                registered = if round.is_multiple_of(3) { stale } else { now };
                 self.table.touch(S, Self::TTL, touched, registered);
             }
             (touched, registered)

@@ -105,8 +105,8 @@ impl CacheUpdater {
 
     fn send_ack(&self, state: &State, revision: Revision, mut callers: Vec<CallerBody>) {
         let mut reported = self.reported.lock();
-        (reported.lagging, reported.callers) =
-            (lagging(&callers, reported.requested), callers.clone());
+        reported.lagging = lagging(&callers, reported.requested);
+        reported.callers = callers.clone();
         let settling = state.settling(&callers);
         callers.sort_by_key(|it| (it.stalled, it.effective_revision(revision)));
         // One xDS client per app is enough to block that app's drains. If even those do not all

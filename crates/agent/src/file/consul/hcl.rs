@@ -7,7 +7,7 @@ use hcl_edit::parser::{Error, parse_body};
 use hcl_edit::structure::{Body, Structure};
 use serde_json::Value;
 
-use super::tree::{Node, Shape};
+use super::tree::{Node, NodeKind};
 use crate::file::content::At;
 
 /// The placeholder that is substituted for the `{` in `${` and `%{` before parsing.
@@ -34,48 +34,48 @@ pub(super) fn parse(text: &str) -> Result<Node, At<String>> {
     }
     let masked = text.replace("${", &format!("${MASK}")).replace("%{", &format!("%{MASK}"));
     let top = parse_body(&masked).map_err(|e| explain(text, &e))?;
-    Ok(Node { at: 0, shape: body(text, &top)? })
+    Ok(Node { at: 0, kind: body(text, &top)? })
 }
 
 fn start(part: &impl Span) -> usize {
     part.span().unwrap_or_default().start
 }
 
-fn body(text: &str, structures: &Body) -> Result<Shape, At<String>> {
+fn body(text: &str, structures: &Body) -> Result<NodeKind, At<String>> {
     let field = |structure: &Structure| {
         let at = start(structure);
-        let (key, shape) = match structure {
-            Structure::Attribute(it) => (&it.key, shape(text, &it.value)?),
+        let (key, kind) = match structure {
+            Structure::Attribute(it) => (&it.key, kind(text, &it.value)?),
             Structure::Block(it) if it.labels.len() > LABELS_MAX => {
                 return Err((at, format!("a block may have at most {LABELS_MAX} labels")));
             }
             // `a "b" {…}` is `a { b {…} }`.
             Structure::Block(it) => {
                 let labels = it.labels.iter().map(|label| unmasked(label));
-                let nest = |shape, label| Shape::Object(vec![(label, Node { at, shape })]);
+                let nest = |kind, label| NodeKind::Object(vec![(label, Node { at, kind })]);
                 (&it.ident, labels.rfold(body(text, &it.body)?, nest))
             }
         };
-        Ok((key.as_str().into(), Node { at, shape }))
+        Ok((key.as_str().into(), Node { at, kind }))
     };
-    structures.iter().map(field).collect::<Result<_, _>>().map(Shape::Object)
+    structures.iter().map(field).collect::<Result<_, _>>().map(NodeKind::Object)
 }
 
-fn shape(text: &str, expression: &Expression) -> Result<Shape, At<String>> {
+fn kind(text: &str, expression: &Expression) -> Result<NodeKind, At<String>> {
     let at = start(expression);
     let source = expression.span().and_then(|span| text.get(span)).unwrap_or_default();
     let value = match expression {
         Expression::Array(items) => {
-            let item = |it: &Expression| Ok(Node { at: start(it), shape: shape(text, it)? });
-            return items.iter().map(item).collect::<Result<_, _>>().map(Shape::List);
+            let item = |it: &Expression| Ok(Node { at: start(it), kind: kind(text, it)? });
+            return items.iter().map(item).collect::<Result<_, _>>().map(NodeKind::List);
         }
         Expression::Object(entries) => {
             let mut fields = Vec::new();
             for (key, value) in entries {
-                let node = Node { at: start(key), shape: shape(text, value.expr())? };
+                let node = Node { at: start(key), kind: kind(text, value.expr())? };
                 fields.push((name(text, key)?, node));
             }
-            return Ok(Shape::Object(fields));
+            return Ok(NodeKind::Object(fields));
         }
         Expression::Bool(value) => Ok(Value::Bool(*value.value())),
         Expression::Number(number) => match source.strip_prefix('0') {
@@ -94,7 +94,7 @@ fn shape(text: &str, expression: &Expression) -> Result<Shape, At<String>> {
         }
         _ => Err("expected a quoted string, a number, true, false, a list or an object"),
     };
-    value.map(Shape::Plain).map_err(|problem| (at, problem.into()))
+    value.map(NodeKind::Plain).map_err(|problem| (at, problem.into()))
 }
 
 fn name(text: &str, key: &ObjectKey) -> Result<String, At<String>> {

@@ -9,14 +9,14 @@ use serde::de::{MapAccess, Visitor};
 use serde_json::Value;
 use serde_json::value::RawValue;
 
-use super::tree::{Node, Shape};
+use super::tree::{Node, NodeKind};
 use crate::file::content::At;
 
 /// Parses a JSON file. If a key occurs more than once, the last value wins and the earlier
 /// occurrences are added to `duplicates`.
 pub(super) fn parse(text: &str, duplicates: &mut Vec<At<String>>) -> Result<Node, At<String>> {
     if text.trim().is_empty() {
-        return Ok(Node { at: 0, shape: Shape::Plain(Value::Null) });
+        return Ok(Node { at: 0, kind: NodeKind::Plain(Value::Null) });
     }
     // Parse as a `Value` first: unlike a raw value, it limits nesting to 128 levels, and its errors
     // have line numbers relative to the file.
@@ -30,20 +30,22 @@ pub(super) fn parse(text: &str, duplicates: &mut Vec<At<String>>) -> Result<Node
 
 /// Parses `part`, which must be a subslice of `text` that contains one JSON value.
 fn node(text: &str, part: &str, duplicates: &mut Vec<At<String>>) -> serde_json::Result<Node> {
-    let shape = if part.starts_with('{') {
+    let kind = if part.starts_with('{') {
         let mut fields = BTreeMap::new();
         for (key, raw) in serde_json::Deserializer::from_str(part).deserialize_map(Entries)? {
             let earlier = fields.insert(key.clone(), node(text, raw.get(), duplicates)?);
             duplicates.extend(earlier.map(|earlier| (earlier.at, key)));
         }
-        Shape::Object(fields.into_iter().collect())
+        NodeKind::Object(fields.into_iter().collect())
     } else if part.starts_with('[') {
         let items = serde_json::from_str::<Vec<&RawValue>>(part)?.into_iter();
-        Shape::List(items.map(|raw| node(text, raw.get(), duplicates)).collect::<Result<_, _>>()?)
+        NodeKind::List(
+            items.map(|raw| node(text, raw.get(), duplicates)).collect::<Result<_, _>>()?,
+        )
     } else {
-        Shape::Plain(serde_json::from_str(part)?)
+        NodeKind::Plain(serde_json::from_str(part)?)
     };
-    Ok(Node { at: part.as_ptr().addr() - text.as_ptr().addr(), shape })
+    Ok(Node { at: part.as_ptr().addr() - text.as_ptr().addr(), kind })
 }
 
 /// A visitor that collects all entries of an object, including duplicate keys.

@@ -13,10 +13,10 @@ pub(super) struct Node {
     /// The byte offset of this node in the file. For a value in a key-value pair, this is the
     /// offset of the key.
     pub at: usize,
-    pub shape: Shape,
+    pub kind: NodeKind,
 }
 
-pub(super) enum Shape {
+pub(super) enum NodeKind {
     Plain(Value),
     List(Vec<Node>),
     /// The key-value pairs of an object. In HCL, the same key may appear more than once.
@@ -50,23 +50,23 @@ impl Node {
     /// Returns whether this is a zero value. Templates emit zero values for fields that they do not
     /// use.
     fn is_zero(&self) -> bool {
-        match &self.shape {
-            Shape::Plain(value) => is_zero(value),
-            Shape::List(items) => items.is_empty(),
-            Shape::Object(fields) => fields.is_empty(),
+        match &self.kind {
+            NodeKind::Plain(value) => is_zero(value),
+            NodeKind::List(items) => items.is_empty(),
+            NodeKind::Object(fields) => fields.is_empty(),
         }
     }
 
     /// Converts the node to JSON. As in Consul, a list with a single object is treated as that
     /// object.
     fn to_json(&self) -> Result<Value, At<String>> {
-        match &self.shape {
-            Shape::Plain(value) => Ok(value.clone()),
-            Shape::List(items) => match &items[..] {
-                [only @ Self { shape: Shape::Object(_), .. }] => only.to_json(),
+        match &self.kind {
+            NodeKind::Plain(value) => Ok(value.clone()),
+            NodeKind::List(items) => match &items[..] {
+                [only @ Self { kind: NodeKind::Object(_), .. }] => only.to_json(),
                 _ => items.iter().map(Self::to_json).collect(),
             },
-            Shape::Object(fields) => to_map(fields, str::to_owned).map(Value::Object),
+            NodeKind::Object(fields) => to_map(fields, str::to_owned).map(Value::Object),
         }
     }
 }
@@ -118,9 +118,9 @@ impl Object {
     pub fn take_objects(&mut self, many: &str, one: &str) -> Result<Vec<Self>, At<String>> {
         let mut objects = Vec::new();
         for (key, node) in [self.take(&[many]), self.take(&[one])].into_iter().flatten() {
-            let items = if let Shape::List(items) = node.shape { items } else { vec![node] };
-            for Node { at, shape } in items {
-                let Shape::Object(fields) = shape else {
+            let items = if let NodeKind::List(items) = node.kind { items } else { vec![node] };
+            for Node { at, kind } in items {
+                let NodeKind::Object(fields) = kind else {
                     return Err((
                         at,
                         format!("`{key}` must be an object (`{{ … }}`) or a list of objects"),

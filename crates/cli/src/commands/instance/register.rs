@@ -264,7 +264,8 @@ impl Register {
             line.insert("op".into(), json!(Op::Register));
             let mut item: ItemBody = parse(line)?;
             if let Some(session) = session {
-                (item.session, item.ttl) = (Some(session.into()), None);
+                item.session = Some(session.into());
+                item.ttl = None;
             } else {
                 item.ttl = item.ttl.or(self.ttl.map(|Span(ttl)| ttl.into()));
             }

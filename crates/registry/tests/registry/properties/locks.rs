@@ -102,7 +102,8 @@ impl Model {
                 return Err(RejectionKind::Held);
             }
             existing.value = c.value.clone();
-            (existing.last_request, existing.is_retried) = (c.request_id, true);
+            existing.last_request = c.request_id;
+            existing.is_retried = true;
             return Ok(Reply::AcquireLock(Acquisition::queued(existing.fencing_token)));
         }
         queue.push(LockRequest {

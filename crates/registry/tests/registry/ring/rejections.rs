@@ -158,7 +158,8 @@ proptest! {
         let [epoch, seed, replicas] = numbers;
         let mut description = Ring::new(seed, 1).description("g");
         description.epoch.0 = epoch;
-        (description.seed, description.replicas) = (seed, replicas);
+        description.seed = seed;
+        description.replicas = replicas;
         description.workers = workers.into_iter().map(|(id, weight)| (id.into(), weight)).collect();
         description.slots = slots;
         if let Ok(view) = View::try_from(description) {

@@ -92,7 +92,8 @@ impl Reference {
         if shard.deleted {
             self.shards.remove(id);
         } else if let Some(next) = shard.next.take() {
-            (shard.holder, shard.fencing_token) = (Some(next), at);
+            shard.holder = Some(next);
+            shard.fencing_token = at;
         } else {
             shard.holder = None;
         }
@@ -103,7 +104,8 @@ impl Reference {
         for (id, shard) in self.shards.iter_mut().filter(|(_, shard)| !shard.deleted) {
             let target = target.get(id);
             if shard.holder.is_none() && target.is_some() {
-                (shard.holder, shard.fencing_token) = (target.cloned(), at);
+                shard.holder = target.cloned();
+                shard.fencing_token = at;
             } else if shard.holder.as_ref() == target {
                 shard.next = None;
             } else {

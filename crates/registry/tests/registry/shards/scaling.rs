@@ -41,7 +41,8 @@ fn simulate(
             seen(now_ms, shards, state.as_ref(), &after)?;
             state = Some(after);
         }
-        (now_ms, shards) = (change_ms, *changed);
+        now_ms = change_ms;
+        shards = *changed;
         let after = next(policy, state.as_ref(), shards, now_ms);
         seen(now_ms, shards, state.as_ref(), &after)?;
         state = Some(after);

@@ -39,7 +39,8 @@ impl EvictionPolicy {
     pub fn set_unreachable(&mut self, down: &BTreeMap<NodeId, u64>, now: u64) {
         for (node, late) in down {
             let fault = self.faults.entry(*node).or_default();
-            (fault.back, fault.late) = (None, *late);
+            fault.back = None;
+            fault.late = *late;
         }
         let back: Vec<_> = self
             .faults

@@ -140,11 +140,13 @@ async fn elect_if_down(raft: &Raft, link: &Link, candidacy: &Candidacy, round_tr
         // line and `elect` below.
         let Ok(vote) = raft.with_raft_state(|state| *state.vote_ref()).await else { return };
         if voted != Some(vote) {
-            (voted, since) = (Some(vote), Instant::now());
+            voted = Some(vote);
+            since = Instant::now();
         }
         if vote.committed || since.elapsed() >= retry_after {
             if !vote.committed {
-                (since, retry_after) = (Instant::now(), retry_after * 2);
+                since = Instant::now();
+                retry_after *= 2;
             }
             sometimes!("an election began because the leader's port was closed");
             if raft.trigger().elect(true).await.is_err() {
