@@ -252,8 +252,16 @@ struct Listing {
 
 impl Listing {
     fn new(limit: usize, node: NodeId, changed: Revision, now: Instant) -> Self {
-        let (waited_for, stalled, count, has_more_to_wait_for) = Default::default();
-        Self { limit, node, changed, now, waited_for, stalled, count, has_more_to_wait_for }
+        Self {
+            limit,
+            node,
+            changed,
+            now,
+            waited_for: Vec::new(),
+            stalled: Vec::new(),
+            count: 0,
+            has_more_to_wait_for: false,
+        }
     }
 
     /// Adds the subscriber `entry` to the listing. If `caller` is given, adds `caller` instead. A

@@ -74,8 +74,8 @@ fn assert_nothing_is_left(dir: &Path) {
 
 #[tokio::test]
 async fn a_small_fleet_yields_every_metric_and_leaves_nothing_behind() {
-    let (dir, result) =
-        (TempDir::new().expect("a directory"), TempDir::new().expect("a directory"));
+    let dir = TempDir::new().expect("a directory");
+    let result = TempDir::new().expect("a directory");
     let file = result.path().join("metrics.json");
     let json = ["--json", file.to_str().expect("text")];
     let (output, text) = ended(bench_scale(dir.path(), &json)).await;

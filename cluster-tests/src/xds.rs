@@ -65,8 +65,15 @@ impl Connection {
         let (response, output) = requests.send_request(request, false).map_err(stringify)?;
         let input = response.await.map_err(stringify)?.into_body();
         let node = Node { id: "caller".into(), cluster: "shop".into(), ..Node::default() };
-        let (accepted, names, last, unparsed) = Default::default();
-        Ok(Stream { node, accepted, names, last, output, input, unparsed })
+        Ok(Stream {
+            node,
+            accepted: String::default(),
+            names: Vec::new(),
+            last: DiscoveryResponse::default(),
+            output,
+            input,
+            unparsed: BytesMut::default(),
+        })
     }
 }
 

@@ -484,7 +484,8 @@ async fn an_acquisition_continues_at_the_next_node_with_the_remaining_wait() {
     let client = client(&[&first, &second]);
     let acquired = client.acquire_lock("db", "4", "me", LockMode::Exclusive, wait).await;
     assert_eq!(acquired.expect("acquired").fencing_token.0, 5);
-    let [before, after] = [body(&first, "/acquire"), body(&second, "/acquire")];
+    let before = body(&first, "/acquire");
+    let after = body(&second, "/acquire");
     let left = |body: &Value| humantime::parse_duration(body["wait"].as_str()?).ok();
     assert!(left(&after) < left(&before) && left(&before) <= Some(wait), "{before} {after}");
     assert_eq!(after["owner"], "me");

@@ -181,7 +181,7 @@ async fn local_lookups_check_the_number_of_replicas() {
 #[tokio::test]
 async fn workers_left_out_of_a_full_ring_are_shown() {
     let mut full = ring();
-    full["left_out"] = json!(["f8", "f\u{1b}9"]);
+    full["omitted_workers"] = json!(["f8", "f\u{1b}9"]);
     let (_, out, error, _) = run(&["ring", "get", "fetchers"], respond(full)).await;
     let last = out.lines().last().expect("a line");
     assert_eq!(

@@ -88,13 +88,16 @@ impl Drain {
             timeout_at(self.deadline.max(Instant::now() + FIRST_ROUND_MIN), poll_nodes(&unknown));
         let mut round = first.await.map_or(unknown, Round::from);
         let mut pause = PAUSE_MIN;
-        let (mut has_waited_for_named, mut direct, mut relayed) = Default::default();
+        let mut has_waited_for_named = false;
+        let mut direct = Settling::default();
+        let mut relayed = Settling::default();
         let (complete, settling) = loop {
             let now = Instant::now();
             let is_acknowledged = round.named.values().all(|it| it.view.stalled);
             let is_delivered = round.has_reached_unnamed();
-            let settling = Settling::left(&mut direct, round.settles_in, is_delivered, now)
-                .max(Settling::left(&mut relayed, round.relays_in, is_acknowledged, now));
+            let direct_left = direct.left(round.settles_in, is_delivered, now);
+            let relayed_left = relayed.left(round.relays_in, is_acknowledged, now);
+            let settling = direct_left.max(relayed_left);
             let complete = is_acknowledged && is_delivered && settling.is_none();
             if complete || now >= self.deadline {
                 break (complete, settling);

@@ -219,7 +219,7 @@ fn describe(version: &Version, app: &AppName, encoding: Encoding) -> HandlerResu
     let ring = find_ring(version, app)?;
     let view = RingView {
         description: ring.description(app.as_str()),
-        left_out: left_out(&version.catalog, app, ring),
+        omitted_workers: omitted_workers(&version.catalog, app, ring),
     };
     Ok(ApiResponse::encoded(encoding, &view).etag(ring.epoch()))
 }
@@ -231,7 +231,7 @@ fn find_ring<'a>(version: &'a Version, app: &AppName) -> Result<&'a Arc<Ring>, R
 
 /// Returns the instances that are up but not on the ring, because adding them would exceed the
 /// ring's limit on total weight.
-fn left_out(catalog: &Catalog, app: &AppName, ring: &Ring) -> Vec<String> {
+fn omitted_workers(catalog: &Catalog, app: &AppName, ring: &Ring) -> Vec<String> {
     let Some(entry) = catalog.app(app) else { return Vec::new() };
     let counts = catalog.counts(app);
     if counts[Seen::Up] + counts[Seen::Suspect] == ring.len() as u64 {

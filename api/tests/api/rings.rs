@@ -356,13 +356,13 @@ async fn workers_without_a_slot_are_listed() {
     server.call("POST /v1/instances:batch", &json!({"items": items}).to_string()).await;
     server.call(&format!("PUT {RING}"), "").await;
     let ring = server.get(RING).await.json();
-    assert_eq!(ring["left_out"], json!(["f1024", "f1025"]));
+    assert_eq!(ring["omitted_workers"], json!(["f1024", "f1025"]));
     let path = "/v1/apps/fetchers/instances/f1024/override";
     server.call(&format!("PUT {path}"), r#"{"state":"maintenance"}"#).await;
     let ring = server.get(RING).await.json();
-    assert_eq!(ring["left_out"], json!(["f1025"]), "the other one is not eligible anyway");
+    assert_eq!(ring["omitted_workers"], json!(["f1025"]), "the other one is not eligible anyway");
     server.call("DELETE /v1/apps/fetchers/instances/f1025", "").await;
-    assert_eq!(server.get(RING).await.json().get("left_out"), None);
+    assert_eq!(server.get(RING).await.json().get("omitted_workers"), None);
 }
 
 #[tokio::test(start_paused = true)]

@@ -231,7 +231,7 @@ function ringStats(ring, workers, shares) {
       stat('Seed', number(ring.seed)),
       shares.keys >= ring.slots.length * KEYS_PER_SLOT_MIN
         ? stat('Deviation from fair shares', deviations.length > 0 ? `${extreme(Math.min)} to ${extreme(Math.max)} %` : '–') : null),
-    ring.left_out?.length > 0 ? el('p', { class: 'warning' }, `${plural(ring.left_out.length, 'instance')} not on the ring, because it has no slots left: use smaller weights.`) : null,
+    ring.omitted_workers?.length > 0 ? el('p', { class: 'warning' }, `${plural(ring.omitted_workers.length, 'instance')} not on the ring, because it has no slots left: use smaller weights.`) : null,
     el('p', { class: 'quiet' }, `Shares are measured with ${number(shares.keys)} sample keys. `, ring.slots.length > ARCS_MAX ? 'Each arc is the share of a worker, because there are too many slots to draw.' : 'Each arc is a slot. Keys of vacant slots belong to the other workers.'),
   ];
 }

@@ -131,7 +131,7 @@ def test_a_description_with_one_invalid_field_is_rejected(change: Dict[str, Any]
 
 
 def test_unknown_fields_are_ignored() -> None:
-    view = RingView.from_description({**GOOD, "left_out": ["c"], "addresses": {"a": "10.0.0.1"}})
+    view = RingView.from_description({**GOOD, "omitted_workers": ["c"], "addresses": {"a": "10.0.0.1"}})
     assert (view.epoch, view.workers) == (7, (("a", 1), ("b", 2)))
 
 

@@ -23,7 +23,7 @@ def description(epoch: int, *workers: str) -> Dict[str, Any]:
         "replicas": 1,
         "workers": [[worker, 1] for worker in workers],
         "slots": list(range(len(workers))),
-        "left_out": [],
+        "omitted_workers": [],
     }
 
 

@@ -117,15 +117,14 @@ impl Fuzzer {
             let distance = impair(Impairment::Delay(any_ms(0..=100)), is_far_route);
             far = Some((cluster, distance));
         }
-        let (lists, resolved, stopped, away) = Default::default();
         let edge = Rc::new(Edge {
             nodes: self.members.keys().chain(self.broken.keys()).copied().collect(),
             token: self.setup.has_tokens().then(|| setup::token_secret(setup::PLAIN)),
             far,
-            lists,
-            resolved,
-            stopped,
-            away,
+            lists: RefCell::default(),
+            resolved: RefCell::default(),
+            stopped: RefCell::default(),
+            away: RefCell::default(),
             cut_off_until: None.into(),
             restarts: false.into(),
             has_faults: true.into(),

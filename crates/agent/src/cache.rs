@@ -245,9 +245,18 @@ impl Cache {
         let entries = valid.map(entry).collect();
         let began_after = persisted.began_after;
         let state = Mutex::new(State { entries, began_after, floor: 1, ..State::default() });
-        let (wants, regrouped, changed, moved) = Default::default();
         let datacenter = watch::Sender::new(persisted.datacenter.ok_or_else(Unknown::late));
-        Self { remote, state, wants, regrouped, changed, moved, datacenter, wanted, progress }
+        Self {
+            remote,
+            state,
+            wants: Notify::new(),
+            regrouped: Notify::new(),
+            changed: Arc::default(),
+            moved: Notify::new(),
+            datacenter,
+            wanted,
+            progress,
+        }
     }
 
     pub fn to_persisted(&self) -> PersistedCache {
@@ -326,8 +335,8 @@ impl Cache {
         self.wants.notify_one();
     }
 
-    /// Invalidates the cache for reads that use [`Freshness::Ordered`]. Each such read then waits until
-    /// the requested name has been fetched from the cluster again.
+    /// Invalidates the cache for reads that use [`Freshness::Ordered`]. Each such read then waits
+    /// until the requested name has been fetched from the cluster again.
     ///
     /// Call this method when the host has written or read data that the cache may not have received
     /// yet.

@@ -66,8 +66,7 @@ pub(crate) struct SourceVersions {
     pub detail: Option<Arc<str>>,
 }
 
-/// A shared handle to the `SourceVersions` of a subscription's newest instance list. The `SourceVersions` records
-/// which versions of the cached apps were used to build the list.
+/// A shared handle to the [`SourceVersions`] of a subscription's newest instance list.
 pub(crate) type Newest = Arc<Mutex<SourceVersions>>;
 
 pub(crate) struct Downstreams {
@@ -270,8 +269,14 @@ impl Downstreams {
 
 impl Downstream {
     fn new(who: DownstreamIdentity) -> Self {
-        let (lists, owes_since, expected_until, is_inherited, former) = Default::default();
-        Self { who, lists, owes_since, expected_until, is_inherited, former }
+        Self {
+            who,
+            lists: BTreeMap::new(),
+            owes_since: None,
+            expected_until: None,
+            is_inherited: false,
+            former: None,
+        }
     }
 
     fn away<'a>(all: &'a mut BTreeMap<String, Self>, id: Option<&str>) -> Option<&'a mut Self> {
@@ -289,8 +294,8 @@ impl List {
         }
     }
 
-    /// Returns the [`SourceVersions`] of the list that the client last acknowledged. If the cache has been
-    /// updated since then but the list is still the same, returns the updated `SourceVersions`.
+    /// Returns the [`SourceVersions`] of the list that the client last acknowledged. If the cache
+    /// has been updated since then but the list is still the same, returns the updated versions.
     fn acknowledged_sources(&self) -> SourceVersions {
         let newest = self.newest.lock();
         let version = self.acknowledged.version;

@@ -17,7 +17,7 @@ pub(crate) struct Metrics {
     pub xds_streams: Gauge,
     pub xds_streams_rejected: Counter,
     pub xds_rejections: Counter,
-    pub xds_left_out: Gauge,
+    pub xds_omitted: Gauge,
 }
 
 /// A guard that increments a gauge when created and decrements the gauge when dropped.

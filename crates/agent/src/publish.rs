@@ -76,7 +76,7 @@ const PROBATION_PER_TTL: f64 = 0.4;
 pub(crate) const UNACKNOWLEDGED: &str =
     "heartbeats are not acknowledged: either no node is responding or the token is no longer valid";
 
-/// The result of the latest attempt to publish a [`DesiredState`] state. The maps are keyed by service
+/// The result of the latest attempt to publish a [`DesiredState`]. The maps are keyed by service
 /// id.
 #[derive(Debug, Default)]
 pub(crate) struct Progress {

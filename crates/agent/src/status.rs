@@ -156,7 +156,7 @@ async fn metrics(State(status): State<Arc<Status>>) -> impl IntoResponse {
         counters.xds_rejections.clone(),
     );
     let help = "Instances in service that xDS cannot represent";
-    registry.register("xds_instances_left_out", help, counters.xds_left_out.clone());
+    registry.register("xds_instances_omitted", help, counters.xds_omitted.clone());
     let mut body = String::new();
     // Writing to a string cannot fail.
     let _ = encode(&mut body, &registry);

@@ -83,7 +83,7 @@ impl Server {
                 host_name: agent.settings().name.clone(),
                 datacenters: agent.datacenters().clone(),
                 downstreams: agent.downstreams().clone(),
-                left_out: agent.metrics().xds_left_out.clone(),
+                omitted: agent.metrics().xds_omitted.clone(),
                 queue: YieldQueue::new(),
             },
         );

@@ -62,7 +62,7 @@ pub(crate) struct RingDescription {
     /// Instances that are up but not on the ring, because adding them would exceed the ring's limit
     /// on total weight.
     #[cfg_attr(feature = "openapi", schema(required = false))]
-    left_out: Vec<String>,
+    omitted_workers: Vec<String>,
 }
 
 /// The description of a hash ring, from which clients compute the owner of each key.
@@ -75,7 +75,7 @@ pub struct RingView {
     /// Instances that are up but not on the ring, because adding them would exceed the ring's limit
     /// on total weight.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub left_out: Vec<String>,
+    pub omitted_workers: Vec<String>,
 }
 
 /// The owners of one key.

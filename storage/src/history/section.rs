@@ -45,8 +45,11 @@ pub(super) struct Section {
 impl Section {
     /// Returns all sections of a store, starting with number 0.
     pub fn all_of(store: Box<dyn Store>) -> impl Iterator<Item = Self> {
-        let (writing, failed) = Default::default();
-        let database = Arc::new(Database { store: Some(store), writing, failed });
+        let database = Arc::new(Database {
+            store: Some(store),
+            writing: Mutex::default(),
+            failed: OnceLock::new(),
+        });
         (0..=u8::MAX).map(move |number| Self { database: database.clone(), number })
     }
 

@@ -462,7 +462,7 @@ async fn weights_rise_during_the_warm_up_and_what_xds_cannot_carry_is_left_out()
         Vec::from_iter(list.values().map(|(_, weight)| *weight))
     };
     assert_eq!(weights().await, [70]);
-    assert_eq!(host.metric("xds_instances_left_out").await, 2);
+    assert_eq!(host.metric("xds_instances_omitted").await, 2);
     put(&cluster, "apps/pay/instances/5/health", json!({"status": "healthy"})).await;
     let began = Instant::now();
     assert_eq!(weights().await, [70, 2]);

@@ -54,7 +54,8 @@ async fn every_ring_epoch_has_one_assignment_on_all_nodes_despite_failures() {
     let watch_history = WatchHistory::new();
     let ring_history = RingHistory::new();
     let (leader, followers) = cluster.leader_and_followers().await;
-    let [steady, behind] = [followers[0], followers[1]];
+    let steady = followers[0];
+    let behind = followers[1];
     let snapshots = cluster.data_dir(leader).join("snapshots");
     let first = newest_snapshot(&snapshots);
     let mut begun = 0;

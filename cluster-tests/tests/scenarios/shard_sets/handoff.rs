@@ -59,7 +59,8 @@ async fn a_new_worker_gets_shards_only_after_their_release() {
 
     // Release three shards: one with an old fencing token, one that the worker does not hold, and
     // one with its valid fencing token.
-    let [good, late] = [&revoked[0], &revoked[1]];
+    let good = &revoked[0];
+    let late = &revoked[1];
     let releases = [
         (&*late.shard, Revision(late.fencing_token.0 - 1)),
         ("pay/none", Revision(1)),

@@ -73,7 +73,7 @@ pub(super) struct FeedContext {
     pub downstreams: Arc<Downstreams>,
     /// Number of instances that should receive traffic, but are omitted from the endpoint lists
     /// because they have no IP address or port.
-    pub left_out: Gauge,
+    pub omitted: Gauge,
     pub queue: YieldQueue,
 }
 
@@ -162,13 +162,12 @@ impl Feed {
     fn start(tasks: &Tasks, context: Arc<FeedContext>, name: Option<String>) -> Self {
         let (sender, updates) = watch::channel(None);
         let newest = Newest::default();
-        let (made_of, left_out) = Default::default();
         let mut updater = FeedUpdater {
             context: context.clone(),
             sender,
             newest: newest.clone(),
-            made_of,
-            left_out,
+            made_of: None,
+            omitted: 0,
         };
         let closed = updater.sender.clone();
         tasks.spawn(async move {
@@ -198,7 +197,7 @@ struct FeedUpdater {
     made_of: Option<Arc<Listing>>,
     /// The number of instances that were omitted from the latest endpoint list because they have no
     /// IP address or no port.
-    left_out: usize,
+    omitted: usize,
 }
 
 impl FeedUpdater {
@@ -229,7 +228,9 @@ impl FeedUpdater {
             let mut changes = FuturesUnordered::from_iter(seen.iter().map(change));
             if let Some(dc_index) = miss {
                 tokio::select! {
-                    view = datacenters[dc_index].cache.get(app, Freshness::Cached) => drop(fetched.insert(dc_index, view)),
+                    view = datacenters[dc_index].cache.get(app, Freshness::Cached) => {
+                        fetched.insert(dc_index, view);
+                    }
                     Some(()) = changes.next() => fetched.clear(),
                 }
                 continue;
@@ -281,7 +282,7 @@ impl FeedUpdater {
 
     fn withhold(&mut self) {
         self.made_of = None;
-        self.leave_out(0);
+        self.set_omitted(0);
         self.publish(Some(Content::default()), ListStatus::Withheld, SourceVersions::default());
     }
 
@@ -292,7 +293,7 @@ impl FeedUpdater {
         }
         let policy = app_in(&listing, app).map(|it| listing.policy(it)).unwrap_or_default();
         let mut content = Content { own_zone_first: policy.own_zone_first, ..Content::default() };
-        let mut left_out = Vec::new();
+        let mut omitted = Vec::new();
         let mut is_warm = true;
         let now_ms = wall_ms();
         let instances = listing.apps.get(app).into_iter().flatten();
@@ -302,22 +303,22 @@ impl FeedUpdater {
                 age_ms.saturating_mul(STEPS).checked_div(policy.warm_up_ms).unwrap_or(STEPS);
             is_warm &= steps >= STEPS;
             if content.add(listed, steps.clamp(1, STEPS) as u32).is_none() {
-                left_out.push(id.as_str());
+                omitted.push(id.as_str());
             }
         }
         content.shorten(&self.context.host_name);
-        let detail = (!left_out.is_empty()).then(|| {
-            let count = left_out.len();
-            let first = &left_out[..left_out.len().min(NAMED_MAX)];
+        let detail = (!omitted.is_empty()).then(|| {
+            let count = omitted.len();
+            let first = &omitted[..omitted.len().min(NAMED_MAX)];
             short(&format!(
                 "xDS omits {count} instance(s) that lack an IP address or a port: {}",
                 first.join(", ")
             ))
         });
-        if let Some(detail) = detail.as_ref().filter(|_| left_out.len() > self.left_out) {
+        if let Some(detail) = detail.as_ref().filter(|_| omitted.len() > self.omitted) {
             tracing::warn!(app, detail, "xDS cannot represent some instances");
         }
-        self.leave_out(left_out.len());
+        self.set_omitted(omitted.len());
         self.made_of = is_warm.then(|| listing.clone());
         self.publish(
             Some(content),
@@ -326,9 +327,9 @@ impl FeedUpdater {
         );
     }
 
-    fn leave_out(&mut self, count: usize) {
-        let more = count as i64 - std::mem::replace(&mut self.left_out, count) as i64;
-        self.context.left_out.inc_by(more);
+    fn set_omitted(&mut self, count: usize) {
+        let more = count as i64 - std::mem::replace(&mut self.omitted, count) as i64;
+        self.context.omitted.inc_by(more);
     }
 
     /// Publishes an endpoint list. Notifies the subscribed xDS streams if the list's content or its
@@ -357,7 +358,7 @@ impl FeedUpdater {
 
 impl Drop for FeedUpdater {
     fn drop(&mut self) {
-        self.leave_out(0);
+        self.set_omitted(0);
     }
 }
 

@@ -193,7 +193,7 @@ impl Get {
     }
 }
 
-fn ring_text(target: &Target, RingView { description, left_out }: &RingView) -> String {
+fn ring_text(target: &Target, RingView { description, omitted_workers }: &RingView) -> String {
     let RingDescription { group, epoch, seed, replicas, workers, slots, .. } = description;
     let vacant = slots.iter().filter(|holder| **holder < 0).count();
     let total: u64 = workers.iter().map(|(_, weight)| weight).sum();
@@ -209,8 +209,8 @@ fn ring_text(target: &Target, RingView { description, left_out }: &RingView) -> 
         slots.len(),
     );
     let mut text = format!("{summary}\n{}", table.text());
-    if !left_out.is_empty() {
-        let ids = left_out.iter().map(|id| escaped(id)).collect::<Vec<_>>().join(", ");
+    if !omitted_workers.is_empty() {
+        let ids = omitted_workers.iter().map(|id| escaped(id)).collect::<Vec<_>>().join(", ");
         text += &format!("\nthe ring is full, so these instances are not on it: {ids}");
     }
     text

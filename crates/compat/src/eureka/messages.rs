@@ -199,7 +199,7 @@ fn port_value((number, is_enabled): (u16, bool)) -> Value {
 }
 
 /// Normalizes a `dataCenterInfo` object so that every Eureka client can parse it. The result is
-/// either an `Amazon` data center with its metadata, or a `MyOwn` data center. All other fields are
+/// either an `Amazon` datacenter with its metadata, or a `MyOwn` datacenter. All other fields are
 /// dropped.
 fn data_center(info: &Value) -> Value {
     if info["name"] == "Amazon" {

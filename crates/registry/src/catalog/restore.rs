@@ -115,8 +115,14 @@ pub struct Restorer {
 
 impl Restorer {
     pub fn new(restore: Restore) -> Self {
-        let (builder, backup_hash, clock, sessions) = Default::default();
-        Self { restore, builder, backup_hash, clock, sessions, longest_lock_ttl_ms: 0 }
+        Self {
+            restore,
+            builder: CatalogBuilder::default(),
+            backup_hash: StateHash::default(),
+            clock: Clock::default(),
+            sessions: Vec::new(),
+            longest_lock_ttl_ms: 0,
+        }
     }
 
     /// Adds the next records of the backup.

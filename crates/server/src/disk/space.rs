@@ -70,8 +70,15 @@ impl Full {
 
 impl DiskGuard {
     pub fn new(node: NodeId, volume: Arc<dyn Volume>, path: PathBuf, reserve_bytes: u64) -> Self {
-        let (full, full_nodes, warnings) = Default::default();
-        let guard = Self { node, volume, path, reserve_bytes, full, full_nodes, warnings };
+        let guard = Self {
+            node,
+            volume,
+            path,
+            reserve_bytes,
+            full: watch::Sender::default(),
+            full_nodes: Mutex::default(),
+            warnings: LogLimiter::default(),
+        };
         guard.measure();
         guard
     }

@@ -55,8 +55,13 @@ impl Peers {
     /// about subscribers (watching clients) run on the `clients` runtime. All other links run on
     /// the current runtime.
     pub fn new(link_context: Arc<LinkContext>, clients: Handle) -> Self {
-        let (http2, frames) = Default::default();
-        Self { link_context, runtime: Handle::current(), clients, http2, frames }
+        Self {
+            link_context,
+            runtime: Handle::current(),
+            clients,
+            http2: Links::default(),
+            frames: Links::default(),
+        }
     }
 
     /// Creates the set of peer connections for a test node that has an empty data directory.

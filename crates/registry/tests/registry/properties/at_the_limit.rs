@@ -193,8 +193,16 @@ fn patch(key: InstanceKey) -> Patch {
     let incarnation = None;
     let weight = None;
     let payload = None;
-    let (metadata, condition) = Default::default();
-    Patch { key, incarnation, metadata, weight, payload, tags: None, health: None, condition }
+    Patch {
+        key,
+        incarnation,
+        metadata: Default::default(),
+        weight,
+        payload,
+        tags: None,
+        health: None,
+        condition: Default::default(),
+    }
 }
 
 fn shard_set(name: &str) -> PutShardSet {
