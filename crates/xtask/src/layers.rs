@@ -34,13 +34,13 @@ type Graph = BTreeMap<String, BTreeSet<String>>;
 
 #[test]
 fn the_modules_of_each_crate_depend_one_way() {
-    let circles = CRATES.iter().filter_map(|(name, depth)| {
+    let cycles = CRATES.iter().filter_map(|(name, depth)| {
         let mut files = BTreeMap::new();
         read(&root().join(name).join("src"), &[], &mut files);
-        Some(format!("{name}: {}", circle(&graph(&files, *depth))?.join(" -> ")))
+        Some(format!("{name}: {}", cycle(&graph(&files, *depth))?.join(" -> ")))
     });
-    let circles: Vec<_> = circles.collect();
-    assert!(circles.is_empty(), "found dependency cycles between modules: {circles:#?}");
+    let cycles: Vec<_> = cycles.collect();
+    assert!(cycles.is_empty(), "found dependency cycles between modules: {cycles:#?}");
 }
 
 #[test]
@@ -146,7 +146,7 @@ fn follow<'a>(text: &'a str, mut path: Vec<String>, found: &mut Vec<Vec<String>>
 
 /// Returns a dependency cycle, if there is one, as a list that starts and ends with the same
 /// module.
-fn circle(graph: &Graph) -> Option<Vec<String>> {
+fn cycle(graph: &Graph) -> Option<Vec<String>> {
     // Repeatedly remove the modules that depend on no remaining module. Every module that is left
     // leads to a cycle.
     let mut rest = graph.clone();
@@ -163,14 +163,14 @@ fn circle(graph: &Graph) -> Option<Vec<String>> {
     }
 }
 
-fn circle_in(files: &[(&str, &str)], depth: usize) -> Option<String> {
+fn cycle_in(files: &[(&str, &str)], depth: usize) -> Option<String> {
     let module = |path: &str| path.split("::").map(String::from).collect();
     let files = files.iter().map(|(path, source)| (module(path), (*source).into())).collect();
-    circle(&graph(&files, depth)).map(|circle| circle.join(" "))
+    cycle(&graph(&files, depth)).map(|cycle| cycle.join(" "))
 }
 
 #[test]
-fn a_circle_is_found_through_groups_and_relative_paths() {
+fn a_cycle_is_found_through_groups_and_relative_paths() {
     let files = [
         ("a", ""),
         ("a::x", "use crate::{Root, b::{self, y::Y as Z}};"),
@@ -178,15 +178,15 @@ fn a_circle_is_found_through_groups_and_relative_paths() {
         ("c", "use crate::{\n    d::D,\n    a::x::X,\n};"),
         ("d", ""),
     ];
-    assert_eq!(circle_in(&files, 1).as_deref(), Some("a b c a"));
+    assert_eq!(cycle_in(&files, 1).as_deref(), Some("a b c a"));
 }
 
 #[test]
 fn files_of_one_directory_count_only_at_their_depth() {
     let files =
         [("a", "use crate::a::x;"), ("a::x", "use super::y::Y;"), ("a::y", "use super::{A, x};")];
-    assert_eq!(circle_in(&files, 1), None);
-    assert_eq!(circle_in(&files, 2).as_deref(), Some("a::x a::y a::x"));
+    assert_eq!(cycle_in(&files, 1), None);
+    assert_eq!(cycle_in(&files, 2).as_deref(), Some("a::x a::y a::x"));
 }
 
 #[test]
@@ -209,5 +209,5 @@ fn a_cycle_through_the_crate_root_or_a_parent_is_found() {
 #[test]
 fn comments_and_tests_do_not_count() {
     let b = "/// See [`crate::a`].\n#[cfg(test)]\nmod tests {\n    use crate::a;\n}";
-    assert_eq!(circle_in(&[("a", "use crate::b;"), ("b", b)], 1), None);
+    assert_eq!(cycle_in(&[("a", "use crate::b;"), ("b", b)], 1), None);
 }
