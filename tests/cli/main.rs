@@ -5,6 +5,7 @@ mod agent;
 mod agent_logs;
 mod certs;
 mod commands;
+mod debug_build;
 mod demo;
 mod dev;
 mod diagnose;
