@@ -10,9 +10,9 @@
 #   second histogram: 2144 bytes
 set -euo pipefail
 
-folder=$(mktemp -d)
-trap 'rm -rf "$folder"' EXIT
-cd "$folder"
+directory=$(mktemp -d)
+trap 'rm -rf "$directory"' EXIT
+cd "$directory"
 
 cargo init --quiet --vcs none --name finding
 cargo add --quiet base2histogram@=0.2.3

@@ -6,7 +6,7 @@
 # those of the last registration, as they are at any other time. Patroni sets the option, and
 # registers again to move the tag `primary`.
 # Happens: the agent's first sync with the catalogue mistakes the old tags there for such a change,
-# and overwrites the new tags.
+# and overwrites the new tags. This depends on timing: on a busy machine, one run in four kept them.
 #
 # Seen with Consul 1.7.3 from conda-forge, on 2026-12-31:
 #   registered replica: ["replica"]
@@ -14,20 +14,20 @@
 #   restarted, registered replica: ["primary"]
 set -euo pipefail
 
-folder=$(mktemp -d)
+directory=$(mktemp -d)
 server=
 stop() {
     kill "$server" 2> /dev/null || true
     wait "$server" 2> /dev/null || true
 }
-trap 'stop; rm -rf "$folder"' EXIT
+trap 'stop; rm -rf "$directory"' EXIT
 
-micromamba create --yes --quiet --prefix "$folder/env" --channel conda-forge consul=1.7.3 > /dev/null
+micromamba create --yes --quiet --prefix "$directory/env" --channel conda-forge consul=1.7.3 > /dev/null
 api=http://127.0.0.69:8500/v1
 
 start() {
-    "$folder/env/bin/consul" agent -server -bootstrap -node one -data-dir "$folder/data" -bind 127.0.0.69 \
-        -client 127.0.0.69 -hcl 'disable_update_check = true' > "$folder/log" 2>&1 &
+    "$directory/env/bin/consul" agent -server -bootstrap -node one -data-dir "$directory/data" -bind 127.0.0.69 \
+        -client 127.0.0.69 -hcl 'disable_update_check = true' > "$directory/log" 2>&1 &
     server=$!
     for _ in {1..600}; do curl -fso /dev/null "$api/agent/self" && return || sleep 0.1; done
     exit 1
@@ -47,6 +47,6 @@ start
     stop
     start
     register 3 replica 'restarted, '
-} > "$folder/seen"
-cat "$folder/seen"
-diff <(sed -n 's/^#   //p' "$0") "$folder/seen"
+} > "$directory/seen"
+cat "$directory/seen"
+diff <(sed -n 's/^#   //p' "$0") "$directory/seen"

@@ -12,17 +12,17 @@
 #   instance in XML: DOWN
 set -euo pipefail
 
-folder=$(mktemp -d)
+directory=$(mktemp -d)
 server=
 finish() {
     if [[ -n $server ]]; then
         kill "$server" 2> /dev/null || true
         wait "$server" 2> /dev/null || true
     fi
-    rm -rf "$folder"
+    rm -rf "$directory"
 }
 trap finish EXIT
-cd "$folder"
+cd "$directory"
 
 cat > pom.xml <<'XML'
 <project xmlns="http://maven.apache.org/POM/4.0.0">

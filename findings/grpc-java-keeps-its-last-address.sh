@@ -11,9 +11,9 @@
 #   round_robin: OK with one address, OK with none
 set -euo pipefail
 
-folder=$(mktemp -d)
-trap 'rm -rf "$folder"' EXIT
-cd "$folder"
+directory=$(mktemp -d)
+trap 'rm -rf "$directory"' EXIT
+cd "$directory"
 
 cat > pom.xml <<'XML'
 <project>

@@ -11,9 +11,9 @@
 #   record 120 takes 35 bytes
 set -euo pipefail
 
-folder=$(mktemp -d)
-trap 'rm -rf "$folder"' EXIT
-cd "$folder"
+directory=$(mktemp -d)
+trap 'rm -rf "$directory"' EXIT
+cd "$directory"
 
 cargo init --quiet --vcs none --name finding
 cargo add --quiet hickory-proto@=0.26.4 --no-default-features --features std

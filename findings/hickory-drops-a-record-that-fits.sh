@@ -11,9 +11,9 @@
 #   limit 512: 494 bytes, 28 records, truncated: true
 set -euo pipefail
 
-folder=$(mktemp -d)
-trap 'rm -rf "$folder"' EXIT
-cd "$folder"
+directory=$(mktemp -d)
+trap 'rm -rf "$directory"' EXIT
+cd "$directory"
 
 cargo init --quiet --vcs none --name finding
 cargo add --quiet hickory-proto@=0.26.4 --no-default-features --features std

@@ -13,9 +13,9 @@
 #   8 servers: 0
 set -euo pipefail
 
-folder=$(mktemp -d)
-trap 'rm -rf "$folder"' EXIT
-cd "$folder"
+directory=$(mktemp -d)
+trap 'rm -rf "$directory"' EXIT
+cd "$directory"
 
 pip install --quiet --target packages uhashring==2.5
 npm install --silent --no-audit --no-fund --prefix . hashring@3.2.0

@@ -10,9 +10,9 @@
 #   20 heartbeats of the same leader: 20 changes, 0 of them in another field than last_leader_contact
 set -euo pipefail
 
-folder=$(mktemp -d)
-trap 'rm -rf "$folder"' EXIT
-cd "$folder"
+directory=$(mktemp -d)
+trap 'rm -rf "$directory"' EXIT
+cd "$directory"
 
 cargo init --quiet --vcs none --name finding
 cargo add --quiet openraft@=0.10.2 --no-default-features --features tokio-rt,type-alias

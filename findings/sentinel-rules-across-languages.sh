@@ -12,14 +12,14 @@
 #   rule of Go: 0 in Java, 100 in Go
 set -euo pipefail
 
-folder=$(mktemp -d)
-trap 'rm -rf "$folder"' EXIT
-cd "$folder"
+directory=$(mktemp -d)
+trap 'rm -rf "$directory"' EXIT
+cd "$directory"
 
 quietly() { "$@" > command.log 2>&1 || { cat command.log >&2; exit 1; }; }
 
 for artifact in com.alibaba.csp:sentinel-core:1.8.9 com.alibaba:fastjson:1.2.83; do
-    quietly mvn dependency:copy -Dartifact="$artifact" -DoutputDirectory="$folder/jars"
+    quietly mvn dependency:copy -Dartifact="$artifact" -DoutputDirectory="$directory/jars"
 done
 cat > Finding.java <<'JAVA'
 import com.alibaba.csp.sentinel.SphO;
@@ -91,9 +91,9 @@ GO
 quietly go mod tidy
 quietly go build -o in_go .
 
-# Both write log files below the home folder, and Java prints log lines before the result.
-in_java() { java -Duser.home="$folder" -cp 'jars/*' Finding.java "$@" | tail -n 1; }
-in_go() { SENTINEL_LOG_DIR="$folder/logs" ./in_go "$@"; }
+# Both write log files below the home directory, and Java prints log lines before the result.
+in_java() { java -Duser.home="$directory" -cp 'jars/*' Finding.java "$@" | tail -n 1; }
+in_go() { SENTINEL_LOG_DIR="$directory/logs" ./in_go "$@"; }
 
 java_rule=$(in_java) go_rule=$(in_go)
 java_in_java=$(in_java "$java_rule") java_in_go=$(in_go "$java_rule")

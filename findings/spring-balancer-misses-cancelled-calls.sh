@@ -11,9 +11,9 @@
 #   timeout of Reactor: [started]
 set -euo pipefail
 
-folder=$(mktemp -d)
-trap 'rm -rf "$folder"' EXIT
-cd "$folder"
+directory=$(mktemp -d)
+trap 'rm -rf "$directory"' EXIT
+cd "$directory"
 
 cat > pom.xml <<'XML'
 <project>

@@ -14,9 +14,9 @@
 #   run_watchers after 1 left: KeyError, then UnknownNode
 set -euo pipefail
 
-folder=$(mktemp -d)
-trap 'rm -rf "$folder"' EXIT
-cd "$folder"
+directory=$(mktemp -d)
+trap 'rm -rf "$directory"' EXIT
+cd "$directory"
 
 pip install --quiet --target packages tooz==9.1.0
 PYTHONPATH=packages python3 - <<'PYTHON'

@@ -11,9 +11,9 @@
 #   partitioned: ConnectionRefused
 set -euo pipefail
 
-folder=$(mktemp -d)
-trap 'rm -rf "$folder"' EXIT
-cd "$folder"
+directory=$(mktemp -d)
+trap 'rm -rf "$directory"' EXIT
+cd "$directory"
 
 cargo init --quiet --vcs none --name finding
 cargo add --quiet turmoil@=0.7.2
