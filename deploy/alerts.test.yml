@@ -352,7 +352,7 @@ tests:
             exp_annotations:
               summary: Roster node a uses 762.9MiB of memory
               description: >-
-                About 700 bytes per registered instance are normal, in addition to the memory of an empty node. If the
+                About 1,200 bytes per registered instance are normal, in addition to the memory of an empty node. If the
                 number of instances explains the usage, give the node more memory and raise the threshold of this alert.
       - eval_time: 25m
         alertname: RosterDiskFillsUp

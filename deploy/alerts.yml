@@ -255,7 +255,7 @@ groups:
         annotations:
           summary: "Roster node {{ $labels.instance }} uses {{ $value | humanize1024 }}B of memory"
           description: >-
-            About 700 bytes per registered instance are normal, in addition to the memory of an empty node. If the number of
+            About 1,200 bytes per registered instance are normal, in addition to the memory of an empty node. If the number of
             instances explains the usage, give the node more memory and raise the threshold of this alert.
 
       - alert: RosterConnectionsNearLimit
