@@ -5,7 +5,6 @@ mod agent;
 mod agent_logs;
 mod certs;
 mod commands;
-mod debug_build;
 mod demo;
 mod dev;
 mod diagnose;
