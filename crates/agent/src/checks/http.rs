@@ -21,7 +21,7 @@ use url::{ParseError, Position, Url};
 
 use super::definition::{Check, Outcome};
 use super::resolver::Resolver;
-use super::transport::{Address, over, without_password};
+use super::transport::{Address, over, redact};
 use crate::error::ValidationError;
 
 /// Maximum amount of a response body to read, in MiB. This bounds the cost of an endless body.
@@ -55,7 +55,7 @@ impl Probe {
             Err(ParseError::EmptyHost) => Url::parse(&input.replacen("://:", "://localhost:", 1)),
             parsed => parsed,
         };
-        let shown = without_password(input);
+        let shown = redact(input);
         let url = match url {
             Ok(url) if is_http(&url) => url,
             Ok(_) | Err(ParseError::RelativeUrlWithoutBase) => {

@@ -30,7 +30,7 @@ pub(super) struct Address {
 impl Address {
     /// Parses `HOST:PORT`.
     pub fn parse(text: &str, check: &Check) -> Result<Self, ValidationError> {
-        let wrong = || format!("{:?} is not HOST:PORT", without_password(text));
+        let wrong = || format!("{:?} is not HOST:PORT", redact(text));
         let authority: Authority = text.parse().map_err(|_| wrong())?;
         Self::new(authority.host(), authority.port_u16().ok_or_else(wrong)?, check.tls, check)
     }
@@ -106,8 +106,14 @@ pub(super) async fn over<T>(connection: impl Future, exchange: impl Future<Outpu
     exchange.await
 }
 
-/// Redacts everything before the last `@` in an unparsable address or URL, because that part may
-/// contain a user name and password.
-pub(super) fn without_password(text: &str) -> String {
-    text.rsplit_once('@').map_or_else(|| text.into(), |(_, rest)| format!("…@{rest}"))
+/// Redacts the parts of an unparsable address or URL that may contain secrets: everything before
+/// the last `@` (a password), and everything after the first `?` (a query string).
+pub(super) fn redact(address: &str) -> String {
+    match (address.rfind('@'), address.find('?')) {
+        (None, None) => address.into(),
+        (Some(at), None) => format!("…{}", &address[at..]),
+        (None, Some(query)) => format!("{}?…", &address[..query]),
+        (Some(at), Some(query)) if at < query => format!("…{}?…", &address[at..query]),
+        (Some(_), Some(_)) => "…".into(),
+    }
 }

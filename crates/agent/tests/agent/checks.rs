@@ -224,6 +224,8 @@ async fn a_check_from_consuls_port_follows_redirects_unless_it_disables_them() {
 #[apply(simulated)]
 async fn an_invalid_check_reports_the_mistake_but_never_its_password() {
     for (check, expected) in [
+        (json!({"http": "ftp://db/?key=secret"}), "\"ftp://db/?…\" is not a URL"),
+        (json!({"http": "ftp://db/?user=a@b&key=secret"}), "\"…\" is not a URL"),
         (json!({"http": "ftp://me:secret@db/"}), "\"…@db/\" is not a URL that begins with http://"),
         (json!({"http": "http://db:99999/a b"}), "is not a URL: invalid port number"),
         (json!({"http": "http://me:secret/1@db/"}), "in a password, write / ? # as %2F"),
