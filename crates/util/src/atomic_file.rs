@@ -26,9 +26,12 @@ pub enum Durability {
 pub fn replace(path: &Path, contents: &[u8], durability: Durability) -> io::Result<()> {
     let mut temporary = path.as_os_str().to_owned();
     temporary.push(TEMPORARY_SUFFIX);
-    // Never reuse an existing file: it may be a link, or have another mode. If it cannot be removed,
-    // `create_new` fails.
-    drop(fs::remove_file(&temporary));
+    // Never reuse an existing file: it may be a link, or have another mode.
+    if let Err(error) = fs::remove_file(&temporary)
+        && error.kind() != io::ErrorKind::NotFound
+    {
+        return Err(error);
+    }
     let mut file = File::options().write(true).create_new(true).mode(0o600).open(&temporary)?;
     file.write_all(contents)?;
     if durability == Durability::NoFsync {
@@ -76,7 +79,8 @@ mod tests {
         let path = dir.path().join("state");
         fs::write(&path, "old").unwrap();
         fs::create_dir(dir.path().join("state.tmp")).unwrap();
-        assert!(replace(&path, b"new", Durability::Fsync).is_err());
+        let error = replace(&path, b"new", Durability::Fsync).unwrap_err();
+        assert_ne!(error.kind(), io::ErrorKind::AlreadyExists, "that would hide the cause");
         assert_eq!(fs::read(&path).unwrap(), b"old");
     }
 }
