@@ -64,7 +64,7 @@ fn start_logging() {
     // To investigate a failure, replay it with a more verbose filter. Logging does not affect the
     // run.
     let filter = std::env::var("ROSTER_LOG").unwrap_or_default();
-    let filter = roster_server::logging::filter(format!("{LOG_FILTER},{filter}").trim_matches(','));
+    let filter = roster_server::logging::filter(&format!("{LOG_FILTER},{filter}"));
     lines.with_writer(|| ProcessOutput).finish().with(filter.expect("a filter")).init();
 }
 

@@ -1,4 +1,4 @@
-//! The logs of `roster agent` and `roster run`.
+//! The logs of `roster agent`, `roster run` and the agent of `roster dev`.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream, UdpSocket};
@@ -11,6 +11,11 @@ use crate::run::{Cluster, Running, ended, roster, within};
 
 /// An endpoint at which no node listens.
 const NO_NODE: &str = "127.0.0.1:1";
+
+/// DNS record types.
+const A: u8 = 1;
+const AAAA: u8 = 28;
+const SRV: u8 = 33;
 
 fn parse(line: &str) -> Value {
     serde_json::from_str(line).unwrap_or_else(|error| panic!("{line:?} is not JSON: {error}"))
@@ -29,6 +34,32 @@ async fn json_logs_go_to_standard_error_with_values_as_fields() {
 }
 
 #[tokio::test]
+async fn fatal_errors_are_json_too_and_cannot_be_filtered_out() {
+    for (command, rest, code, message) in [
+        ("agent", "--file=/absent", 2, "/absent"),
+        ("agent", "--no-listen --ca-file=/absent", 2, "/absent"),
+        ("run", "pay -- /absent", 127, "/absent"),
+        ("serve", "--node-id=1", 2, "--data-dir"),
+    ] {
+        let line = format!("{command} --log=off --log-format=json {rest}");
+        let end = ended(&Vec::from_iter(line.split(' ')), NO_NODE).await;
+        assert_eq!(end.code, Some(code), "{end:?}");
+        let error = parse(&end.error);
+        assert_eq!(error["level"], "ERROR", "{end:?}");
+        assert!(error["message"].as_str().is_some_and(|it| it.contains(message)), "{end:?}");
+    }
+}
+
+#[tokio::test]
+async fn empty_variables_select_the_default_level_and_format() {
+    let mut command = roster(&["run", "pay", "--", "true"], NO_NODE);
+    let output = command.env("ROSTER_LOG", "").env("ROSTER_LOG_FORMAT", "").output();
+    let output = within("its exit", output).await.expect("it runs");
+    let log = String::from_utf8_lossy(&output.stderr);
+    assert!(log.contains("INFO agent started"), "{log}");
+}
+
+#[tokio::test]
 async fn the_log_flags_are_not_passed_to_the_command() {
     let script = "echo ${ROSTER_LOG-unset} ${ROSTER_LOG_FORMAT-unset}";
     let arguments = ["run", "pay", "--log=off", "--log-format=json", "--", "sh", "-c", script];
@@ -43,6 +74,7 @@ async fn an_invalid_filter_is_a_usage_error_and_starts_nothing() {
         "agent --no-listen --log=degub",
         "agent --no-listen --log=roster=loud",
         "run pay --log=roster=loud -- echo ran",
+        "dev --api-port=0 --log=degub",
     ] {
         let end = ended(&Vec::from_iter(line.split(' ')), NO_NODE).await;
         assert_eq!(end.code, Some(2), "{end:?}");
@@ -66,8 +98,7 @@ async fn control_characters_are_escaped() {
     assert!(!line.contains(char::is_control), "{line:?}");
 }
 
-/// Sends a DNS query and returns the agent's log line for it.
-async fn query(agent: &mut Running, address: &str, name: &str, record_type: u8) -> Value {
+fn send_query(address: &str, name: &str, record_type: u8) {
     let mut packet = vec![0, 1, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0];
     for label in name.split('.') {
         packet.push(label.len() as u8);
@@ -76,19 +107,53 @@ async fn query(agent: &mut Running, address: &str, name: &str, record_type: u8) 
     packet.extend([0, 0, record_type, 0, 1]);
     let socket = UdpSocket::bind("127.0.0.1:0").expect("a socket");
     socket.send_to(&packet, address).expect("it is sent");
-    parse(&agent.error_with("DNS query").await)
+}
+
+/// Repeats a DNS query until the agent's log line for it contains `expected`, and returns that
+/// line. The first queries may arrive before the services are registered.
+async fn query_until(
+    agent: &mut Running,
+    address: &str,
+    name: &str,
+    record_type: u8,
+    expected: &str,
+) -> Value {
+    let logged = async {
+        loop {
+            send_query(address, name, record_type);
+            let line = agent.error_with("DNS query").await;
+            if line.contains(expected) {
+                return parse(&line);
+            }
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    };
+    within(expected, logged).await
+}
+
+#[tokio::test]
+async fn the_log_filter_of_roster_dev_applies_to_its_agent() {
+    let arguments = ["dev", "--nodes=1", "--api-port=0", "--log=error,roster_agent::dns=debug"];
+    let mut dev = Running::start(&arguments, "");
+    let ports = dev.line_with("DNS on").await;
+    let address = ports.split([' ', ',']).find(|word| word.contains(':')).expect("an address");
+    send_query(address, "pay.service.consul", A);
+    let line = dev.error_with("DNS query").await;
+    assert!(line.contains("outside the zone"), "{line}");
+    assert_eq!(dev.signal(Signal::INT).await, Some(0));
 }
 
 #[tokio::test]
 async fn the_debug_log_explains_why_a_service_is_missing_from_dns() {
-    const A: u8 = 1;
-    const AAAA: u8 = 28;
     let cluster = Cluster::start(1).await;
     let dir = tempfile::tempdir().expect("a directory");
     let file = dir.path().join("agent.toml");
     let services = "service = [
         { name = 'pay', port = 80, check = [{ tcp = '127.0.0.1:1', interval = '100ms' }] },
         { name = 'web', port = 80 },
+        { name = 'webmail', id = 'ipv4' },
+        { name = 'webmail', id = 'ipv6', ip = '::1', port = 80 },
+        { name = 'webmail', id = 'named', ip = 'localhost', port = 80 },
     ]";
     std::fs::write(&file, services).expect("it is written");
     let options = "agent --no-listen --ip=10.0.0.1 --log=roster=debug --log-format=json \
@@ -108,19 +173,18 @@ async fn the_debug_log_explains_why_a_service_is_missing_from_dns() {
         ("web.service.mars.roster", A, "NXDOMAIN", "unknown datacenter"),
         ("web.service.consul", A, "REFUSED", "outside the zone roster"),
     ] {
-        // The first queries may arrive before the services are registered.
-        let explained = async {
-            loop {
-                let line = query(&mut agent, address, name, record_type).await;
-                if line["reason"].as_str().is_some_and(|it| it.contains(reason)) {
-                    return line;
-                }
-                tokio::time::sleep(Duration::from_millis(100)).await;
-            }
-        };
-        let line = within(reason, explained).await;
+        let line = query_until(&mut agent, address, name, record_type, reason).await;
+        assert!(line["reason"].as_str().is_some_and(|it| it.contains(reason)), "{line}");
         assert_eq!(line["rcode"], rcode, "{line}");
         assert_eq!(line["name"], format!("{name}."), "{line}");
+    }
+    for (record_type, omitted) in [
+        (A, "1 with a host name instead of an IP address, 1 with an IPv6 address"),
+        (SRV, "1 without a port"),
+    ] {
+        let name = "webmail.service.roster";
+        let line = query_until(&mut agent, address, name, record_type, "3 up").await;
+        assert_eq!(line["omitted"], omitted, "{line}");
     }
     assert_eq!(agent.signal(Signal::TERM).await, Some(0));
     cluster.stop().await;

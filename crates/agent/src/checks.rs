@@ -390,7 +390,8 @@ impl Verdict {
                 tracing::debug!(
                     check = self.id,
                     status = status.as_str(),
-                    outcome = ?outcome.as_deref().map(short).map_err(|why| short(why)),
+                    passed = outcome.is_ok(),
+                    detail = short(outcome.as_ref().unwrap_or_else(|why| why)),
                     streak = state.streak,
                     threshold = needed,
                     "the check keeps its status until enough consecutive runs give the new result"

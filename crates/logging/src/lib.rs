@@ -2,13 +2,14 @@
 
 use std::fmt;
 use std::io::{self, IsTerminal, Write};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc;
 
 use serde::{Deserialize, Serialize};
 use tracing::level_filters::LevelFilter;
 use tracing::{Dispatch, Event, Subscriber};
 use tracing_subscriber::field::RecordFields;
-use tracing_subscriber::filter::{ParseError, Targets};
+use tracing_subscriber::filter::Targets;
 use tracing_subscriber::fmt::format::{DefaultFields, Writer};
 use tracing_subscriber::fmt::writer::MakeWriterExt;
 use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields, MakeWriter, format};
@@ -18,6 +19,12 @@ use tracing_subscriber::util::{SubscriberInitExt, TryInitError};
 
 /// The target of the node's audit log lines.
 pub const AUDIT: &str = "roster::audit";
+
+/// The target of a command's own messages, such as the error that it exits with. A filter cannot
+/// disable this target.
+pub const COMMAND: &str = "roster::command";
+
+static IS_JSON: AtomicBool = AtomicBool::new(false);
 
 /// Filters for noisy dependencies.
 ///
@@ -32,6 +39,8 @@ const QUIET: &str = "openraft=error,openraft::core::heartbeat=off,openraft::raft
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum LogFormat {
+    // An empty ROSTER_LOG_FORMAT selects the default.
+    #[value(alias = "")]
     Text,
     Json,
 }
@@ -39,23 +48,38 @@ pub enum LogFormat {
 /// An error that prevents logging from starting.
 #[derive(Debug, thiserror::Error)]
 pub enum LogError {
-    #[error("{0:?} is not a log filter: {1}; expected a level such as info, or roster=debug")]
-    Filter(String, ParseError),
+    #[error(
+        "{0:?} is not a log filter; expected a level (off, error, warn, info, debug or trace) or \
+         TARGET=LEVEL, such as roster=debug"
+    )]
+    Filter(String),
     #[error(transparent)]
     Started(#[from] TryInitError),
 }
 
-/// Parses a log filter. Audit lines stay enabled unless the filter explicitly names their target.
+/// Parses a log filter: a comma-separated list of directives. Spaces and empty directives are
+/// ignored.
+///
+/// The default level is `info`, so a mistyped target does not silence the log. Audit lines stay
+/// enabled unless the filter explicitly names their target.
 ///
 /// # Errors
 /// Fails if a directive is neither a level nor `target=level`.
 pub fn filter(filter: &str) -> Result<Targets, LogError> {
-    let invalid = |error: ParseError| LogError::Filter(filter.into(), error);
-    // `Targets` would read a mistyped level as a target, and disable all other targets.
-    for level in filter.split(',').filter(|directive| !directive.contains('=')) {
-        level.parse::<LevelFilter>().map_err(|error| invalid(error.into()))?;
+    let all = format!("info,{QUIET},{AUDIT}=info,{filter},{COMMAND}=info");
+    let mut targets = Targets::new();
+    // The parser of `Targets` reads a mistyped level as a target, and an empty level as `error`.
+    for directive in all.split(',').map(str::trim).filter(|directive| !directive.is_empty()) {
+        let parse_level = |level: &str| {
+            let parsed = level.trim().parse::<LevelFilter>().ok().filter(|_| !level.is_empty());
+            parsed.ok_or_else(|| LogError::Filter(directive.into()))
+        };
+        targets = match directive.split_once('=') {
+            Some((target, level)) => targets.with_target(target.trim(), parse_level(level)?),
+            None => targets.with_default(parse_level(directive)?),
+        };
     }
-    format!("{QUIET},{AUDIT}=info,{filter}").parse().map_err(invalid)
+    Ok(targets)
 }
 
 /// Starts logging to standard error. Each line is also written to `copy`; pass [`io::sink`] to
@@ -69,7 +93,14 @@ pub fn start(
     copy: impl for<'a> MakeWriter<'a> + Send + Sync + 'static,
 ) -> Result<(), LogError> {
     let has_colours = io::stderr().is_terminal();
-    Ok(subscriber(filter(directives)?, format, io::stderr.and(copy), has_colours).try_init()?)
+    subscriber(filter(directives)?, format, io::stderr.and(copy), has_colours).try_init()?;
+    IS_JSON.store(format == LogFormat::Json, Ordering::Relaxed);
+    Ok(())
+}
+
+/// Returns true if this process logs JSON. If so, it must not write plain text to standard error.
+pub fn is_json() -> bool {
+    IS_JSON.load(Ordering::Relaxed)
 }
 
 /// Returns the lines that `run` logs on this thread at level `info` and above. For use in tests.
@@ -194,13 +225,28 @@ mod tests {
 
     #[test]
     fn a_directive_must_be_a_level_or_a_target_with_a_level() {
-        for directives in ["degub", "warning", "roster", "info,roster_agent::dns", "roster=loud"] {
+        for directives in ["degub", "roster", "info,roster_agent::dns", "roster=loud", "roster="] {
             assert!(matches!(filter(directives), Err(LogError::Filter(..))), "{directives}");
         }
-        for directives in ["", "WARN", "info,", "info,roster_agent::dns=debug"] {
+    }
+
+    #[test]
+    fn the_default_level_is_info_unless_a_directive_sets_it() {
+        for (directives, level) in [
+            ("", LevelFilter::INFO),
+            ("roster_agent::dns=debug", LevelFilter::INFO),
+            ("debug,", LevelFilter::DEBUG),
+            ("WARN", LevelFilter::WARN),
+        ] {
             let targets = filter(directives).expect("a filter");
-            assert!(targets.would_enable("roster", &Level::ERROR), "{directives}");
+            assert_eq!(targets.default_level(), Some(level), "{directives}");
         }
+    }
+
+    #[test]
+    fn spaces_are_ignored() {
+        let targets = filter("warn, roster = debug").expect("a filter");
+        assert!(targets.would_enable("roster", &Level::DEBUG));
     }
 
     #[test]

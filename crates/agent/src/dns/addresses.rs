@@ -168,7 +168,10 @@ impl Addresses {
         let late = || Err(Unknown::Unreachable(format!("no response within {TIMEOUT:?}")));
         let result = result.unwrap_or_else(late);
         let is_miss = !result.as_ref().is_ok_and(|found| !found.is_empty());
-        tracing::debug!(name, ?result, "address lookup finished");
+        match &result {
+            Ok(found) => tracing::debug!(name, addresses = found.len(), "address lookup finished"),
+            Err(error) => tracing::debug!(name, %error, "address lookup failed"),
+        }
         self.end(name, result);
         if is_miss {
             self.tasks.spawn(async move {

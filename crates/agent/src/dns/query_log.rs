@@ -1,6 +1,7 @@
 //! Logs each DNS query at debug level. If the response is empty or negative, the log line gives the
 //! reason.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;
 
@@ -9,6 +10,7 @@ use hickory_proto::rr::RecordType;
 use roster_registry::catalog::State;
 
 use super::addresses::LookupError;
+use super::target::{Host, Target};
 use crate::cache::{Listed, Unknown};
 
 /// Returns whether queries are logged. If not, nothing in this module is ever constructed.
@@ -25,6 +27,8 @@ pub(super) struct QueryLog {
     pub answers: usize,
     /// The instances of the queried app, including those that are not in the response.
     pub instances: Option<StateCounts>,
+    /// Why instances that are in service are not in the response. See [`explain_omitted`].
+    pub omitted: Option<String>,
     /// Whether records were omitted for lack of space, even if the response has no TC flag.
     pub truncated: bool,
     pub reason: Option<Reason>,
@@ -39,6 +43,7 @@ impl QueryLog {
             rcode = format!("{code:?}").to_uppercase(),
             answers = self.answers,
             instances = self.instances.as_ref().map(StateCounts::to_string),
+            omitted = self.omitted,
             reason = self.reason.as_ref().map(Reason::to_string),
             truncated = self.truncated.then_some(true),
             client = %self.client,
@@ -66,6 +71,46 @@ impl fmt::Display for StateCounts {
         let counts = self.0.iter().map(|(state, count)| format!("{count} {}", state.as_str()));
         f.write_str(&Vec::from_iter(counts).join(", "))
     }
+}
+
+/// Returns true if the instance has the queried tag, or if the query has no tag.
+pub(super) fn has_tag(listed: &Listed, tag: Option<&str>) -> bool {
+    let tags = listed.instance.profile.tags();
+    tag.is_none_or(|tag| tags.iter().any(|it| it.as_str().eq_ignore_ascii_case(tag)))
+}
+
+/// Counts the instances that are in service but have no record of the `wanted` type, by cause, as
+/// in "2 in another zone, 1 without a port". Returns `None` if there are none.
+///
+/// `selected` has the targets that remain after filtering by tag and availability zone.
+pub(super) fn explain_omitted<'a>(
+    instances: impl Iterator<Item = &'a Listed>,
+    tag: Option<&str>,
+    selected: &[Target],
+    wanted: RecordType,
+) -> Option<String> {
+    use RecordType::{A, AAAA, SRV};
+    // A host name needs a CNAME record, which cannot be combined with address records.
+    let has_ips = selected.iter().any(|target| matches!(target.host, Host::Ip(_)));
+    let selected = BTreeSet::from_iter(selected);
+    let mut counts = BTreeMap::<&str, usize>::new();
+    for listed in instances.filter(|it| it.state.is_in_service()) {
+        let cause = match Target::of(&listed.instance.profile) {
+            _ if !has_tag(listed, tag) => "without the tag",
+            None => "without a usable address",
+            Some(target) if !selected.contains(&target) => "in another zone",
+            Some(target) => match (wanted, &target.host) {
+                (SRV, _) if target.port == 0 => "without a port",
+                (A, Host::Ip(IpAddr::V6(_))) => "with an IPv6 address",
+                (AAAA, Host::Ip(IpAddr::V4(_))) => "with an IPv4 address",
+                (A | AAAA, Host::Name(_)) if has_ips => "with a host name instead of an IP address",
+                _ => continue,
+            },
+        };
+        *counts.entry(cause).or_default() += 1;
+    }
+    let parts = Vec::from_iter(counts.iter().map(|(cause, count)| format!("{count} {cause}")));
+    (!parts.is_empty()).then(|| parts.join(", "))
 }
 
 /// Why a response is empty or negative.
@@ -107,11 +152,10 @@ impl Reason {
         if serving.clone().next().is_none() {
             return Self::NoInstanceUp(StateCounts::of(instances));
         }
-        let has_tag = |listed: &Listed, tag: &str| {
-            listed.instance.profile.tags().iter().any(|it| it.as_str().eq_ignore_ascii_case(tag))
-        };
         match tag {
-            Some(tag) if !serving.any(|it| has_tag(it, tag)) => Self::NoInstanceWithTag(tag.into()),
+            Some(tag) if !serving.any(|it| has_tag(it, Some(tag))) => {
+                Self::NoInstanceWithTag(tag.into())
+            }
             _ => Self::NoUsableAddress,
         }
     }

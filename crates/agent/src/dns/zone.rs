@@ -133,6 +133,8 @@ struct Search {
     reason: Option<Reason>,
     /// The instances of the queried app. Set only if debug logging is enabled.
     instances: Option<StateCounts>,
+    /// See [`QueryLog::omitted`].
+    omitted: Option<String>,
 }
 
 /// Maps each lower-case tag to the addresses of the app's instances that have the tag. The DNS
@@ -316,6 +318,7 @@ impl Zone {
                     query: None,
                     answers: 0,
                     instances: None,
+                    omitted: None,
                     truncated: false,
                     reason,
                 })
@@ -389,6 +392,7 @@ impl Zone {
                 query: Some(query.clone()),
                 answers: response.answers.len(),
                 instances: search.instances.take(),
+                omitted: search.omitted.take(),
                 truncated: response.metadata.truncation,
                 reason: search.reason.take().or(is_unknown.then_some(Reason::NoDataYet)),
             })
@@ -445,9 +449,11 @@ impl Zone {
             Node::Apex if wanted == RecordType::SOA => return only(self.soa()),
             Node::Apex => return only(record(0, RData::NS(NS(self.origin.clone())))),
             Node::Address(ip) => return only(record(ADDRESS_TTL, ip.into())),
-            Node::App { label, tag, types } => (self.of_app(&label, tag, scope, search)?, types),
+            Node::App { label, tag, types } => {
+                (self.of_app(&label, tag, scope, wanted, search)?, types)
+            }
             Node::Query { label, types } => {
-                (self.of_app(&label, None, Scope::Preferably(dc_index), search)?, types)
+                (self.of_app(&label, None, Scope::Preferably(dc_index), wanted, search)?, types)
             }
             Node::Host(host) if host == self.own.0 && dc_index == HOME => at(self.own.1.clone()),
             Node::Host(host) => {
@@ -503,6 +509,7 @@ impl Zone {
         label: &str,
         tag: Option<String>,
         scope: Scope,
+        wanted: RecordType,
         search: &mut Search,
     ) -> Option<Arc<Records>> {
         if dns_label(label).is_none() {
@@ -519,10 +526,6 @@ impl Zone {
         let View { listing, stale_for, .. } =
             chosen.map_err(|error| search.explain(|| Reason::LookupFailed(error))).ok()?;
         let app = self.app_in(&listing, label);
-        // If a CNAME leads to another app, keep the counts of the app that was queried.
-        if query_log::is_enabled() && search.instances.is_none() {
-            search.instances = app.map(|app| StateCounts::of(listing.apps[app].values()));
-        }
         let own_zone_first = app.and_then(|it| listing.policy(it).own_zone_first);
         let serving = || {
             let instances = app.into_iter().flat_map(|app| listing.apps[app].values());
@@ -540,6 +543,14 @@ impl Zone {
                 None => Arc::default(),
             },
         };
+        // If a CNAME leads to another app, keep the counts of the app that was queried.
+        if let Some(app) = app.filter(|_| query_log::is_enabled() && search.instances.is_none()) {
+            let instances = listing.apps[app].values();
+            let tag = tag.as_deref();
+            let selected = near(serving().filter(|(_, it)| query_log::has_tag(it, tag)).collect());
+            search.instances = Some(StateCounts::of(instances.clone()));
+            search.omitted = query_log::explain_omitted(instances, tag, &selected, wanted);
+        }
         if !records.exists {
             search.explain(|| {
                 let reason = match app {

@@ -185,7 +185,12 @@ pub(crate) struct HostOptions {
 }
 
 impl HostOptions {
-    /// Starts an agent that logs to standard error. [`Settings`] explains the arguments.
+    /// Starts logging. Call this first, so that all errors are reported in the selected format.
+    pub fn start_logging(&self) -> Result<(), CommandError> {
+        start_logging(&self.log, self.log_format)
+    }
+
+    /// Starts an agent. [`Settings`] explains the arguments.
     pub fn start(
         &self,
         role: String,
@@ -193,8 +198,6 @@ impl HostOptions {
         remotes: Vec<Remote>,
         services: Vec<Service>,
     ) -> Result<Agent, CommandError> {
-        roster_logging::start(&self.log, self.log_format, io::sink)
-            .map_err(|error| CommandError::Usage(format!("--log: {error}")))?;
         let connection = self.connection.connection()?;
         let name =
             match &self.hostname {
@@ -229,6 +232,12 @@ impl HostOptions {
         }
         Ok(agent)
     }
+}
+
+/// Starts logging to standard error, with the value of `--log` as the filter.
+pub(crate) fn start_logging(filter: &str, format: LogFormat) -> Result<(), CommandError> {
+    roster_logging::start(filter, format, io::sink)
+        .map_err(|error| CommandError::Usage(format!("--log: {error}")))
 }
 
 /// Returns the local address that this host uses to reach the nodes.
@@ -267,6 +276,7 @@ enum Port {
 
 impl AgentCommand {
     pub async fn run(self) -> Result<(), CommandError> {
+        self.host.start_logging()?;
         if let Some(app) = &self.print_xds_bootstrap {
             return print(
                 &xds::bootstrap(self.xds_for_callers(), app, &self.host.zone).to_string(),

@@ -159,6 +159,7 @@ impl CheckOptions {
 
 impl RunService {
     pub async fn run(self) -> Result<(), CommandError> {
+        self.host.start_logging()?;
         let options = &self.checks;
         let checks = self.checks.checks();
         let names_files = options.check_ca_file.is_some() || options.check_cert_file.is_some();

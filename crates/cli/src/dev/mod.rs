@@ -14,6 +14,7 @@ use std::process::Stdio;
 use futures::future::join_all;
 pub use ports::free_ports;
 use roster_client::{Call, Error, Token};
+use roster_logging::LogFormat;
 use roster_registry::names::NodeId;
 use roster_registry::quota::Quotas;
 use roster_wire::cluster::NodeView;
@@ -24,6 +25,7 @@ use tokio::process::Child;
 use tokio::time::{Duration, Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
+use crate::commands::agent::start_logging;
 use crate::commands::cert;
 use crate::commands::token::{new_token, sha256, token_body};
 use crate::connect::connection::{Connection, url};
@@ -89,8 +91,8 @@ pub struct Dev {
     /// Directory for the nodes' data [default: a temporary directory that is deleted on exit]
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
-    /// Log level of the nodes, such as warn or debug, or a filter as for `roster serve --log`
-    #[arg(long, default_value = "info", value_name = "FILTER")]
+    /// Log level or filter for the nodes and the agent, such as warn or roster_agent=debug
+    #[arg(long, env = "ROSTER_LOG", default_value = "info", value_name = "FILTER")]
     log: String,
     /// HTTP API port for node 1. Each further node uses the next higher port. Use 0 to pick free
     /// ports
@@ -104,6 +106,7 @@ pub struct Dev {
 
 /// Runs until Ctrl-C, or until all nodes have exited.
 pub async fn run(dev: Dev) -> Result<(), CommandError> {
+    start_logging(&dev.log, LogFormat::Text)?;
     let signals = shutdown::on_signals().map_err(|e| format!("cannot listen for signals: {e}"))?;
     let mut cluster = LocalCluster::launch(dev)?;
     let ready = tokio::select! {

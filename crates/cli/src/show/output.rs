@@ -50,6 +50,11 @@ pub enum CommandError {
     PartlyRejected(&'static str),
     Output(io::Error),
     Signals(io::Error),
+    /// A child process cannot be started. The exit code is 126 or 127, as in a shell.
+    CannotRun {
+        code: u8,
+        message: String,
+    },
     /// Reading the exit status of a child process failed.
     Waiting(io::Error),
     /// An exit code to return without printing anything more, such as that of a child process.
@@ -112,6 +117,7 @@ pub fn exit(result: Result<(), CommandError>) -> ExitCode {
         }
         Err(CommandError::Failed(why)) => fail(FAILED, &escaped(&why)),
         Err(CommandError::TimedOut(why)) => fail(UNAVAILABLE, &escaped(&why)),
+        Err(CommandError::CannotRun { code, message }) => fail(code, &escaped(&message)),
         Err(CommandError::Code(code)) => ExitCode::from(code),
         // The message may span several lines, for example to quote a settings file, so keep its
         // line breaks.
@@ -157,8 +163,12 @@ fn escaped_by_line(text: &str) -> String {
 
 /// Prints an error and returns the exit code.
 pub fn fail(code: u8, problem: &dyn std::fmt::Display) -> ExitCode {
-    // If stderr is closed, the exit code still reports the failure.
-    let _ = writeln!(io::stderr(), "roster: {problem}");
+    if roster_logging::is_json() {
+        tracing::error!(target: roster_logging::COMMAND, "{problem}");
+    } else {
+        // If stderr is closed, the exit code still reports the failure.
+        let _ = writeln!(io::stderr(), "roster: {problem}");
+    }
     ExitCode::from(code)
 }
 
@@ -288,7 +298,11 @@ pub(crate) fn confirm(yes: bool, what: &str) -> Result<(), CommandError> {
 
 /// Prints a message for the user to standard error. A closed stderr is ignored.
 pub fn note(text: &str) {
-    let _ = writeln!(io::stderr(), "roster: {}", escaped(text));
+    if roster_logging::is_json() {
+        tracing::warn!(target: roster_logging::COMMAND, "{text}");
+    } else {
+        let _ = writeln!(io::stderr(), "roster: {}", escaped(text));
+    }
 }
 
 /// Returns true if the reader of standard output has closed it. Commands with infrequent output

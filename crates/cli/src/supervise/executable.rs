@@ -9,7 +9,7 @@ use std::path::Path;
 
 use rustix::fs::{Access, access};
 
-use crate::show::output::{CommandError, note};
+use crate::show::output::CommandError;
 
 /// The exit codes that shells use for a command that is not found (127) or cannot be executed
 /// (126).
@@ -23,9 +23,9 @@ const PATH: &str = "/bin:/usr/bin";
 /// report a typo before waiting for the lock or for leadership.
 pub(crate) fn check_command(command: &[OsString]) -> Result<(), CommandError> {
     let Some(executable) = command.first() else { return Ok(()) };
-    find(executable).map_err(|e| {
-        note(&run_error_message(executable, &e));
-        CommandError::Code(run_error_code(&e))
+    find(executable).map_err(|e| CommandError::CannotRun {
+        code: run_error_code(&e),
+        message: run_error_message(executable, &e),
     })
 }
 

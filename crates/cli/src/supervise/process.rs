@@ -79,8 +79,8 @@ impl Process {
     ) -> Result<Self, CommandError> {
         Self::spawn(command, variables, target).await.map_err(|e| {
             let executable = command.first().map(OsString::as_os_str).unwrap_or_default();
-            note(&format!("cannot run {}: {e}", executable.display()));
-            CommandError::Code(NOT_RUN)
+            let message = format!("cannot run {}: {e}", executable.display());
+            CommandError::CannotRun { code: NOT_RUN, message }
         })
     }
 
