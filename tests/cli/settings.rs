@@ -58,7 +58,7 @@ fn config_check_validates_settings() {
             "--advertise-api: \"fd00::1:7400\" is not HOST:PORT; an IPv6 address needs brackets: \
              [fd00::1]:7400",
         ),
-        ("node_id = 2\n".to_owned(), "--data-dir: is missing"),
+        ("node_id = 2\n".to_owned(), "--data-dir: missing"),
         ("node_id = \n".to_owned(), "\n  1 | node_id = \n"),
     ] {
         let wrong = config(&["check"], &dir.file(&file), &[]);

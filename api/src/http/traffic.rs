@@ -1,7 +1,7 @@
 //! Counters and latencies of HTTP requests, by route, method and status class. Metric labels never
 //! contain client input: a route is identified by its template, such as `/v1/apps/{app}`.
 //!
-//! Counting a request costs a look-up of its route, four relaxed atomic additions and two clock
+//! Counting a request costs a lookup of its route, four relaxed atomic additions and two clock
 //! reads.
 
 use std::collections::BTreeMap;

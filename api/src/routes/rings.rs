@@ -53,7 +53,7 @@ const PROBES: usize = 10_000;
 /// slots that the key hashes to are vacant.
 const INLINE_STEPS_MAX: usize = 1 << 18;
 
-/// Maximum total size in bytes of the owner ids in the response to a look-up.
+/// Maximum total size in bytes of the owner ids in the response to a lookup.
 const OWNERS_BYTES_MAX: usize = 8 << 20;
 
 /// Number of keys to look up between two checks of whether the task should yield or has run out of

@@ -62,14 +62,14 @@ pub(crate) struct Limits {
     pub checks: usize,
     /// Maximum number of concurrent DNS lookups for checks. Tokio has only 512 threads for all
     /// blocking work.
-    pub look_ups: usize,
+    pub lookups: usize,
 }
 
 impl Limits {
-    pub const OF_HOST: Self = Self { services: 10_000, checks: usize::MAX, look_ups: 256 };
+    pub const OF_HOST: Self = Self { services: 10_000, checks: usize::MAX, lookups: 256 };
 
     pub fn of_tenant() -> Self {
-        Self { services: 1_024, checks: share_of_files(1_024), look_ups: 16 }
+        Self { services: 1_024, checks: share_of_files(1_024), lookups: 16 }
     }
 }
 
@@ -174,7 +174,7 @@ impl SharedHost {
 impl Host {
     /// Creates a host without services. `changed` is notified whenever a check result changes.
     fn new(settings: Settings, changed: Arc<Notify>, limits: Limits) -> Self {
-        let checks = Arc::new(Context { changed, resolver: Resolver::new(limits.look_ups) });
+        let checks = Arc::new(Context { changed, resolver: Resolver::new(limits.lookups) });
         Self { settings, checks, limits, services: BTreeMap::new(), results: BTreeMap::new() }
     }
 

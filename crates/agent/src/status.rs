@@ -132,11 +132,11 @@ async fn metrics(State(status): State<Arc<Status>>) -> impl IntoResponse {
     registry.register("cache_apps", "Apps that the agent watches", apps);
     let instances = gauge(caches.iter().map(|it| it.instances).sum());
     registry.register("cache_instances", "Instances of the cached apps", instances);
-    let look_ups = ConstCounter::new(caches.iter().map(|it| it.rounds).sum::<u64>());
+    let lookups = ConstCounter::new(caches.iter().map(|it| it.rounds).sum::<u64>());
     registry.register(
-        "cache_look_ups",
+        "cache_lookups",
         "Lookup requests sent to the nodes to resolve app names",
-        look_ups,
+        lookups,
     );
     register_remotes(&mut registry, &status.datacenters);
     let counters = &status.metrics;

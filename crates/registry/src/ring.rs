@@ -9,7 +9,7 @@
 //! Ownership therefore depends only on which worker holds which slot, not on the ring's history.
 //! When a worker joins, leaves or changes its weight, only keys that it gains or loses are moved.
 //!
-//! [`Ring`] is the replicated state, which nodes use for look-ups. Clients fetch a [`Description`]
+//! [`Ring`] is the replicated state, which nodes use for lookups. Clients fetch a [`Description`]
 //! and build a [`View`] from it to compute owners locally. `docs/reference/ring.md` specifies the algorithm
 //! bit for bit, for clients in other languages.
 

@@ -175,7 +175,7 @@ async fn random_names_cost_few_requests_and_are_not_watched() {
     };
     join_all((0..50).map(client)).await;
     let allowed = 12 + began.elapsed().as_millis() as u64 / 100;
-    assert!(host.metric("cache_look_ups_total").await <= allowed);
+    assert!(host.metric("cache_lookups_total").await <= allowed);
     assert_eq!(host.resolve("pay").await, "10.0.0.1");
     assert_eq!(host.metric("cache_apps").await, 1);
 }

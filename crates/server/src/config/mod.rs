@@ -204,10 +204,10 @@ impl Settings {
         logging::filter(&self.log()?).map_err(|e| wrong("--log", e))?;
         self.log_format()?;
         let node_id = self.node_id.ok_or_else(|| {
-            wrong("--node-id", "is missing; set it to this node's number on the --cluster list")
+            wrong("--node-id", "missing; set it to this node's number on the --cluster list")
         })?;
         let data_dir = self.data_dir.clone().ok_or_else(|| {
-            wrong("--data-dir", "is missing; specify a directory for this node's data")
+            wrong("--data-dir", "missing; specify a directory for this node's data")
         })?;
         let admin_socket =
             self.admin_socket.get_or_insert_with(|| data_dir.join(ADMIN_SOCKET)).clone();
@@ -323,7 +323,7 @@ impl Settings {
                 Err(wrong("--cluster", problem))
             }
             None if join.is_empty() => {
-                let problem = "is missing; list all nodes as 1=HOST:7500,2=HOST:7500,3=HOST:7500, or \
+                let problem = "missing; list all nodes as 1=HOST:7500,2=HOST:7500,3=HOST:7500, or \
                                list some nodes of a running cluster in --join";
                 Err(wrong("--cluster", problem))
             }
@@ -332,7 +332,7 @@ impl Settings {
                     Some(address) => address.clone(),
                     None if !peer_listen.ip().is_unspecified() => peer_listen.to_string(),
                     None => {
-                        let problem = "is missing; specify the HOST:PORT at which the other nodes can \
+                        let problem = "missing; specify the HOST:PORT at which the other nodes can \
                                        reach this node";
                         return Err(wrong("--advertise-peer", problem));
                     }

@@ -109,7 +109,7 @@ mod tests {
         let slow =
             lookups.addresses_by(PEER, now, async |_| found(response.await.expect("it answers")));
         timeout(Duration::ZERO, slow).await.expect_err("the name server has not answered");
-        name_server.send(address(1)).expect("the look-up goes on");
+        name_server.send(address(1)).expect("the lookup goes on");
         assert_eq!(resolve(&lookups, now, address(2)).await, address(1));
     }
 

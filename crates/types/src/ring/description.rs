@@ -68,7 +68,7 @@ pub enum Malformed {
 }
 
 impl Description {
-    /// Validates the description and builds the look-up table, with the workers in the order of
+    /// Validates the description and builds the lookup table, with the workers in the order of
     /// their ids.
     pub fn table(&self) -> Result<Table, Malformed> {
         if self.v != VERSION {
