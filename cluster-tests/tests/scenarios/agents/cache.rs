@@ -206,6 +206,29 @@ async fn identical_blocking_queries_are_coalesced_and_a_drain_lets_their_clients
 }
 
 #[apply(simulated)]
+async fn a_blocking_query_that_joins_a_longer_one_ends_after_its_own_wait() {
+    let cluster = cluster_of(&["pay"]).await;
+    let host = Host::start(&cluster, 1).await;
+    let port = host.port.with_timeout(Duration::from_secs(60));
+    let get = async |query: &str| {
+        let list = port.at(0).get(&format!("/v1/catalog/services?{query}")).await;
+        list.expect("a list").consul_index.expect("an index")
+    };
+    let index = get("").await;
+    let long = async { get(&format!("index={index}&wait=30s")).await };
+    let short = async {
+        sleep(Duration::from_secs(1)).await;
+        // An unrelated write raises the index of the agent's cached response, but wakes no query.
+        let session = json!({"ttl": "1m"});
+        cluster.client().at(1).post_once("/v1/sessions", "key", &session).await.expect("a session");
+        assert!(get("").await > index);
+        timeout(Duration::from_secs(2), get(&format!("index={index}&wait=1s"))).await
+    };
+    let (_, short) = tokio::join!(long, short);
+    short.expect("the short query does not wait for the long one");
+}
+
+#[apply(simulated)]
 async fn concurrent_identical_lists_share_a_request_to_the_nodes() {
     let cluster = cluster_of(&["pay"]).await;
     let host = Host::start(&cluster, 1).await;

@@ -187,7 +187,8 @@ async fn read(relays: Arc<Relays>, path: &str, uri: Uri) -> Result<Response, Rej
             Ok(response) => response,
             Err(_) => match cached().filter(|it| it.index == Some(index)) {
                 Some(same) => Ok(same),
-                None => poll.await,
+                // The shared query may have a much longer wait than this client's.
+                None => relay.request(path, is_consistent).await,
             },
         },
     };
