@@ -42,8 +42,7 @@ pub const CI: Plan = &[
     // The OpenStack and dashboard tests depend on work that the nodes do in low-priority threads,
     // such as building long instance lists. Another suite would starve those threads, so only steps
     // with an even lower priority run alongside these tests.
-    &[&[OPENSTACK, DASHBOARD, AGENT, SYSTEMD], &[FUZZER]],
-    &[&[CLIENTS, XDS], &[RUSTDOC, CRATES]],
+    &[&[OPENSTACK, DASHBOARD, AGENT, SYSTEMD, CLIENTS, XDS], &[FUZZER, RUSTDOC, CRATES]],
 ];
 
 /// Builds the binaries for the test suites that are written in other languages.
