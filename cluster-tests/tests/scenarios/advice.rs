@@ -283,7 +283,7 @@ async fn a_cluster_that_has_lost_two_of_five_nodes_says_so_until_they_are_remove
 
     cluster.start(4, &[]);
     let (_, log) = cluster.ends(4, READY_WITHIN).await;
-    assert!(log.trim_end().ends_with("start it with an empty one"), "{log}");
+    assert!(log.trim_end().ends_with(r#"start it with an empty one"}"#), "{log}");
     cluster.wipe(4);
     cluster.start(4, &[]);
     cluster.ready().await;
