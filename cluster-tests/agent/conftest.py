@@ -20,6 +20,9 @@ HTTP = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 def pytest_configure() -> None:
     # SIGTERM raises KeyboardInterrupt, so that the fixtures stop the processes that they started.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
+    # Under nohup, children would ignore SIGHUP too. They do not inherit a handler.
+    if signal.getsignal(signal.SIGHUP) == signal.SIG_IGN:
+        signal.signal(signal.SIGHUP, lambda *_: None)
 
 
 def fetch(url: str) -> str:
