@@ -135,8 +135,8 @@ mod tests {
         Ok(wanted.matches(&app, &id, &instance(), "up"))
     }
 
-    fn assert_selected(selected: &[&str], left_out: &[&str]) {
-        for (filters, expected) in [(selected, true), (left_out, false)] {
+    fn assert_selected(selected: &[&str], excluded: &[&str]) {
+        for (filters, expected) in [(selected, true), (excluded, false)] {
             for filter in filters {
                 assert_eq!(matched(Some(filter), None), Ok(expected), "{filter}");
             }

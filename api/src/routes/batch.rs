@@ -87,8 +87,8 @@ async fn batch(api: Api, _: Query<()>, content: Content) -> HandlerResult {
     // token's grants changed), the stored results would not line up with its items. Mixing the
     // skipped positions into the digest makes such a retry count as a different request.
     if let Some(request) = &mut request {
-        let left_out = keys.iter().enumerate().filter(|(_, key)| key.is_err());
-        request.digest.0 = left_out
+        let skipped = keys.iter().enumerate().filter(|(_, key)| key.is_err());
+        request.digest.0 = skipped
             .fold(request.digest.0, |digest, (at, _)| digest.rotate_left(7) ^ (at as u64 + 1));
     }
     let (revision, results) = propose_sequentially(&api, entries(good, request)).await?;

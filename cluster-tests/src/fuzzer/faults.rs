@@ -211,8 +211,8 @@ impl Fuzzer {
             Fault::Reset => {
                 all.iter().filter(|_| fastrand::bool()).for_each(|host| reset(node, *host));
             }
-            Fault::HoldRequests => self.keep_up(hold_requests(node)),
-            Fault::Relay => self.keep_up(relay(self.client(), [node, other])),
+            Fault::HoldRequests => self.spawn_fault_task(hold_requests(node)),
+            Fault::Relay => self.spawn_fault_task(relay(self.client(), [node, other])),
             Fault::SlowDisk(by) => self.cluster.disk(node).slow_down(by),
             Fault::FullDisk => self.cluster.disk(node).set_full(true),
             Fault::FailingDisk => self.cluster.disk(node).set_failing(true),
@@ -238,7 +238,7 @@ impl Fuzzer {
     }
 
     /// Runs a task until the faults end.
-    fn keep_up(&mut self, task: impl Future<Output = ()> + Send + 'static) {
+    fn spawn_fault_task(&mut self, task: impl Future<Output = ()> + Send + 'static) {
         self.faults().tasks.push(AbortOnDropHandle::new(tokio::spawn(task)));
     }
 

@@ -154,8 +154,8 @@ impl Fuzzer {
             Action::PutBack => return Some(self.stop_to_put_back(node).await),
             Action::Restore => self.back_up().await,
             Action::Upgrade => {
-                let left_out = one_in(3).then_some(node);
-                let nodes = self.members.keys().copied().filter(|id| Some(*id) != left_out);
+                let skipped = one_in(3).then_some(node);
+                let nodes = self.members.keys().copied().filter(|id| Some(*id) != skipped);
                 Operation::Upgrade(nodes.collect())
             }
             Action::Join | Action::RotateToken | Action::Nothing => return None,

@@ -39,7 +39,7 @@ struct State {
     /// The names of the parts of the run (rounds, faults, jobs and so on) that have started so far,
     /// in order.
     parts: Vec<String>,
-    left_out: BTreeSet<String>,
+    skipped: BTreeSet<String>,
     reached: BTreeMap<(Mark, Host), u32>,
     /// The nodes that have executed a rarely reached line of instrumented code since the last call
     /// to [`Probe::take_rare`].
@@ -86,7 +86,7 @@ impl State {
     fn has(&mut self, part: &str) -> bool {
         let is_enabled = !self.case.without.contains(part);
         if !is_enabled {
-            self.left_out.insert(part.into());
+            self.skipped.insert(part.into());
         } else if !self.parts.iter().any(|known| known == part) {
             self.parts.push(part.into());
         }
@@ -190,7 +190,7 @@ impl Probe {
     /// reached a round, fault or other part of the run with that name.
     pub fn unmet(&self) -> Vec<String> {
         let state = self.0.lock();
-        state.case.without.difference(&state.left_out).cloned().collect()
+        state.case.without.difference(&state.skipped).cloned().collect()
     }
 
     pub fn take_rare(&self) -> Vec<Host> {

@@ -115,8 +115,8 @@ struct PendingChanges {
     /// entry, the state hash is updated by replacing that old hash with the new one.
     rings: BTreeMap<AppName, store::RingHash>,
     /// Apps in which this log entry freed slots on a nearly full hash ring (see `RING_SLOTS_MAX`).
-    /// Some of their instances may have been left off the ring for lack of space. The last step of
-    /// applying the entry adds those instances to the ring.
+    /// Some of their instances may have been omitted from the ring for lack of space. The last step
+    /// of applying the entry adds those instances to the ring.
     rings_with_free_slots: BTreeSet<AppName>,
     shard_sets: BTreeSet<ShardSetName>,
     /// Workers that left a shard set in this log entry, even if they then registered again. Their

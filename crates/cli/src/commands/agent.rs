@@ -1,7 +1,6 @@
 //! `roster agent`: checks and registers the services of a host, and serves Consul's agent API, DNS
 //! and xDS.
 
-use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -17,7 +16,7 @@ use rustix::process::Signal;
 use tokio::time::sleep;
 
 use crate::connect::connection::{Connection, ConnectionOptions};
-use crate::show::output::{CommandError, print};
+use crate::show::output::{CommandError, print, start_logging};
 use crate::supervise::family::reaping;
 use crate::supervise::shutdown::Signals;
 
@@ -232,12 +231,6 @@ impl HostOptions {
         }
         Ok(agent)
     }
-}
-
-/// Starts logging to standard error, with the value of `--log` as the filter.
-pub(crate) fn start_logging(filter: &str, format: LogFormat) -> Result<(), CommandError> {
-    roster_logging::start(filter, format, io::sink)
-        .map_err(|error| CommandError::Usage(format!("--log: {error}")))
 }
 
 /// Returns the local address that this host uses to reach the nodes.

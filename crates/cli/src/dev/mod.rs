@@ -25,7 +25,6 @@ use tokio::process::Child;
 use tokio::time::{Duration, Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::commands::agent::start_logging;
 use crate::commands::cert;
 use crate::commands::token::{new_token, sha256, token_body};
 use crate::connect::connection::{Connection, url};
@@ -33,7 +32,7 @@ use crate::connect::nodes::client_without_retries;
 use crate::dev::agent::DevAgent;
 use crate::dev::ports::Ports;
 use crate::files::{self, PRIVATE};
-use crate::show::output::{CommandError, note, write_line};
+use crate::show::output::{CommandError, note, start_logging, write_line};
 use crate::supervise::child_guard::{kill_and_wait, killed_with_parent};
 use crate::supervise::shutdown;
 

@@ -7,6 +7,7 @@ use std::process::ExitCode;
 use clap::ValueEnum;
 use futures::future::LocalBoxFuture;
 use roster_client::{ApiResponse, Code, Error};
+use roster_logging::LogFormat;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use serde::Serialize;
 
@@ -159,6 +160,12 @@ fn advice(error: &Error) -> Option<&'static str> {
 fn escaped_by_line(text: &str) -> String {
     let lines: Vec<_> = text.lines().map(escaped).collect();
     lines.join("\n")
+}
+
+/// Starts logging to standard error, with the value of `--log` as the filter.
+pub(crate) fn start_logging(filter: &str, format: LogFormat) -> Result<(), CommandError> {
+    roster_logging::start(filter, format, io::sink)
+        .map_err(|error| CommandError::Usage(format!("--log: {error}")))
 }
 
 /// Prints an error and returns the exit code.
