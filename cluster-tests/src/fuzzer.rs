@@ -35,6 +35,7 @@ use roster_wire::cluster::{ClusterView, Role};
 use serde_json::json;
 use simulator::{Run, log, now};
 use tokio::time::sleep;
+use tokio_util::task::TaskTracker;
 
 use crate::client::{CallResult, Client};
 use crate::cluster::Cluster;
@@ -117,6 +118,8 @@ struct Fuzzer {
     /// The kinds of faults that this run chooses from.
     kinds_of_faults: Vec<DrawFault>,
     actions: Vec<Action>,
+    /// The operator's requests that are still in flight.
+    operator_requests: TaskTracker,
     cluster: Cluster,
     /// The nodes that should be running, each with the extra arguments for its next start.
     members: BTreeMap<u64, Vec<String>>,
@@ -148,6 +151,7 @@ impl Fuzzer {
         let mut fuzzer = Self {
             kinds_of_faults: swarm(faults::KINDS),
             actions: swarm(Action::ALL),
+            operator_requests: TaskTracker::new(),
             cluster: setup.plan(setup.first_nodes).prepare(),
             members: (1..=setup.first_nodes).map(|id| (id, Vec::new())).collect(),
             leaving: BTreeSet::new(),
@@ -354,9 +358,13 @@ impl Fuzzer {
     }
 
     /// Waits until every member serves linearizable reads and has recovered any log entries that it
-    /// may have lost. Also waits until the cluster has the expected number of voters.
+    /// may have lost. Also waits until the cluster has the expected number of voters, and until no
+    /// request of the operator can still change its members.
     async fn settle(&mut self) {
         self.until("L5: all nodes have to work", async |it: &Self| {
+            if !it.operator_requests.is_empty() {
+                return Err("a request of the operator is still in flight".into());
+            }
             let client = it.client();
             let describe =
                 |id: u64, response: CallResult| response.map_err(|e| format!("node {id}: {e}"));

@@ -266,7 +266,7 @@ impl Fuzzer {
     fn ask_after(&self, delay: Duration, method: Method, path: String, body: Option<Value>) {
         let client = self.cluster.client().with_token(self.setup.operator_token());
         let node = self.any_member();
-        tokio::spawn(async move {
+        self.operator_requests.spawn(async move {
             sleep(delay).await;
             let at = client.at(node);
             let request = body.iter().fold(at.request(method, &path), |it, body| it.json(body));
