@@ -11,7 +11,7 @@ mod steady;
 mod views;
 mod writes;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::pending;
 use std::path::PathBuf;
 use std::rc::Rc;
@@ -154,6 +154,8 @@ struct Shared {
     token_file: Option<PathBuf>,
     /// The current cluster members.
     nodes: Mutex<Vec<u64>>,
+    /// See [`Clients::avoid`].
+    avoided: Mutex<BTreeSet<u64>>,
     /// The node that the client in the `steady` module skips when it sends heartbeats. That client
     /// sends heartbeats to all other nodes.
     unreached: Option<u64>,
@@ -212,6 +214,7 @@ impl Clients {
         let shared = Rc::new(Shared {
             token_file,
             nodes: Mutex::default(),
+            avoided: Mutex::default(),
             unreached,
             is_crowd: setup.shape == Shape::Crowd,
             pause_ms_max,
@@ -226,6 +229,12 @@ impl Clients {
     /// started with.
     pub fn set_nodes<'a>(&self, nodes: impl Iterator<Item = &'a u64>) {
         *self.shared.nodes.lock() = nodes.copied().collect();
+    }
+
+    /// Makes plain HTTP jobs skip these nodes when they pick a random one, like a load balancer
+    /// that checks readiness. The Rust clients are not affected: they must fail over by themselves.
+    pub fn avoid<'a>(&self, nodes: impl Iterator<Item = &'a u64>) {
+        *self.shared.avoided.lock() = nodes.copied().collect();
     }
 
     /// Resumes all paused client processes, and starts a client process on each client host that

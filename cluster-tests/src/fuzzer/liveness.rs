@@ -102,6 +102,9 @@ impl Fuzzer {
         }
         self.check_evictions().await;
         self.check_priority().await;
+        // Plain HTTP jobs never retry, so they succeed only by luck while they use a broken node.
+        // Drains also wait for each watch that such a node has rejected.
+        self.clients.avoid(self.broken.keys());
         self.until("L5: all clients have to work again", async |it: &Self| {
             let idle = it.checker.idle_since(began);
             idle.map_or(Ok(()), |(job, last)| Err(format!("{job} last succeeded at {last:?}")))

@@ -114,7 +114,10 @@ impl FuzzClient {
     }
 
     pub(super) fn any_node_id(&self) -> u64 {
-        *fastrand::choice(&*self.shared.nodes.lock()).expect("a node")
+        let avoided = self.shared.avoided.lock();
+        let mut nodes = self.shared.nodes.lock().clone();
+        nodes.retain(|node| !avoided.contains(node));
+        fastrand::choice(nodes).expect("a node")
     }
 
     /// Sends a request, and logs it to the trace.
