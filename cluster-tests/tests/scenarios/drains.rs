@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use cluster_tests::cluster::Cluster;
 use cluster_tests::wait::until;
+use cluster_tests::watch::{Form, Stream};
 use cluster_tests::{apply, simulated};
 use roster_client::{
     Client, DrainView, InstanceCache, Item, Options, Registration, Revision, Watch, WatchRequest,
@@ -250,6 +251,34 @@ async fn a_caller_that_was_given_one_node_leaves_it_when_it_is_cut_off_or_frozen
         cluster.network().cut([]);
         sleep(2 * LEASE).await;
     }
+}
+
+#[apply(simulated)]
+async fn a_drain_waits_for_a_watcher_that_keeps_retrying_a_node_with_a_full_disk() {
+    let cluster = cluster_with(&["a"]).await;
+    let (leader, [full, _]) = leader_and_followers(&cluster).await;
+    cluster.disk(full).set_full(true);
+    // The node cannot apply this write, so it loses its lease and rejects watches.
+    register(&cluster, "b").await;
+    sleep(LEASE).await;
+    let client = cluster.client();
+    let keep_retrying = async {
+        while Stream::open(&client.at(full), "app=pay", Form::Lines).await.is_err() {
+            sleep(AT_ONCE).await;
+        }
+    };
+    let (blocked, _) = tokio::select! {
+        biased;
+        () = keep_retrying => panic!("node {full} accepted the watch"),
+        result = drain(&cluster, leader, "a") => result,
+    };
+    assert!(!blocked.complete, "{blocked:?}");
+    let [lagging] = &blocked.lagging[..] else { panic!("{blocked:?}") };
+    assert_eq!(lagging.node, full.to_string());
+
+    // The watcher has given up, so the node forgets it after a lease.
+    let (drain, took) = drain(&cluster, leader, "a").await;
+    assert!(drain.complete && took < LEASE + AT_ONCE, "{drain:?} after {took:?}");
 }
 
 #[apply(simulated)]
