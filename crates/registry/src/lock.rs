@@ -244,7 +244,9 @@ impl LockQueue {
         if let Some(late) = first_waits
             .filter(|first| self.lock_requests.range(..first.since).count() != self.holding)
         {
-            return Err(format!("a holder is queued behind the waiter {late:?}"));
+            return Err(format!(
+                "holders must come first in the queue, but one follows the waiter {late:?}"
+            ));
         }
         let exclusive = self.holders().any(|holder| holder.mode == Mode::Exclusive);
         if exclusive && self.holding > 1 {

@@ -596,10 +596,11 @@ impl ShardTable {
         if shard.holder.is_none() && (shard.next.is_some() || shard.deleted) {
             return Err("is marked for deletion or handover, but no worker holds it");
         }
-        if shard.next.is_some() && (shard.deleted || shard.next == shard.holder) {
-            return Err(
-                "is being handed over, but is deleted or already held by the target worker",
-            );
+        if shard.next.is_some() && shard.deleted {
+            return Err("has a pending handover even though it was deleted");
+        }
+        if shard.next.is_some() && shard.next == shard.holder {
+            return Err("has a pending handover to the worker that already holds it");
         }
         Ok(())
     }

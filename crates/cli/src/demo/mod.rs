@@ -42,8 +42,8 @@ pub struct Demo {
     /// Start a temporary cluster, even if --endpoint is set or a cluster is running
     #[arg(long)]
     own_cluster: bool,
-    /// Number of simulated service instances. Each instance is a unit of work that is assigned to
-    /// one worker
+    /// Number of service instances to simulate. The demo creates one shard for each instance, and
+    /// distributes the shards among its workers
     #[arg(long, default_value_t = 100, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(10..=5_000))]
     instances: u16,
     /// Number of workers

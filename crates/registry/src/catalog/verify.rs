@@ -155,11 +155,11 @@ impl Catalog {
             let more = wanted.saturating_sub(weight.unwrap_or(0));
             let full = held(ring) + usize::from(more) > RING_SLOTS_MAX;
             check(weight == Some(wanted) || full, || {
-                format!("{name}/{id} has weight {weight:?} on the ring")
+                format!("{name}/{id} has the wrong weight on the ring: {weight:?}")
             })?;
         }
         check(ring.len() == on_ring, || {
-            format!("the ring of {name} has {} workers, {on_ring} of them are up", ring.len())
+            format!("the ring of {name} has {} workers; expected {on_ring}", ring.len())
         })
     }
 
@@ -200,7 +200,9 @@ impl Catalog {
             .collect();
         let shards: BTreeSet<_> =
             table.shards().filter(|(_, shard)| !shard.deleted).map(|(id, _)| id.clone()).collect();
-        check(shards == live, || format!("shard set {name} has {} shards", shards.len()))
+        check(shards == live, || {
+            format!("the shards of set {name} do not match its instances and static shards")
+        })
     }
 
     /// Checks the queues of locks and elections. Every request in a queue must belong to an
@@ -238,7 +240,9 @@ impl Catalog {
     fn verify_preserved_scopes(&self) -> Result<(), Inconsistent> {
         let suspects: OrdSet<_> =
             self.sessions().filter(|(_, session)| session.suspect).map(|(id, _)| id).collect();
-        check(self.suspects == suspects, || format!("{} sessions are suspect", suspects.len()))?;
+        check(self.suspects == suspects, || {
+            format!("the index of suspect sessions is wrong; expected {suspects:?}")
+        })?;
         for (name, app) in &self.apps {
             let counts =
                 app.instances.values().map(|live| (live.own_state(&suspects), 1)).collect();

@@ -511,8 +511,8 @@ async fn status(State(peer): State<Peer>) -> PeerResult {
     render(&peer.running()?.status.respond())
 }
 
-/// Reports this node's subscribers. Runs on the client threads instead of Raft's threads, because
-/// the amount of work depends on the clients.
+/// Reports this node's subscribers. The cost grows with their number, so this runs on the threads
+/// that serve client requests, where it cannot delay Raft.
 async fn subscribers(State(peer): State<Peer>, body: Bytes) -> PeerResult {
     let running = peer.running()?;
     let subscribers = peer.node.subscribers.clone();

@@ -34,7 +34,7 @@ const DOUBLINGS_MAX: u64 = 4;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Abstention {
     #[error(
-        "this node has just started, and a lease that it granted to the last leader may still \
+        "this node has just started, and a lease that it granted to the previous leader may still \
          be valid"
     )]
     OwesLease,
