@@ -100,13 +100,14 @@ impl Disk {
         self.0.lock().logs.iter().any(|log| log.lock().ever_synced.contains(&id))
     }
 
-    /// Returns the disk ids of the voters in all membership entries of the log.
-    pub fn voting_disks(&self) -> Vec<String> {
-        let of_entry = |entry: &Entry| match &entry.payload {
-            EntryPayload::Membership(it) => voting_disks(&StoredMembership::new(None, it.clone())),
-            EntryPayload::Normal(_) | EntryPayload::Blank => Vec::new(),
+    /// Returns the memberships in the log from the entry at `index` on, committed or not.
+    pub fn memberships_from(&self, index: u64) -> Vec<StoredMembership> {
+        let of_entry = |(_, entry): (_, &Entry)| match &entry.payload {
+            EntryPayload::Membership(it) => Some(StoredMembership::new(None, it.clone())),
+            EntryPayload::Normal(_) | EntryPayload::Blank => None,
         };
-        self.with_log(|log| log.current.entries.values().flat_map(of_entry).collect())
+        let Some(log) = self.0.lock().logs.last().cloned() else { return Vec::new() };
+        log.lock().current.entries.range(index..).filter_map(of_entry).collect()
     }
 
     fn with_log<T>(&self, act: impl FnOnce(&mut LogState) -> T) -> T {

@@ -16,7 +16,7 @@ use roster_registry::limits::{
 use roster_registry::names::InstanceKey;
 use roster_server::observed::Observed;
 use roster_storage::disk::Applied;
-use roster_storage::raft_types::EntryPayload;
+use roster_storage::raft_types::{EntryPayload, StoredMembership};
 use roster_wire::error::Code;
 use simulator::{Host, log, now};
 
@@ -86,7 +86,8 @@ impl Seen {
             Observed::Stands => {
                 let id = &self.disk_ids[&node];
                 if !self.voting_disks.contains(id) {
-                    self.voting_disks.extend(disk.voting_disks());
+                    self.voting_disks
+                        .extend(disk.memberships_from(0).iter().flat_map(voting_disks));
                 }
                 let is_voter = self.voting_disks.contains(id);
                 assert!(
@@ -146,7 +147,12 @@ impl Seen {
         let id = entry.log_id;
         let revision = entry.log_id.index;
         let catalog = &state.version.catalog;
-        let voters = state.membership.membership().get_joint_config().iter();
+        // A membership takes effect when it is appended, so the leader may have committed this entry
+        // with the smaller majority of a later membership.
+        let mut memberships =
+            Vec::from_iter(self.disks.values().flat_map(|disk| disk.memberships_from(revision)));
+        memberships.push(StoredMembership::clone(&state.membership));
+        let voters = memberships.iter().flat_map(|it| it.membership().get_joint_config());
         let majority = voters.map(|voters| voters.len() / 2 + 1).min().expect("there are voters");
         let stored = self.disks.values().filter(|disk| disk.has_ever_synced(id)).count();
         assert!(
