@@ -186,7 +186,7 @@ impl<'a> Churn<'a> {
 
     async fn leave(&mut self, count: usize) -> Result<String, Error> {
         let leaving = self.pick_services(count);
-        let text = format!("{} deregistered; their shards are deleted", named(&leaving));
+        let text = format!("{} deregistered; each one removes a shard", named(&leaving));
         for instance in leaving {
             instance.leave().await?;
         }
