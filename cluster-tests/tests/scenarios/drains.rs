@@ -258,6 +258,11 @@ async fn a_drain_waits_for_a_watcher_that_keeps_retrying_a_node_with_a_full_disk
     let cluster = cluster_with(&["a"]).await;
     let (leader, [full, _]) = leader_and_followers(&cluster).await;
     cluster.disk(full).set_full(true);
+    until("the node is read-only", LIMIT, async || {
+        let write = cluster.client().at(full).register("pay", "probe", "10m").await;
+        write.err().filter(|it| it.code() == "read-only").ok_or("it accepts writes")
+    })
+    .await;
     // The node cannot apply this write, so it loses its lease and rejects watches.
     register(&cluster, "b").await;
     sleep(LEASE).await;
