@@ -220,7 +220,7 @@ impl Fuzzer {
         }
         self.check_liveness().await;
         self.clients.audit_history().await;
-        self.checker.check_initial_states();
+        self.checker.check_initial_states(self.probe.starves_clients());
     }
 
     async fn round(&mut self, round: usize, faults_max: usize) {

@@ -141,6 +141,11 @@ impl WatchHistory {
         }
         checked
     }
+
+    /// Returns whether a watch on everything has received an initial state.
+    pub fn has_full_snapshot(&self) -> bool {
+        self.lock().snapshots.iter().any(|snapshot| snapshot.interest.is_all())
+    }
 }
 
 /// Changes reported by all unfiltered streams.

@@ -129,12 +129,17 @@ impl Checker {
 
     /// Checks that every watch's initial state is consistent with the events that watches received.
     /// This includes object kinds that the model does not track.
-    pub fn check_initial_states(&self) {
+    ///
+    /// The check starts from the initial state of a watch on everything. If `starves_clients`, the
+    /// nodes may have rejected every such watch, which leaves nothing to check.
+    pub fn check_initial_states(&self, starves_clients: bool) {
         let history = WatchHistory::new();
         for watch in self.0.lock().watches.iter().filter(|watch| !watch.is_filtered) {
             history.record(watch.listener.clone());
         }
-        history.check();
+        if history.has_full_snapshot() || !starves_clients {
+            history.check();
+        }
     }
 }
 
