@@ -91,8 +91,7 @@ impl Disk {
 
     /// Returns whether the log contains this entry but would lose it in a power failure.
     pub fn has_unsynced(&self, id: LogId) -> bool {
-        let has = |log: &Contents| log.entries.get(&id.index).is_some_and(|it| it.log_id == id);
-        self.with_log(|log| has(&log.current) && !has(&log.durable))
+        self.with_log(|log| log.current.contains(id) && !log.durable.contains(id))
     }
 
     /// Returns whether this entry was ever synced, even if it has been lost since.
@@ -100,14 +99,17 @@ impl Disk {
         self.0.lock().logs.iter().any(|log| log.lock().ever_synced.contains(&id))
     }
 
-    /// Returns the memberships in the log from the entry at `index` on, committed or not.
-    pub fn memberships_from(&self, index: u64) -> Vec<StoredMembership> {
-        let of_entry = |(_, entry): (_, &Entry)| match &entry.payload {
-            EntryPayload::Membership(it) => Some(StoredMembership::new(None, it.clone())),
-            EntryPayload::Normal(_) | EntryPayload::Blank => None,
-        };
+    /// Returns the disk ids of the voters in all membership entries of the log.
+    pub fn voting_disks(&self) -> Vec<String> {
+        self.with_log(|log| log.current.memberships(..).flat_map(|it| voting_disks(&it)).collect())
+    }
+
+    /// Returns the memberships that follow this entry in the log, committed or not. The result is
+    /// empty if the log does not contain the entry.
+    pub fn memberships_after(&self, id: LogId) -> Vec<StoredMembership> {
         let Some(log) = self.0.lock().logs.last().cloned() else { return Vec::new() };
-        log.lock().current.entries.range(index..).filter_map(of_entry).collect()
+        let log = &log.lock().current;
+        if log.contains(id) { log.memberships(id.index + 1..).collect() } else { Vec::new() }
     }
 
     fn with_log<T>(&self, act: impl FnOnce(&mut LogState) -> T) -> T {
@@ -225,6 +227,20 @@ fn size_of(entry: &Entry) -> u64 {
 impl Contents {
     fn last(&self) -> Option<LogId> {
         self.entries.values().next_back().map(|entry| entry.log_id).or(self.purged)
+    }
+
+    fn contains(&self, id: LogId) -> bool {
+        self.entries.get(&id.index).is_some_and(|entry| entry.log_id == id)
+    }
+
+    fn memberships(
+        &self,
+        indexes: impl RangeBounds<u64>,
+    ) -> impl Iterator<Item = StoredMembership> {
+        self.entries.range(indexes).filter_map(|(_, entry)| match &entry.payload {
+            EntryPayload::Membership(it) => Some(StoredMembership::new(None, it.clone())),
+            EntryPayload::Normal(_) | EntryPayload::Blank => None,
+        })
     }
 
     fn remove(&mut self, indexes: impl RangeBounds<u64>) {

@@ -105,11 +105,7 @@ impl WatchHistory {
     /// gaps, the returned statistics describe only the revisions before the first gap.
     pub fn check(&self) -> Checked {
         let seen = self.lock();
-        let (full, narrow): (Vec<_>, Vec<_>) =
-            seen.runs.iter().partition(|run| run.interest.is_all());
-        let mut changes = Changes::default();
-        full.iter().for_each(|run| changes.take(run));
-        narrow.iter().for_each(|run| changes.check_run(run));
+        let changes = Changes::merge(&seen.runs);
         // If no stream covers a range of revisions, such as after a restore, restart the check from
         // the next initial state.
         let first_after = |revision: u64| {
@@ -142,6 +138,12 @@ impl WatchHistory {
         checked
     }
 
+    /// Compares only the events of the streams, and panics at the first contradiction. Unlike
+    /// [`Self::check`], this needs no initial state.
+    pub fn check_events(&self) {
+        Changes::merge(&self.lock().runs);
+    }
+
     /// Returns whether a watch on everything has received an initial state.
     pub fn has_full_snapshot(&self) -> bool {
         self.lock().snapshots.iter().any(|snapshot| snapshot.interest.is_all())
@@ -158,6 +160,15 @@ struct Changes {
 }
 
 impl Changes {
+    /// Merges the events of the unfiltered streams. Panics if any stream contradicts them.
+    fn merge(runs: &[EventRun]) -> Self {
+        let (full, narrow): (Vec<_>, Vec<_>) = runs.iter().partition(|run| run.interest.is_all());
+        let mut changes = Self::default();
+        full.iter().for_each(|run| changes.take(run));
+        narrow.iter().for_each(|run| changes.check_run(run));
+        changes
+    }
+
     fn take(&mut self, run: &EventRun) {
         self.check_run(run);
         self.revisions.extend(run.revisions.clone());

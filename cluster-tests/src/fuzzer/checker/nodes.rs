@@ -16,7 +16,7 @@ use roster_registry::limits::{
 use roster_registry::names::InstanceKey;
 use roster_server::observed::Observed;
 use roster_storage::disk::Applied;
-use roster_storage::raft_types::{EntryPayload, StoredMembership};
+use roster_storage::raft_types::{EntryPayload, LogId, StoredMembership};
 use roster_wire::error::Code;
 use simulator::{Host, log, now};
 
@@ -86,8 +86,7 @@ impl Seen {
             Observed::Stands => {
                 let id = &self.disk_ids[&node];
                 if !self.voting_disks.contains(id) {
-                    self.voting_disks
-                        .extend(disk.memberships_from(0).iter().flat_map(voting_disks));
+                    self.voting_disks.extend(disk.voting_disks());
                 }
                 let is_voter = self.voting_disks.contains(id);
                 assert!(
@@ -147,19 +146,7 @@ impl Seen {
         let id = entry.log_id;
         let revision = entry.log_id.index;
         let catalog = &state.version.catalog;
-        // A membership takes effect when it is appended, so the leader may have committed this entry
-        // with the smaller majority of a later membership.
-        let mut memberships =
-            Vec::from_iter(self.disks.values().flat_map(|disk| disk.memberships_from(revision)));
-        memberships.push(StoredMembership::clone(&state.membership));
-        let voters = memberships.iter().flat_map(|it| it.membership().get_joint_config());
-        let majority = voters.map(|voters| voters.len() / 2 + 1).min().expect("there are voters");
-        let stored = self.disks.values().filter(|disk| disk.has_ever_synced(id)).count();
-        assert!(
-            stored >= majority,
-            "S7: node {node} applies revision {revision}, which only {stored} disks have"
-        );
-
+        self.check_quorum(node, id, &state.membership);
         self.voting_disks.extend(voting_disks(&state.membership));
 
         let before = self.step_before(revision, catalog).clone();
@@ -225,6 +212,27 @@ impl Seen {
         }
         self.log.insert(revision, step);
         self.newest = self.newest.max(revision);
+    }
+
+    /// Checks that a quorum of the voters has synced the entry `id`, which `node` applies (invariant
+    /// S7). `applied` is the membership at that entry.
+    fn check_quorum(&self, node: Host, id: LogId, applied: &StoredMembership) {
+        let synced = self.disks.iter().filter(|(_, disk)| disk.has_ever_synced(id));
+        let synced = BTreeSet::from_iter(synced.map(|(node, _)| *node));
+        let is_quorum = |stored: &StoredMembership| {
+            let configs = stored.membership().get_joint_config();
+            configs.iter().all(|voters| voters.intersection(&synced).count() > voters.len() / 2)
+        };
+        // A membership takes effect when it is appended, so the leader may have committed the entry
+        // with a quorum of a membership that follows it in the log.
+        let mut later = self.disks.values().flat_map(|disk| disk.memberships_after(id));
+        assert!(
+            is_quorum(applied) || later.any(|membership| is_quorum(&membership)),
+            "S7: node {node} applies revision {}, which only the nodes {synced:?} have synced; \
+             the voters are {:?}",
+            id.index,
+            applied.membership().get_joint_config()
+        );
     }
 
     /// Returns the step (a log entry and the resulting state) that precedes `revision`. If

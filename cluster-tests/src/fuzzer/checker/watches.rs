@@ -131,13 +131,15 @@ impl Checker {
     /// This includes object kinds that the model does not track.
     ///
     /// The check starts from the initial state of a watch on everything. If `starves_clients`, the
-    /// nodes may have rejected every such watch, which leaves nothing to check.
+    /// nodes may have rejected every such watch, and then only the events are compared.
     pub fn check_initial_states(&self, starves_clients: bool) {
         let history = WatchHistory::new();
         for watch in self.0.lock().watches.iter().filter(|watch| !watch.is_filtered) {
             history.record(watch.listener.clone());
         }
-        if history.has_full_snapshot() || !starves_clients {
+        if starves_clients && !history.has_full_snapshot() {
+            history.check_events();
+        } else {
             history.check();
         }
     }
