@@ -147,7 +147,7 @@ impl Fuzzer {
         let setup = Setup::draw();
         log(format!("{setup:?}"));
         let checker = Checker::new(setup.election_timeout);
-        probe.install(&checker, setup.shrunk_percent);
+        probe.install(&checker, &setup);
         let mut fuzzer = Self {
             kinds_of_faults: swarm(faults::KINDS),
             actions: swarm(Action::ALL),

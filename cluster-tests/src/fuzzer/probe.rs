@@ -16,6 +16,7 @@ use simulator::{Host, log};
 use super::Case;
 use super::checker::Checker;
 use super::edge::FAR;
+use super::setup::{Setup, Shape};
 
 /// A `sometimes!` or `may_stall!` call site counts as rare until a node has executed it this many
 /// times.
@@ -26,6 +27,11 @@ const RARE_UNTIL: u32 = 4;
 /// watches, depending on the limit.
 const STARVING: [&str; 3] = ["waiting_max", "IDEMPOTENCY_BYTES_MAX", "watchers_max"];
 const STARVING_ONE_IN: u64 = 8;
+
+/// Names of the limits on the size of a replication message. They are not lowered in a run with
+/// [`Shape::Crowd`]. With one entry per message, a crowd writes as fast as a follower can replicate,
+/// so a follower that has fallen behind would never catch up.
+const REPLICATION_LIMITS: [&str; 2] = ["READ_BYTES_MAX", "max_payload_entries"];
 
 /// Controls the test hooks (the `roster_probes` macros) in the simulated nodes, and records which
 /// hooks are reached. Also records the rounds, faults, jobs and other parts of the fuzzer run. This
@@ -48,6 +54,7 @@ struct State {
     /// `STARVING` are lowered less often. A limit can be lowered only if the node's code wraps it
     /// in the `limit!` macro.
     shrunk_percent: u64,
+    is_crowd: bool,
     limits: BTreeMap<&'static str, Option<u8>>,
     stalls: Vec<Stalls>,
     hiccups: Option<Hiccups>,
@@ -116,8 +123,10 @@ impl Probe {
 
     /// Installs this probe on the current thread. The `roster_probes` macros in the simulated nodes
     /// then call this probe.
-    pub fn install(&self, checker: &Checker, shrunk_percent: u64) {
-        self.0.lock().shrunk_percent = shrunk_percent;
+    pub fn install(&self, checker: &Checker, setup: &Setup) {
+        let mut state = self.0.lock();
+        state.shrunk_percent = setup.shrunk_percent;
+        state.is_crowd = setup.shape == Shape::Crowd;
         simulation::install(Installed(self.clone(), checker.clone()));
     }
 
@@ -247,7 +256,8 @@ impl simulation::Probe for Installed {
         let name = expression.rsplit('.').next()?.trim_end_matches(['(', ')', '?']);
         let drawn = hash((state.case.seed, name));
         let out_of = if STARVING.contains(&name) { 100 * STARVING_ONE_IN } else { 100 };
-        let is_shrunk = drawn % out_of < state.shrunk_percent && state.has(name);
+        let is_exempt = state.is_crowd && REPLICATION_LIMITS.contains(&name);
+        let is_shrunk = !is_exempt && drawn % out_of < state.shrunk_percent && state.has(name);
         let small = is_shrunk.then_some((drawn / out_of % 3 + 1) as u8);
         small.inspect(|small| log(format!("the limit {name} is {small}")));
         *state.limits.entry(expression).or_insert(small)
