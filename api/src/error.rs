@@ -206,6 +206,12 @@ impl ApiError {
         Self::new(Code::UnknownSession, detail)
     }
 
+    pub fn unknown_watch() -> Self {
+        let detail = "no node has an open watch of this subscriber that expects this sequence \
+                      number; open the watch again";
+        Self::new(Code::UnknownWatch, detail)
+    }
+
     pub fn unknown_route() -> Self {
         Self::new(Code::UnknownRoute, "no route matches this path")
     }

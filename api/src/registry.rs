@@ -1,6 +1,7 @@
 //! The interface between handlers and the node: one trait for each of the node's jobs, and the
 //! types that they use.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +13,7 @@ use roster_registry::access::{Access, Author};
 use roster_registry::command::{Command, Outcome, TooLarge};
 use roster_registry::events::{Change, EventFilter, Kinds};
 use roster_registry::names::{
-    Incarnation, InstanceKey, NodeId, Revision, SessionId, ShardSetName, TokenName,
+    AppName, Incarnation, InstanceKey, NodeId, Revision, SessionId, ShardSetName, TokenName,
 };
 use roster_registry::version::Version;
 pub use roster_wire::cluster::Role;
@@ -248,6 +249,10 @@ pub trait Feed: Send {
     /// Waits up to `max_wait` for the next changes. If there are none, returns [`FeedItem::UpTo`]
     /// with the revision that was reached. Cancel safe.
     async fn next(&mut self, max_wait: Duration) -> FeedItem;
+
+    /// Replaces the [`EventFilter::names`] of a subscription that has them. The new names apply at
+    /// least to all changes that this node has not applied yet.
+    fn set_names(&mut self, names: Arc<BTreeSet<AppName>>);
 }
 
 #[derive(Clone, Debug)]

@@ -114,7 +114,7 @@ impl ApiState {
         let registry = GuardedRegistry::new(self.registry.clone(), caller, &self.accounts);
         let connected = extensions.get::<InUse>().map_or(Ok(()), |it| it.set_for(&registry));
         if let Some(in_flight) = extensions.get::<InFlight>() {
-            if !in_flight.is_priority() {
+            if !in_flight.bypasses_quotas() {
                 connected?;
             }
             in_flight.admit(&registry.budget)?;

@@ -2,8 +2,12 @@
 //! known to have received. None of this is replicated, so a drain queries the [`Subscribers`] of
 //! every node.
 //!
-//! Subscribers that have an id can acknowledge changes, but do so only when a drain asks them to.
-//! Outside a drain, tracking a delivered change costs one atomic store and no extra request.
+//! The node knows two revisions of a subscriber: the last one that it has *sent*, and the last one
+//! that the subscriber has *acknowledged*. A drain relies on the acknowledged revision if the
+//! subscriber has an id, and on the sent one otherwise.
+//!
+//! Subscribers acknowledge only when a drain asks them to. Outside a drain, tracking a delivered
+//! change costs one atomic store and no extra request.
 //!
 //! ARCHITECTURE.md describes the rules for a subscriber's [`LEASE`].
 
@@ -14,21 +18,23 @@ use std::mem::replace;
 use std::net::IpAddr;
 use std::ops::Bound::{self, Excluded, Included};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use callers::{Callers, confirmed_by_all};
 use parking_lot::{Mutex, MutexGuard};
 use roster_probes::limit;
 use roster_registry::access::Readable;
+use roster_registry::catalog::Catalog;
 use roster_registry::names::{AppName, InstanceId, NodeId, Revision, TokenName};
 use roster_util::weak_map::WeakMap;
+use roster_wire::name_watch::NameChangeBody;
 use roster_wire::query::LIMIT_MAX;
 use roster_wire::subscriber::{
     CALLERS_RETURN_WITHIN, CallerBody, LEASE, STALLED_AFTER, SubscriberView,
 };
 use serde::{Deserialize, Serialize};
-use tokio::sync::{Notify, watch};
+use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::yield_now;
 use tokio::time::Instant;
 
@@ -94,7 +100,7 @@ impl Protocol {
 }
 
 /// A subscriber, as described by its request.
-#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Subscriber {
     pub address: Option<IpAddr>,
     /// The name of the subscriber's [`Protocol`].
@@ -104,8 +110,52 @@ pub(crate) struct Subscriber {
     pub id: Option<InstanceId>,
     /// The app that the subscriber claims to belong to.
     pub app: Option<AppName>,
-    /// The apps that the subscriber watches, or `None` for all apps that it may read.
-    pub watched_apps: Option<BTreeSet<AppName>>,
+    pub watched: Watched,
+}
+
+/// The apps that a subscriber watches, as far as it may read them.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Watched {
+    All,
+    Apps(BTreeSet<AppName>),
+    /// The apps with these [`AppName::folded`] names.
+    Names(Arc<BTreeSet<AppName>>),
+}
+
+/// An element of [`Watched`], under which the subscriber is indexed.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Topic {
+    All,
+    App(AppName),
+    Name(AppName),
+}
+
+impl Watched {
+    /// Returns the listed apps or names, or `None` if all apps are watched.
+    fn listed(&self) -> Option<&BTreeSet<AppName>> {
+        match self {
+            Self::All => None,
+            Self::Apps(apps) => Some(apps),
+            Self::Names(names) => Some(names),
+        }
+    }
+
+    fn topics(&self) -> Vec<Topic> {
+        match self {
+            Self::All => vec![Topic::All],
+            Self::Apps(apps) => apps.iter().cloned().map(Topic::App).collect(),
+            Self::Names(names) => names.iter().cloned().map(Topic::Name).collect(),
+        }
+    }
+
+    fn includes(&self, other: &Self) -> bool {
+        match (self, other) {
+            (Self::All, _) => true,
+            (Self::Apps(own), Self::Apps(others)) => others.is_subset(own),
+            (Self::Names(own), Self::Names(others)) => others.is_subset(own),
+            (Self::Apps(_) | Self::Names(_), _) => false,
+        }
+    }
 }
 
 impl Subscriber {
@@ -116,19 +166,8 @@ impl Subscriber {
         }
     }
 
-    /// Returns the app keys under which this subscriber is indexed in [`Table::by_app`].
-    fn app_keys(&self) -> impl Iterator<Item = Option<AppName>> {
-        let named = self.watched_apps.iter().flatten().cloned().map(Some);
-        named.chain(self.watched_apps.is_none().then_some(None))
-    }
-
-    fn watches_all_of(&self, other: &Self) -> bool {
-        let others = other.watched_apps.as_ref();
-        self.watched_apps.as_ref().is_none_or(|own| others.is_some_and(|it| it.is_subset(own)))
-    }
-
     fn bytes(&self) -> usize {
-        let apps = self.watched_apps.iter().flatten().chain(&self.app);
+        let apps = self.watched.listed().into_iter().flatten().chain(&self.app);
         let id = self.id.as_ref().map_or(0, |id| id.as_str().len());
         SUBSCRIBER_BYTES
             + id
@@ -178,14 +217,20 @@ pub enum SubscriberQuery {
     Dependencies(Readable),
     /// Forwards an acknowledgement to the node that serves the subscriber's watch. This is needed
     /// when the subscriber sent the acknowledgement to a different node.
-    Acknowledged(Name, Revision, Relayed),
+    Acknowledged(Name, Ack),
+    /// Forwards a change of names to the node that serves the subscriber's name watch.
+    ChangeNames(Name, NameChangeBody),
 }
 
-/// A subscriber's report about its callers, the downstream clients to which it relays changes.
+/// A subscriber's acknowledgement. It includes a report about the subscriber's callers, the
+/// downstream clients to which it relays changes.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct Relayed {
-    /// The time that the callers need to act on a change, keyed by app.
-    pub(crate) settling: BTreeMap<String, Duration>,
+pub struct Ack {
+    pub(crate) revision: Revision,
+    /// Orders the subscriber's acknowledgements. One without a number is always applied.
+    pub(crate) sequence: Option<u64>,
+    /// The time that the callers need to act on a change, keyed by [`AppName::folded`] name.
+    pub(crate) settling: BTreeMap<AppName, Duration>,
     pub(crate) callers: Vec<CallerBody>,
 }
 
@@ -226,6 +271,8 @@ pub struct Report {
     /// starts once the subscribers themselves have acknowledged the change.
     pub(crate) relays_in: Option<Duration>,
     pub(crate) dependencies: Dependencies,
+    /// True if a watch on this node has received the change in [`SubscriberQuery::ChangeNames`].
+    pub(crate) has_watch: bool,
 }
 
 /// A subscriber in a [`Report`].
@@ -387,8 +434,8 @@ impl Subscribers {
     /// after the returned subscription is dropped, in case the subscriber reconnects.
     ///
     /// If the subscriber already has an entry from a disconnected watch, the old entry is replaced.
-    /// However, the old entry is kept if it covers apps that the new entry does not, because a
-    /// subscriber may run several watches.
+    /// However, the old entry is kept if it covers apps that the new entry does not, because the
+    /// subscriber's callers may still use those apps.
     pub(crate) fn subscribe(
         &self,
         subscriber: Subscriber,
@@ -405,24 +452,36 @@ impl Subscribers {
         entry.callers = earlier.and_then(|number| table.entries[&number].callers.clone());
         let is_replaced = |number: &u64| {
             let earlier = &table.entries[number];
-            earlier.absence.is_some() && entry.subscriber.watches_all_of(&earlier.subscriber)
+            earlier.absence.is_some()
+                && entry.subscriber.watched.includes(&earlier.subscriber.watched)
         };
         // Several unnamed subscribers can have the same identity, so replace at most one of them.
         let count = if entry.subscriber.id.is_some() { usize::MAX } else { 1 };
         let replaced = Vec::from_iter(table.numbers_of(&identity).filter(is_replaced).take(count));
         replaced.into_iter().for_each(|number| table.remove(number));
         let number = table.insert(entry);
-        Subscription { subscribers: self.clone(), number, progress, response_revision: Revision(0) }
+        Subscription { subscribers: self.clone(), number, progress }
     }
 
     /// Records an acknowledgement, and returns whether its subscriber is connected to this node.
-    pub(crate) fn acknowledge(&self, name: &Name, revision: Revision, relayed: &Relayed) -> bool {
-        self.table().acknowledge(name, revision, Some(relayed))
+    pub(crate) fn acknowledge(&self, name: &Name, ack: &Ack) -> bool {
+        self.table().acknowledge(name, ack)
+    }
+
+    /// Passes a change to the subscriber's name watch. Returns whether a watch on this node has the
+    /// change now, possibly from an earlier attempt.
+    pub(crate) fn change_names(&self, name: &Name, change: &NameChangeBody) -> bool {
+        let mut table = self.table();
+        let numbers = Vec::from_iter(table.numbers_of(&Identity::Named(name.clone())));
+        numbers.iter().rev().any(|number| {
+            let inbox = table.entries.get_mut(number).and_then(|it| it.inbox.as_mut());
+            inbox.is_some_and(|inbox| inbox.deliver(change))
+        })
     }
 
     /// Executes `query` against this node's subscribers, yielding regularly. `node` is this node's
-    /// id.
-    pub async fn report(&self, node: NodeId, query: &SubscriberQuery) -> Report {
+    /// id, and `catalog` its newest state.
+    pub async fn report(&self, node: NodeId, catalog: &Catalog, query: &SubscriberQuery) -> Report {
         let mut scan = Scan { subscribers: self, visited: 0 };
         let now = Instant::now();
         let mut report = Report { is_new: now < *self.new_until.lock(), ..Report::default() };
@@ -437,25 +496,27 @@ impl Subscribers {
                 all.finish(&mut report);
             }
             SubscriberQuery::Lagging { apps, revision, elsewhere, moved } => {
-                moved.iter().for_each(|name| _ = self.table().acknowledge(name, *revision, None));
+                moved.iter().for_each(|name| self.table().record_acknowledged(name, *revision));
                 let mut lagging = Listing::new(limit!(LAGGING_MAX), node, *revision, now);
                 let mut seen = BTreeSet::new();
                 for (app, settle) in apps {
                     let or_own = |usual: Option<Duration>| usual.map(|it| settle.unwrap_or(it));
+                    let folded = app.folded();
                     let visit = |number, entry: &mut Entry| {
                         let usual =
                             entry.subscriber.id.is_none().then_some(entry.protocol.settles_in);
                         report.settles_in = report.settles_in.max(or_own(usual));
                         report.relays_in =
-                            report.relays_in.max(or_own(entry.settling.get(app).copied()));
-                        let is_lagging = entry.confirmed_for(app) < *revision;
+                            report.relays_in.max(or_own(entry.settling.get(&folded).copied()));
+                        let is_lagging =
+                            confirmed_by_all(entry.confirmed(), entry.callers_of(app)) < *revision;
                         if is_lagging && seen.insert(number) {
-                            entry.request_ack(*revision, now);
+                            entry.wait_for(*revision, now);
                             lagging.add(entry, None);
                         }
                         for caller in entry.callers_of(app) {
                             if (is_lagging || caller.stalled)
-                                && caller.effective_revision(entry.own_confirmed()) < *revision
+                                && caller.effective_revision(entry.confirmed()) < *revision
                             {
                                 lagging.add(entry, Some(caller));
                             }
@@ -468,30 +529,29 @@ impl Subscribers {
                     let table = self.table();
                     let identity = Identity::Named((*name).clone());
                     let mut numbers = table.numbers_of(&identity);
-                    numbers.any(|number| table.entries[&number].confirmed() >= *revision)
+                    numbers.any(|number| {
+                        let entry = &table.entries[&number];
+                        confirmed_by_all(entry.confirmed(), entry.all_callers()) >= *revision
+                    })
                 };
                 report.acknowledged = elsewhere.iter().filter(has_acknowledged).cloned().collect();
             }
             SubscriberQuery::Dependencies(readable) => {
                 let mut all = Dependencies::default();
-                let visit = |(to, _): &Key, entry: &mut Entry| {
-                    if to.as_ref().map_or(readable.is_all(), |app| readable.covers(app.as_str())) {
-                        let Subscriber { token, app, .. } = &*entry.subscriber;
-                        all.add(token.clone(), (to.clone(), app.clone()), 1);
-                        // Skip the callers of a disconnected watch, because its successor has the
-                        // same ones.
-                        let to_app = to.as_ref().filter(|_| entry.absence.is_none());
-                        for caller in to_app.into_iter().flat_map(|to| entry.callers_of(to)) {
-                            let from = caller.app.as_ref().and_then(|it| it.parse().ok());
-                            all.add(token.clone(), (to.clone(), from), 1);
-                        }
+                // The scan visits the subscribers of one topic in a row.
+                let mut resolved = (Topic::All, apps_of(&Topic::All, catalog, readable));
+                let visit = |(topic, _): &Key, entry: &mut Entry| {
+                    if resolved.0 != *topic {
+                        resolved = (topic.clone(), apps_of(topic, catalog, readable));
                     }
+                    resolved.1.iter().for_each(|to| entry.add_dependencies(to.as_ref(), &mut all));
                 };
                 scan.range(Bound::Unbounded, Bound::Unbounded, visit).await;
                 report.dependencies = all.fair_share().collect();
             }
-            SubscriberQuery::Acknowledged(name, revision, relayed) => {
-                self.table().acknowledge(name, *revision, Some(relayed));
+            SubscriberQuery::Acknowledged(name, ack) => _ = self.acknowledge(name, ack),
+            SubscriberQuery::ChangeNames(name, change) => {
+                report.has_watch = self.change_names(name, change);
             }
         }
         report
@@ -509,8 +569,23 @@ impl Subscribers {
     }
 }
 
-/// A key of [`Table::by_app`].
-type Key = (Option<AppName>, u64);
+/// Returns the apps that a topic stands for in the dependency graph, as far as `readable` includes
+/// them. `None` stands for all apps.
+fn apps_of(topic: &Topic, catalog: &Catalog, readable: &Readable) -> Vec<Option<AppName>> {
+    let mut apps = match topic {
+        Topic::All => vec![None],
+        Topic::App(app) => vec![Some(app.clone())],
+        Topic::Name(name) => {
+            let variants = catalog.case_variants(name).into_iter();
+            variants.filter(|app| catalog.app(app).is_some()).map(Some).collect()
+        }
+    };
+    apps.retain(|app| app.as_ref().map_or(readable.is_all(), |app| readable.covers(app.as_str())));
+    apps
+}
+
+/// A key of [`Table::by_topic`].
+type Key = (Topic, u64);
 
 /// An incremental scan of the subscriber table, which skips entries that have unsubscribed. A
 /// subscriber that reconnects during the scan is reinserted under a higher key, so the scan does
@@ -523,7 +598,7 @@ struct Scan<'a> {
 
 impl Scan<'_> {
     async fn subscribers_of(&mut self, app: &AppName, mut visit: impl FnMut(u64, &mut Entry)) {
-        for key in [Some(app.clone()), None] {
+        for key in [Topic::App(app.clone()), Topic::Name(app.folded()), Topic::All] {
             let from = Included((key.clone(), 0));
             let to = Included((key, u64::MAX));
             let visit = |(_, number): &Key, entry: &mut Entry| {
@@ -560,9 +635,9 @@ impl Scan<'_> {
         range: (Bound<&Key>, Bound<&Key>),
         visit: &mut impl FnMut(&Key, &mut Entry),
     ) -> Option<Key> {
-        let Table { by_app, entries, .. } = &mut *self.subscribers.table();
-        for key in by_app.range::<Key, _>(range) {
-            if let Some(entry) = entries.get_mut(&key.1).filter(|it| it.confirmed() != LEFT) {
+        let Table { by_topic, entries, .. } = &mut *self.subscribers.table();
+        for key in by_topic.range::<Key, _>(range) {
+            if let Some(entry) = entries.get_mut(&key.1).filter(|it| it.acknowledged != LEFT) {
                 visit(key, entry);
                 self.visited += entry.callers.as_ref().map_or(0, |callers| callers.count);
             }
@@ -582,32 +657,50 @@ pub struct Subscription {
     subscribers: Subscribers,
     number: u64,
     pub(crate) progress: Arc<Progress>,
-    response_revision: Revision,
 }
 
 impl Subscription {
     /// Ends a subscriber's poll request. Records that the response includes all changes up to
     /// `revision`.
-    pub fn finish_at(mut self, revision: Revision) {
-        self.response_revision = revision;
+    pub fn finish_at(self, revision: Revision) {
+        self.progress.sent.fetch_max(revision.0, Ordering::Relaxed);
+    }
+
+    /// Returns a receiver for the changes of a name watch. `sequence` is the number of the request
+    /// that opened the watch.
+    pub(crate) fn receive_name_changes(&self, sequence: u64) -> mpsc::Receiver<NameChangeBody> {
+        let (sender, receiver) = mpsc::channel(1);
+        if let Some(entry) = self.subscribers.table().entries.get_mut(&self.number) {
+            entry.inbox = Some(Inbox { sequence, sender });
+        }
+        receiver
+    }
+
+    /// Replaces the names of a name watch.
+    pub(crate) fn set_names(&self, names: Arc<BTreeSet<AppName>>) {
+        let Table { entries, by_topic, .. } = &mut *self.subscribers.table();
+        let Some(entry) = entries.get_mut(&self.number) else { return };
+        let Watched::Names(before) = &mut Arc::make_mut(&mut entry.subscriber).watched else {
+            return;
+        };
+        let key = |name: &AppName| (Topic::Name(name.clone()), self.number);
+        by_topic.extend(names.difference(before).map(key));
+        before.difference(&names).for_each(|name| _ = by_topic.remove(&key(name)));
+        *before = names;
     }
 }
 
 impl Drop for Subscription {
     fn drop(&mut self) {
-        self.subscribers.table().expect_back(self.number, self.response_revision);
+        self.subscribers.table().expect_back(self.number);
     }
 }
 
-/// Tracks which changes have been delivered to a subscriber. The request handler can update this
-/// without locking the subscriber table.
+/// The part of a subscriber's state that its request handler accesses without locking the table.
 #[derive(Debug, Default)]
 pub(crate) struct Progress {
-    reached: AtomicU64,
-    /// The highest revision that the subscriber was asked to acknowledge.
-    requested: AtomicU64,
-    /// The highest revision that the subscriber has acknowledged.
-    acknowledged: AtomicU64,
+    sent: AtomicU64,
+    is_ack_due: AtomicBool,
     /// Wakes the watch so that it asks its subscriber for an acknowledgement.
     pub ack_needed: Notify,
 }
@@ -616,16 +709,38 @@ impl Progress {
     /// Records that the subscriber is up to date at `revision`: either its watch has sent all
     /// changes up to that revision, or none of them affects the result of its long poll.
     pub fn reach(&self, revision: Revision) {
-        self.reached.store(revision.0, Ordering::Relaxed);
+        self.sent.store(revision.0, Ordering::Relaxed);
     }
 
-    pub fn reached(&self) -> Revision {
-        Revision(self.reached.load(Ordering::Relaxed))
+    fn sent(&self) -> Revision {
+        Revision(self.sent.load(Ordering::Relaxed))
     }
 
     /// Returns whether a requested acknowledgement is still outstanding.
-    pub fn is_ack_pending(&self) -> bool {
-        self.requested.load(Ordering::Relaxed) > self.acknowledged.load(Ordering::Relaxed)
+    pub fn is_ack_due(&self) -> bool {
+        self.is_ack_due.load(Ordering::Relaxed)
+    }
+}
+
+/// Passes a subscriber's changes of names to its name watch.
+#[derive(Debug)]
+struct Inbox {
+    /// The number of the last request that the watch has received.
+    sequence: u64,
+    sender: mpsc::Sender<NameChangeBody>,
+}
+
+impl Inbox {
+    /// Delivers the change if it is the next in sequence. Returns whether the watch has it now.
+    ///
+    /// A subscriber numbers the request that opens a watch like a change. So a watch that the
+    /// subscriber has abandoned accepts none of the later changes.
+    fn deliver(&mut self, change: &NameChangeBody) -> bool {
+        let is_next = self.sequence.checked_add(1) == Some(change.sequence.0);
+        if is_next && self.sender.try_send(change.clone()).is_ok() {
+            self.sequence = change.sequence.0;
+        }
+        self.sequence == change.sequence.0
     }
 }
 
@@ -635,26 +750,25 @@ struct Entry {
     protocol: Protocol,
     readable: Readable,
     progress: Arc<Progress>,
-    /// Set when a drain (taking an instance out of service) finds that this subscriber is lagging.
-    /// Holds the oldest revision that the subscriber had not confirmed, and the time when the lag
-    /// was first noticed. The subscriber may have caught up since then.
-    missing: Option<(Revision, Instant)>,
+    /// The highest revision that the subscriber has acknowledged. Its callers may lag behind.
+    acknowledged: Revision,
+    /// The number of the last acknowledgement that was applied.
+    ack_sequence: u64,
+    /// The revision for which a drain began to wait, and the time at which it did. Read this
+    /// through [`Self::awaited`].
+    awaited: Option<(Revision, Instant)>,
     absence: Option<Absence>,
-    /// For each app, how long the subscriber's own clients need to act on a change. The subscriber
-    /// reported these times in its last acknowledgement ([`Relayed::settling`]).
-    ///
-    /// An app is included only if the watch request names it.
+    /// The part of the last [`Ack::settling`] that concerns the apps that the request names.
     settling: BTreeMap<AppName, Duration>,
     callers: Option<Arc<Callers>>,
+    /// Set while the subscriber has an open name watch.
+    inbox: Option<Inbox>,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Absence {
     since: Instant,
     until: Instant,
-    /// The revision in the last response to the subscriber, or 0 if its last request got no
-    /// response.
-    response_revision: Revision,
 }
 
 impl Entry {
@@ -670,34 +784,30 @@ impl Entry {
             protocol,
             readable,
             progress,
-            missing: None,
+            acknowledged: Revision(0),
+            ack_sequence: 0,
+            awaited: None,
             absence: None,
             settling: BTreeMap::new(),
             callers: None,
+            inbox: None,
         }
     }
 
-    /// Returns the revision up to which the subscriber and its downstream clients are known to have
-    /// received all changes.
+    /// Returns the revision up to which a drain can rely on the subscriber to have all changes.
     fn confirmed(&self) -> Revision {
-        if self.subscriber.id.is_some() {
-            return Revision(self.progress.acknowledged.load(Ordering::Relaxed));
+        if self.subscriber.id.is_some() { self.acknowledged } else { self.progress.sent() }
+    }
+
+    fn acknowledge(&mut self, revision: Revision) {
+        self.acknowledged = self.acknowledged.max(revision);
+        if self.awaited.take_if(|(awaited, _)| *awaited <= revision).is_some() {
+            self.progress.is_ack_due.store(false, Ordering::Relaxed);
         }
-        self.progress.reached().max(self.absence.map(|it| it.response_revision).unwrap_or_default())
     }
 
-    /// Returns the revision up to which the subscriber itself is known to have received all
-    /// changes, ignoring its downstream clients.
-    fn own_confirmed(&self) -> Revision {
-        self.confirmed().max(self.callers.as_ref().map(|it| it.revision).unwrap_or_default())
-    }
-
-    /// Returns the revision up to which the subscriber and its downstream clients are known to have
-    /// received all changes. Ignores downstream clients that do not watch `app`, so that a lagging
-    /// client does not delay drains in unrelated apps.
-    fn confirmed_for(&self, app: &AppName) -> Revision {
-        let of_callers = self.callers.as_ref().map(|it| confirmed_by_all(it.revision, it.of(app)));
-        self.confirmed().max(of_callers.unwrap_or_default())
+    fn all_callers(&self) -> impl Iterator<Item = &CallerBody> {
+        self.callers.iter().flat_map(|callers| callers.all())
     }
 
     fn callers_of(&self, app: &AppName) -> &[CallerBody] {
@@ -715,51 +825,55 @@ impl Entry {
             .is_none_or(|it| it.since.elapsed() < within || !self.callers_of(app).is_empty())
     }
 
-    /// Returns the time at which the subscriber started lagging, or `None` if it has caught up.
+    /// Returns the oldest revision that a drain has waited for in vain, and since when.
     ///
-    /// A subscriber may be up to date itself while its downstream clients still lag. In that case,
-    /// the subscriber is asked for an acknowledgement every second, and each acknowledgement resets
-    /// the returned time. This keeps a responsive subscriber from being treated as stalled.
-    fn lagging_since(&self) -> Option<Instant> {
-        let (revision, since) =
-            self.missing.filter(|(revision, _)| self.confirmed() < *revision)?;
-        let response = self.callers.as_ref().filter(|it| it.revision >= revision);
-        Some(response.map_or(since, |it| it.acknowledged_at.max(since)))
+    /// A subscriber with an id ends the wait by an acknowledgement, even if its callers still lag.
+    /// The drain then begins a new wait. So a subscriber that responds is never stalled.
+    fn awaited(&self) -> Option<(Revision, Instant)> {
+        let is_named = self.subscriber.id.is_some();
+        self.awaited.filter(|(revision, _)| is_named || self.progress.sent() < *revision)
     }
 
     /// Returns whether the subscriber has left a change unacknowledged for too long. A disconnected
     /// subscriber is never stalled: it either reconnects or is forgotten.
     fn is_stalled(&self, now: Instant) -> bool {
-        self.absence.is_none() && self.lagging_since().is_some_and(|it| now >= it + STALLED_AFTER)
+        self.absence.is_none() && self.awaited().is_some_and(|(_, at)| now >= at + STALLED_AFTER)
     }
 
-    /// Marks the subscriber as lagging until it has caught up with `revision`. If that revision has
-    /// already been sent, also requests an acknowledgement from the subscriber.
-    fn request_ack(&mut self, revision: Revision, now: Instant) {
-        if self.lagging_since().is_none() {
-            self.missing = Some((revision, now));
-        }
-        let Progress { requested, ack_needed, .. } = &*self.progress;
-        let reached = self.progress.reached();
-        let is_new = requested.load(Ordering::Relaxed) < revision.0;
-        if self.subscriber.id.is_some() && reached >= revision && is_new {
-            requested.store(reached.0, Ordering::Relaxed);
-            ack_needed.notify_one();
+    /// Records that a drain waits for `revision`. Once that revision has been sent, requests an
+    /// acknowledgement from a subscriber that has an id.
+    fn wait_for(&mut self, revision: Revision, now: Instant) {
+        self.awaited = self.awaited().or(Some((revision, now)));
+        if self.subscriber.id.is_some() && self.progress.sent() >= revision {
+            self.progress.is_ack_due.store(true, Ordering::Relaxed);
+            self.progress.ack_needed.notify_one();
         }
     }
 
-    /// Returns the best estimate of the revision up to which the subscriber has all changes,
-    /// including changes that were sent but not acknowledged.
-    fn presumed(&self) -> Revision {
-        let sent = self.own_confirmed().max(self.progress.reached());
-        match self.missing.filter(|(revision, _)| self.own_confirmed() < *revision) {
-            Some((missing, _)) => sent.min(Revision(missing.0.saturating_sub(1))),
-            None => sent,
+    /// Counts the subscriber and its callers as dependents of the app `to`, or of all apps.
+    fn add_dependencies(&self, to: Option<&AppName>, all: &mut Dependencies) {
+        if to.is_some_and(|app| !self.readable.covers(app.as_str())) {
+            return;
+        }
+        let Subscriber { token, app, .. } = &*self.subscriber;
+        all.add(token.clone(), (to.cloned(), app.clone()), 1);
+        // Skip the callers of a disconnected watch, because its successor has the same ones.
+        let Some(to) = to.filter(|_| self.absence.is_none()) else { return };
+        for caller in self.callers_of(to) {
+            let from = caller.app.as_ref().and_then(|it| it.parse().ok());
+            all.add(token.clone(), (Some(to.clone()), from), 1);
         }
     }
 
     fn listed(&self, node: NodeId, changed: Revision, now: Instant) -> Listed {
-        let Subscriber { address, protocol, token, id, app, watched_apps } = &*self.subscriber;
+        let Subscriber { address, protocol, token, id, app, watched } = &*self.subscriber;
+        // A change counts as received when it is sent, unless a drain is waiting for it.
+        let received = match self.awaited() {
+            Some((awaited, _)) if self.confirmed() < awaited => {
+                self.progress.sent().0.min(awaited.0 - 1).max(self.confirmed().0)
+            }
+            Some(_) | None => self.progress.sent().max(self.confirmed()).0,
+        };
         let view = SubscriberView {
             app: app.as_ref().map(ToString::to_string),
             id: id.as_ref().map(ToString::to_string),
@@ -769,22 +883,20 @@ impl Entry {
             node: node.to_string(),
             connected: self.absence.is_none(),
             stalled: self.is_stalled(now),
-            revision: Some(self.own_confirmed()).filter(|revision| revision.0 > 0),
-            behind: Some(self.presumed().0)
-                .filter(|has| *has > 0)
-                .map(|has| changed.0.saturating_sub(has)),
+            revision: Some(self.confirmed()).filter(|revision| revision.0 > 0),
+            behind: (received > 0).then(|| changed.0.saturating_sub(received)),
             detail: None,
         };
         let name = id.clone().map(|id| Name { token: token.clone(), id });
-        Listed { name, view, watches_all: watched_apps.is_none() }
+        Listed { name, view, watches_all: *watched == Watched::All }
     }
 
     /// Returns the status of a client that receives its updates through this subscriber, such as an
     /// agent's xDS client. `own` is the status of the subscriber itself. If the subscriber is
     /// disconnected or stalled, the client is also reported as disconnected or stalled.
     fn listed_caller(&self, own: Listed, caller: &CallerBody, changed: Revision) -> Listed {
-        let confirmed = Some(caller.effective_revision(self.own_confirmed()))
-            .filter(|confirmed| confirmed.0 > 0);
+        let confirmed =
+            Some(caller.effective_revision(self.confirmed())).filter(|confirmed| confirmed.0 > 0);
         let view = SubscriberView {
             app: caller.app.clone(),
             id: Some(caller.id.clone()),
@@ -810,8 +922,7 @@ impl Entry {
 struct Table {
     entries: BTreeMap<u64, Entry>,
     last_number: u64,
-    /// Index by watched app. Subscribers to all apps are listed under `None`.
-    by_app: BTreeSet<Key>,
+    by_topic: BTreeSet<Key>,
     /// Index for recognizing a subscriber when it reconnects. A subscriber that sent an id is
     /// always in this index. Any other subscriber is in the index only while it is disconnected.
     by_identity: BTreeSet<(Identity, u64)>,
@@ -824,39 +935,57 @@ struct Table {
 }
 
 impl Table {
-    fn acknowledge(&mut self, name: &Name, revision: Revision, relayed: Option<&Relayed>) -> bool {
-        let mut is_connected = false;
-        let mut apps = 0;
+    /// Records an acknowledgement in all entries of a subscriber. Returns whether one of them is
+    /// connected.
+    fn acknowledge(&mut self, name: &Name, ack: &Ack) -> bool {
         let numbers = Vec::from_iter(self.numbers_of(&Identity::Named(name.clone())));
-        let listed = relayed.map(|it| &it.callers[..]).unwrap_or_default();
-        let callers = (!listed.is_empty() && !numbers.is_empty()).then(|| {
+        let callers = (!ack.callers.is_empty() && !numbers.is_empty()).then(|| {
             let used = self.caller_bytes.get_or_insert_with(name.token.clone(), Default::default);
-            Callers::new(revision, listed, &used)
+            Callers::new(&ack.callers, &used)
         });
         let callers = callers.flatten().map(Arc::new);
-        let confirmed = confirmed_by_all(revision, listed);
+        // Callers that cannot be stored hold back their subscriber instead.
+        let unlisted = if callers.is_none() { &ack.callers[..] } else { &[] };
+        let revision = confirmed_by_all(ack.revision, unlisted);
+        let mut is_connected = false;
+        let mut apps = 0;
         for number in numbers.into_iter().rev() {
             let Some(entry) = self.entries.get_mut(&number) else { continue };
-            if relayed.is_some() {
-                entry.callers.clone_from(&callers);
-            }
-            if let Some(relayed) = relayed.filter(|_| apps < RELAYED_APPS_MAX) {
-                apps += entry.subscriber.watched_apps.as_ref().map_or(0, BTreeSet::len);
-                let watched_apps = entry.subscriber.watched_apps.iter().flatten();
-                let time =
-                    |app: &AppName| Some((app.clone(), *relayed.settling.get(app.as_str())?));
-                entry.settling = watched_apps.filter_map(time).collect();
-            }
-            entry.progress.acknowledged.fetch_max(confirmed.0, Ordering::Relaxed);
             is_connected |= entry.absence.is_none();
+            if ack.sequence.is_some_and(|sequence| sequence < entry.ack_sequence) {
+                continue;
+            }
+            entry.ack_sequence = ack.sequence.unwrap_or(entry.ack_sequence);
+            entry.callers.clone_from(&callers);
+            entry.acknowledge(revision);
+            if let Some(watched) =
+                entry.subscriber.watched.listed().filter(|_| apps < RELAYED_APPS_MAX)
+            {
+                apps += watched.len();
+                let time = |name: AppName| ack.settling.get(&name).map(|time| (name, *time));
+                entry.settling = watched.iter().map(AppName::folded).filter_map(time).collect();
+            }
         }
         is_connected
+    }
+
+    /// Records that a subscriber and its callers have acknowledged `revision` on another node.
+    fn record_acknowledged(&mut self, name: &Name, revision: Revision) {
+        for number in Vec::from_iter(self.numbers_of(&Identity::Named(name.clone()))) {
+            let Some(entry) = self.entries.get_mut(&number) else { continue };
+            entry.acknowledge(revision);
+            if let Some(callers) = &mut entry.callers
+                && let Some(advanced) = callers.advanced_to(revision)
+            {
+                *callers = Arc::new(advanced);
+            }
+        }
     }
 
     fn insert(&mut self, entry: Entry) -> u64 {
         self.last_number += 1;
         let number = self.last_number;
-        self.by_app.extend(entry.subscriber.app_keys().map(|app| (app, number)));
+        self.by_topic.extend(entry.subscriber.watched.topics().into_iter().map(|it| (it, number)));
         if entry.subscriber.id.is_some() {
             self.by_identity.insert((entry.subscriber.identity(), number));
         }
@@ -864,8 +993,9 @@ impl Table {
         number
     }
 
-    fn expect_back(&mut self, number: u64, response_revision: Revision) {
+    fn expect_back(&mut self, number: u64) {
         let Some(entry) = self.entries.get_mut(&number) else { return };
+        entry.inbox = None;
         let subscriber = &entry.subscriber;
         let used = self.absent_bytes.entry(subscriber.token.clone()).or_default();
         if *used >= limit!(ABSENT_BYTES_MAX) {
@@ -877,13 +1007,13 @@ impl Table {
         let until = since + if entry.callers.is_some() { CALLERS_RETURN_WITHIN } else { usual };
         self.by_identity.insert((subscriber.identity(), number));
         self.by_deadline.insert((until, number));
-        entry.absence = Some(Absence { since, until, response_revision });
+        entry.absence = Some(Absence { since, until });
     }
 
     fn remove(&mut self, number: u64) {
         let Some(Entry { subscriber, absence, .. }) = self.entries.remove(&number) else { return };
-        for app in subscriber.app_keys() {
-            self.by_app.remove(&(app, number));
+        for topic in subscriber.watched.topics() {
+            self.by_topic.remove(&(topic, number));
         }
         self.by_identity.remove(&(subscriber.identity(), number));
         let Some(Absence { until, .. }) = absence else { return };

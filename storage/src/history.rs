@@ -1030,8 +1030,16 @@ fn close(filling: &mut Builder, closed: &mut Vec<Block>, next: Revision, sizes: 
 /// blocks that contain none of these hashes. Returns `None` if the filter matches all apps or all
 /// locks, in which case no block can be skipped.
 fn marks(interest: &EventFilter) -> Option<Vec<Mark>> {
-    let EventFilter { apps, kinds, locks, id: _, session: _, lock_request: _, readable: _ } =
-        interest;
+    let EventFilter {
+        apps,
+        kinds,
+        locks,
+        names: _,
+        id: _,
+        session: _,
+        lock_request: _,
+        readable: _,
+    } = interest;
     let of_apps = kinds.has_app_scoped();
     let of_locks = kinds.intersects(Kinds::locks());
     let mut marks = Vec::new();

@@ -18,6 +18,7 @@ use roster_wire::event::{
 };
 use roster_wire::instance::InstanceView;
 use roster_wire::lock::LockRequestView;
+use roster_wire::name_watch::NamesView;
 use roster_wire::scalar::Moment;
 use roster_wire::self_preservation::AlarmView;
 use roster_wire::shard::ShardView;
@@ -364,11 +365,14 @@ enum Id {
 /// A marker: a line in a watch stream that reports progress, or the reason why the stream ends.
 pub(crate) enum Mark {
     InitialStateBegin(Revision),
-    InitialStateEnd(Revision),
+    /// The second field is set in a name watch.
+    InitialStateEnd(Revision, Option<Box<NamesView>>),
     Bookmark(Revision),
     AckRequest(Revision),
     Lagging(Revision),
-    Compacted { restart_from: Revision },
+    Compacted {
+        restart_from: Revision,
+    },
     Bye(Revision),
     Forbidden,
 }
@@ -377,7 +381,7 @@ impl Mark {
     fn kind(&self) -> MarkKind {
         match self {
             Self::InitialStateBegin(_) => MarkKind::InitialStateBegin,
-            Self::InitialStateEnd(_) => MarkKind::InitialStateEnd,
+            Self::InitialStateEnd(..) => MarkKind::InitialStateEnd,
             Self::Bookmark(_) => MarkKind::Bookmark,
             Self::AckRequest(_) => MarkKind::AckRequest,
             Self::Lagging(_) => MarkKind::Lagging,
@@ -394,9 +398,10 @@ impl Mark {
     /// would resume from a revision and never get the rest of the initial state.
     fn id(&self) -> Id {
         match self {
-            Self::InitialStateEnd(at) | Self::Bookmark(at) | Self::Lagging(at) | Self::Bye(at) => {
-                Id::Set(*at)
-            }
+            Self::InitialStateEnd(at, _)
+            | Self::Bookmark(at)
+            | Self::Lagging(at)
+            | Self::Bye(at) => Id::Set(*at),
             Self::InitialStateBegin(_) | Self::Compacted { .. } => Id::Reset,
             Self::AckRequest(_) | Self::Forbidden => Id::Keep,
         }
@@ -405,7 +410,7 @@ impl Mark {
     fn view(&self) -> MarkView {
         let (revision, restart_from, detail) = match self {
             Self::InitialStateBegin(at)
-            | Self::InitialStateEnd(at)
+            | Self::InitialStateEnd(at, _)
             | Self::Bookmark(at)
             | Self::AckRequest(at) => (Some(at), None, None),
             Self::Lagging(at) => {
@@ -431,7 +436,14 @@ impl Mark {
         };
         let revision = revision.copied();
         let restart_from = restart_from.copied();
-        MarkView { event: self.kind(), revision, restart_from, detail: detail.map(Into::into) }
+        let names = if let Self::InitialStateEnd(_, names) = self { names.clone() } else { None };
+        MarkView {
+            event: self.kind(),
+            revision,
+            restart_from,
+            detail: detail.map(Into::into),
+            names,
+        }
     }
 }
 

@@ -44,6 +44,9 @@ const RESERVED_BYTES: u64 = 64 << 10;
 /// authentication errors.
 const REJECTIONS_BYTES_MAX: u64 = 16 << 20;
 
+/// The memory in bytes that counts as one watch. A watch with a larger filter counts as several.
+pub(crate) const WATCH_BYTES: usize = 64 << 10;
+
 /// A limited resource that requests hold on a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Resource {
@@ -55,11 +58,15 @@ pub(crate) enum Resource {
     /// are counted separately, so that priority requests still succeed when ordinary traffic has
     /// used up the quota.
     Priority,
+    /// In-flight bytes of health changes, acknowledgements and drains for which `Traffic` had no
+    /// room. It has the same limits as `Priority`. These requests can be large or wait for long, so
+    /// they must not compete with heartbeats.
+    Reserve,
 }
 
 /// The amount in use of each [`Resource`].
 #[derive(Default)]
-struct Gauges([AtomicU64; 4]);
+struct Gauges([AtomicU64; 5]);
 
 impl Gauges {
     fn of(&self, resource: Resource) -> &AtomicU64 {
@@ -199,15 +206,17 @@ impl Budget {
         let of_node = self.account.of_node.of(resource).load(Ordering::Relaxed);
         match resource {
             Resource::Priority if of_node >= PRIORITY_BYTES_MAX => Err(too_many_heartbeats()),
+            Resource::Reserve if of_node >= PRIORITY_BYTES_MAX => Err(node_is_full()),
             Resource::Traffic if of_node >= self.account.limits.bytes_in_flight => {
-                Err(ApiError::overloaded(
-                    "in-flight requests and responses have reached this node's limit \
-                     (--max-in-flight-mib); try another node, or try again later",
-                ))
+                Err(node_is_full())
             }
             // The node's limits for connections and watches are checked where they are opened.
             _ => Ok(()),
         }
+    }
+
+    pub(crate) fn has_capacity(&self, resource: Resource, wanted: usize) -> bool {
+        self.check_capacity(resource, wanted).is_ok()
     }
 
     /// Fails if the token has reached its own limit for `resource`.
@@ -215,12 +224,15 @@ impl Budget {
         let quota = match resource {
             Resource::Connections => Quota::Connections,
             Resource::Watches => Quota::Watches,
-            Resource::Traffic | Resource::Priority => Quota::BytesInFlight,
+            Resource::Traffic | Resource::Priority | Resource::Reserve => Quota::BytesInFlight,
         };
         let Some(limit) = self.quota(quota) else { return Ok(()) };
         match (resource, self.used(resource)) {
-            (Resource::Priority, used) if used < PRIORITY_BYTES_MAX / PARTS => Ok(()),
+            (Resource::Priority | Resource::Reserve, used) if used < PRIORITY_BYTES_MAX / PARTS => {
+                Ok(())
+            }
             (Resource::Priority, _) => Err(too_many_heartbeats()),
+            (Resource::Reserve, _) => Err(self.reached(quota)),
             (_, used) if used < limit => Ok(()),
             _ => Err(self.reached(quota)),
         }
@@ -252,6 +264,31 @@ impl Budget {
         Ok(self.claim_anyway(resource, amount))
     }
 
+    /// Claims a watch for a drain. If the token has none left, claims a watch's memory from the
+    /// reserve instead. Drains may use only half of it, since they need acknowledgements to complete.
+    pub(crate) fn claim_drain(&self) -> Result<Claim, ApiError> {
+        self.claim(Resource::Watches, 1).or_else(|full| {
+            let has_room = self.used(Resource::Reserve) < PRIORITY_BYTES_MAX / PARTS / 2;
+            if has_room { self.claim(Resource::Reserve, WATCH_BYTES) } else { Err(full) }
+        })
+    }
+
+    /// Claims `count` further watches for a watch that needs the memory of several. Fails if the
+    /// token or the node has reached its limit, unless `count` is 0.
+    pub(crate) fn claim_extra_watches(&self, count: usize) -> Result<Claim, ApiError> {
+        if count > 0 {
+            self.check_quota(Resource::Watches)?;
+            let of_node = self.account.of_node.of(Resource::Watches).load(Ordering::Relaxed);
+            if of_node >= self.account.limits.watches {
+                return Err(ApiError::overloaded(
+                    "the open watches have reached this node's limit (--max-watchers); try another \
+                     node, or watch fewer apps",
+                ));
+            }
+        }
+        Ok(self.claim_anyway(Resource::Watches, count))
+    }
+
     pub(crate) fn claim_anyway(&self, resource: Resource, amount: usize) -> Claim {
         let amount = amount as u64;
         for gauges in [&self.account.own, &self.account.of_node] {
@@ -277,6 +314,13 @@ impl Budget {
     fn token_name(&self) -> Option<&TokenName> {
         self.token.as_ref().map(|(name, _)| name)
     }
+}
+
+fn node_is_full() -> ApiError {
+    ApiError::overloaded(
+        "in-flight requests and responses have reached this node's limit (--max-in-flight-mib); \
+         try another node, or try again later",
+    )
 }
 
 fn too_many_heartbeats() -> ApiError {

@@ -209,6 +209,9 @@ fn finish(
     if error.status() == StatusCode::UNAUTHORIZED {
         headers.insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
     }
+    if *error.code() == Code::RateLimited {
+        conventions.traffic.record_over_quota(&error);
+    }
     if let Some(denial) = error.denial() {
         record_denial(
             &conventions.traffic,

@@ -1,6 +1,7 @@
 //! Charges the memory of requests, responses and watches to the caller's [`Budget`] until that
 //! memory is freed. A response is charged until the client has read its last byte.
 
+use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,10 +16,10 @@ use http::{Request, StatusCode, Version};
 use http_body::Body as _;
 use parking_lot::Mutex;
 use roster_registry::events::{Change, EventFilter};
-use roster_registry::names::Revision;
+use roster_registry::names::{AppName, Revision};
 
 use crate::error::ApiError;
-use crate::http::budget::{Budget, Claim, Resource};
+use crate::http::budget::{Budget, Claim, Resource, WATCH_BYTES};
 use crate::http::class::Class;
 use crate::http::frames::Frames;
 use crate::registry::{Feed, FeedItem};
@@ -40,14 +41,14 @@ const FRAME_BYTES: usize = 64;
 /// Estimated overhead per request header, excluding its name and value, in bytes.
 const HEADER_BYTES: usize = 128;
 
-/// Estimated memory per app or lock in a watch's filter, in bytes.
-const WATCHED_NAME_BYTES: usize = 512;
+/// Estimated memory per app or lock in a watch's filter, in bytes, excluding its name.
+const WATCHED_NAME_BYTES: usize = 400;
 
 /// Tracks the memory charged to the caller for one request. The middleware stores it in the
 /// request's extensions, and charging starts once the caller is authenticated.
 #[derive(Clone)]
 pub(crate) struct InFlight {
-    resource: Resource,
+    class: Class,
     is_read: bool,
     /// For HTTP/2, the size of the request's URI and headers, which are stored outside the
     /// connection's buffer. `None` for HTTP/1.
@@ -67,18 +68,30 @@ impl InFlight {
                     .map(|(name, value)| HEADER_BYTES + name.as_str().len() + value.len())
                     .sum::<usize>()
         });
-        let resource = if class.is_priority { Resource::Priority } else { Resource::Traffic };
         let is_read = class.only_reads || (request.method().is_safe() && !class.writes_on_get);
-        Self { resource, is_read, stream_bytes, admitted: Arc::default() }
+        Self { class, is_read, stream_bytes, admitted: Arc::default() }
     }
 
-    pub fn is_priority(&self) -> bool {
-        self.resource == Resource::Priority
+    /// Returns whether the request is admitted even if the caller has used up its quotas.
+    pub fn bypasses_quotas(&self) -> bool {
+        self.class.is_priority || self.class.has_reserve
+    }
+
+    /// Returns the resource to which the request's next `bytes` are charged.
+    fn resource(&self, budget: &Budget, bytes: usize) -> Resource {
+        if self.class.is_priority {
+            Resource::Priority
+        } else if self.class.has_reserve && !budget.has_capacity(Resource::Traffic, bytes) {
+            Resource::Reserve
+        } else {
+            Resource::Traffic
+        }
     }
 
     /// Starts charging the request to `budget`. Fails if the caller has too many bytes in flight.
     pub fn admit(&self, budget: &Budget) -> Result<(), ApiError> {
-        let claim = budget.claim(self.resource, REQUEST_BYTES + self.stream_bytes.unwrap_or(0))?;
+        let bytes = REQUEST_BYTES + self.stream_bytes.unwrap_or(0);
+        let claim = budget.claim(self.resource(budget, bytes), bytes)?;
         *self.admitted.lock() = Some((budget.clone(), vec![claim]));
         Ok(())
     }
@@ -87,7 +100,7 @@ impl InFlight {
     /// ready. Fails if the caller has too many bytes in flight.
     pub fn grow(&self, bytes: usize) -> Result<(), ApiError> {
         if let Some((budget, claims)) = &mut *self.admitted.lock() {
-            claims.push(budget.claim(self.resource, bytes)?);
+            claims.push(budget.claim(self.resource(budget, bytes), bytes)?);
         }
         Ok(())
     }
@@ -111,7 +124,7 @@ impl InFlight {
             return false;
         }
         let Some(budget) = self.end() else { return false };
-        match self.count(response, &budget, self.resource) {
+        match self.count(response, &budget, self.resource(&budget, 0)) {
             Err(full) if self.is_read => {
                 *response = full.into_response();
                 false
@@ -133,9 +146,9 @@ impl InFlight {
     /// the `shared` budget is charged instead. If that budget is exhausted too and the request uses
     /// HTTP/2, the response is sent without its body.
     pub fn respond_otherwise(&self, response: &mut Response, shared: &Budget) {
-        let own = self.end().filter(|own| own.check_capacity(self.resource, 0).is_ok());
+        let own = self.end().filter(|own| own.has_capacity(self.resource(own, 0), 0));
         let (budget, resource) =
-            own.as_ref().map_or((shared, Resource::Traffic), |own| (own, self.resource));
+            own.as_ref().map_or((shared, Resource::Traffic), |own| (own, self.resource(own, 0)));
         if self.count(response, budget, resource).is_err() && self.stream_bytes.is_some() {
             *response.body_mut() = Body::empty();
             response.headers_mut().remove(CONTENT_LENGTH);
@@ -198,23 +211,26 @@ pub(crate) fn holding(bytes: Bytes, claims: impl Send + 'static) -> Bytes {
 pub(crate) struct WatchClaims {
     budget: Budget,
     _watch: Claim,
-    _names: Option<Claim>,
+    _filter: Claim,
     /// Counts the watch's latest batch of changes against the caller's memory budget. The watch
     /// keeps these changes in memory even after they are evicted from the watch cache.
     changes: Vec<Arc<Claim>>,
 }
 
 impl WatchClaims {
-    /// Charges a new watch to `budget`. Fails if the caller has too many watches or too many bytes
-    /// in flight.
+    /// Charges a new watch to `budget`. Fails if the caller has too many watches, or too many bytes
+    /// in flight: a long poll must not hold on to the reserve from which its route was admitted.
+    ///
+    /// [`EventFilter::names`] can change, so the owner of the feed charges them with
+    /// [`claim_filter`].
     pub fn new(budget: &Budget, interest: &EventFilter) -> Result<Self, ApiError> {
-        let names =
-            interest.apps.iter().flatten().count() + interest.locks.iter().flatten().count();
-        let bytes = Some(names * WATCHED_NAME_BYTES).filter(|bytes| *bytes >= COUNTED_BYTES_MIN);
+        budget.check_capacity(Resource::Traffic, 0)?;
+        let apps = interest.apps.iter().flatten().map(AppName::as_str);
+        let locks = interest.locks.iter().flatten().map(|lock| lock.name.as_str());
         Ok(Self {
             budget: budget.clone(),
             _watch: budget.claim(Resource::Watches, 1)?,
-            _names: bytes.map(|bytes| budget.claim(Resource::Traffic, bytes)).transpose()?,
+            _filter: claim_filter(budget, apps.chain(locks))?,
             changes: Vec::new(),
         })
     }
@@ -225,6 +241,16 @@ impl WatchClaims {
     pub fn attach(self, feed: Box<dyn Feed>) -> Box<dyn Feed> {
         Box::new(CountedFeed { feed, claims: self })
     }
+}
+
+/// Charges the names in a watch's filter to the caller's quota of watches. They do not count as
+/// bytes in flight, because idle watches would then block the caller's other requests.
+pub(crate) fn claim_filter<'a>(
+    budget: &Budget,
+    names: impl Iterator<Item = &'a str>,
+) -> Result<Claim, ApiError> {
+    let bytes: usize = names.map(|name| WATCHED_NAME_BYTES + name.len()).sum();
+    budget.claim_extra_watches(bytes / WATCH_BYTES)
 }
 
 struct CountedFeed {
@@ -251,5 +277,9 @@ impl Feed for CountedFeed {
             *held = changes.iter().map(claim).collect();
         }
         item
+    }
+
+    fn set_names(&mut self, names: Arc<BTreeSet<AppName>>) {
+        self.feed.set_names(names);
     }
 }

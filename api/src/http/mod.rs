@@ -11,6 +11,7 @@ pub(crate) mod in_flight;
 pub(crate) mod in_use;
 pub(crate) mod options;
 pub mod query;
+pub(crate) mod quota_alarm;
 pub mod response;
 pub(crate) mod retry_after;
 pub mod token_expiry;

@@ -13,10 +13,14 @@ use std::time::Duration;
 use http::{Method, StatusCode};
 use parking_lot::RwLock;
 use roster_registry::histogram::{Distribution, Histogram};
+use roster_registry::names::NodeId;
 use roster_world::wall_ms;
 use tokio::time::Instant;
 
+use crate::error::ApiError;
 use crate::http::failure_log::FailureLog;
+use crate::http::quota_alarm::QuotaAlarm;
+use crate::registry::Alarm;
 
 const MS: u64 = 1_000_000;
 
@@ -114,6 +118,7 @@ struct Shared {
     routes: RwLock<BTreeMap<String, Arc<Route>>>,
     access: [AtomicU64; AccessIssue::ALL.len()],
     denials: FailureLog,
+    quota_alarm: QuotaAlarm,
     /// Time at which the last complete backup was sent, in milliseconds since 1970; 0 if none was.
     backup_served_at_ms: AtomicU64,
 }
@@ -198,6 +203,15 @@ impl Traffic {
 
     pub(crate) fn served_backup(&self) {
         self.0.backup_served_at_ms.store(wall_ms(), Ordering::Relaxed);
+    }
+
+    /// Returns the `quota-reached` alarm, if it is raised. `node` is this node's id.
+    pub fn quota_alarm(&self, node: NodeId) -> Option<Alarm> {
+        self.0.quota_alarm.alarm(node)
+    }
+
+    pub(crate) fn record_over_quota(&self, error: &ApiError) {
+        self.0.quota_alarm.record(error);
     }
 
     pub(crate) fn denials(&self) -> &FailureLog {

@@ -16,10 +16,10 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 use crate::convert::scalar;
 use crate::error::ApiError;
 use crate::http::access::Subject;
-use crate::http::budget::{Claim, Resource, Work};
+use crate::http::budget::{Claim, Work};
 use crate::state::Api;
 use crate::subscribers::{
-    Listed, Name, Protocol, QueryOutcome, Subscriber, SubscriberQuery, Subscription,
+    Listed, Name, Protocol, QueryOutcome, Subscriber, SubscriberQuery, Subscription, Watched,
 };
 
 /// Bounds of the exponential backoff between two rounds of polling the nodes.
@@ -46,7 +46,7 @@ impl Drain {
     pub fn from_params(api: &Api, params: DrainWaitParams) -> Result<Option<Self>, ApiError> {
         let Some(wait) = params.wait else { return Ok(None) };
         let deadline = Instant::now() + scalar::wait(wait)?;
-        Ok(Some(Self { deadline, _watch: api.registry.budget.claim(Resource::Watches, 1)? }))
+        Ok(Some(Self { deadline, _watch: api.registry.budget.claim_drain()? }))
     }
 
     /// Returns the options for a read that sees the write at revision `written` without contacting
@@ -296,9 +296,12 @@ impl Api {
         }
         let address = self.registry.caller_address();
         let token = self.registry.caller_name();
-        let watched_apps = interest.apps.clone();
-        let subscriber =
-            Subscriber { address, protocol: protocol.name, token, id, app, watched_apps };
+        let watched = match (&interest.names, &interest.apps) {
+            (Some(names), _) => Watched::Names(names.clone()),
+            (None, Some(apps)) => Watched::Apps(apps.clone()),
+            (None, None) => Watched::All,
+        };
+        let subscriber = Subscriber { address, protocol: protocol.name, token, id, app, watched };
         Some(self.options.subscribers.subscribe(subscriber, protocol, interest.readable.clone()))
     }
 }

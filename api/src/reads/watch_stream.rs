@@ -1,37 +1,37 @@
 //! A watch: the initial state if requested, then the changes, produced as chunks of a response
-//! body.
+//! body. A name watch has a further initial state for each change of its names, inserted between
+//! the changes at its revision.
 //!
 //! A chunk is produced only when the connection can take it, so nothing piles up for slow readers.
 
 use std::collections::VecDeque;
-use std::mem::{replace, take};
-use std::ops::Bound::{Excluded, Unbounded};
+use std::convert::Infallible;
+use std::mem::replace;
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::body::Body;
 use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt, pending};
+use futures::stream::unfold;
 use roster_probes::{limit, may_stall, sometimes};
-use roster_registry::catalog::{App, Catalog};
-use roster_registry::events::{Address, Change, Event, EventFilter, InstanceState, Kind, Kinds};
-use roster_registry::eviction::Scope;
-use roster_registry::names::{
-    AppName, DocumentName, InstanceId, InstanceKey, LockKey, Revision, ShardId, ShardSetName,
-    TokenName,
-};
-use roster_wire::query::{Consistency, ReadParams};
+use roster_registry::events::Change;
+use roster_registry::names::Revision;
+use roster_wire::name_watch::{NameChangeBody, ResumeBody};
+use roster_wire::query::Consistency;
 use roster_wire::subscriber;
-use smol_str::SmolStr;
 use tokio::time::Instant;
 
 use crate::convert::event::{Format, Frames, Mark, MatchedEvent};
 use crate::error::ApiError;
-use crate::http::budget::{Budget, Claim, Resource};
+use crate::http::budget::Resource;
 use crate::http::in_flight::holding;
+use crate::http::response::ApiResponse;
 use crate::reads::background::{INLINE_ITEMS_MAX, YieldTimer};
 use crate::reads::event_filter::filter_event;
-use crate::reads::filter::InstanceFilter;
-use crate::reads::pinned_versions::PinnedVersion;
+use crate::reads::initial_state::{CHUNK_BYTES, InitialState};
+use crate::reads::name_watch::{NameWatch, may_resume};
+use crate::reads::watch_options::WatchOptions;
 use crate::registry::{Feed, FeedItem, SubscribeError};
 use crate::state::Api;
 use crate::subscribers::{Protocol, Subscription};
@@ -50,75 +50,39 @@ const BOOKMARK_JITTER: f64 = 0.2;
 /// many watches, since waking a thread costs more than writing a bookmark.
 const BOOKMARK_STEP_MS: u64 = 50;
 
-/// Size in bytes at which buffered events are sent as one chunk of the response body.
-const CHUNK_BYTES: usize = 32 * 1024;
-
-/// Maximum time to spend on one chunk of the initial state, even if the chunk is still small.
-const CHUNK_TIME: Duration = Duration::from_millis(50);
-
 /// Chunks of at least this many bytes take long enough to write that they could delay heartbeats.
 const COSTLY_CHUNK_BYTES: usize = 8 * 1024;
 
-/// The parameters of a watch.
-pub(crate) struct WatchOptions {
-    pub interest: EventFilter,
-    pub wanted: InstanceFilter,
-    /// Sends only events about the assignments of shards to workers in this shard set.
-    pub set: Option<ShardSetName>,
-    pub format: Format,
-    /// Sends all changes after this revision; `None` sends the initial state first.
-    pub from: Option<Revision>,
-    /// If true, the watch falls back to sending the initial state when the changes after `from` are
-    /// no longer retained.
-    pub restart: bool,
-    /// The consistency of the initial state.
-    pub reading: ReadParams,
-    /// Maximum time to wait until this node has caught up to the revision `from`.
-    pub max_wait: Duration,
-    /// The watcher's id. Only set if the watcher acknowledges changes.
-    pub subscriber: Option<InstanceId>,
-    /// The app that the watcher belongs to.
-    pub subscriber_app: Option<AppName>,
-}
-
-impl WatchOptions {
-    /// Returns whether an event passes the watch's shard set filter. If the watch is restricted to
-    /// a set, only shard assignments in that set pass. Otherwise all events pass.
-    fn is_of_set(&self, event: &Event) -> bool {
-        let Some(wanted) = &self.set else { return true };
-        matches!(
-            event,
-            Event::AssignmentPut { set, .. } | Event::AssignmentEnded { set, .. } if set == wanted
-        )
-    }
-}
+/// Interval at which a watch checks whether the dispatcher has reached the revision of a pending
+/// initial state. The node has already applied that revision, so the wait is short.
+const DISPATCH_POLL: Duration = Duration::from_millis(1);
 
 pub(crate) struct WatchStream {
     api: Api,
     options: Arc<WatchOptions>,
     frames: Frames,
-    phase: Phase,
+    changes: ChangeStream,
+    /// An initial state to send as soon as the changes up to its revision are written.
+    initial_state: Option<InitialState>,
+    has_ended: bool,
     bookmark_every: Duration,
     bookmark_due: Instant,
+    /// The last revision that the watcher was asked to acknowledge.
+    ack_requested: Revision,
     /// Resolves when this node has been out of contact with the leader for too long to serve
     /// watches. Never resolves if the watch accepts stale data.
     lease_lost: BoxFuture<'static, ()>,
     subscription: Option<Subscription>,
+    names: Option<NameWatch>,
 }
 
-enum Phase {
-    Snapshot {
-        version: Arc<PinnedVersion>,
-        revision: Revision,
-        position: Box<Position>,
-        feed: Box<dyn Feed>,
-    },
-    Changes(ChangeStream),
-    Ended,
-}
+/// The changes that a watch begins with, and its initial state, if it has one.
+type Start = (ChangeStream, Option<InitialState>);
 
 struct ChangeStream {
     feed: Box<dyn Feed>,
+    /// Selects the events to send. It excludes names whose initial state has not been sent yet.
+    options: Arc<WatchOptions>,
     /// Changes received from the feed that have not been filtered and sent yet.
     changes: VecDeque<Arc<Change>>,
     /// The change whose events are being sent.
@@ -129,87 +93,57 @@ struct ChangeStream {
     written: Revision,
 }
 
-impl ChangeStream {
-    fn new(feed: Box<dyn Feed>, after: Revision) -> Self {
-        Self { feed, changes: VecDeque::new(), current: None, sent: 0, written: after }
-    }
-}
-
 /// A change, together with the subset of its events that passed one watcher's filter.
 struct FilteredChange {
     change: Arc<Change>,
     events: Vec<MatchedEvent>,
 }
 
-/// A watch's progress in sending the initial state: the current app, and the last instance and
-/// document of that app that were sent.
-#[derive(Default)]
-struct Position {
-    app: Option<AppName>,
-    ring: bool,
-    id: Option<InstanceId>,
-    document: Option<DocumentName>,
-    work: Work,
-    /// Tracks which locks and elections have been sent. They are sent after the apps in the initial
-    /// state.
-    locks: Locks,
-    /// The scope of the last alarm that was sent: all instances, an app or a node. An alarm reports
-    /// that the cluster is slowing down evictions. When a watch sends its initial state, it sends
-    /// locks before alarms, and alarms before tokens.
-    alarm: Option<Scope>,
-    token: Option<TokenName>,
-}
-
-/// A watch's progress in sending the locks and elections of the initial state.
-#[derive(Default)]
-enum Locks {
-    #[default]
-    NotBegun,
-    /// The queue of `lock` is being sent to the client, one entry at a time. `last` is the revision
-    /// at which the most recently sent entry joined the queue.
-    Sending {
-        lock: LockKey,
-        last: Option<Revision>,
-    },
-    Done,
-}
-
-/// Tracks a watch's progress while it sends an app's shard assignments as part of the initial
-/// state. Holds the current shard set and worker, and the workers and shards still to be sent.
-#[derive(Default)]
-struct Work {
-    set: Option<ShardSetName>,
-    /// Workers of `set` whose assignments are still to be sent, excluding the current `worker`.
-    workers: VecDeque<InstanceId>,
-    worker: Option<InstanceId>,
-    /// Shards assigned to `worker` and not sent yet.
-    shards: VecDeque<ShardId>,
-    /// Counts the memory used by the `workers` and `shards` queues against the caller's limit. The
-    /// memory is counted while the watch waits for the client to read.
-    claim: Option<Claim>,
-}
-
 impl WatchStream {
-    /// Starts a watch and returns the revision after which its changes begin. Errors that occur
-    /// here, before the stream begins, become ordinary error responses.
-    pub async fn begin(api: Api, options: WatchOptions) -> Result<(Self, Revision), ApiError> {
-        // Subscribe before reading the initial state, so that a drain at a later revision cannot
-        // miss this watcher.
-        let id = options.subscriber.clone();
-        let app = options.subscriber_app.clone();
-        let subscription = api.subscribe(Protocol::WATCH, &options.interest, id, app);
+    /// Starts a watch. Errors that occur here, before the stream begins, become ordinary error
+    /// responses.
+    pub async fn begin(api: Api, options: WatchOptions) -> Result<Self, ApiError> {
+        let options = Arc::new(options);
+        let subscription = subscribe(&api, &options);
         let mut frames = Frames::new(options.format);
         // An `EventSource` knows no other node and never reconnects after an error response, so
         // start the stream anyway and end it with `bye`.
         let is_event_source = options.format == Format::Sse && options.from.is_some();
         let consistency = options.reading.consistency;
-        let first = first_phase(&api, &options, &mut frames).boxed();
-        let (phase, revision) = if is_event_source {
-            first.await
+        let start = start(&api, &options, &mut frames).boxed();
+        let start = if is_event_source {
+            start.await
         } else {
-            api.while_lease_held(consistency, first).await
+            api.while_lease_held(consistency, start).await
         }?;
-        let lease_lost = match consistency {
+        Ok(Self { frames, ..Self::new(api, options, subscription, start) })
+    }
+
+    /// Starts a name watch. `options` must select all names, including those in `resume`.
+    pub async fn begin_for_names(
+        api: Api,
+        options: WatchOptions,
+        sequence: u64,
+        resume: Option<ResumeBody>,
+    ) -> Result<Self, ApiError> {
+        let options = Arc::new(options);
+        let consistency = options.reading.consistency;
+        // A drain cannot rely on a node without a lease, so it must not wait for a stale watch.
+        let is_current = consistency == Consistency::Linearizable;
+        let subscription = is_current.then(|| subscribe(&api, &options)).flatten();
+        let names = NameWatch::new(&api, &options, sequence, subscription.as_ref())?;
+        let start = start_for_names(&api, &options, &names, resume).boxed();
+        let start = api.while_lease_held(consistency, start).await?;
+        Ok(Self { names: Some(names), ..Self::new(api, options, subscription, start) })
+    }
+
+    fn new(
+        api: Api,
+        options: Arc<WatchOptions>,
+        subscription: Option<Subscription>,
+        (changes, initial_state): Start,
+    ) -> Self {
+        let lease_lost = match options.reading.consistency {
             Consistency::Linearizable => api.options.subscribers.wait_for_lease(false).boxed(),
             Consistency::Stale => pending().boxed(),
         };
@@ -219,35 +153,54 @@ impl WatchStream {
         // A subscriber that resumes on this node gets a bookmark immediately, which confirms that
         // its list is no longer stale.
         let is_due = is_named && options.from.is_some();
-        let bookmark_due = step_within(&api, if is_due { Duration::ZERO } else { bookmark_every });
-        let options = Arc::new(options);
-        let stream = Self {
+        Self {
+            bookmark_due: step_within(&api, if is_due { Duration::ZERO } else { bookmark_every }),
+            frames: Frames::new(options.format),
             api,
             options,
-            frames,
-            phase,
+            changes,
+            initial_state,
+            has_ended: false,
             bookmark_every,
-            bookmark_due,
+            ack_requested: Revision(0),
             lease_lost,
             subscription,
-        };
-        Ok((stream, revision))
+            names: None,
+        }
+    }
+
+    /// Returns the streaming response. Its revision is the one after which the changes begin.
+    pub fn into_response(self) -> ApiResponse {
+        let content_type = self.options.format.content_type();
+        let revision = self.changes.written;
+        let chunks = unfold(self, |mut watch| async move {
+            Some((Ok::<_, Infallible>(watch.next_chunk().await?), watch))
+        });
+        ApiResponse::stream(content_type, Body::from_stream(chunks)).at(revision)
     }
 
     /// Returns the next chunk; `None` at the end.
-    pub async fn next_chunk(&mut self) -> Option<Bytes> {
-        if matches!(self.phase, Phase::Ended) {
+    async fn next_chunk(&mut self) -> Option<Bytes> {
+        if self.has_ended {
             return None;
         }
         // Check the watcher's permissions after each wait, so that it gets no change made after its
         // token was revoked.
         while self.api.registry.may_still_watch(&self.options.interest) {
-            match &mut self.phase {
-                _ if !self.frames.is_empty() => return self.take_chunk().await,
-                Phase::Ended => return None,
-                Phase::Snapshot { .. } => self.continue_initial_state().await,
-                Phase::Changes(_) => self.continue_changes().await,
+            if !self.frames.is_empty() {
+                return self.take_chunk().await;
             }
+            if self.has_ended {
+                return None;
+            }
+            let written = self.changes.written;
+            let continued = match self.initial_state.take_if(|it| it.revision <= written) {
+                Some(initial_state) => self.continue_initial_state(initial_state).await,
+                None => self.continue_changes().await,
+            };
+            // The stream ends without a marker, so the client resumes from what it has received
+            // completely. If the cause persists, the client gets it as an error response.
+            self.has_ended |= continued.is_err();
         }
         sometimes!("a watch ended with its token's grant");
         self.frames = Frames::new(self.options.format);
@@ -271,61 +224,24 @@ impl WatchStream {
         Some(chunk)
     }
 
-    /// Writes the next chunk of the initial state. This runs on the low-priority threads, since
-    /// thousands of watchers may request the initial state at the same time.
-    async fn continue_initial_state(&mut self) {
-        let Phase::Snapshot { version, position, .. } = &mut self.phase else { return };
-        let options = self.options.clone();
-        let version = version.clone();
-        let position = take(position);
-        let budget = self.api.registry.budget.clone();
-        let write = async move {
-            let version = version.get()?;
-            let catalog = &version.catalog;
-            let frames = Frames::new(options.format);
-            let mut state = InitialState { options: &options, catalog, position, frames };
-            let done = state.write_chunk().await;
-            state.position.work.claim(&budget).ok()?;
-            Some((done, state.position, state.frames))
-        };
-        match self.api.run_when_free(write).await {
-            Ok(Some((true, _, frames))) => {
-                self.frames = frames;
-                self.end_initial_state();
-            }
-            Ok(Some((false, now, frames))) => {
-                self.frames = frames;
-                if let Phase::Snapshot { position, .. } = &mut self.phase {
-                    *position = now;
-                }
-            }
-            // The node is overloaded, or the state has changed too much to keep this version. The
-            // stream ends without the marker `initial-state-end`, so the client knows that the state
-            // is incomplete.
-            Ok(None) | Err(_) => self.phase = Phase::Ended,
+    async fn continue_initial_state(&mut self, state: InitialState) -> Result<(), ApiError> {
+        self.initial_state = state.write(&self.api, &mut self.frames).await?;
+        if self.initial_state.is_none() {
+            self.changes.options = self.options.clone();
         }
-    }
-
-    fn end_initial_state(&mut self) {
-        if let Phase::Snapshot { revision, feed, .. } = replace(&mut self.phase, Phase::Ended) {
-            self.frames.mark(&Mark::InitialStateEnd(revision));
-            self.phase = Phase::Changes(ChangeStream::new(feed, revision));
-        }
+        Ok(())
     }
 
     /// Writes the next changes, or waits for them.
-    async fn continue_changes(&mut self) {
-        let Phase::Changes(stream) = &mut self.phase else { return };
+    async fn continue_changes(&mut self) -> Result<(), ApiError> {
         // The connection only asks for another chunk after it has accepted everything written so
         // far.
         let progress = self.subscription.as_ref().map(|it| &it.progress);
-        progress.inspect(|progress| progress.reach(stream.written));
-        if stream.send(&self.api, &self.options, &mut self.frames).await.is_err() {
-            self.phase = Phase::Ended;
-            return;
-        }
-        if !self.frames.is_empty() {
-            return;
+        progress.inspect(|progress| progress.reach(self.changes.written));
+        let stop_at = self.initial_state.as_ref().map(|it| it.revision);
+        self.changes.send(&self.api, stop_at, &mut self.frames).await?;
+        if !self.frames.is_empty() || stop_at.is_some_and(|it| it <= self.changes.written) {
+            return Ok(());
         }
         let max_wait = self.bookmark_due.saturating_duration_since(Instant::now());
         let ack_needed = async {
@@ -334,34 +250,40 @@ impl WatchStream {
                 None => pending().await,
             }
         };
+        let name_change = async {
+            match self.names.as_mut().filter(|_| stop_at.is_none()) {
+                Some(names) => names.next_change().await,
+                None => pending().await,
+            }
+        };
         let next = tokio::select! {
             biased;
             () = &mut self.lease_lost => {
                 sometimes!("a node that lost its lease closed a watch");
-                FeedItem::Stopping(stream.written)
+                FeedItem::Stopping(self.changes.written)
             }
-            () = ack_needed => return self.frames.mark(&Mark::AckRequest(stream.written)),
-            next = stream.feed.next(max_wait) => next,
+            () = ack_needed => {
+                if self.ack_requested < self.changes.written {
+                    self.request_ack();
+                }
+                return Ok(());
+            }
+            change = name_change => return self.change_names(change).boxed().await,
+            next = self.changes.next(stop_at, max_wait) => next,
         };
         match next {
             FeedItem::Changes(changes) => {
-                let last = changes.last().map(|change| change.at.revision);
-                stream.changes.extend(changes);
-                if stream.send(&self.api, &self.options, &mut self.frames).await.is_err() {
-                    self.phase = Phase::Ended;
-                    return;
-                }
-                // Send a bookmark (the revision up to which the watcher has all changes) if one is
-                // due. The `UpTo` arm below does so only while no changes arrive.
-                if let Some(last) = last.filter(|_| stream.all_sent())
-                    && self.bookmark_due <= Instant::now()
-                {
-                    self.bookmark(last);
+                self.changes.changes.extend(changes);
+                self.changes.send(&self.api, stop_at, &mut self.frames).await?;
+                if self.changes.all_sent() && self.bookmark_due <= Instant::now() {
+                    self.bookmark();
                 }
             }
             FeedItem::UpTo(revision) => {
-                stream.written = revision;
-                self.bookmark(revision);
+                self.changes.written = stop_at.map_or(revision, |it| it.min(revision));
+                if stop_at.is_none() || self.bookmark_due <= Instant::now() {
+                    self.bookmark();
+                }
             }
             // Nothing to do: `next_chunk` checks the watcher's permissions after each wait.
             FeedItem::TokensChanged => {}
@@ -369,29 +291,47 @@ impl WatchStream {
             FeedItem::Stopping(revision) => self.end(&Mark::Bye(revision)),
             FeedItem::Compacted { restart_from } => {
                 self.frames.mark(&Mark::Compacted { restart_from });
-                self.phase = Phase::Ended;
-                if self.options.restart
-                    && let Ok((phase, _)) =
-                        begin_initial_state(&self.api, &self.options, &mut self.frames).await
-                {
-                    self.phase = phase;
+                self.has_ended = !self.options.restart;
+                if self.options.restart {
+                    let restart = start_over(&self.api, &self.options, self.names.as_ref());
+                    (self.changes, self.initial_state) = restart.boxed().await?;
                 }
             }
         }
+        Ok(())
+    }
+
+    /// Applies a change to the names of a name watch, and prepares the added names' initial state.
+    async fn change_names(&mut self, change: NameChangeBody) -> Result<(), ApiError> {
+        let Some(watch) = &mut self.names else { return Ok(()) };
+        let (names, added) = watch.apply(&self.api, change)?;
+        // As at the start of a watch, subscribe before reading.
+        self.subscription.iter().for_each(|it| it.set_names(names.clone()));
+        self.changes.feed.set_names(names.clone());
+        Arc::make_mut(&mut self.options).interest.names = Some(names);
+        let version = self.api.read(&self.options.interest, self.options.reading).await?;
+        self.initial_state =
+            Some(watch.load(&self.api, &self.options, &version, Some(&added)).await);
+        Ok(())
     }
 
     /// Writes a bookmark, and requests an acknowledgement again if one is still outstanding.
-    fn bookmark(&mut self, revision: Revision) {
-        self.frames.mark(&Mark::Bookmark(revision));
-        if self.subscription.as_ref().is_some_and(|it| it.progress.is_ack_pending()) {
-            self.frames.mark(&Mark::AckRequest(revision));
+    fn bookmark(&mut self) {
+        self.frames.mark(&Mark::Bookmark(self.changes.written));
+        if self.subscription.as_ref().is_some_and(|it| it.progress.is_ack_due()) {
+            self.request_ack();
         }
         self.bookmark_due = step_within(&self.api, self.bookmark_every);
     }
 
+    fn request_ack(&mut self) {
+        self.ack_requested = self.changes.written;
+        self.frames.mark(&Mark::AckRequest(self.ack_requested));
+    }
+
     fn end(&mut self, mark: &Mark) {
         self.frames.mark(mark);
-        self.phase = Phase::Ended;
+        self.has_ended = true;
     }
 }
 
@@ -402,28 +342,61 @@ fn step_within(api: &Api, span: Duration) -> Instant {
     api.started + Duration::from_millis(ms - ms % BOOKMARK_STEP_MS)
 }
 
-/// Returns the initial phase of a watch, and the revision after which its changes begin.
-async fn first_phase(
+/// Registers the watcher as a subscriber. Call this before reading the initial state, so that a
+/// drain at a later revision cannot miss the watcher.
+fn subscribe(api: &Api, options: &WatchOptions) -> Option<Subscription> {
+    let id = options.subscriber.clone();
+    api.subscribe(Protocol::WATCH, &options.interest, id, options.subscriber_app.clone())
+}
+
+/// Begins a watch after the revision `from`, or with the initial state.
+async fn start(
     api: &Api,
-    options: &WatchOptions,
+    options: &Arc<WatchOptions>,
     frames: &mut Frames,
-) -> Result<(Phase, Revision), ApiError> {
-    let Some(from) = options.from else { return begin_initial_state(api, options, frames).await };
+) -> Result<Start, ApiError> {
+    let Some(from) = options.from else { return start_over(api, options, None).await };
     match api.registry.watch(options.interest.clone(), from, options.max_wait).await? {
-        Ok(feed) => Ok((Phase::Changes(ChangeStream::new(feed, from)), from)),
+        Ok(feed) => Ok((ChangeStream::new(feed, options.clone(), from), None)),
         Err(SubscribeError::Compacted { restart_from }) if options.restart => {
             frames.mark(&Mark::Compacted { restart_from });
-            begin_initial_state(api, options, frames).await
+            start_over(api, options, None).await
         }
         Err(why) => Err(ApiError::of_subscription(why, from)),
     }
 }
 
-async fn begin_initial_state(
+/// Begins a name watch with the changes that the names in `resume` are missing, followed by the
+/// initial state of the other names. If that is not possible, all names get an initial state.
+async fn start_for_names(
     api: &Api,
-    options: &WatchOptions,
-    frames: &mut Frames,
-) -> Result<(Phase, Revision), ApiError> {
+    options: &Arc<WatchOptions>,
+    watch: &NameWatch,
+    resume: Option<ResumeBody>,
+) -> Result<Start, ApiError> {
+    let Some(resume) = resume else { return start_over(api, options, Some(watch)).await };
+    let version = api.read(&options.interest, options.reading).await?;
+    let from = Revision(resume.from.0);
+    if may_resume(&resume, options, &version)
+        && let Ok(feed) =
+            api.registry.watch(options.interest.clone(), from, options.max_wait).await?
+    {
+        let (resumed, added) = watch.split(&resume.names);
+        let initial_state = watch.load(api, options, &version, Some(&added)).await;
+        let mut options = WatchOptions::clone(options);
+        options.interest.names = Some(resumed);
+        return Ok((ChangeStream::new(feed, Arc::new(options), from), Some(initial_state)));
+    }
+    sometimes!("a name watch was reloaded");
+    start_over(api, options, Some(watch)).await
+}
+
+/// Begins a watch with the initial state of everything that it selects.
+async fn start_over(
+    api: &Api,
+    options: &Arc<WatchOptions>,
+    names: Option<&NameWatch>,
+) -> Result<Start, ApiError> {
     let version = api.read(&options.interest, options.reading).await?;
     let revision = version.revision();
     // The subscription begins before the initial state is sent, so no change is lost, however long
@@ -431,341 +404,51 @@ async fn begin_initial_state(
     let feed = api.registry.watch(options.interest.clone(), revision, options.max_wait).await?;
     let feed = feed.map_err(|why| ApiError::of_subscription(why, revision))?;
     may_stall!("a watch stalled before its initial state");
-    frames.mark(&Mark::InitialStateBegin(revision));
-    let version = api.pinned_versions().keep(&version);
-    Ok((Phase::Snapshot { version, revision, position: Box::default(), feed }, revision))
-}
-
-/// A writer for a watch's initial state. It continues writing from `position`.
-struct InitialState<'a> {
-    options: &'a WatchOptions,
-    catalog: &'a Catalog,
-    position: Box<Position>,
-    frames: Frames,
-}
-
-impl<'a> InitialState<'a> {
-    /// Writes about [`CHUNK_BYTES`] of the initial state; returns true if nothing is left to write.
-    async fn write_chunk(&mut self) -> bool {
-        let began = Instant::now();
-        let mut timer = YieldTimer::within(Duration::MAX);
-        // A selective filter may take long to fill a chunk. The time bound lets the token's other
-        // work run between chunks.
-        while self.frames.len() < limit!(CHUNK_BYTES) && began.elapsed() < CHUNK_TIME {
-            let _ = timer.maybe_yield().await;
-            let written = self.write_next_ring()
-                || self.write_next_instance()
-                || self.write_next_document()
-                || self.write_next_assignment()
-                || self.write_next_app()
-                || self.write_next_lock_request()
-                || self.write_next_alarm()
-                || self.write_next_token();
-            if !written {
-                return true;
-            }
-        }
-        false
-    }
-
-    fn wants(&self, kind: Kind) -> bool {
-        self.options.interest.kinds.has(kind)
-    }
-
-    /// Returns the app whose objects are currently being written to the watch stream.
-    fn app(&self) -> Option<(&'a AppName, &'a Arc<App>)> {
-        self.catalog.app_entry(self.position.app.as_ref()?)
-    }
-
-    fn next_app(&self) -> Option<(&'a AppName, &'a Arc<App>)> {
-        let after = self.position.app.as_ref();
-        let Some(apps) = &self.options.interest.apps else {
-            let readable = &self.options.interest.readable;
-            return self.catalog.apps_after(after).find(|(name, _)| readable.covers(name.as_str()));
-        };
-        let from = after.map_or(Unbounded, Excluded);
-        // Apps of the filter that do not exist are skipped.
-        apps.range::<AppName, _>((from, Unbounded)).find_map(|name| self.catalog.app_entry(name))
-    }
-
-    /// Moves to the next app and writes its `AppPut` event if the watch includes app events;
-    /// returns false if there is no next app.
-    fn write_next_app(&mut self) -> bool {
-        if !self.options.interest.kinds.has_app_scoped() {
-            return false;
-        }
-        let Some((name, app)) = self.next_app() else { return false };
-        if self.wants(Kind::App) {
-            let policy = app.record.policy.clone();
-            let created = false;
-            let put = Event::AppPut { app: name.clone(), policy, created };
-            self.frames.initial_event(app.record.revision, Kind::App, &put);
-        }
-        *self.position = Position { app: Some(name.clone()), ..Position::default() };
-        true
-    }
-
-    /// Writes the app's hash ring to the watch stream. Returns false if the app has no ring, if the
-    /// watch excludes rings, or if the ring has already been written.
-    fn write_next_ring(&mut self) -> bool {
-        if self.position.ring || !self.wants(Kind::Ring) {
-            return false;
-        }
-        let Some((name, app)) = self.app() else { return false };
-        let Some(ring) = &app.ring else { return false };
-        let put = Event::RingPut { app: name.clone(), ring: ring.clone() };
-        self.frames.initial_event(ring.epoch(), Kind::Ring, &put);
-        self.position.ring = true;
-        true
-    }
-
-    /// Writes the app's next instance to the watch stream. If a shard represents that instance,
-    /// also writes the shard. Returns false if no instances are left.
-    fn write_next_instance(&mut self) -> bool {
-        if !self.wants(Kind::Instance) && !self.wants(Kind::Shard) {
-            return false;
-        }
-        let Some((name, app)) = self.app() else { return false };
-        let after = self.position.id.as_ref();
-        let next = match &self.options.interest.id {
-            None => {
-                let from = after.map_or(Unbounded, Excluded);
-                app.instances.range::<_, InstanceId>((from, Unbounded)).next()
-            }
-            Some(id) => app.instances.get_key_value(id.as_str()).filter(|_| after.is_none()),
-        };
-        let Some((id, instance)) = next else { return false };
-        let revision = instance.revision;
-        let incarnation = Revision(instance.incarnation.0);
-        let key = InstanceKey::new(name.clone(), id.clone());
-        let state = self.catalog.state_of(&key);
-        let wanted = &self.options.wanted;
-        let matches = wanted.is_all() || wanted.matches(name, id, instance, state.as_str());
-        let ttl_ms = self.catalog.session(instance.session).map_or(0, |session| session.ttl_ms());
-        let now = InstanceState { instance: instance.clone(), state };
-        let put = Event::InstancePut {
-            key,
-            now,
-            ttl_ms,
-            before: None,
-            override_reason: SmolStr::default(),
-        };
-        if self.wants(Kind::Instance) && matches {
-            self.frames.initial_event(revision, Kind::Instance, &put);
-        }
-        if self.wants(Kind::Shard) {
-            self.frames.initial_event(incarnation, Kind::Shard, &put);
-        }
-        self.position.id = Some(id.clone());
-        true
-    }
-
-    /// Writes the app's next document; returns false if there is none.
-    fn write_next_document(&mut self) -> bool {
-        if !self.wants(Kind::Document) {
-            return false;
-        }
-        let Some((app_name, app)) = self.app() else { return false };
-        let after = self.position.document.as_ref();
-        let next = match &self.options.interest.id {
-            None => app.documents_after(after).next(),
-            Some(id) => app.documents.get_key_value(id.as_str()).filter(|_| after.is_none()),
-        };
-        let Some((name, document)) = next else { return false };
-        let app = app_name.clone();
-        let name = name.clone();
-        let document = document.clone();
-        self.position.document = Some(name.clone());
-        let revision = document.revision;
-        let put = Event::DocumentPut { app, name, document };
-        self.frames.initial_event(revision, Kind::Document, &put);
-        true
-    }
-
-    /// Writes the next holder or waiter of a lock or election. Returns false if none are left. In
-    /// the initial state, locks and elections are written after all apps.
-    fn write_next_lock_request(&mut self) -> bool {
-        if !self.options.interest.kinds.intersects(Kinds::locks()) {
-            return false;
-        }
-        loop {
-            let finished = match &mut self.position.locks {
-                Locks::NotBegun => None,
-                Locks::Sending { lock, last } => {
-                    let queue = self.catalog.lock(lock);
-                    let next = queue.and_then(|queue| queue.lock_requests_after(*last).next());
-                    if let Some(lock_request) = next.cloned() {
-                        *last = Some(lock_request.since);
-                        // The event's revision is the request's last change: when its owner acquired
-                        // the lock or, for a waiter, when it joined the queue.
-                        let revision = lock_request.fencing_token.unwrap_or(lock_request.since);
-                        let put = Event::LockRequestPut { lock: lock.clone(), lock_request };
-                        self.frames.initial_event(revision, lock.kind.into(), &put);
-                        return true;
-                    }
-                    Some(lock.clone())
-                }
-                Locks::Done => return false,
-            };
-            self.position.locks = match self.next_lock(finished.as_ref()) {
-                Some(lock) => Locks::Sending { lock, last: None },
-                None => Locks::Done,
-            };
-        }
-    }
-
-    fn next_lock(&self, after: Option<&LockKey>) -> Option<LockKey> {
-        let interest = &self.options.interest;
-        let found = |key: &LockKey| {
-            let wanted = interest.kinds.has(key.kind.into())
-                && interest.readable.covers(key.name.as_str())
-                && interest.id.as_ref().is_none_or(|id| *id == key.name.as_str());
-            (wanted && self.catalog.lock(key).is_some()).then(|| key.clone())
-        };
-        match &interest.locks {
-            Some(locks) => {
-                let from = after.map_or(Unbounded, Excluded);
-                locks.range::<LockKey, _>((from, Unbounded)).find_map(found)
-            }
-            None => self.catalog.all_locks_after(after).find_map(found),
-        }
-    }
-
-    /// Writes the next access token; returns false if there is none. Tokens are the last part of
-    /// the initial state.
-    fn write_next_token(&mut self) -> bool {
-        if !self.wants(Kind::Token) {
-            return false;
-        }
-        let from = self.position.token.as_ref().map_or(Unbounded, Excluded);
-        let tokens = self.catalog.access().tokens.range::<TokenName, _>((from, Unbounded));
-        let mut tokens = tokens.map(|(name, token)| {
-            (name, token, Event::TokenPut { name: name.clone(), grants: token.grants.clone() })
-        });
-        let interest = &self.options.interest;
-        let Some((name, token, put)) = tokens.find(|(.., put)| interest.matches_event(put)) else {
-            return false;
-        };
-        self.frames.initial_event(token.revision, Kind::Token, &put);
-        self.position.token = Some(name.clone());
-        true
-    }
-
-    /// Writes the next self-preservation alarm (a warning that many instances have expired at
-    /// once). Returns false if no alarms are left. In the initial state, alarms are written after
-    /// locks and elections.
-    fn write_next_alarm(&mut self) -> bool {
-        let scopes = self.catalog.preserved_scopes_after(self.position.alarm.as_ref());
-        let mut alarms = scopes.map(|(scope, self_preservation)| {
-            let scope = scope.clone();
-            let self_preservation = self_preservation.clone();
-            (scope.clone(), self_preservation.since, Event::AlarmPut { scope, self_preservation })
-        });
-        let next = alarms.find(|(.., put)| self.options.interest.matches_event(put));
-        let Some((scope, since, put)) = next else { return false };
-        self.frames.initial_event(since, Kind::Alarm, &put);
-        self.position.alarm = Some(scope);
-        true
-    }
-
-    /// Writes the next shard assigned to one of the app's workers; returns false if there is none.
-    fn write_next_assignment(&mut self) -> bool {
-        if !self.wants(Kind::Worker) {
-            return false;
-        }
-        let Some(app) = &self.position.app else { return false };
-        let work = &mut self.position.work;
-        loop {
-            let set =
-                work.set.as_ref().and_then(|name| Some((name, self.catalog.shard_set(name)?)));
-            if let (Some((name, set)), Some(worker), Some(shard)) =
-                (set, &work.worker, work.shards.pop_front())
-            {
-                let Some(value) = set.table.shard(&shard) else { continue };
-                let fencing_token = value.fencing_token;
-                let live = shard.key().filter(|_| !value.deleted);
-                let live = live.and_then(|key| self.catalog.instance(&key));
-                let address = live.map(|live| Arc::new(Address::of(&live.profile)));
-                let put = Event::AssignmentPut {
-                    set: name.clone(),
-                    app: app.clone(),
-                    worker: worker.clone(),
-                    shard,
-                    fencing_token,
-                    revoking: value.next.is_some() || value.deleted,
-                    address,
-                };
-                self.frames.initial_event(fencing_token, Kind::Worker, &put);
-                return true;
-            }
-            if !work.advance(self.options, self.catalog, app) {
-                return false;
-            }
-        }
-    }
-}
-
-impl Work {
-    /// Charges the caller's memory quota for the worker ids and shard ids that the watch has yet to
-    /// send. The ids come from a snapshot of the state, but may stay in memory after that snapshot
-    /// is dropped.
-    fn claim(&mut self, budget: &Budget) -> Result<(), ApiError> {
-        if self.claim.is_none() && self.workers.len() + self.shards.len() > limit!(INLINE_ITEMS_MAX)
-        {
-            let workers = self.workers.iter().map(InstanceId::as_str);
-            let ids = workers.chain(self.shards.iter().map(ShardId::as_str));
-            let bytes = ids.map(|id| size_of::<ShardId>() + id.len()).sum();
-            self.claim = Some(budget.claim(Resource::Traffic, bytes)?);
-        }
-        Ok(())
-    }
-
-    /// Selects the next worker whose assignments are to be sent. If the current shard set has no
-    /// workers left, selects the next shard set instead. Returns false if no shard sets are left.
-    fn advance(&mut self, options: &WatchOptions, catalog: &Catalog, app: &AppName) -> bool {
-        self.claim = None;
-        let set = self.set.as_ref().and_then(|name| catalog.shard_set(name));
-        if let (Some(set), Some(worker)) = (set, self.workers.pop_front()) {
-            self.shards = set.table.of_worker(&worker).into_iter().cloned().collect();
-            self.worker = Some(worker);
-            return true;
-        }
-        let wanted = |name: &ShardSetName| {
-            options.set.as_ref().is_none_or(|set| set == name)
-                && self.set.as_ref().is_none_or(|last| name > last)
-        };
-        let mut sets = catalog.shard_sets();
-        let next = sets.find(|(name, set)| set.record.config.workers == *app && wanted(name));
-        let Some((name, set)) = next else { return false };
-        let is_requested = |worker: &&InstanceId| {
-            options.interest.id.as_ref().is_none_or(|id| *id == worker.as_str())
-        };
-        let workers = set.table.workers().map(|(worker, _)| worker);
-        self.workers = workers.filter(is_requested).cloned().collect();
-        self.set = Some(name.clone());
-        true
-    }
+    let initial_state = match names {
+        Some(names) => names.load(api, options, &version, None).await,
+        None => InitialState::new(api, options.clone(), &version, None),
+    };
+    Ok((ChangeStream::new(feed, options.clone(), revision), Some(initial_state)))
 }
 
 impl ChangeStream {
+    fn new(feed: Box<dyn Feed>, options: Arc<WatchOptions>, after: Revision) -> Self {
+        Self { feed, options, changes: VecDeque::new(), current: None, sent: 0, written: after }
+    }
+
+    /// Waits up to `max_wait` for the feed's next item. With `stop_at`, waits only until the feed
+    /// has reached that revision. Cancel safe.
+    async fn next(&mut self, stop_at: Option<Revision>, max_wait: Duration) -> FeedItem {
+        let Some(stop_at) = stop_at else { return self.feed.next(max_wait).await };
+        match self.feed.next(Duration::ZERO).await {
+            FeedItem::UpTo(revision) if revision < stop_at => self.feed.next(DISPATCH_POLL).await,
+            item => item,
+        }
+    }
+
     fn all_sent(&self) -> bool {
         self.changes.is_empty() && self.current.is_none()
     }
 
-    /// Writes the already received changes to `frames`. Stops when no changes are left or the
-    /// buffer has reached [`CHUNK_BYTES`].
+    /// Writes the already received changes to `frames`. Stops when no changes are left, when the
+    /// buffer has reached [`CHUNK_BYTES`], or after the revision `stop_at`.
     async fn send(
         &mut self,
         api: &Api,
-        options: &Arc<WatchOptions>,
+        stop_at: Option<Revision>,
         frames: &mut Frames,
     ) -> Result<(), ApiError> {
         while frames.len() < limit!(CHUNK_BYTES) {
             if self.current.is_none() {
                 let Some(change) = self.changes.pop_front() else { break };
-                let is_costly =
-                    options.wanted.is_costly() || change.events.len() > limit!(INLINE_ITEMS_MAX);
-                let filtered = filter_change(change, options.clone());
+                if let Some(stop_at) = stop_at.filter(|it| *it < change.at.revision) {
+                    self.changes.push_front(change);
+                    self.written = stop_at;
+                    break;
+                }
+                let is_costly = self.options.wanted.is_costly()
+                    || change.events.len() > limit!(INLINE_ITEMS_MAX);
+                let filtered = filter_change(change, self.options.clone());
                 let filtered =
                     if is_costly { api.run_when_free(filtered).await? } else { filtered.await };
                 self.current = Some(filtered);

@@ -1,21 +1,16 @@
 //! Handlers for `/v1/apps`.
 
-use std::collections::BTreeMap;
-
 use roster_registry::catalog::{Catalog, State};
 use roster_registry::command::{DeleteApp, Put, PutApp, Rejection, Removed};
 use roster_registry::events::Kind;
 use roster_registry::names::AppName;
 use roster_registry::version::Version;
-use roster_wire::app::{AppDeleted, AppLine, AppLookup, AppView, PolicyBody};
+use roster_wire::app::{AppDeleted, AppLine, AppView, PolicyBody};
 use roster_wire::list::AppList;
-use roster_wire::query::{
-    AppLookupParams, DeleteAppParams, ListAppsParams, PageParams, PollParams, ReadParams,
-};
+use roster_wire::query::{DeleteAppParams, ListAppsParams, PageParams, PollParams, ReadParams};
 
 use crate::convert::app::policy;
 use crate::error::Invalid;
-use crate::http::access::Subject;
 use crate::http::extract::{App, Content, Precondition};
 use crate::http::query::Query;
 use crate::http::response::{ApiResponse, HandlerResult};
@@ -41,43 +36,7 @@ pub(super) fn routes() -> Routes {
         GET "/v1/apps/{app}" => read [is_frequent];
         PUT "/v1/apps/{app}" => put [is_frequent];
         DELETE "/v1/apps/{app}" => delete [is_frequent];
-        GET "/v1/app-lookup" => look_up_apps;
     }
-}
-
-/// Looks up apps by name, ignoring case, as DNS requires.
-#[cfg_attr(feature = "openapi", utoipa::path(
-    get,
-    path = "/v1/app-lookup",
-    operation_id = "lookUpApps",
-    tag = "apps",
-    params(ReadParams, AppLookupParams),
-    responses(
-        (status = 200, description = "The apps.", body = AppLookup),
-        Rejected::<{ READ }>,
-    ),
-))]
-async fn look_up_apps(
-    api: Api,
-    Query((reading, params)): Query<(ReadParams, AppLookupParams)>,
-) -> HandlerResult {
-    let readable = api.registry.readable()?;
-    let version = api.read(Subject::Readable(&readable), reading).await?;
-    let catalog = &version.catalog;
-    let mut names = BTreeMap::new();
-    for name in params.app {
-        api.registry.budget.yield_to_others().await;
-        let mut apps = catalog.case_variants(&name);
-        apps.retain(|app| readable.covers(app.as_str()));
-        let changed =
-            |app| Some((ToString::to_string(app), catalog.app(app)?.record.members_changed));
-        if !apps.is_empty() {
-            names.insert(name.to_string(), apps.iter().filter_map(changed).collect());
-        }
-    }
-    let datacenter = api.options.datacenter.clone();
-    let list = AppLookup { names, began_after: catalog.clock().began_after, datacenter };
-    Ok(ApiResponse::json(&list).at(version.revision()))
 }
 
 /// Lists apps in the order of their names.

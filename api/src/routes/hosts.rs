@@ -30,8 +30,8 @@ pub(super) fn routes() -> Routes {
     routes! {
         GET "/v1/hosts" => list;
         GET "/v1/hosts/{host}" => read;
-        PUT "/v1/hosts/{host}/drain" => drain;
-        DELETE "/v1/hosts/{host}/drain" => resume;
+        PUT "/v1/hosts/{host}/drain" => drain [has_reserve];
+        DELETE "/v1/hosts/{host}/drain" => resume [has_reserve];
     }
 }
 

@@ -47,11 +47,11 @@ use {
 pub(super) fn routes() -> Routes {
     routes! {
         GET "/v1/apps/{app}/instances" => list [is_frequent];
-        PUT "/v1/apps/{app}/instances/{id}" => register [is_frequent];
-        GET "/v1/apps/{app}/instances/{id}" => read [is_frequent];
+        PUT "/v1/apps/{app}/instances/{id}" => register [has_reserve, is_frequent];
+        GET "/v1/apps/{app}/instances/{id}" => read [has_reserve, is_frequent];
         PATCH "/v1/apps/{app}/instances/{id}" => patch [is_frequent];
         DELETE "/v1/apps/{app}/instances/{id}" => deregister [is_priority, is_frequent];
-        PUT "/v1/apps/{app}/instances/{id}/health" => put_health [is_frequent];
+        PUT "/v1/apps/{app}/instances/{id}/health" => put_health [has_reserve, is_frequent];
         GET "/v1/instances" => search;
     }
 }

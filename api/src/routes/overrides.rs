@@ -28,8 +28,8 @@ pub(super) fn routes() -> Routes {
     routes! {
         GET "/v1/overrides" => list;
         GET "/v1/apps/{app}/instances/{id}/override" => read [is_frequent];
-        PUT "/v1/apps/{app}/instances/{id}/override" => put [is_frequent];
-        DELETE "/v1/apps/{app}/instances/{id}/override" => clear [is_frequent];
+        PUT "/v1/apps/{app}/instances/{id}/override" => put [has_reserve, is_frequent];
+        DELETE "/v1/apps/{app}/instances/{id}/override" => clear [has_reserve, is_frequent];
     }
 }
 

@@ -34,7 +34,7 @@ use {
 pub(super) fn routes() -> Routes {
     routes! {
         GET "/v1/sessions" => list;
-        POST "/v1/sessions" => open;
+        POST "/v1/sessions" => open [has_reserve];
         GET "/v1/sessions/{session}" => read;
         DELETE "/v1/sessions/{session}" => close [is_priority];
     }

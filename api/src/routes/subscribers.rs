@@ -1,6 +1,7 @@
 //! Handlers for `/v1/apps/{app}/subscribers`, `/v1/dependencies` and `/v1/subscribers/{id}`.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use roster_probes::sometimes;
 use roster_registry::limits::{HEALTH_DETAIL_BYTES_MAX, SETTLE_MS_MAX};
@@ -20,7 +21,7 @@ use crate::reads::drain::{Drain, Round, unresponsive};
 use crate::registry::Unavailable;
 use crate::route::{Routes, routes};
 use crate::state::Api;
-use crate::subscribers::{Dependencies, LEFT, Name, QueryOutcome, Relayed, SubscriberQuery};
+use crate::subscribers::{Ack, Dependencies, LEFT, Name, QueryOutcome, SubscriberQuery};
 
 #[cfg(feature = "openapi")]
 use crate::openapi::rejections::{BODY, READ, Rejected};
@@ -29,8 +30,8 @@ pub(super) fn routes() -> Routes {
     routes! {
         GET "/v1/apps/{app}/subscribers" => list [is_frequent];
         GET "/v1/dependencies" => dependencies;
-        PUT "/v1/subscribers/{id}" => acknowledge;
-        DELETE "/v1/subscribers/{id}" => leave;
+        PUT "/v1/subscribers/{id}" => acknowledge [has_reserve];
+        DELETE "/v1/subscribers/{id}" => leave [is_priority];
     }
 }
 
@@ -127,7 +128,7 @@ async fn acknowledge(
     _: Query<()>,
     content: Content,
 ) -> HandlerResult {
-    let AckBody { revision, settling, callers } = content.json()?;
+    let AckBody { revision, sequence, settling, callers } = content.json()?;
     let settling = settling.unwrap_or_default();
     let mut callers = callers.unwrap_or_default();
     for (field, count) in [("settling", settling.len()), ("callers", callers.len())] {
@@ -135,9 +136,12 @@ async fn acknowledge(
             return Err(Invalid::new(field, format!("must have at most {VALUES_MAX} items")).into());
         }
     }
-    let settling = settling.into_iter().filter(|(app, _)| AppName::check(app).is_ok());
-    let settling = settling
-        .filter_map(|(app, time)| Some((app, Millis(time?.0.min(SETTLE_MS_MAX)).duration())));
+    let mut times = BTreeMap::<AppName, Duration>::new();
+    for (app, time) in settling {
+        let (Ok(app), Some(time)) = (AppName::new(app), time) else { continue };
+        let longest = times.entry(app.folded()).or_default();
+        *longest = Millis(time.0.min(SETTLE_MS_MAX)).duration().max(*longest);
+    }
     callers.retain(|caller| AppName::check(&caller.watched_app).is_ok());
     for CallerBody { id, app, address, protocol, detail, .. } in &mut callers {
         for value in [id, protocol].into_iter().chain(app).chain(address).chain(detail) {
@@ -145,7 +149,9 @@ async fn acknowledge(
             *value = prefix.replace(char::is_control, " ");
         }
     }
-    record(&api, id, Revision(revision.0), Relayed { settling: settling.collect(), callers }).await
+    let revision = Revision(revision.0);
+    let sequence = sequence.map(|it| it.0);
+    record(&api, id, Ack { revision, sequence, settling: times, callers }).await
 }
 
 /// Unsubscribes a subscriber permanently, so that drains no longer wait for it to reconnect.
@@ -161,22 +167,22 @@ async fn acknowledge(
     ),
 ))]
 async fn leave(api: Api, id: Id, _: Unconditional, _: Query<()>) -> HandlerResult {
-    record(&api, id, LEFT, Relayed::default()).await
+    record(&api, id, Ack { revision: LEFT, ..Ack::default() }).await
 }
 
-async fn record(api: &Api, Id(id): Id, revision: Revision, relayed: Relayed) -> HandlerResult {
+async fn record(api: &Api, Id(id): Id, ack: Ack) -> HandlerResult {
     // A caller that may not read anything cannot have subscribed.
     api.registry.readable()?;
     let view = SubscriberChanged { id: id.to_string() };
     let name = Name { token: api.registry.caller_name(), id };
     api.registry.budget.yield_to_others().await;
-    if !api.options.subscribers.acknowledge(&name, revision, &relayed) {
+    if !api.options.subscribers.acknowledge(&name, &ack) {
         sometimes!("an acknowledgement came to another node than its watch");
-        let nodes =
-            api.registry.ask_all(SubscriberQuery::Acknowledged(name, revision, relayed)).await;
+        let is_leaving = ack.revision == LEFT;
+        let nodes = api.registry.ask_all(SubscriberQuery::Acknowledged(name, ack)).await;
         let has_missed_one =
             nodes.iter().any(|(_, outcome)| matches!(outcome, QueryOutcome::Silent));
-        if has_missed_one && revision != LEFT && !api.options.subscribers.holds_lease() {
+        if has_missed_one && !is_leaving && !api.options.subscribers.holds_lease() {
             let why = "this node cannot reach the other nodes to forward the acknowledgement";
             return Err(Unavailable::NoLeader(why.into()).into());
         }

@@ -1,30 +1,36 @@
-//! Handler for `GET /v1/watch`.
+//! Handlers for `/v1/watch` and `/v1/subscribers/{id}/watch`.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use axum::body::Body;
-use futures::stream::unfold;
 use http::HeaderMap;
 use http::header::ACCEPT;
-use roster_registry::events::{Kind, Kinds};
+use roster_probes::sometimes;
+use roster_registry::events::{EventFilter, Kind, Kinds};
 use roster_registry::names::Revision;
+use roster_wire::name_watch::{NameChangeBody, NameWatchBody};
 use roster_wire::query::{EventFilterParams, ReadParams, Restart, SubscriberParams, WatchParams};
+use roster_wire::subscriber::SubscriberChanged;
 
 use crate::convert::event::Format;
 use crate::convert::scalar;
 use crate::error::{ApiError, Invalid};
+use crate::http::extract::{Content, Id, Unconditional};
 use crate::http::query::Query;
 use crate::http::response::{ApiResponse, HandlerResult};
 use crate::reads::event_filter::event_filter;
 use crate::reads::filter::InstanceFilter;
-use crate::reads::watch_stream::{WatchOptions, WatchStream};
+use crate::reads::name_watch::{check_count, fold};
+use crate::reads::watch_options::WatchOptions;
+use crate::reads::watch_stream::WatchStream;
 use crate::route::{Routes, routes};
 use crate::state::Api;
+use crate::subscribers::{Name, QueryOutcome, SubscriberQuery};
 
 #[cfg(feature = "openapi")]
 use {
     crate::openapi::parameters::LastEventId,
-    crate::openapi::rejections::{LIST, Rejected},
+    crate::openapi::rejections::{BODY, LIST, READ, Rejected, UNKNOWN_WATCH},
     crate::openapi::shapes::WatchLine,
 };
 
@@ -38,6 +44,8 @@ const LAST_EVENT_ID: &str = "last-event-id";
 pub(super) fn routes() -> Routes {
     routes! {
         GET "/v1/watch" => watch;
+        POST "/v1/subscribers/{id}/watch" => watch_names [only_reads];
+        PATCH "/v1/subscribers/{id}/watch" => change_names [is_frequent];
     }
 }
 
@@ -70,13 +78,96 @@ async fn watch(
     )>,
 ) -> HandlerResult {
     let options = options(&api, reading, events, params, of, &headers)?;
-    let format = options.format;
-    let (watching, revision) = WatchStream::begin(api, options).await?;
-    let pieces = unfold(watching, |mut watching| async move {
-        let next_chunk = watching.next_chunk().await?;
-        Some((Ok::<_, std::convert::Infallible>(next_chunk), watching))
-    });
-    Ok(ApiResponse::stream(format.content_type(), Body::from_stream(pieces)).at(revision))
+    Ok(WatchStream::begin(api, options).await?.into_response())
+}
+
+/// Opens a name watch, which streams the apps with the given names in any letter case, and their
+/// instances. It also reports apps that are created later. The names can change while the watch is
+/// open.
+#[cfg_attr(feature = "openapi", utoipa::path(
+    post,
+    path = "/v1/subscribers/{id}/watch",
+    operation_id = "watchNames",
+    tag = "events",
+    params(Id, ReadParams, SubscriberParams),
+    request_body = NameWatchBody,
+    responses(
+        (
+            status = 200,
+            description = "The stream. Each line is a `WatchLine`.",
+            content((WatchLine = "application/x-ndjson")),
+        ),
+        Rejected::<{ LIST | BODY }>,
+    ),
+))]
+async fn watch_names(
+    api: Api,
+    Id(id): Id,
+    _: Unconditional,
+    Query((reading, of)): Query<(ReadParams, SubscriberParams)>,
+    content: Content,
+) -> HandlerResult {
+    let NameWatchBody { sequence, add, resume } = content.json()?;
+    let resumed = resume.as_ref().map_or(&[][..], |it| &it.names);
+    check_count("add", add.len() + resumed.len())?;
+    let interest = EventFilter {
+        names: Some(Arc::new(fold(add.iter().chain(resumed)))),
+        kinds: Kinds::from_iter([Kind::App, Kind::Instance]),
+        ..EventFilter::default()
+    };
+    let options = WatchOptions {
+        interest: api.registry.narrowed(interest)?,
+        wanted: Arc::default(),
+        set: None,
+        format: Format::Lines,
+        from: None,
+        restart: true,
+        reading,
+        max_wait: DEFAULT_WAIT,
+        subscriber: Some(id),
+        subscriber_app: of.subscriber_app,
+    };
+    Ok(WatchStream::begin_for_names(api, options, sequence.0, resume).await?.into_response())
+}
+
+/// Changes the names of an open name watch. The result arrives on the watch. The request may be
+/// sent to any node, but must use the same token as the watch. Retrying it is safe.
+#[cfg_attr(feature = "openapi", utoipa::path(
+    patch,
+    path = "/v1/subscribers/{id}/watch",
+    operation_id = "changeNames",
+    tag = "events",
+    params(Id),
+    request_body = NameChangeBody,
+    responses(
+        (status = 200, description = "The watch has received the change.", body = SubscriberChanged),
+        Rejected::<{ READ | BODY | UNKNOWN_WATCH }>,
+    ),
+))]
+async fn change_names(
+    api: Api,
+    Id(id): Id,
+    _: Unconditional,
+    _: Query<()>,
+    content: Content,
+) -> HandlerResult {
+    // A caller that may not read anything cannot have a watch.
+    api.registry.readable()?;
+    let change: NameChangeBody = content.json()?;
+    check_count("add", change.add.len())?;
+    check_count("remove", change.remove.len())?;
+    let view = SubscriberChanged { id: id.to_string() };
+    let name = Name { token: api.registry.caller_name(), id };
+    if !api.options.subscribers.change_names(&name, &change) {
+        sometimes!("a change of names came to another node than its watch");
+        api.registry.budget.yield_to_others().await;
+        let nodes = api.registry.ask_all(SubscriberQuery::ChangeNames(name, change)).await;
+        let has_watch = |(_, outcome): &(_, QueryOutcome)| matches!(outcome, QueryOutcome::Responded(report) if report.has_watch);
+        if !nodes.iter().any(has_watch) {
+            return Err(ApiError::unknown_watch());
+        }
+    }
+    Ok(ApiResponse::json(&view))
 }
 
 fn options(
@@ -107,7 +198,7 @@ fn options(
     }
     Ok(WatchOptions {
         interest: api.registry.narrowed(interest)?,
-        wanted: InstanceFilter::new(filter.as_deref(), None)?,
+        wanted: Arc::new(InstanceFilter::new(filter.as_deref(), None)?),
         set,
         format: format(headers),
         from,

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use roster_registry::names::{AppName, Revision};
+use roster_wire::scalar::Integer;
 use roster_wire::subscriber::CallerBody;
-use tokio::time::Instant;
 
 /// Per-token memory limit in bytes for tracking the subscribers' downstream clients, enough for
 /// about 200,000 clients.
@@ -23,10 +23,6 @@ pub(super) type Used = Arc<AtomicUsize>;
 /// The callers (downstream clients) that a subscriber reported in one acknowledgement.
 #[derive(Debug)]
 pub(super) struct Callers {
-    /// The revision that the subscriber itself acknowledged. A downstream client is assumed to be
-    /// at this revision too, unless the subscriber reported a lower one for that client.
-    pub revision: Revision,
-    pub acknowledged_at: Instant,
     /// The downstream clients, grouped by the app that they watch.
     by_app: BTreeMap<String, Vec<CallerBody>>,
     pub count: usize,
@@ -37,8 +33,11 @@ pub(super) struct Callers {
 /// Returns the highest revision that a subscriber and all of its `callers` have reached. The
 /// callers are clients that receive their updates through the subscriber. `own` is the subscriber's
 /// revision. Callers that are marked as `stalled` are ignored.
-pub(super) fn confirmed_by_all(own: Revision, callers: &[CallerBody]) -> Revision {
-    let waited_for = callers.iter().filter(|caller| !caller.stalled);
+pub(super) fn confirmed_by_all<'a>(
+    own: Revision,
+    callers: impl IntoIterator<Item = &'a CallerBody>,
+) -> Revision {
+    let waited_for = callers.into_iter().filter(|caller| !caller.stalled);
     waited_for.map(|caller| caller.effective_revision(own)).fold(own, Revision::min)
 }
 
@@ -48,7 +47,7 @@ impl Callers {
     ///
     /// Adds the size of the index in bytes to `used`, the memory counter for the subscriber's
     /// access token. Returns `None` if that counter has already reached [`BYTES_MAX`].
-    pub fn new(revision: Revision, callers: &[CallerBody], used: &Used) -> Option<Self> {
+    pub fn new(callers: &[CallerBody], used: &Used) -> Option<Self> {
         if used.load(Ordering::Relaxed) >= BYTES_MAX {
             return None;
         }
@@ -64,9 +63,26 @@ impl Callers {
         }
         by_app.values_mut().for_each(Vec::shrink_to_fit);
         used.fetch_add(bytes, Ordering::Relaxed);
-        let acknowledged_at = Instant::now();
         let count = callers.len();
-        Some(Self { revision, acknowledged_at, by_app, count, bytes, used: used.clone() })
+        Some(Self { by_app, count, bytes, used: used.clone() })
+    }
+
+    /// Returns a copy in which every caller that drains wait for has reached `revision`, or `None`
+    /// if that is already the case.
+    pub fn advanced_to(&self, revision: Revision) -> Option<Self> {
+        if confirmed_by_all(revision, self.all()) == revision {
+            return None;
+        }
+        let mut by_app = self.by_app.clone();
+        for caller in by_app.values_mut().flatten().filter(|caller| !caller.stalled) {
+            caller.revision = caller.revision.map(|it| Integer(it.0.max(revision.0)));
+        }
+        self.used.fetch_add(self.bytes, Ordering::Relaxed);
+        Some(Self { by_app, count: self.count, bytes: self.bytes, used: self.used.clone() })
+    }
+
+    pub fn all(&self) -> impl Iterator<Item = &CallerBody> {
+        self.by_app.values().flatten()
     }
 
     pub fn of(&self, app: &AppName) -> &[CallerBody] {

@@ -174,7 +174,19 @@ async fn a_token_at_its_watch_quota_does_not_affect_other_tokens() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn unfinished_bodies_block_neither_heartbeats_nor_other_tokens() {
+async fn an_idle_watch_of_many_apps_counts_as_several_watches_and_has_no_bytes_in_flight() {
+    let server = secured();
+    let a = server.team("a", json!({"watches": 3})).await;
+    let apps: String = (0..200).map(|number| format!("app=a-{number}&")).collect();
+    let watch = format!("/v1/watch?{apps}kind=instance");
+    let _open = server.unread(&a, &watch).await;
+    assert_eq!(server.used(&a, "bytes_in_flight").await, 0);
+    assert_eq!(server.used(&a, "watches").await, 2);
+    assert_eq!(server.unread(&a, &watch).await.status(), 429);
+}
+
+#[tokio::test(start_paused = true)]
+async fn unfinished_bodies_block_neither_heartbeats_nor_health_nor_other_tokens() {
     let server = secured();
     let a = server.team("a", json!({"bytes_in_flight": 100_000})).await;
     let b = server.team("b", json!({})).await;
@@ -184,9 +196,15 @@ async fn unfinished_bodies_block_neither_heartbeats_nor_other_tokens() {
     let mut unfinished = server.send(request(&a, "POST /v1/instances:batch", body)).boxed_local();
     assert!(is_waiting(&mut unfinished).await);
 
-    assert_over(&server.call_as(&a, &format!("GET {INSTANCE}"), "").await, "bytes_in_flight");
+    assert_over(&server.call_as(&a, "GET /v1/apps/a-pay", "").await, "bytes_in_flight");
     server.succeeds(&b, "PUT /v1/apps/b-pay/instances/one", "{}").await;
     server.succeeds(&a, &format!("PUT {INSTANCE}/heartbeat"), "{}").await;
+    server.succeeds(&a, &format!("GET {INSTANCE}"), "").await;
+    let poll = format!("GET {INSTANCE}?index=100&wait=1s");
+    assert_over(&server.call_as(&a, &poll, "").await, "bytes_in_flight");
+    server.succeeds(&a, &format!("PUT {INSTANCE}"), r#"{"health":{"status":"unhealthy"}}"#).await;
+    server.succeeds(&a, &format!("PUT {INSTANCE}/health"), r#"{"status":"draining"}"#).await;
+    server.succeeds(&a, "PUT /v1/subscribers/s", r#"{"revision":1}"#).await;
     server.succeeds(&a, &format!("DELETE {INSTANCE}"), "").await;
     drop(unfinished);
     assert_eq!(server.used(&a, "bytes_in_flight").await, 0);
@@ -259,7 +277,7 @@ async fn small_requests_count_with_the_memory_that_they_will_take() {
     for (line, body) in [("POST /v1/instances:batch", batch), (&long_query, Body::empty())] {
         let mut running = server.send(request(&a, line, body)).boxed_local();
         assert!((&mut running).now_or_never().is_none());
-        assert_over(&server.call_as(&a, &format!("GET {INSTANCE}"), "").await, "bytes_in_flight");
+        assert_over(&server.call_as(&a, "GET /v1/apps/a-pay", "").await, "bytes_in_flight");
     }
 }
 
@@ -441,7 +459,7 @@ async fn http_2_headers_and_consul_tags_count_against_the_quota_and_tags_are_lim
     for request in [many_headers, request(&a, &long_tag, Body::empty())] {
         let mut running = server.send(request).boxed_local();
         assert!(is_waiting(&mut running).await);
-        assert_over(&server.call_as(&a, &format!("GET {INSTANCE}"), "").await, "bytes_in_flight");
+        assert_over(&server.call_as(&a, "GET /v1/apps/a-pay", "").await, "bytes_in_flight");
     }
     let many_tags = format!("GET /v1/health/service/a-pay?{}", "tag=t&".repeat(17));
     assert_eq!(server.call_as(&a, &many_tags, "").await.status, 400);

@@ -9,6 +9,7 @@ use futures::future::{join, join_all};
 use roster_api::ApiOptions;
 use roster_api::subscribers::SubscriberQuery;
 use roster_registry::access::Readable;
+use roster_registry::catalog::Catalog;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
@@ -268,7 +269,8 @@ async fn a_report_on_many_subscribers_lets_other_tasks_run_and_misses_none() {
         watches.push(server.lines("/v1/watch?app=pay").await);
     }
     let query = SubscriberQuery::Dependencies(Readable::default());
-    assert!(server.registry.subscribers.report(1, &query).now_or_never().is_none());
+    let catalog = Catalog::default();
+    assert!(server.registry.subscribers.report(1, &catalog, &query).now_or_never().is_none());
     let graph = server.get("/v1/dependencies").await.json();
     assert_eq!(graph["dependencies"][0]["subscribers"], 1_100);
 }

@@ -120,6 +120,8 @@ pub struct Call {
     /// True if the node may hold the call open for a long time. The client then probes the node's
     /// `/livez` endpoint, and fails over if the node stops responding.
     checks_node: bool,
+    /// True if the call opens a subscriber's watch, which must reach a node within its lease.
+    subscribes: bool,
     timeouts: Option<Timeouts>,
     /// An error code that is never retried, even if the node marks it as retryable.
     no_retry_code: Option<Code>,
@@ -136,6 +138,7 @@ impl Call {
             idempotent,
             new_connection: false,
             checks_node: false,
+            subscribes: false,
             timeouts: None,
             no_retry_code: None,
         }
@@ -379,6 +382,24 @@ impl Client {
             // have probably died, too.
             call.new_connection |= matches!(error, Error::NoResponse { .. });
             failover.failed(&call, error).await?;
+        }
+    }
+
+    /// Opens a subscriber's watch on the first node that accepts it. Returns that node's index and
+    /// the streaming response.
+    pub(super) async fn subscribe(&self, call: Call) -> Result<(usize, Response), Error> {
+        let call = if self.is_stale { call.stale()? } else { call };
+        let call = Call { subscribes: true, ..call.idempotent().on_new_connection() };
+        let mut failover = Failover::new(self, self.timeouts_of(&call));
+        loop {
+            let begin = failover.begin_attempt();
+            match self.open_within(begin, failover.at, &call).await {
+                Ok(response) => {
+                    self.record_response();
+                    return Ok((failover.at, response));
+                }
+                Err(error) => failover.failed(&call, error).await?,
+            }
         }
     }
 
@@ -685,7 +706,8 @@ impl<'a> Failover<'a> {
         let may_retry = call.may_retry_after(&error);
         self.unknown |= error.outcome() == Outcome::Unknown;
         self.failures.record(self.at, &error);
-        self.client.failed(self.at, &error, call.checks_node && call.method == Method::GET);
+        let is_long_poll = call.checks_node && call.method == Method::GET;
+        self.client.failed(self.at, &error, call.subscribes || is_long_poll);
         if error.is_retryable() {
             // Prefer another node from now on, even if this call gives up: the next call may
             // succeed there.

@@ -1,15 +1,14 @@
 //! Client calls for draining an instance (taking it out of service). A drain waits until the
 //! clients that watch the instance's app have acknowledged the change.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use roster_types::health::{Health, HealthStatus};
 use roster_types::names::{Incarnation, Revision};
 use roster_wire::instance::{ChangedView, HealthBody};
 use roster_wire::query::{DrainWaitParams, IncarnationParams};
-use roster_wire::scalar::{Integer, Millis};
-use roster_wire::subscriber::{AckBody, CallerBody, DrainView, SubscriberList};
+use roster_wire::scalar::Integer;
+use roster_wire::subscriber::{AckBody, DrainView, SubscriberList};
 use tokio::time::timeout;
 
 use crate::request::no_response_within;
@@ -102,7 +101,8 @@ impl Client {
     /// See [`Client::send`]. If the call fails, the node repeats its request for as long as a drain
     /// is waiting for the acknowledgement.
     pub async fn acknowledge(&self, subscriber: &str, revision: Revision) -> Result<(), Error> {
-        self.acknowledge_for_others(subscriber, revision, BTreeMap::new(), Vec::new()).await
+        let ack = AckBody { revision: Integer(revision.0), ..AckBody::default() };
+        self.acknowledge_for_others(subscriber, &ack).await
     }
 
     /// Like [`Client::acknowledge`], but for a subscriber that relays changes to its own downstream
@@ -115,21 +115,16 @@ impl Client {
     /// - `settling` covers the clients that cannot acknowledge changes. It maps each app to the
     ///   time that they need to act on a change, and the drain waits for that long.
     ///
+    /// Each acknowledgement replaces the previous one, so number them in `sequence`.
+    ///
     /// # Errors
     /// See [`Client::send`].
     pub async fn acknowledge_for_others(
         &self,
         subscriber: &str,
-        revision: Revision,
-        settling: BTreeMap<String, Millis>,
-        callers: Vec<CallerBody>,
+        ack: &AckBody,
     ) -> Result<(), Error> {
-        let call = Call::put(path(&["v1", "subscribers", subscriber])?);
-        let times = settling.into_iter().map(|(app, time)| (app, Some(time)));
-        let settling = Some(BTreeMap::from_iter(times)).filter(|it| !it.is_empty());
-        let callers = Some(callers).filter(|it| !it.is_empty());
-        let body = AckBody { revision: Integer(revision.0), settling, callers };
-        self.send(call.json(&body)?).await.map(drop)
+        self.send(Call::put(path(&["v1", "subscribers", subscriber])?).json(ack)?).await.map(drop)
     }
 
     /// Tells the cluster that a subscriber (a client that watches an app) will not reconnect. The

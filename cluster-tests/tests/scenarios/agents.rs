@@ -4,6 +4,7 @@ mod cache;
 mod datacenter;
 mod dns;
 mod duplicates;
+mod fail_static;
 mod hosts;
 mod outside;
 mod remotes;

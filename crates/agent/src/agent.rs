@@ -11,7 +11,7 @@ use roster_wire::instance::id_on_host;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
-use crate::cache::{Cache, CacheUpdater};
+use crate::cache::{Cache, CacheDriver, Owner};
 use crate::datacenters::{Datacenter, Datacenters};
 use crate::downstreams::Downstreams;
 use crate::error::AgentError;
@@ -58,11 +58,11 @@ impl Agent {
         settings: Settings,
         services: Vec<Service>,
     ) -> Result<Self, AgentError> {
-        Self::start_with_limits(Limits::OF_HOST, client, settings, services)
+        Self::start_for(Owner::Host, client, settings, services)
     }
 
-    pub(crate) fn start_with_limits(
-        limits: Limits,
+    pub(crate) fn start_for(
+        owner: Owner,
         client: Client,
         settings: Settings,
         services: Vec<Service>,
@@ -72,14 +72,23 @@ impl Agent {
         let stored = store.services()?;
         let RestartState { session, mut results, boot, rejected } = store.load(&STATE);
         results.retain(|_, _| boot == boot_id());
+        let limits = match owner {
+            Owner::Host => Limits::OF_HOST,
+            Owner::Tenant => Limits::of_tenant(),
+        };
         let host = Arc::new(SharedHost::new(settings.clone(), limits, stored, services, results));
         let (progress_sender, progress) =
             watch::channel(Progress { session, rejected, ..Progress::default() });
 
         let datacenter = |(remote, client): (Option<&str>, &Client)| {
             let persisted = store.load(&CACHE.of(remote));
-            let cache =
-                Cache::new(remote.map(Into::into), persisted, host.subscribe(), progress.clone());
+            let cache = Cache::new(
+                remote.map(Into::into),
+                owner,
+                persisted,
+                host.subscribe(),
+                progress.clone(),
+            );
             Datacenter { client: client.clone(), cache: Arc::new(cache) }
         };
         let remotes = settings.remotes.iter().map(|it| (Some(it.name.as_str()), &it.client));
@@ -113,8 +122,8 @@ impl Agent {
         tasks.spawn_graceful(publisher.run(tasks.clone()));
 
         for Datacenter { client, cache } in datacenters.iter() {
-            let updater = CacheUpdater::new(cache.clone(), client.clone(), downstreams.clone());
-            tasks.spawn_graceful(updater.run(tasks.stop_token().clone()));
+            let driver = CacheDriver::new(cache.clone(), client.clone(), downstreams.clone());
+            tasks.spawn_graceful(driver.run(tasks.stop_token().clone()));
             let file = CACHE.of(cache.remote.as_deref());
             let cache = cache.clone();
             store.persist(tasks, file, cache.changed.clone(), move || cache.to_persisted());

@@ -34,14 +34,14 @@ pub(crate) enum Scope {
 }
 
 impl Datacenter {
-    /// Returns the cached apps for a key (see [`key_of`](crate::cache::key_of)) without waiting.
+    /// Returns the cached apps that match `name`, without waiting.
     ///
     /// A cache miss normally returns `None`. If the datacenter is remote and its cluster is down, a
     /// miss returns an error instead, so that the caller does not wait for that cluster.
-    pub fn try_get(&self, key: &str) -> Option<Result<View, Unknown>> {
-        self.cache.try_get(key).map(Ok).or_else(|| {
+    pub fn try_get(&self, name: &AppName) -> Option<Result<View, Unknown>> {
+        self.cache.try_get(name).map(Ok).or_else(|| {
             let outage = self.cache.remote.as_ref().and_then(|_| self.cache.outage())?;
-            self.cache.look_up(key);
+            self.cache.request(name);
             Some(Err(outage))
         })
     }

@@ -83,6 +83,8 @@ pub(crate) struct Progress {
     pub number: u64,
     /// The full id of the latest session, which may have been opened by a previous agent process.
     pub session: Option<String>,
+    /// The session that this host had before `session`.
+    pub former_session: Option<SessionId>,
     /// The lease of this process's session, or `None` if the process has no session.
     pub lease: Option<Lease>,
     /// The error, if the attempt failed. After a failure, some changes may not have reached the
@@ -279,7 +281,12 @@ impl Publisher {
         let session = self.client.keep_session(&self.settings).await?;
         let id = session.id().to_owned();
         self.settings.resumes = Some(id.clone());
-        self.progress.send_modify(|progress| progress.session = Some(id.clone()));
+        self.progress.send_modify(|progress| {
+            if progress.session.as_ref() != Some(&id) {
+                progress.former_session = progress.session_number();
+                progress.session = Some(id.clone());
+            }
+        });
         self.session_opened.notify_one();
         tracing::debug!(session = %session_number(&id), "session opened");
         self.open = Some(Open {
@@ -298,6 +305,7 @@ impl Publisher {
         let mut progress = Progress {
             number: wanted.number,
             session: self.settings.resumes.clone(),
+            former_session: self.progress.borrow().former_session,
             lease: self.open.as_ref().map(|open| open.session.lease().clone()),
             failure: failure.clone(),
             ..Progress::default()

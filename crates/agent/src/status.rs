@@ -73,7 +73,12 @@ pub(crate) fn router(agent: &Agent) -> Router {
 /// Checks that the agent can register its services and that its cache is up to date. The error
 /// string is used as the body of the `/readyz` response.
 fn check_ready(status: &Status) -> Result<(), String> {
-    let stale_apps = status.datacenters.home_cache().stats().stale_apps;
+    let Stats { stale_apps, failure, .. } = status.datacenters.home_cache().stats();
+    if let Some(Unknown::Rejected(why)) = &failure {
+        return Err(format!(
+            "the nodes reject the agent's token, so it serves the last known data: {why}"
+        ));
+    }
     let has_services = !status.registrar.host.wanted().instances.is_empty();
     let progress = status.registrar.progress.borrow();
     match (&progress.failure, &progress.lease) {
@@ -87,7 +92,8 @@ fn check_ready(status: &Status) -> Result<(), String> {
         (None, Some(_)) => {}
     }
     if stale_apps > 0 {
-        Err(format!("the cached instance lists of {stale_apps} apps are stale"))
+        let why = failure.map(|why| format!(": {why}")).unwrap_or_default();
+        Err(format!("the cached instance lists of {stale_apps} apps are stale{why}"))
     } else {
         Ok(())
     }
@@ -132,10 +138,18 @@ async fn metrics(State(status): State<Arc<Status>>) -> impl IntoResponse {
     registry.register("cache_apps", "Apps that the agent watches", apps);
     let instances = gauge(caches.iter().map(|it| it.instances).sum());
     registry.register("cache_instances", "Instances of the cached apps", instances);
-    let lookups = ConstCounter::new(caches.iter().map(|it| it.rounds).sum::<u64>());
+    let retained = gauge(caches.iter().map(|it| it.retained).sum());
+    let help = "Instances that the cluster has lost in an outage, and that are still listed";
+    registry.register("cache_retained_instances", help, retained);
+    let stale = gauge(caches.iter().map(|it| it.stale_apps).sum());
+    registry.register("cache_stale_apps", "Apps that are served from stale data", stale);
+    let home = status.datacenters.home_cache().stats();
+    let is_rejected = gauge(matches!(home.failure, Some(Unknown::Rejected(_))).into());
+    registry.register("token_rejected", "1 while the nodes reject the agent's token", is_rejected);
+    let lookups = ConstCounter::new(caches.iter().map(|it| it.lookups).sum::<u64>());
     registry.register(
         "cache_lookups",
-        "Lookup requests sent to the nodes to resolve app names",
+        "Requests to the nodes that added names to the cache",
         lookups,
     );
     register_remotes(&mut registry, &status.datacenters);
@@ -166,11 +180,11 @@ async fn metrics(State(status): State<Arc<Status>>) -> impl IntoResponse {
 fn register_remotes(registry: &mut Registry, datacenters: &Datacenters) {
     let [up, rejected, names] = [(); 3].map(|()| Family::<[(&str, String); 1], Gauge>::default());
     for (name, remote) in datacenters.remotes() {
-        let Stats { failure, rejected_names, stale_apps, .. } = remote.cache.stats();
+        let Stats { failure, denied_names, stale_apps, .. } = remote.cache.stats();
         let label = [("datacenter", name.to_owned())];
         up.get_or_create(&label).set((remote.cache.outage().is_none() && stale_apps == 0).into());
         rejected.get_or_create(&label).set(matches!(failure, Some(Unknown::Rejected(_))).into());
-        names.get_or_create(&label).set(rejected_names as i64);
+        names.get_or_create(&label).set(denied_names as i64);
     }
     registry.register("remote_up", "1 while the remote cluster is responding", up);
     registry.register("remote_rejected", "1 while the remote cluster rejects the token", rejected);

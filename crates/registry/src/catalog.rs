@@ -362,7 +362,7 @@ impl Catalog {
         self.apps.get_key_value(app)
     }
 
-    /// Returns case variants of `name`, for a case-insensitive lookup of apps.
+    /// Returns case variants of `name`: names that have the same [`AppName::folded`] form.
     ///
     /// The result always includes `name` itself and its upper-case and lower-case forms, whether or
     /// not those apps exist. It also includes up to [`CASE_VARIANTS_MAX`] names of existing apps
@@ -373,6 +373,7 @@ impl Catalog {
             let next = self.apps.range::<_, AppName>(&name..).next();
             next.is_some_and(|(next, _)| next.as_str().starts_with(prefix.as_str()))
         };
+        let folded = name.folded();
         let name = name.as_str();
         let mut found =
             Vec::from_iter((name.len() <= CASE_INSENSITIVE_BYTES_MAX).then(String::new));
@@ -382,8 +383,9 @@ impl Catalog {
                 found.iter().flat_map(|prefix| cases.iter().map(move |c| format!("{prefix}{c}")));
             found = longer.filter(is_prefix_of_app).take(CASE_VARIANTS_MAX).collect();
         }
-        found.extend([name.to_uppercase(), name.to_lowercase(), name.into()]);
-        found.into_iter().filter_map(|name| AppName::new(name).ok()).collect()
+        found.extend([name.to_ascii_uppercase(), name.to_ascii_lowercase(), name.into()]);
+        let found = found.into_iter().filter_map(|name| AppName::new(name).ok());
+        found.filter(|variant| variant.folded() == folded).collect()
     }
 
     pub fn app_count(&self) -> usize {

@@ -798,6 +798,8 @@ impl fmt::Debug for SerializedEvents {
 pub struct EventFilter {
     /// The apps whose events to include, or `None` to include all apps.
     pub apps: Option<BTreeSet<AppName>>,
+    /// Like `apps`, but ignores case. Holds the [`AppName::folded`] names.
+    pub names: Option<Arc<BTreeSet<AppName>>>,
     pub kinds: Kinds,
     /// The locks and elections to include, or `None` to include all of them. The `apps` filter does
     /// not apply to locks, because locks do not belong to an app.
@@ -832,9 +834,13 @@ impl EventFilter {
     /// Returns whether the event meets all conditions of the filter other than `kinds`.
     fn covers(&self, event: &Event) -> bool {
         let of_apps = |apps: &BTreeSet<_>| event.app().is_some_and(|app| apps.contains(app));
+        let of_names =
+            |names: &BTreeSet<_>| event.app().is_some_and(|it| names.contains(&it.folded()));
         let in_place = match event.lock() {
             Some(lock) => self.locks.as_ref().is_none_or(|locks| locks.contains(lock)),
-            None => self.apps.as_ref().is_none_or(of_apps),
+            None => {
+                self.apps.as_ref().is_none_or(of_apps) && self.names.as_deref().is_none_or(of_names)
+            }
         };
         let name = || event.lock().map(|it| it.name.as_str()).or(event.app().map(AppName::as_str));
         in_place
@@ -852,6 +858,7 @@ impl EventFilter {
     pub fn is_narrow(&self) -> bool {
         self.filters_by_id()
             || self.apps.is_some()
+            || self.names.is_some()
             || self.session.is_some()
             || self.locks.is_some()
             || !self.readable.is_all()

@@ -1,7 +1,5 @@
 //! Apps and their policies.
 
-use std::collections::BTreeMap;
-
 use roster_types::health::State;
 use roster_types::names::Revision;
 use serde::{Deserialize, Serialize};
@@ -150,23 +148,6 @@ pub fn dns_label(app: &str) -> Option<String> {
         && app.ends_with(is_edge)
         && app.chars().all(|c| is_edge(c) || matches!(c, '-' | '_'));
     is_label.then(|| app.to_ascii_lowercase())
-}
-
-/// The result of a case-insensitive lookup of app names.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct AppLookup {
-    /// Maps each requested name to the matching apps that the caller may read. Each app comes with
-    /// the revision at which its instances last changed. A name is omitted if the caller lacks
-    /// permission to find out whether any app matches that name.
-    #[cfg_attr(feature = "openapi", schema(value_type = BTreeMap<String, BTreeMap<String, u64>>))]
-    pub names: BTreeMap<String, BTreeMap<String, Revision>>,
-    /// The revision at which the cluster was created or restored. Every change made in this cluster
-    /// has a higher revision.
-    #[cfg_attr(feature = "openapi", schema(value_type = u64))]
-    pub began_after: Revision,
-    /// The name of the cluster's datacenter.
-    pub datacenter: String,
 }
 
 /// The summary of an app in a list of apps.

@@ -126,6 +126,8 @@ codes! {
     UnknownNode UNKNOWN_NODE = "unknown-node", NOT_FOUND;
     /// There is no token with this name.
     UnknownToken UNKNOWN_TOKEN = "unknown-token", NOT_FOUND;
+    /// No node has an open name watch of this subscriber that expects this `sequence`.
+    UnknownWatch UNKNOWN_WATCH = "unknown-watch", NOT_FOUND;
     /// No route matches this path.
     UnknownRoute UNKNOWN_ROUTE = "unknown-route", NOT_FOUND;
     /// The path does not support this method; the `Allow` header lists the supported ones.

@@ -15,6 +15,7 @@ use crate::app::AppView;
 use crate::document::DocumentView;
 use crate::instance::InstanceView;
 use crate::lock::LockRequestView;
+use crate::name_watch::NamesView;
 use crate::scalar::Moment;
 use crate::self_preservation::AlarmView;
 use crate::shard::ShardView;
@@ -196,6 +197,9 @@ pub struct MarkView {
     pub restart_from: Option<Revision>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub detail: Option<String>,
+    /// Present only on `initial-state-end` in a name watch.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub names: Option<Box<NamesView>>,
 }
 
 /// The kind of a marker in a watch.

@@ -30,6 +30,7 @@ pub mod keys;
 pub mod list;
 pub mod lock;
 pub mod metadata;
+pub mod name_watch;
 pub mod query;
 #[cfg(feature = "registry")]
 pub mod registry;

@@ -171,17 +171,6 @@ pub struct ListAppsParams {
     pub state: Option<String>,
 }
 
-/// The parameters of a case-insensitive lookup of app names.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
-#[serde(default)]
-#[cfg_attr(feature = "openapi", into_params(parameter_in = Query))]
-pub struct AppLookupParams {
-    /// The app names to look up, ignoring case; at most 1,000.
-    #[cfg_attr(feature = "openapi", param(value_type = Vec<Name>, max_items = 1000))]
-    pub app: Vec<AppName>,
-}
-
 /// The options for deleting an app.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]

@@ -172,7 +172,7 @@ pub struct Dependency {
 }
 
 /// A subscriber's acknowledgement, sent in response to an `ack-request` on its watch.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct AckBody {
@@ -180,6 +180,11 @@ pub struct AckBody {
     /// service at this revision.
     #[cfg_attr(feature = "openapi", schema(value_type = u64))]
     pub revision: Integer<u64>,
+    /// A number that increases with each acknowledgement. A node ignores an acknowledgement that
+    /// arrives after one with a higher number. Set this field if you send `settling` or `callers`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<u64>))]
+    pub sequence: Option<Integer<u64>>,
     /// For each app, how long your own clients need to act on a change, such as `1s`. Set this
     /// field if you relay changes to clients that cannot acknowledge them. The `settle` setting in
     /// an app's policy overrides this value.
@@ -238,7 +243,7 @@ impl CallerBody {
     }
 }
 
-/// The response to acknowledging a revision or unsubscribing.
+/// The response to an acknowledgement, to a change of a name watch, and to unsubscribing.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct SubscriberChanged {

@@ -26,8 +26,7 @@ const CRATES: [(&str, usize); 5] = [
 ];
 
 /// The crates in which a module must not use items from its parent modules or from the crate root.
-/// Each entry also lists the parent modules that are exempt from this rule.
-const WITHOUT_UPWARD_USES: [(&str, &[&str]); 1] = [("crates/agent", &["cache", "cache::updater"])];
+const WITHOUT_UPWARD_USES: [&str; 1] = ["crates/agent"];
 
 /// A dependency graph that maps each module to the modules that it depends on.
 type Graph = BTreeMap<String, BTreeSet<String>>;
@@ -45,17 +44,17 @@ fn the_modules_of_each_crate_depend_one_way() {
 
 #[test]
 fn no_module_uses_items_of_its_ancestors() {
-    for (name, exempt) in WITHOUT_UPWARD_USES {
+    for name in WITHOUT_UPWARD_USES {
         let mut files = BTreeMap::new();
         read(&root().join(name).join("src"), &[], &mut files);
-        let uses = upward_uses(&files, exempt);
+        let uses = upward_uses(&files);
         assert!(uses.is_empty(), "{name}: move these items into modules of their own: {uses:#?}");
     }
 }
 
 /// Finds the places where a module uses an item that one of its ancestor modules defines or
 /// re-exports.
-fn upward_uses(files: &BTreeMap<Vec<String>, String>, exempt: &[&str]) -> Vec<String> {
+fn upward_uses(files: &BTreeMap<Vec<String>, String>) -> Vec<String> {
     let mut uses = Vec::new();
     for (module, source) in files {
         for used in paths(module, source) {
@@ -64,7 +63,7 @@ fn upward_uses(files: &BTreeMap<Vec<String>, String>, exempt: &[&str]) -> Vec<St
             let length = (1..=used.len()).rfind(|length| files.contains_key(&used[..*length]));
             let owner = &used[..length.unwrap_or(0)];
             let is_ancestor = owner.len() < module.len() && module.starts_with(owner);
-            if is_ancestor && !exempt.contains(&owner.join("::").as_str()) {
+            if is_ancestor {
                 uses.push(format!("{} uses crate::{}", module.join("::"), used.join("::")));
             }
         }

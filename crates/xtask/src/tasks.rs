@@ -168,8 +168,8 @@ pub const CHORES: &[Task] = &[
     ),
     task(
         "scripts",
-        "Update the expected output in the state machine's test scripts",
-        "UPDATE_SCRIPTS=1 cargo test --workspace --test registry scripts::",
+        "Update the expected output in the state machines' test scripts",
+        "UPDATE_SCRIPTS=1 cargo test --workspace --lib --test registry scripts::",
     ),
     task(
         "openapi",

@@ -5,7 +5,7 @@
 pub mod document;
 pub mod schema;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -30,7 +30,7 @@ use roster_registry::command::{
     Stamp,
 };
 use roster_registry::events::{Change, EventFilter, Kinds, WatchCache, WatchCacheLimits};
-use roster_registry::names::{NodeId, Revision, SessionId, ShardSetName, TokenName};
+use roster_registry::names::{AppName, NodeId, Revision, SessionId, ShardSetName, TokenName};
 use roster_registry::version::Version;
 use serde_json::Value;
 use tokio::sync::Notify;
@@ -165,6 +165,10 @@ impl Feed for CacheReader {
                 return FeedItem::Changes(changes);
             }
         }
+    }
+
+    fn set_names(&mut self, names: Arc<BTreeSet<AppName>>) {
+        self.interest.names = Some(names);
     }
 }
 
@@ -465,7 +469,8 @@ impl Monitoring for SingleNode {
             tokio::task::yield_now().await;
         }
         self.queries_in_flight.fetch_sub(1, Ordering::Relaxed);
-        vec![(1, QueryOutcome::Responded(self.subscribers.report(1, &query).await))]
+        let report = self.subscribers.report(1, &self.version().catalog, &query).await;
+        vec![(1, QueryOutcome::Responded(report))]
     }
 
     fn apply_time_of(&self, token: &TokenName) -> Duration {

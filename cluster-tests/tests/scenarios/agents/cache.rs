@@ -99,7 +99,7 @@ async fn a_second_query_does_not_hide_the_first_from_a_drain() {
 }
 
 #[apply(simulated)]
-async fn more_apps_than_fit_into_one_watch_are_all_watched() {
+async fn more_apps_than_fit_into_one_request_are_all_watched() {
     let apps = Vec::from_iter((0..900).map(|number| format!("{number:063}")));
     let cluster = cluster_of(&Vec::from_iter(apps.iter().map(String::as_str))).await;
     let host = Host::start(&cluster, 1).await;
@@ -164,7 +164,7 @@ async fn an_agent_that_restarts_without_nodes_serves_its_cache_and_never_claims_
 }
 
 #[apply(simulated)]
-async fn random_names_cost_few_requests_and_are_not_watched() {
+async fn random_names_cost_few_requests() {
     let cluster = cluster_of(&["pay"]).await;
     let host = Host::start(&cluster, 1).await;
     let began = Instant::now();
@@ -262,8 +262,7 @@ async fn a_client_woken_by_any_change_then_reads_it_even_if_the_cache_gets_it_la
     let change = async {
         sleep(LEASE).await;
         host.passing().await;
-        // The app is loaded, but its long-lived watch has not started yet. Use up the token's watch
-        // quota with another watch.
+        // Use up the token's watch quota, so that the cache cannot get a new watch.
         let same_token = client.with_token(token.clone());
         let watch =
             same_token.at(1).begin(same_token.at(1).request(Method::GET, "/v1/watch")).await;
@@ -277,13 +276,13 @@ async fn a_client_woken_by_any_change_then_reads_it_even_if_the_cache_gets_it_la
 }
 
 #[apply(simulated)]
-async fn a_revoked_token_gets_no_stale_list_in_an_outage() {
+async fn a_list_that_the_token_may_no_longer_read_is_not_served_in_an_outage() {
     let mut cluster = node_with_tokens().await;
     let token = put_token(&cluster, json!({"grants": ["read pay"]})).await;
     let host = Host::with(&format!("http://{}", cluster.api(1)), token, settings(1), Vec::new());
     let status = async || host.port.at(0).get("/v1/health/state/any").await.err()?.status();
     assert_eq!(status().await, None);
-    cluster.client().at(1).delete("/v1/tokens/hosts").await.expect("revoked");
+    put_token(&cluster, json!({"grants": []})).await;
     assert_eq!(status().await, Some(403));
     cluster.kill_all();
     assert_eq!(status().await, Some(500));

@@ -29,8 +29,9 @@ pub(crate) struct Listed {
     pub state: State,
     /// When the instance came into service, in Unix milliseconds. If the agent did not observe
     /// that, this is the registration time.
-    #[serde(default)]
     pub serving_since_ms: u64,
+    /// The TTL of the instance's session, or `None` if the instance is persistent.
+    pub ttl_ms: Option<u64>,
 }
 
 /// The parts of an app's policy that affect how clients choose instances.
@@ -72,11 +73,25 @@ impl From<InstanceView> for Listed {
             registered_at_ms: view.registered_at.0,
         };
         let state = state.unwrap_or(State::Unhealthy);
-        Self { serving_since_ms: instance.registered_at_ms, instance: Arc::new(instance), state }
+        Self {
+            serving_since_ms: instance.registered_at_ms,
+            ttl_ms: (!view.persistent).then_some(view.ttl.0),
+            instance: Arc::new(instance),
+            state,
+        }
     }
 }
 
 impl Listed {
+    /// Continues the warm-up of `before`, an earlier record of this instance, if the instance has
+    /// been in service since then.
+    pub(super) fn keep_warm_up_of(&mut self, before: &Self) {
+        if before.state.is_in_service() && before.instance.incarnation == self.instance.incarnation
+        {
+            self.serving_since_ms = before.serving_since_ms;
+        }
+    }
+
     /// Returns a copy of this instance with a different profile. A state override set by an
     /// operator is preserved.
     fn with(&self, profile: Profile) -> Self {
@@ -103,16 +118,45 @@ fn profile_of(record: &Registration) -> Profile {
     }
 }
 
-/// The parameters for merging this host's own services into a cached list of instances.
+/// Identifies the state of this host that a listing was built with.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) struct LocalOverlay {
     /// The version of the local services; see [`DesiredState::number`].
-    pub number: u64,
-    pub session: Option<SessionId>,
-    pub is_stale: bool,
+    number: u64,
+    session: Option<SessionId>,
+    is_stale: bool,
 }
 
-impl LocalOverlay {
+/// This host's own services, which are merged into cached lists of instances.
+pub(super) struct LocalServices<'a> {
+    pub overlay: LocalOverlay,
+    wanted: &'a DesiredState,
+    progress: &'a Progress,
+    /// True if the lists are from another datacenter.
+    is_remote: bool,
+}
+
+impl<'a> LocalServices<'a> {
+    pub fn new(
+        wanted: &'a DesiredState,
+        progress: &'a Progress,
+        is_remote: bool,
+        is_stale: bool,
+    ) -> Self {
+        let session = progress.session_number().filter(|_| !is_remote);
+        let overlay = LocalOverlay { number: wanted.number, session, is_stale };
+        Self { overlay, wanted, progress, is_remote }
+    }
+
+    /// Returns whether to list an instance that the cluster has lost. If it was this host's, the
+    /// agent knows whether it will come back.
+    pub fn may_retain(&self, app: &AppName, id: &InstanceId, listed: &Listed) -> bool {
+        let was_own =
+            !self.is_remote && Some(listed.instance.session) == self.progress.former_session;
+        let record = || self.wanted.instances.get(&(app.to_string(), id.to_string()));
+        !was_own || record().is_some_and(|it| it.health.status == HealthStatus::Healthy)
+    }
+
     /// Updates the cached instances in `apps` with the current state of this host's services.
     ///
     /// - Failures and removals always take effect immediately.
@@ -122,15 +166,19 @@ impl LocalOverlay {
     /// Even if the cache is stale, a service is added only to an app in which this host already has
     /// a registered instance.
     pub fn apply(
-        self,
+        &self,
         apps: &mut BTreeMap<AppName, Instances>,
-        wanted: &DesiredState,
-        progress: &Progress,
+        policies: &mut BTreeMap<AppName, Policy>,
     ) {
-        let is_own = |listed: &Listed| Some(listed.instance.session) == self.session;
+        let Self { overlay, wanted, progress, is_remote } = *self;
+        if is_remote {
+            // A zone in another datacenter is never local, even if it has the same name.
+            policies.values_mut().for_each(|it| it.own_zone_first = None);
+        }
+        let is_own = |listed: &Listed| Some(listed.instance.session) == overlay.session;
         let may_precede = |id: &str, record: &Registration| {
             let service = service_id(id, &record.hostname).unwrap_or_default();
-            self.is_stale && !progress.rejected.contains(service)
+            overlay.is_stale && !progress.rejected.contains(service)
         };
         for (app, instances) in apps {
             let Some(accepted) = instances.values().find(|it| is_own(it)).cloned() else {

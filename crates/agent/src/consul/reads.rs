@@ -124,7 +124,7 @@ pub(super) fn respond(
 
 impl Reads {
     async fn read(&self, name: &str, form: Form, uri: &Uri) -> Result<Response, Rejection> {
-        AppName::check(name).map_err(|why| bad_request(format!("the name {why}")))?;
+        let name = &AppName::new(name).map_err(|why| bad_request(format!("the name {why}")))?;
         let (query, dc_index) = query(&self.datacenters, uri).await?;
         let cache = &self.datacenters[dc_index].cache;
         let freshness =

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use axum::extract::{Path, State};
@@ -16,18 +16,18 @@ use axum::{Json, Router};
 use bytes::Bytes;
 use http::Uri;
 use parking_lot::Mutex;
-use roster_client::{Call, Client, Error, path};
+use roster_client::{Call, Client, Code, Error, Problem, path};
 use roster_util::single_flight::{Flight, SingleFlight};
 use roster_util::weak_map::WeakMap;
 use roster_wire::consul::{INDEX, KNOWN_LEADER, LAST_CONTACT, Query};
 use roster_world::wall_ms;
 use serde::{Deserialize, Serialize};
-use tokio::sync::Notify;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::sync::{Notify, Semaphore, SemaphorePermit};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::reads::{self, query};
 use super::rejection::{Rejection, bad_request, failed};
-use crate::cache::Cache;
+use crate::cache::{Cache, Owner};
 use crate::connections::Outbox;
 use crate::datacenters::{Datacenter, Datacenters};
 use crate::store::{RESPONSES, Store};
@@ -60,9 +60,10 @@ const WAIT_MAX: Duration = Duration::from_secs(30);
 /// How long a blocking query waits while the nodes are unreachable.
 const WAIT_WITHOUT_NODES: Duration = Duration::from_secs(2);
 
-/// Maximum number of distinct blocking queries forwarded to the nodes. Further queries return
-/// without blocking.
-const POLLS_MAX: usize = 32;
+/// Maximum number of distinct blocking queries that are open on the nodes, where they count against
+/// a token that many agents may share. Further queries block in the agent until it is their turn, or
+/// until their wait is over.
+const POLLS_MAX: usize = 128;
 
 /// Limit on the number of cached responses. When the cache is full, responses about individual
 /// hosts (nodes, in Consul's terms) are no longer added.
@@ -86,6 +87,10 @@ struct Relay {
     changed: Arc<Notify>,
     /// The blocking queries in flight to the nodes.
     polls: SingleFlight<PollKey, Result<Relayed, Error>>,
+    /// Limits `polls` to [`POLLS_MAX`] open requests.
+    poll_slots: Semaphore,
+    /// True while blocking queries have to wait for a slot. Used to log only the transition.
+    is_crowded: AtomicBool,
     /// The non-blocking requests, keyed by path and `consistent` flag.
     requests: WeakMap<(String, bool), Requests>,
 }
@@ -121,6 +126,8 @@ pub(super) fn router(
             cached: Mutex::new(store.load(&file)),
             changed: Arc::default(),
             polls: SingleFlight::default(),
+            poll_slots: Semaphore::new(POLLS_MAX),
+            is_crowded: AtomicBool::new(false),
             requests: WeakMap::default(),
         });
         let persisted = relay.clone();
@@ -192,9 +199,15 @@ async fn read(relays: Arc<Relays>, path: &str, uri: Uri) -> Result<Response, Rej
             },
         },
     };
+    // A rejection of the host's token is an outage like any other.
+    let is_outage = |problem: &Problem| {
+        problem.status >= 500
+            || problem.retryable
+            || (problem.code == Code::Unauthenticated && relay.cache.owner == Owner::Host)
+    };
     let response = match response {
         Ok(response) => response,
-        Err(Error::Rejected(problem)) if problem.status < 500 && !problem.retryable => {
+        Err(Error::Rejected(problem)) if !is_outage(&problem) => {
             // Drop the cached response, so that data the token can no longer read is not served
             // during an outage.
             if relay.cached.lock().remove(path).is_some() {
@@ -231,14 +244,23 @@ impl Relay {
         wait: Duration,
     ) -> Option<(Flight<Result<Relayed, Error>>, bool)> {
         let key = (path.to_owned(), index, is_consistent);
-        if let Some(running) = self.polls.join(&key) {
-            return Some((running, false));
-        }
-        if index == 0 || self.polls.in_flight() >= POLLS_MAX {
+        if index == 0 {
             return None;
         }
         let start = || self.clone().fetch(path.into(), Some((index, wait)), is_consistent);
         Some(self.polls.join_or_start(key, start))
+    }
+
+    async fn poll_slot(&self) -> Option<SemaphorePermit<'_>> {
+        let is_crowded = self.poll_slots.available_permits() == 0;
+        if !self.is_crowded.swap(is_crowded, Ordering::Relaxed) && is_crowded {
+            tracing::warn!(
+                limit = POLLS_MAX,
+                "too many different blocking queries about all services or about hosts; further \
+                 ones may see a change up to {WAIT_MAX:?} late. Query single services instead"
+            );
+        }
+        self.poll_slots.acquire().await.ok()
     }
 
     /// Fetches `path` from the nodes. If a request for `path` is already in flight, the caller
@@ -274,6 +296,8 @@ impl Relay {
         let response = match blocks {
             Some((index, wait)) => {
                 let until = Instant::now() + wait;
+                // Without a slot, the wait is over, so the request does not block on the node.
+                let _slot = timeout_at(until, self.poll_slot()).await;
                 loop {
                     let left = until.saturating_duration_since(Instant::now());
                     let wait = format!("{}ms", left.as_millis().max(1));

@@ -117,7 +117,7 @@ impl Reply {
 /// DNS label.
 pub(super) enum CacheMiss {
     Datacenter,
-    App(usize, String),
+    App(usize, AppName),
     Addresses(Arc<Addresses>, String),
 }
 
@@ -126,7 +126,7 @@ pub(super) enum CacheMiss {
 #[derive(Default)]
 struct Search {
     has_awaited_datacenter: bool,
-    apps: BTreeMap<(usize, String), Result<View, Unknown>>,
+    apps: BTreeMap<(usize, AppName), Result<View, Unknown>>,
     addresses: BTreeMap<String, Result<Found, LookupError>>,
     miss: Option<CacheMiss>,
     /// Why the response is empty or negative. Set only if debug logging is enabled.
@@ -181,11 +181,11 @@ impl Search {
         &mut self,
         datacenters: &Datacenters,
         dc_index: usize,
-        label: &str,
+        label: &AppName,
     ) -> Option<Result<View, Unknown>> {
         datacenters[dc_index].try_get(label).or_else(|| {
-            let fetched = self.apps.get(&(dc_index, label.into())).cloned();
-            self.miss = fetched.is_none().then(|| CacheMiss::App(dc_index, label.into()));
+            let fetched = self.apps.get(&(dc_index, label.clone())).cloned();
+            self.miss = fetched.is_none().then(|| CacheMiss::App(dc_index, label.clone()));
             fetched
         })
     }
@@ -223,7 +223,8 @@ impl Zone {
         }
         let salt = hash(&agent.settings().name);
         let cache = agent.datacenters().home_cache();
-        settings.apps.iter().filter(|app| !app.ends_with('*')).for_each(|app| cache.pin(app));
+        let listed = settings.apps.iter().filter(|app| !app.ends_with('*'));
+        listed.filter_map(|app| AppName::new(app).ok()).for_each(|app| cache.pin(&app));
         let counter =
             |(_, code)| agent.metrics().dns_responses.get_or_create(&[("code", code)]).clone();
         let host = agent.settings();
@@ -521,7 +522,8 @@ impl Zone {
             return Some(Arc::default());
         }
         let datacenters = &self.datacenters;
-        let look = |dc_index| search.app(datacenters, dc_index, label);
+        let name = AppName::new(label).ok()?;
+        let look = |dc_index| search.app(datacenters, dc_index, &name);
         let chosen = datacenters.choose(scope, |listing| self.app_in(listing, label), look)?;
         let View { listing, stale_for, .. } =
             chosen.map_err(|error| search.explain(|| Reason::LookupFailed(error))).ok()?;

@@ -20,7 +20,7 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::messages::{ASSIGNMENT, ClusterLoadAssignment, LocalityLbEndpoints, Resources};
-use crate::cache::{Freshness, Listed, Listing, Unknown, View, key_of};
+use crate::cache::{Freshness, Listed, Listing, Unknown, View};
 use crate::checks::short;
 use crate::datacenters::{Datacenters, HOME, Scope};
 use crate::downstreams::{Downstreams, EntryVersion, Mark, Newest, SourceVersions};
@@ -32,8 +32,8 @@ pub(super) const FEEDS_MAX: usize = 2_000;
 /// Maximum length of a resource name.
 pub(super) const NAME_BYTES_MAX: usize = 255;
 
-/// Interval at which an endpoint list is rechecked even if no update has arrived. The recheck finds
-/// new apps, and gradually raises the weights of instances that have just started serving.
+/// Interval at which an endpoint list is rechecked even if no update has arrived. The recheck keeps
+/// the app cached, and gradually raises the weights of instances that have just started serving.
 const CHECKED_EVERY: Duration = Duration::from_secs(1);
 
 /// The number of steps in which an instance's weight increases during its warm-up.
@@ -209,7 +209,7 @@ impl FeedUpdater {
             let (app, scope) = self.parse(name);
             let mut seen = Vec::new();
             let mut miss = None;
-            let key = key_of(app);
+            let Ok(key) = AppName::new(app) else { return };
             let mut first_was_confirmed = None;
             let look = |dc_index: usize| {
                 let known =
@@ -228,7 +228,7 @@ impl FeedUpdater {
             let mut changes = FuturesUnordered::from_iter(seen.iter().map(change));
             if let Some(dc_index) = miss {
                 tokio::select! {
-                    view = datacenters[dc_index].cache.get(app, Freshness::Cached) => {
+                    view = datacenters[dc_index].cache.get(&key, Freshness::Cached) => {
                         fetched.insert(dc_index, view);
                     }
                     Some(()) = changes.next() => fetched.clear(),

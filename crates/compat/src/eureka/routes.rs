@@ -124,12 +124,12 @@ pub(crate) fn routes() -> Routes {
         GET "/eureka/vips/{vip}" => vip;
         GET "/eureka/svips/{vip}" => secure_vip;
         GET "/eureka/apps/{app}" => app;
-        POST "/eureka/apps/{app}" => register;
+        POST "/eureka/apps/{app}" => register [has_reserve];
         GET "/eureka/apps/{app}/{id}" => read;
         PUT "/eureka/apps/{app}/{id}" => heartbeat [is_priority];
         DELETE "/eureka/apps/{app}/{id}" => deregister [is_priority];
-        PUT "/eureka/apps/{app}/{id}/status" => override_status;
-        DELETE "/eureka/apps/{app}/{id}/status" => clear_override;
+        PUT "/eureka/apps/{app}/{id}/status" => override_status [has_reserve];
+        DELETE "/eureka/apps/{app}/{id}/status" => clear_override [has_reserve];
         PUT "/eureka/apps/{app}/{id}/metadata" => put_metadata;
         GET "/eureka/instances/{id}" => find;
     };

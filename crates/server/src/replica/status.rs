@@ -135,6 +135,7 @@ impl Status {
         for (since_ms, detail) in self.leases.shared_ids.describe(self.leases.clock.now()) {
             alarms.push(Alarm::new("shared-id", since_ms, detail));
         }
+        alarms.extend(self.traffic.quota_alarm(self.replica.id()));
         alarms.extend(self.certificates.iter().flat_map(|it| it.alarms(self.replica.id())));
         alarms
     }

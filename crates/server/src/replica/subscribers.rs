@@ -69,7 +69,8 @@ pub async fn respond_about_subscribers(
     query: &SubscriberQuery,
 ) -> SubscribersResponse {
     let (serving, is_certain) = replica.leader.serving_nodes();
-    let report = subscribers.report(replica.id(), query).await;
+    let version = replica.published.load();
+    let report = subscribers.report(replica.id(), &version.catalog, query).await;
     SubscribersResponse { report, serving: is_certain.then_some(serving) }
 }
 

@@ -15,7 +15,7 @@ pub mod history_reader;
 pub mod history_writer;
 pub mod trail;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::future::pending;
 use std::path::Path;
 use std::pin::Pin;
@@ -163,6 +163,8 @@ enum Topic {
     /// Every event belongs to this topic.
     Everything,
     App(AppName),
+    /// The events of all apps with this [`AppName::folded`] name.
+    Name(AppName),
     LockQueue(LockKey),
     /// Events that affect this session: the session ends, one of its instances is added, changed or
     /// removed, or one of its lock requests changes.
@@ -215,6 +217,8 @@ impl Pauses {
 
 #[derive(Default)]
 struct Watcher {
+    /// The filter with which the watcher began. Its `names` may be outdated, but the dispatcher
+    /// selects by name only through [`Topic::Name`].
     interest: Arc<EventFilter>,
     queue: Mutex<Queue>,
     /// Set when any access token changes, so that the watcher's permissions are checked again.
@@ -462,7 +466,9 @@ impl Watches {
             for watcher in watchers.by_topic[&topic].values() {
                 let narrow = match &topic {
                     Topic::Everything => watcher.interest.is_narrow(),
-                    Topic::App(_) | Topic::LockQueue(_) => watcher.interest.filters_by_id(),
+                    Topic::App(_) | Topic::Name(_) | Topic::LockQueue(_) => {
+                        watcher.interest.filters_by_id()
+                    }
                     Topic::Session(_) | Topic::LockRequest(..) => false,
                 };
                 count += self.offer(watcher, change, kinds, narrow, &mut to_wake);
@@ -604,6 +610,7 @@ fn topics_of(event: &Event) -> impl Iterator<Item = Topic> {
     let topics = [
         Some(Topic::Everything),
         event.app().map(|app| Topic::App(app.clone())),
+        event.app().map(|app| Topic::Name(app.folded())),
         event.affected_session().map(Topic::Session),
         lock_request.map(|(lock, _)| Topic::LockQueue(lock.clone())),
         lock_request.map(|(lock, by)| Topic::LockRequest(lock.clone(), by.clone())),
@@ -618,6 +625,9 @@ fn topics_wanted(interest: &EventFilter) -> Vec<Topic> {
     }
     if let Some(session) = interest.session {
         return vec![Topic::Session(session)];
+    }
+    if let Some(names) = &interest.names {
+        return names.iter().cloned().map(Topic::Name).collect();
     }
     let mut topics = Vec::new();
     let everything = vec![Topic::Everything];
@@ -638,16 +648,21 @@ impl Watchers {
         self.by_topic.values().flat_map(BTreeMap::values)
     }
 
+    /// Indexes a new watcher, and returns its number.
     fn add(&mut self, watcher: &Arc<Watcher>) -> u64 {
         self.last += 1;
-        for topic in topics_wanted(&watcher.interest) {
-            self.by_topic.entry(topic).or_default().insert(self.last, watcher.clone());
-        }
+        self.add_to(topics_wanted(&watcher.interest), self.last, watcher);
         self.last
     }
 
-    fn remove(&mut self, number: u64, watcher: &Watcher) {
-        for topic in topics_wanted(&watcher.interest) {
+    fn add_to(&mut self, topics: Vec<Topic>, number: u64, watcher: &Arc<Watcher>) {
+        for topic in topics {
+            self.by_topic.entry(topic).or_default().insert(number, watcher.clone());
+        }
+    }
+
+    fn remove_from(&mut self, topics: Vec<Topic>, number: u64) {
+        for topic in topics {
             let Some(watchers) = self.by_topic.get_mut(&topic) else { continue };
             watchers.remove(&number);
             if watchers.is_empty() {
@@ -757,7 +772,8 @@ struct Subscription {
 
 impl Drop for Subscription {
     fn drop(&mut self) {
-        self.watches().watchers.write().remove(self.number, &self.watcher);
+        let topics = topics_wanted(&self.cursor.interest);
+        self.watches().watchers.write().remove_from(topics, self.number);
     }
 }
 
@@ -901,6 +917,16 @@ impl Feed for Subscription {
         self.sent_at = Some(Instant::now());
         self.watches().counts.count(&item);
         item
+    }
+
+    fn set_names(&mut self, names: Arc<BTreeSet<AppName>>) {
+        let Some(before) = &self.cursor.interest.names else { return };
+        let added = names.difference(before).cloned().map(Topic::Name).collect();
+        let removed = before.difference(&names).cloned().map(Topic::Name).collect();
+        Arc::make_mut(&mut self.cursor.interest).names = Some(names);
+        let mut watchers = self.slot.0.watchers.write();
+        watchers.add_to(added, self.number, &self.watcher);
+        watchers.remove_from(removed, self.number);
     }
 }
 

@@ -1,0 +1,158 @@
+//! The part of a name watch that manages its names; see [`roster_wire::name_watch`]. The stream
+//! itself is that of any other watch.
+
+use std::collections::BTreeSet;
+use std::future::pending;
+use std::sync::Arc;
+
+use roster_probes::limit;
+use roster_registry::access::Readable;
+use roster_registry::events::EventFilter;
+use roster_registry::names::AppName;
+use roster_registry::version::Version;
+use roster_wire::name_watch::{NAMES_MAX, NameChangeBody, NamesView, ResumeBody};
+use tokio::sync::mpsc;
+use twox_hash::XxHash64;
+
+use crate::error::{ApiError, Invalid};
+use crate::http::budget::Claim;
+use crate::http::in_flight::claim_filter;
+use crate::reads::initial_state::InitialState;
+use crate::reads::watch_options::WatchOptions;
+use crate::registry::Encoding;
+use crate::state::Api;
+use crate::subscribers::Subscription;
+
+/// Maximum number of revisions that a watch may be behind when it resumes. Beyond this, an initial
+/// state is cheaper than a scan of the history.
+const REPLAY_MAX: u64 = 100_000;
+
+/// A set of [`AppName::folded`] names.
+type Names = BTreeSet<AppName>;
+
+pub(crate) struct NameWatch {
+    names: Arc<Names>,
+    /// The number of the last request that was applied.
+    sequence: u64,
+    /// Receives the subscriber's changes. `None` for a stale watch, whose names cannot change.
+    changes: Option<mpsc::Receiver<NameChangeBody>>,
+    /// Counts the names against the caller's quota.
+    claim: Option<Claim>,
+}
+
+impl NameWatch {
+    /// Fails if the names exceed the caller's quota.
+    pub fn new(
+        api: &Api,
+        options: &WatchOptions,
+        sequence: u64,
+        subscription: Option<&Subscription>,
+    ) -> Result<Self, ApiError> {
+        let names = options.interest.names.clone().unwrap_or_default();
+        let claim = Some(claim_filter(&api.registry.budget, names.iter().map(AppName::as_str))?);
+        let changes = subscription.map(|it| it.receive_name_changes(sequence));
+        Ok(Self { names, sequence, changes, claim })
+    }
+
+    /// Waits for the subscriber's next change. Cancel safe.
+    pub async fn next_change(&mut self) -> NameChangeBody {
+        if let Some(changes) = &mut self.changes
+            && let Some(change) = changes.recv().await
+        {
+            return change;
+        }
+        pending().await
+    }
+
+    /// Applies a change, and returns all names and the added ones. Fails if the watch would have
+    /// too many names, or exceed the caller's quota.
+    pub fn apply(
+        &mut self,
+        api: &Api,
+        change: NameChangeBody,
+    ) -> Result<(Arc<Names>, Names), ApiError> {
+        self.sequence = change.sequence.0;
+        let added = fold(&change.add);
+        if !added.is_empty() || !change.remove.is_empty() {
+            let names = Arc::make_mut(&mut self.names);
+            change.remove.iter().for_each(|name| _ = names.remove(&name.folded()));
+            names.extend(added.iter().cloned());
+            check_count("add", names.len())?;
+            // Release the previous claim first, so that the names are not counted twice.
+            self.claim = None;
+            self.claim =
+                Some(claim_filter(&api.registry.budget, names.iter().map(AppName::as_str))?);
+        }
+        Ok((self.names.clone(), added))
+    }
+
+    /// Splits the watch's names into those in `resumed` and the others.
+    pub fn split(&self, resumed: &[AppName]) -> (Arc<Names>, Names) {
+        let resumed = fold(resumed);
+        let others = self.names.difference(&resumed).cloned().collect();
+        (Arc::new(resumed), others)
+    }
+
+    /// Prepares the initial state of the `added` names, or of all names if `added` is `None`.
+    pub async fn load(
+        &self,
+        api: &Api,
+        options: &WatchOptions,
+        version: &Arc<Version>,
+        added: Option<&Names>,
+    ) -> InitialState {
+        let readable = &options.interest.readable;
+        let mut apps = BTreeSet::new();
+        let mut denied = Vec::new();
+        for name in added.unwrap_or(&self.names) {
+            api.registry.budget.yield_to_others().await;
+            let mut variants = version.catalog.case_variants(name);
+            variants.retain(|app| readable.covers(app.as_str()));
+            if variants.is_empty() {
+                denied.push(name.clone());
+            }
+            apps.extend(variants.into_iter().filter(|app| version.catalog.app(app).is_some()));
+        }
+        let view = NamesView {
+            sequence: self.sequence,
+            reloaded: added.is_none(),
+            denied,
+            fingerprint: fingerprint(readable, version),
+            began_after: version.catalog.clock().began_after,
+            datacenter: api.options.datacenter.clone(),
+        };
+        let interest = EventFilter { apps: Some(apps), names: None, ..options.interest.clone() };
+        let options = Arc::new(WatchOptions { interest, ..options.clone() });
+        InitialState::new(api, options, version, Some(view))
+    }
+}
+
+/// Returns whether the changes after `resume.from` would bring the subscriber up to `version`, at a
+/// reasonable cost.
+pub(crate) fn may_resume(resume: &ResumeBody, options: &WatchOptions, version: &Version) -> bool {
+    let behind = version.revision().0.checked_sub(resume.from.0);
+    behind.is_some_and(|behind| behind <= limit!(REPLAY_MAX))
+        && resume.fingerprint == fingerprint(&options.interest.readable, version)
+}
+
+/// Identifies the cluster and what the caller may read in it. No event reports that either has
+/// changed.
+fn fingerprint(readable: &Readable, version: &Version) -> String {
+    let grants = XxHash64::oneshot(0, &Encoding::Msgpack.write(readable));
+    format!("{}-{grants:016x}", version.catalog.clock().began_after)
+}
+
+pub(crate) fn fold<'a>(names: impl IntoIterator<Item = &'a AppName>) -> Names {
+    names.into_iter().map(AppName::folded).collect()
+}
+
+/// Rejects the request field `field` if `count` exceeds the limit on a watch's names.
+pub(crate) fn check_count(field: &'static str, count: usize) -> Result<(), Invalid> {
+    if count > NAMES_MAX {
+        return Err(Invalid::new(
+            field,
+            format!("exceeds the limit of {NAMES_MAX} names per watch"),
+        ));
+    }
+    Ok(())
+}

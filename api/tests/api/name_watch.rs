@@ -1,0 +1,139 @@
+//! Name watches, whose set of names changes while they are open.
+
+use std::time::Duration;
+
+use axum::body::Body;
+use http::Request;
+use serde_json::{Value, json};
+use tokio::time::sleep;
+
+use crate::access::secured;
+use crate::support::{Server, Stream};
+
+const WATCH: &str = "/v1/subscribers/s/watch";
+
+async fn open(server: &Server, token: &str, body: Value) -> Stream {
+    let request = Request::post(WATCH).header("content-type", "application/json");
+    let request = request.header("authorization", format!("Bearer {token}"));
+    let stream = server.open(request.body(Body::from(body.to_string())).expect("a request")).await;
+    assert_eq!(stream.status, 200);
+    stream
+}
+
+async fn change(server: &Server, body: Value) -> u16 {
+    server.call(&format!("PATCH {WATCH}"), &body.to_string()).await.status.as_u16()
+}
+
+async fn register(server: &Server, app: &str, id: &str) {
+    server.as_admin(&format!("PUT /v1/apps/{app}/instances/{id}"), json!({})).await;
+}
+
+/// Reads up to the end of the next initial state. Returns the instances that were sent, with `|` at
+/// the beginning of the state, and the last line.
+async fn until_loaded(stream: &mut Stream) -> (String, Value) {
+    let mut seen = Vec::new();
+    loop {
+        let line: Value =
+            serde_json::from_str(&stream.line().await.expect("a line")).expect("JSON");
+        let text = |field: &str| line[field].as_str().unwrap_or_default();
+        match text("event") {
+            "initial-state-begin" => seen.push("|".to_owned()),
+            "initial-state-end" => return (seen.join(" "), line),
+            _ if text("kind") == "instance" => seen.push(format!("{}/{}", text("app"), text("id"))),
+            _ => {}
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn added_names_get_their_state_after_the_earlier_changes_and_then_their_own_changes() {
+    let server = Server::new();
+    register(&server, "pay", "a").await;
+    let mut stream = open(&server, "", json!({"sequence": 1, "add": ["pay", "orders"]})).await;
+    assert_eq!(until_loaded(&mut stream).await.0, "| pay/a");
+
+    assert_eq!(change(&server, json!({"sequence": 2, "add": ["CART"]})).await, 200);
+    for (app, id) in [("cart", "a"), ("Orders", "a"), ("other", "a")] {
+        register(&server, app, id).await;
+    }
+    let (seen, end) = until_loaded(&mut stream).await;
+    assert_eq!((seen.as_str(), &end["names"]["sequence"]), ("Orders/a | cart/a", &json!(2)));
+
+    assert_eq!(change(&server, json!({"sequence": 3, "remove": ["pay"]})).await, 200);
+    until_loaded(&mut stream).await;
+    register(&server, "pay", "b").await;
+    register(&server, "cart", "b").await;
+    change(&server, json!({"sequence": 4})).await;
+    assert_eq!(until_loaded(&mut stream).await.0, "cart/b |");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_change_needs_an_open_watch_and_the_next_number_and_may_be_retried() {
+    let server = Server::new();
+    assert_eq!(change(&server, json!({"sequence": 1})).await, 404);
+    let mut stream = open(&server, "", json!({"sequence": 5})).await;
+    until_loaded(&mut stream).await;
+    for (sequence, status) in [(7, 404), (6, 200), (6, 200), (5, 404)] {
+        assert_eq!(change(&server, json!({"sequence": sequence})).await, status, "{sequence}");
+    }
+    assert_eq!(until_loaded(&mut stream).await.1["names"]["sequence"], 6);
+    let too_many = Vec::from_iter((0..12_001).map(|number| number.to_string()));
+    assert_eq!(change(&server, json!({"sequence": 7, "add": too_many})).await, 400);
+    drop(stream);
+    assert_eq!(change(&server, json!({"sequence": 7})).await, 404);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_watch_resumes_unless_the_grants_have_changed() {
+    let server = secured();
+    register(&server, "pay", "a").await;
+    register(&server, "cart", "a").await;
+    let token = server.token("host", "secret", &["read pay"]).await;
+    let mut first = open(&server, &token, json!({"sequence": 1, "add": ["pay", "cart"]})).await;
+    let (seen, end) = until_loaded(&mut first).await;
+    assert_eq!((seen.as_str(), &end["names"]["denied"]), ("| pay/a", &json!(["cart"])));
+
+    register(&server, "pay", "b").await;
+    register(&server, "cart", "b").await;
+    let fingerprint = &end["names"]["fingerprint"];
+    let resume =
+        json!({"from": end["revision"], "fingerprint": fingerprint, "names": ["pay", "cart"]});
+    let body = json!({"sequence": 2, "resume": resume});
+    let (seen, resumed) = until_loaded(&mut open(&server, &token, body.clone()).await).await;
+    assert_eq!((seen.as_str(), &resumed["names"]["reloaded"]), ("pay/b |", &json!(false)));
+
+    server.token("host", "secret", &["read cart"]).await;
+    assert!(first.rest().await.contains(r#""event":"forbidden""#));
+    let (seen, reloaded) = until_loaded(&mut open(&server, &token, body).await).await;
+    assert_eq!((seen.as_str(), &reloaded["names"]["reloaded"]), ("| cart/a cart/b", &json!(true)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_name_makes_its_watch_a_subscriber_of_the_apps_that_it_matches() {
+    let server = Server::new();
+    let mut stream = open(&server, "", json!({"sequence": 1, "add": ["none"]})).await;
+    until_loaded(&mut stream).await;
+    change(&server, json!({"sequence": 2, "add": ["pay"]})).await;
+    until_loaded(&mut stream).await;
+    register(&server, "PAY", "a").await;
+    sleep(Duration::from_secs(5)).await;
+    let drain =
+        server.call("PUT /v1/apps/PAY/instances/a/override?wait=1s", r#"{"state":"draining"}"#);
+    assert_eq!(drain.await.json()["drain"]["lagging"][0]["id"], "s");
+    let graph = server.get("/v1/dependencies").await.json();
+    assert_eq!(graph["dependencies"], json!([{"from": null, "to": "PAY", "subscribers": 1}]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_late_acknowledgement_does_not_overwrite_a_newer_one() {
+    let server = Server::new();
+    register(&server, "pay", "a").await;
+    let _stream = open(&server, "", json!({"sequence": 1, "add": ["pay"]})).await;
+    for (sequence, id, listed) in [(2, "new", "new"), (1, "late", "new"), (3, "next", "next")] {
+        let caller = json!({"watched_app": "pay", "id": id, "protocol": "xds", "connected": true, "stalled": false});
+        let ack = json!({"revision": 1, "sequence": sequence, "callers": [caller]});
+        server.call("PUT /v1/subscribers/s", &ack.to_string()).await;
+        let subscribers = server.get("/v1/apps/pay/subscribers").await.json();
+        assert_eq!(subscribers["subscribers"][0]["id"], listed);
+    }
+}
