@@ -92,9 +92,12 @@ export async function send(to, { parameters, headers, token = caller.token, ...r
   return response;
 }
 
+/** A stale read, because the dashboard must also open while the cluster has no leader. */
+const WHOAMI = 'v1/whoami?consistency=stale';
+
 /** Asks the node for the caller's name and grants, if they are not known. */
 export async function identify(signal) {
-  if (!caller.grants) Object.assign(caller, await call('GET', 'v1/whoami', { signal }));
+  if (!caller.grants) Object.assign(caller, await call('GET', WHOAMI, { signal }));
 }
 
 /** Clears the user's cached grants (permissions) and renders the current page again, which refetches them. */
@@ -105,7 +108,7 @@ export function reopenPage() {
 
 /** Switches to another token. Throws if the node does not accept it. */
 export async function signIn(token) {
-  Object.assign(caller, await call('GET', 'v1/whoami', { token }), { token, isRejected: false });
+  Object.assign(caller, await call('GET', WHOAMI, { token }), { token, isRejected: false });
   storeToken(token);
 }
 

@@ -208,6 +208,9 @@ fn finish(
     }
     if error.status() == StatusCode::UNAUTHORIZED {
         headers.insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
+        // This node may be wrong about the token. Behind a load balancer, a client gets away from
+        // it only with a new connection.
+        headers.insert(CONNECTION, HeaderValue::from_static("close"));
     }
     if *error.code() == Code::RateLimited {
         conventions.traffic.record_over_quota(&error);

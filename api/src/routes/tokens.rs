@@ -20,7 +20,7 @@ use crate::state::Api;
 #[cfg(feature = "openapi")]
 use {
     crate::openapi::rejections::{
-        ANY, BODY, NEEDS_UPGRADE, PRECONDITION_FAILED, READ, Rejected, TOKEN_EXISTS, UNKNOWN_TOKEN,
+        BODY, NEEDS_UPGRADE, PRECONDITION_FAILED, READ, Rejected, TOKEN_EXISTS, UNKNOWN_TOKEN,
         WRITE,
     },
     roster_wire::schemas::Tag,
@@ -131,16 +131,21 @@ async fn delete(
 }
 
 /// Returns the caller's name, grants and quotas.
+///
+/// Unless the read is stale, success shows that the token is valid on a node that is current with
+/// the leader. Clients check this after another node has rejected their token.
 #[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/v1/whoami",
     operation_id = "whoami",
     tag = "tokens",
-    responses((status = 200, description = "The caller.", body = WhoamiView), Rejected::<{ ANY }>),
+    params(ReadParams),
+    responses((status = 200, description = "The caller.", body = WhoamiView), Rejected::<{ READ }>),
 ))]
-async fn whoami(api: Api, _: Query<()>) -> HandlerResult {
+async fn whoami(api: Api, Query(reading): Query<ReadParams>) -> HandlerResult {
+    let version = api.read(Subject::Node, reading).await?;
     let name = api.registry.caller_name();
-    let catalog = &api.registry.newest().catalog;
+    let catalog = &version.catalog;
     let of_token = name.as_ref().filter(|name| catalog.access().tokens.contains_key(*name));
     let usage = of_token.map(|name| usage(&api.registry.budget, catalog.usage_of(name)));
     let usage = usage.unwrap_or_default();

@@ -3,6 +3,7 @@
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 use http::HeaderValue;
@@ -83,12 +84,28 @@ pub(super) struct Authorization {
     header: ArcSwapOption<HeaderValue>,
     /// Fallback headers to try when a node rejects `header`.
     spares: ArcSwap<Vec<HeaderValue>>,
+    /// True from when a node rejects the token until a node that is current with the leader accepts
+    /// it.
+    is_rejected: AtomicBool,
 }
 
 impl Authorization {
     pub fn new(token: Option<Token>) -> Result<Self, Error> {
         let header = token.as_ref().map(Token::header).transpose()?;
-        Ok(Self { token, header: ArcSwapOption::from_pointee(header), spares: ArcSwap::default() })
+        Ok(Self {
+            token,
+            header: ArcSwapOption::from_pointee(header),
+            spares: ArcSwap::default(),
+            is_rejected: AtomicBool::new(false),
+        })
+    }
+
+    pub fn is_rejected(&self) -> bool {
+        self.is_rejected.load(Ordering::Relaxed)
+    }
+
+    pub fn set_rejected(&self, is_rejected: bool) {
+        self.is_rejected.store(is_rejected, Ordering::Relaxed);
     }
 
     pub fn header(&self) -> Option<HeaderValue> {

@@ -92,7 +92,7 @@ pub(super) struct Endpoints {
     /// Other nodes, whose addresses the cluster has reported.
     learned: ArcSwap<Vec<Endpoint>>,
     /// The endpoints that calls rotate through. Normally these are only the `configured` endpoints.
-    /// If none of them responds, the `learned` endpoints are appended.
+    /// If none of them responds or accepts the token, the `learned` endpoints are appended.
     active: ArcSwap<Vec<Endpoint>>,
     /// For each configured endpoint, the number of attempts that got no response. All counts are
     /// reset when any endpoint responds.
@@ -181,6 +181,27 @@ impl Endpoints {
 
     pub fn after(&self, index: usize) -> usize {
         (index + 1) % self.count()
+    }
+
+    /// Returns the configured and learned endpoints other than the one at `index`. A single address
+    /// may belong to a load balancer, so it is returned once for each other node assumed behind it.
+    pub fn others(&self, index: usize) -> Vec<Endpoint> {
+        let this = self.get(index);
+        let learned = self.learned.load();
+        let all = self.configured.iter().chain(learned.iter());
+        let others = Vec::from_iter(all.filter(|other| **other != this).cloned());
+        if others.is_empty() { vec![this; self.node_count() - 1] } else { others }
+    }
+
+    /// Makes new calls prefer a configured or learned endpoint, and returns its index.
+    pub fn prefer(&self, endpoint: &Endpoint) -> usize {
+        if !self.configured.contains(endpoint) {
+            self.activate_learned();
+        }
+        if let Some(index) = self.active.load().iter().position(|active| active == endpoint) {
+            self.current.store(index, Ordering::Relaxed);
+        }
+        self.current()
     }
 
     /// Records that an endpoint responded. This resets every endpoint's count of unanswered

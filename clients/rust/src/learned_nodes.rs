@@ -12,7 +12,6 @@ use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep_until};
 
 use crate::endpoints::{Endpoint, Endpoints};
-use crate::timeouts::Timeouts;
 use crate::{Call, Client, Code, Error};
 
 /// Delay between the creation of a client and its first read of the cluster's member list. The
@@ -153,18 +152,9 @@ impl Client {
 
     /// Reads an object from the given endpoint, without failing over to other endpoints.
     async fn read<T: DeserializeOwned>(&self, endpoint: &Endpoint, path: &str) -> Result<T, Error> {
-        let only = Self {
-            endpoints: Arc::new(Endpoints::new(vec![endpoint.clone()])),
-            member_refresh: Arc::new(MemberRefreshTimer::new(false)),
-            is_stale: false,
-            ..self.clone()
-        };
-        let timeouts = Timeouts {
-            failover: RESPONSE_TIMEOUT,
-            attempt: RESPONSE_TIMEOUT,
-            total: Duration::ZERO,
-        };
-        let call = Call::get(path.into()).within(timeouts);
-        only.send(call.on_new_connection()).await?.json()
+        let endpoints = Arc::new(Endpoints::new(vec![endpoint.clone()]));
+        let only = Self { endpoints, ..self.clone() };
+        let call = Call::get(path.into()).on_new_connection();
+        only.send_to(0, &call, RESPONSE_TIMEOUT, RESPONSE_TIMEOUT).await?.json()
     }
 }

@@ -67,6 +67,7 @@ mod line_stream;
 mod locks;
 mod name_watch;
 mod registration;
+mod rejected_token;
 mod request;
 mod ring;
 mod session;

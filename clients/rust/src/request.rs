@@ -46,6 +46,10 @@ const WAIT_MIN: Duration = Duration::from_millis(1);
 /// Interval at which the client checks that a node is alive while that node holds a long poll open.
 const LIVENESS_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
+/// How often in a row a call is sent again because a node has overruled the rejection of its token.
+/// More than once is needed only if a load balancer sends the call back to the node that rejects it.
+const OVERRULES_MAX: usize = 3;
+
 /// The running liveness checks, by node index. All long polls to a node share one check. The check
 /// stops when no long poll to that node is left.
 pub(super) type LivenessChecks = Mutex<BTreeMap<usize, WeakShared<BoxFuture<'static, Error>>>>;
@@ -345,7 +349,8 @@ impl Client {
     ///
     /// # Errors
     /// If a node returns an error that all other nodes would also return, the call fails
-    /// immediately with that error.
+    /// immediately with that error. If a node rejects the token, each other node is asked once
+    /// whether it accepts the token, and the call continues on the first that does.
     ///
     /// If the call fails on every node, returns the most informative error, with a summary of the
     /// other errors. For example, an error response from a node is preferred over a connection
@@ -547,7 +552,7 @@ impl Client {
 
     /// Sends a call to one node. `begin` is the timeout for the response headers, `limit` the
     /// timeout for the whole response.
-    async fn send_to(
+    pub(super) async fn send_to(
         &self,
         at: usize,
         call: &Call,
@@ -579,20 +584,30 @@ impl Client {
     }
 
     /// Sends a call to one node and waits up to `limit` for the headers of a successful response.
-    /// If the node rejects the token and the token file now contains a different one, retries the
-    /// call with the new token.
+    ///
+    /// While a rejection of the token stands, the node must first overrule it. Otherwise a node that
+    /// is cut off, and has not heard of a revocation, would still serve stale reads.
     pub(super) async fn open_within(
         &self,
         limit: Duration,
         at: usize,
         call: &Call,
     ) -> Result<Response, Error> {
-        let late = |_| Err(no_response_within(&self.endpoints.get(at), limit));
-        timeout(limit, self.open(at, call)).await.unwrap_or_else(late)
+        let endpoint = &self.endpoints.get(at);
+        if self.authorization.is_rejected() {
+            self.confirm_token(endpoint, limit).await?;
+        }
+        let late = |_| Err(no_response_within(endpoint, limit));
+        timeout(limit, self.open(endpoint, call)).await.unwrap_or_else(late)
     }
 
-    async fn open(&self, at: usize, call: &Call) -> Result<Response, Error> {
-        let endpoint = &self.endpoints.get(at);
+    /// Sends a call to one node. If the node rejects the token and the token file now contains a
+    /// different one, retries the call with the new token.
+    pub(super) async fn open(
+        &self,
+        endpoint: &endpoints::Endpoint,
+        call: &Call,
+    ) -> Result<Response, Error> {
         let token = self.authorization.header();
         let mut response = self.send_trusted(endpoint, call, token.clone()).await?;
         if response.status() == StatusCode::UNAUTHORIZED
@@ -654,6 +669,8 @@ struct Failover<'a> {
     /// The nodes that were given only the short failover timeout, instead of the full call timeout,
     /// when the client last tried them.
     hurried: Vec<usize>,
+    /// How often a node has overruled the rejection of this call's token.
+    overrules: usize,
 }
 
 impl<'a> Failover<'a> {
@@ -668,6 +685,7 @@ impl<'a> Failover<'a> {
             failures: Failures::new(count),
             unknown: false,
             hurried: Vec::new(),
+            overrules: 0,
         }
     }
 
@@ -677,6 +695,7 @@ impl<'a> Failover<'a> {
         let count = self.client.endpoints.count();
         self.retry_timeout = RetryTimeout::new(count, self.timeouts, Instant::now());
         self.backoff.reset();
+        self.overrules = 0;
         self.client.endpoints.record_response();
     }
 
@@ -702,6 +721,15 @@ impl<'a> Failover<'a> {
     /// Handles a failed attempt. Either moves on to the next node after a pause, or gives up and
     /// returns an error that summarizes all attempts.
     async fn failed(&mut self, call: &Call, error: Error) -> Result<(), Error> {
+        // A request whose token was rejected had no effect, so any call may be sent again.
+        if error.is(Code::Unauthenticated)
+            && let Some(other) = self.client.overrule(self.at, self.timeouts.failover).await
+            && self.overrules < OVERRULES_MAX
+        {
+            self.overrules += 1;
+            self.at = other;
+            return Ok(());
+        }
         let endpoints = &self.client.endpoints;
         let may_retry = call.may_retry_after(&error);
         self.unknown |= error.outcome() == Outcome::Unknown;

@@ -386,6 +386,11 @@ impl WatchConnection {
                 let restart_from = problem.restart_from.unwrap_or_default();
                 self.compacted(restart_from, problem.detail, None)
             }
+            Err(error) if error.is(Code::Unauthenticated) => {
+                self.at = self.client.overrule(self.at, limit).await.ok_or(error)?;
+                self.pause = self.backoff.next(None);
+                Ok(())
+            }
             Err(error) if self.may_retry() || !error.is_retryable() => self.failed(error),
             Err(error) => {
                 self.failures.record(self.at, &error);
@@ -525,12 +530,14 @@ impl WatchConnection {
 
     /// Handles a message from the node saying that the access token was revoked or no longer has
     /// the required permission. The watch reconnects once, because the token file may contain a new
-    /// token by now. If the same message arrives twice in a row, the watch ends.
+    /// token by now, or another node may overrule this one. If the same message arrives twice in a
+    /// row, the watch ends.
     fn forbidden(&mut self, detail: &str) -> Result<(), Error> {
         if std::mem::replace(&mut self.is_forbidden, true) {
             return Err(Error::forbidden(detail));
         }
         let authorization = &self.client.authorization;
+        authorization.set_rejected(true);
         authorization.read_again(authorization.header().as_ref());
         self.interrupted(
             self.endpoint(),

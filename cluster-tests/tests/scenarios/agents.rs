@@ -7,6 +7,7 @@ mod duplicates;
 mod fail_static;
 mod hosts;
 mod outside;
+mod rejections;
 mod remotes;
 mod tenants;
 mod xds;

@@ -29,13 +29,13 @@ fn client(node: &Scripted, file: &Path) -> Client {
     Client::with(&format!("http://{}", node.address), options).expect("a client")
 }
 
-/// Returns the tokens of all requests so far.
-fn tokens(node: &Scripted) -> Vec<String> {
+/// Returns the tokens of all requests to this path so far.
+fn tokens(node: &Scripted, path: &str) -> Vec<String> {
     let token = |headers: &http::HeaderMap| {
         let header = headers["authorization"].to_str().expect("text");
         header.strip_prefix("Bearer ").expect("a token").to_owned()
     };
-    node.received().iter().map(|received| token(&received.headers)).collect()
+    node.received_with(path).iter().map(|received| token(&received.headers)).collect()
 }
 
 #[tokio::test]
@@ -49,17 +49,19 @@ async fn a_call_is_retried_once_if_the_file_has_another_token() {
     write(&file, "rst_ci_2");
     let call = || Call::post("/v1/sessions".into());
     client.send(call()).await.expect("the second token is valid");
-    assert_eq!(tokens(&node), ["rst_ci_1", "rst_ci_2"]);
+    assert_eq!(tokens(&node, "/v1/sessions"), ["rst_ci_1", "rst_ci_2"]);
 
     let error = client.send(call()).await.expect_err("the file has no other token");
     assert_eq!(error.code(), Some(&Code::Unauthenticated));
-    assert_eq!(tokens(&node).len(), 3);
+    assert_eq!(tokens(&node, "/v1/sessions").len(), 3);
 }
 
 #[tokio::test]
 async fn a_watch_that_lost_its_access_is_resumed_once_with_the_token_in_the_file() {
     let node = Scripted::start([
         stream(&[BEGIN, END, FORBIDDEN], Then::Close),
+        // The response to `/v1/whoami`.
+        Action::ApiResponse(200, json!({})),
         stream(&[FORBIDDEN], Then::Close),
     ])
     .await;
@@ -79,7 +81,7 @@ async fn a_watch_that_lost_its_access_is_resumed_once_with_the_token_in_the_file
     };
     let (resumed, error) = within("the end", end).await;
     assert!(resumed && error.is(Code::Forbidden), "{error}");
-    assert_eq!(tokens(&node), ["rst_ci_1", "rst_ci_2"]);
+    assert_eq!(tokens(&node, "/v1/watch"), ["rst_ci_1", "rst_ci_2"]);
 }
 
 /// Creates a certificate for 127.0.0.1 that is its own CA.

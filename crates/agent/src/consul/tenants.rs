@@ -196,7 +196,8 @@ impl Tenants {
         .await
     }
 
-    /// Returns the grants of a token. Fails with 403 if the secret is not valid.
+    /// Returns the grants of a token. Fails with 403 if the secret is not valid. The read is
+    /// linearizable, so a node that has not heard of a revocation cannot vouch for the secret (S22).
     async fn verify(&self, name: &TokenName, secret: &str) -> Result<Grants, Rejection> {
         let client = self.client.with_token(Token::Text(secret.into())).map_err(failed)?;
         let (known_as, grants) = identify(&client).await.map_err(failed)?;

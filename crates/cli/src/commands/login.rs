@@ -32,7 +32,8 @@ impl LoginCommand {
             ca_file: ca_file.clone(),
             token: Some(Token::Text(token.clone())),
         };
-        let response = connection.client()?.send(Call::get("/v1/whoami".into())).await?;
+        // A stale read, so that an operator can also log in while the cluster has no leader.
+        let response = connection.client()?.stale().send(Call::get("/v1/whoami".into())).await?;
         let caller = response.json()?;
         Login { endpoint: endpoint.clone(), ca_file, token }.write(&path)?;
         note(&format!("commands now use {endpoint} with the token in {}", path.display()));

@@ -402,7 +402,11 @@ pub struct Whoami {
 
 impl Whoami {
     pub async fn run(self) -> Result<(), CommandError> {
-        let response = self.target.client()?.send(Call::get("/v1/whoami".into())).await?;
+        self.target.read(async |client| self.show(client).await).await
+    }
+
+    async fn show(&self, client: &Client) -> Result<(), CommandError> {
+        let response = client.send(Call::get("/v1/whoami".into())).await?;
         let caller: WhoamiView = response.json()?;
         let name = caller.name.as_deref().unwrap_or_default();
         let usage = if caller.usage.iter().any(|usage| usage.limit.is_some()) {
