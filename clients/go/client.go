@@ -29,6 +29,9 @@ const (
 	pollWait = 10 * time.Second
 	// If a node has held a long poll open for this long, a broken connection does not count as a failure.
 	servedAfter = time.Second
+	// How often in a row a call is sent again because a node has overruled the rejection of its token. More than once is
+	// needed only if a load balancer sends the call back to the node that rejects it.
+	overrulesMax = 3
 	// The longest pause between two attempts.
 	backoffMax       = 5 * time.Second
 	responseBytesMax = 256 << 20
@@ -195,6 +198,7 @@ func (c *Client) failOver(ctx context.Context, r request, try func(node string, 
 	}
 	var reported *Error
 	mayHaveApplied := false
+	overrules := 0
 	for failures := 0; ; {
 		node, count := c.nodes.current()
 		began, wait := time.Now(), time.Until(waitUntil)
@@ -211,6 +215,16 @@ func (c *Client) failOver(ctx context.Context, r request, try func(node string, 
 		if ctx.Err() != nil {
 			return context.Cause(ctx)
 		}
+		if failure.Code == "unauthenticated" {
+			timeout := attempt
+			if hasEnd {
+				timeout = min(timeout, time.Until(end)/time.Duration(count+1))
+			}
+			if c.overrule(ctx, node, timeout) && overrules < overrulesMax {
+				overrules++
+				continue
+			}
+		}
 		mayHaveApplied = mayHaveApplied || failure.MayHaveApplied
 		// A rejection is more informative than a failed connection.
 		if reported == nil || failure.Status != 0 || reported.Status == 0 {
@@ -222,6 +236,7 @@ func (c *Client) failOver(ctx context.Context, r request, try func(node string, 
 		}
 		if wait > 0 && time.Since(began) > servedAfter && failure.Status == 0 {
 			// Either a proxy closed the idle connection or the node is gone. The next attempt will show which.
+			overrules = 0
 			if failures = 0; !hasEnd {
 				giveUp = time.Now().Add(retryFor)
 			}
@@ -244,8 +259,52 @@ func (c *Client) failOver(ctx context.Context, r request, try func(node string, 
 	}
 }
 
+// overrule is called when a node has rejected the token. It asks each other node once, and reports whether one of them
+// accepts the token. That node is tried first from then on.
+func (c *Client) overrule(ctx context.Context, rejecting string, timeout time.Duration) bool {
+	c.credentials.isRejected.Store(true)
+	for _, node := range c.nodes.others(rejecting) {
+		// A load balancer picks a node anew only for a new connection.
+		c.credentials.transport.Load().CloseIdleConnections()
+		if c.confirmToken(ctx, node, timeout) == nil {
+			c.nodes.prefer(node)
+			return true
+		}
+	}
+	return false
+}
+
+// confirmToken checks the token with a linearizable read, which succeeds only on a node that is current with the leader.
+func (c *Client) confirmToken(ctx context.Context, node string, timeout time.Duration) *Error {
+	ctx, cancel := context.WithTimeout(ctx, min(timeout, attemptTimeout))
+	defer cancel()
+	response, failure := c.exchange(ctx, node, request{method: "GET", path: path("whoami")}, 0)
+	if failure != nil {
+		failure.MayHaveApplied = false
+		return failure
+	}
+	defer response.Body.Close()
+	// Reading the body lets the next request reuse the connection, and so reach the same node.
+	_, _ = io.Copy(io.Discard, response.Body)
+	c.credentials.isRejected.Store(false)
+	return nil
+}
+
 // open sends a request to one node, and returns its successful response.
+//
+// While a rejection of the token stands, the node must first overrule it. Otherwise a node that is cut off, and has not
+// heard of a revocation, would still serve the request.
 func (c *Client) open(ctx context.Context, node string, r request, wait time.Duration) (*http.Response, *Error) {
+	if c.credentials.isRejected.Load() {
+		if failure := c.confirmToken(ctx, node, attemptTimeout); failure != nil {
+			return nil, failure
+		}
+	}
+	return c.exchange(ctx, node, r, wait)
+}
+
+// exchange is like open, but ignores earlier rejections of the token.
+func (c *Client) exchange(ctx context.Context, node string, r request, wait time.Duration) (*http.Response, *Error) {
 	query, body := url.Values{}, r.body
 	for name, values := range r.query {
 		query[name] = values

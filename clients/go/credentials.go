@@ -18,6 +18,8 @@ type credentials struct {
 	caFile, tokenFile string
 	token             atomic.Pointer[string]
 	transport         atomic.Pointer[http.Transport]
+	// True from when a node rejects the token until a node that is current with the leader accepts it.
+	isRejected atomic.Bool
 }
 
 func readCredentials(config Config) (*credentials, error) {

@@ -314,6 +314,8 @@ func (i *Instances) read(ctx context.Context, stream io.Reader, heard func() boo
 			i.position = e.Revision
 		case "ack-request":
 			go i.acknowledge(ctx, e.Revision, slices.Clone(i.former))
+		case "forbidden":
+			i.client.credentials.isRejected.Store(true)
 		case "bye":
 			return true
 		}

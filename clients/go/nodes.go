@@ -63,6 +63,26 @@ func (n *nodes) leave(failed string) {
 	}
 }
 
+// others returns all nodes except the given one. A single address may be a load balancer, so it is returned twice, as if
+// three nodes were behind it.
+func (n *nodes) others(node string) []string {
+	n.mutex.Lock()
+	defer n.mutex.Unlock()
+	if len(n.all) == 1 {
+		return []string{n.all[0], n.all[0]}
+	}
+	return slices.DeleteFunc(slices.Clone(n.all), func(other string) bool { return other == node })
+}
+
+// prefer makes a node the one to try next.
+func (n *nodes) prefer(node string) {
+	n.mutex.Lock()
+	defer n.mutex.Unlock()
+	if index := slices.Index(n.all, node); index >= 0 {
+		n.next = index
+	}
+}
+
 // learnNodes refreshes the list of nodes in the background if a refresh is due. source is a node that has just
 // responded.
 func (c *Client) learnNodes(source string) {

@@ -7,6 +7,7 @@ import hashlib
 import json
 import secrets
 import socket
+import subprocess
 import time
 from collections import Counter
 from pathlib import Path
@@ -156,12 +157,12 @@ def test_all_nodes_are_lost(language: str, cluster: Cluster, processes: Processe
     client.until("instances", "a b")
 
 
-def client_of_one_node(language: str, cluster: Cluster, processes: Processes, node: str, *commands: str) -> Driver:
+def client_of_one_node(language: str, cluster: Cluster, processes: Processes, node: str, *commands: str, **settings: str) -> Driver:
     def request_counts(other: str) -> list[str]:
         return [line for line in cluster.metrics(other).splitlines() if 'route="/v1/node"' in line]
 
     before = {other: request_counts(other) for other in NODES if other != node}
-    client = processes.driver(language, f"127.0.0.1:{cluster.api[node]}").do(*commands)
+    client = processes.driver(language, f"127.0.0.1:{cluster.api[node]}", **settings).do(*commands)
     wait_until("the client has contacted the others", lambda: all(request_counts(other) != counts for other, counts in before.items()))
     return client
 
@@ -298,6 +299,40 @@ def test_a_token_is_rotated_and_revoked(language: str, processes: Processes, tmp
         # The list and the registration recover independently of each other.
         client.until("registration", "safe")
         assert client.ask("rejected") == "false"
+
+
+def test_a_node_whose_clock_is_ahead_rejects_a_valid_token(
+    language: str, processes: Processes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    library, clock_ahead, file = tmp_path / "clock_ahead.so", tmp_path / "clock-ahead", tmp_path / "token"
+    subprocess.run(["cc", "-shared", "-fPIC", "-o", library, Path(__file__).with_name("clock_ahead.c")], check=True)
+    with running_cluster(SecuredCluster) as cluster:
+        node = next(node for node in NODES if node != cluster.leader())
+        cluster.kill(node)
+        with monkeypatch.context() as environment:
+            environment.setenv("LD_PRELOAD", str(library))
+            environment.setenv("CLOCK_AHEAD_FILE", str(clock_ahead))
+            cluster.start_node(node)
+        cluster.wait_until_ready(node)
+        file.write_text(f"rst_pay_{secrets.token_hex(32)}")
+        token = {"grants": ["join pay*"], "expires": "1h", "sha256": hashlib.sha256(file.read_bytes()).hexdigest()}
+        cluster.call("PUT", "/v1/tokens/pay", token)
+        cluster.get("/v1/tokens/pay", node)
+        settings = {"ROSTER_TOKEN_FILE": str(file), "ROSTER_CA_FILE": str(cluster.ca_file)}
+        running = client_of_one_node(language, cluster, processes, node, "register pay a 80", "subscribe pay", **settings)
+
+        clock_ahead.touch()
+        new = processes.driver(language, endpoints(cluster, node), **settings)
+        assert new.ask("lock pay-job 0").isdigit()
+        cluster.register("pay", "b")
+        running.until("instances", "a b")
+        running.until("registration", "safe")
+        assert running.ask("rejected") == "false"
+
+        # A rejection stands if the other nodes agree or do not respond.
+        cluster.call("DELETE", "/v1/tokens/pay")
+        cluster.kill(node)
+        assert new.ask("lock pay-other 0").startswith("error unauthenticated")
 
 
 def test_an_operator_takes_a_lock_away(language: str, cluster: Cluster, processes: Processes) -> None:

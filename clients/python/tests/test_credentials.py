@@ -18,6 +18,7 @@ from roster_client import (
     Outcome,
     Registered,
     Registration,
+    Unavailable,
     Untrusted,
 )
 from roster_client.transport import ApiResponse
@@ -80,19 +81,39 @@ def test_a_rejected_call_is_retried_once_if_the_file_has_another_token(
     token_file: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     accepts = Node(NEW)
-    with ScriptedServer(accepts) as node, ScriptedServer(unexpected) as other:
+    with ScriptedServer(accepts) as node, ScriptedServer(accepts) as other:
         client = Client(plain(node, other), token_file=str(token_file))
-        with pytest.raises(Forbidden):
-            client.session("3")
-        assert len(node.requests) == 1
         token_file.write_text(NEW)
         assert client.session("3") == client.session("3") == SESSION
-        assert len(node.requests) == 4
+        assert (len(node.requests), len(other.requests)) == (3, 0)
         accepts.valid = OLD
         token_file.unlink()
         with pytest.raises(Forbidden):
             client.session("3")
-        assert len(node.requests) == 5 and "No such file" in caplog.text
+        assert len(node.requests) == 4 and "No such file" in caplog.text
+        token_file.write_text(OLD)
+        assert client.session("3") == SESSION
+
+
+def test_a_node_that_is_cut_off_does_not_overrule_a_rejection_then_or_later() -> None:
+    def cut_off(request: Request) -> Reply:
+        return problem(503, "no-leader") if request.path == "/v1/whoami" else Reply(SESSION)
+
+    with ScriptedServer(Node(NEW)) as node, ScriptedServer(cut_off) as other:
+        client = Client(plain(node, other), token=OLD, timeout=0.5)
+        with pytest.raises(Forbidden):
+            client.session("3")
+        node.script = lambda _: problem(503, "not-ready")
+        with pytest.raises(Unavailable):
+            client.session("3")
+    assert {request.path for request in other.requests} == {"/v1/whoami"}
+
+
+def test_a_single_address_is_asked_again_in_case_other_nodes_are_behind_it() -> None:
+    replies = [problem(401, "unauthenticated")] * 2 + [Reply({}), Reply(SESSION)]
+    with ScriptedServer(lambda _: replies.pop(0)) as balancer:
+        assert Client(plain(balancer), token=OLD).session("3") == SESSION
+    assert len({request.connection for request in balancer.requests[:3]}) == 3
 
 
 @pytest.mark.skipif(not ROSTER, reason="ROSTER_BINARY is not set")
@@ -179,16 +200,19 @@ def test_a_repr_does_not_show_the_secret_of_a_session() -> None:
     assert "secret" not in repr(values)
 
 
-@pytest.mark.parametrize(("status", "code"), [(401, "unauthenticated"), (403, "forbidden")])
-def test_a_rejection_is_final_and_says_what_to_do(status: int, code: str) -> None:
+@pytest.mark.parametrize(
+    ("status", "code", "asked"), [(401, "unauthenticated", ["/v1/whoami"]), (403, "forbidden", [])]
+)
+def test_a_rejection_that_stands_says_what_to_do(status: int, code: str, asked: List[str]) -> None:
     with ScriptedServer(lambda _: problem(status, code)) as node:
-        with ScriptedServer(unexpected) as other, pytest.raises(Forbidden) as raised:
+        with ScriptedServer(node.script) as other, pytest.raises(Forbidden) as raised:
             Client(plain(node, other), token=OLD).open_session()
     error = raised.value
     assert (error.status, error.code, error.outcome) == (status, code, Outcome.NONE)
     for part in (node.endpoint, f"detail of {code}", "token_file"):
         assert part in str(error)
-    assert (len(node.requests), len(other.requests)) == (1, 0)
+    assert len(node.requests) == 1
+    assert [request.path for request in other.requests] == asked
 
 
 def test_errors_do_not_show_the_token(tmp_path: Path) -> None:
@@ -232,6 +256,8 @@ def test_a_watch_resumes_once_with_the_next_token(token_file: Path) -> None:
     tokens: List[str] = []
 
     def script(request: Request) -> Any:
+        if request.path == "/v1/whoami":
+            return Reply({})
         tokens.append(request.headers["authorization"][-1])
         revision = int(request.one("from") or 0) + 1
         # Send only a part of the next revision (`more` is true). The client must not deliver it,
@@ -248,5 +274,5 @@ def test_a_watch_resumes_once_with_the_next_token(token_file: Path) -> None:
         with pytest.raises(Forbidden, match=f"{node.endpoint} .*token_file"):
             next(watch)
         assert watch.position == 6 and list(watch) == []
-    assert [request.one("from") for request in node.requests] == ["4", "5", "6"]
+    assert [request.one("from") for request in node.received("GET", "/watch")] == ["4", "5", "6"]
     assert tokens == ["a", "b", "b"]

@@ -59,6 +59,9 @@ class App:
     def __call__(self, request: Request) -> Any:
         if request.method == "DELETE":
             return self.delete
+        if request.path == "/v1/whoami":
+            # A node that rejects the token in heartbeats rejects it here, too.
+            return self.heartbeat
         return self.heartbeat if request.path.endswith("/heartbeat") else self.register
 
 
@@ -276,8 +279,9 @@ def test_heartbeats_continue_while_access_is_rejected(
     with ScriptedServer(app) as node:
         keep = keep_alive(node)
         app.heartbeat = rejection
-        rejected = len(heartbeats(node)) + 3
-        wait_until(lambda: len(heartbeats(node)) >= rejected, "three rejected heartbeats")
+        # An attempt with a rejected token takes three requests.
+        rejected = len(node.requests) + 9
+        wait_until(lambda: len(node.requests) >= rejected, "three rejected attempts")
         assert keep.ended is None
         app.heartbeat = Reply(RENEWED)
         wait_until(lambda: keep.error is None, "a good heartbeat")

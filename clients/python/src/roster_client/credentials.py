@@ -91,6 +91,9 @@ class Token:
             self._headers = _headers_from(file)
         elif text:
             self._headers = _headers_with(text, "token")
+        self.is_rejected = False
+        """True from when a node rejects the token until a node that is current with the leader
+        accepts it."""
 
     @property
     def headers(self) -> Mapping[str, str]:

@@ -34,6 +34,7 @@ from urllib3.exceptions import (
 from .credentials import Token, handshake_failure, is_untrusted, tls_context, trust_new_cas
 from .durations import format_duration
 from .errors import (
+    Forbidden,
     InvalidRequest,
     LockHeld,
     Outcome,
@@ -75,6 +76,10 @@ SERVED_SECONDS = 1.0
 # Timeout of the `/livez` probe that decides whether an interrupted lock wait is resumed at the same
 # node.
 _LIVENESS_SECONDS = 1.0
+
+# How often in a row a call is sent again because a node has overruled the rejection of its token.
+# More than once is needed only if a load balancer sends the call back to the node that rejects it.
+_OVERRULES_MAX = 3
 
 # Idle connections are probed after this time, so that firewalls do not drop them.
 _TCP_KEEP_ALIVE_SECONDS = 15
@@ -276,7 +281,23 @@ class Node:
         """Sends a call and returns a successful response once its headers have arrived. ``timeout``
         is the number of seconds that the node may stay silent, including while the body is read. If
         the node rejects the token and the token file now has a different one, the call is retried
-        once."""
+        once.
+
+        While a rejection of the token stands, the node must first overrule it. Otherwise a node
+        that is cut off, and has not heard of a revocation, would still serve the call."""
+        if self._token.is_rejected:
+            self.confirm_token(timeout, call.cancellation)
+        return self._open(call, timeout)
+
+    def confirm_token(self, timeout: float, cancellation: Optional[Cancellation]) -> None:
+        """Checks the token with a linearizable read, which succeeds only on a node that is current
+        with the leader. Raises an error unless the node accepts the token."""
+        # A call that is not idempotent opens a new connection, so a load balancer picks a node anew.
+        call = Call("GET", "/v1/whoami", idempotent=False, cancellation=cancellation)
+        self._read(call, self._open(call, min(timeout, _NODE_TIMEOUT_SECONDS_MIN)))
+        self._token.is_rejected = False
+
+    def _open(self, call: Call, timeout: float) -> urllib3.BaseHTTPResponse:
         token = self._token.headers
         response = self._request(call, timeout, token)
         if response.status == 401 and self._token.read_again() != token:
@@ -577,6 +598,37 @@ class Transport:
             self._next_reading = 0.0
             return self._current
 
+    def overrule(
+        self,
+        rejecting: Node,
+        error: RosterError,
+        timeout: float,
+        cancellation: Optional[Cancellation],
+    ) -> Optional[Node]:
+        """If ``error`` is a rejection of the token, asks each other node once whether it accepts the
+        token. Returns the first node that does, which becomes the preferred node. Returns ``None``
+        if the error stands."""
+        if error.code != "unauthenticated":
+            return None
+        self.token.is_rejected = True
+        for node in self._others(rejecting):
+            try:
+                node.confirm_token(timeout, cancellation)
+            except RosterError:
+                continue
+            with self._lock.get():
+                if node not in self.nodes:
+                    self.nodes = [*self._configured, *self._learned]
+                self._current = node
+            return node
+        return None
+
+    def _others(self, node: Node) -> List[Node]:
+        """Returns the other configured and learned nodes. A single address may be a load balancer,
+        so it is returned once for each other node that is assumed behind it."""
+        others = [other for other in [*self._configured, *self._learned] if other is not node]
+        return others or [node] * (node_count(1) - 1)
+
     def record_response(self, node: Node) -> None:
         """Records that a node responded. If a refresh of the cluster's member list is due,
         starts a thread that reads the list from this node."""
@@ -630,7 +682,7 @@ class Transport:
         """Sends a call, trying one node after another. Stops at the first successful response, at
         an error that cannot be retried, or at the timeout. If a long poll or a wait for a lock is
         interrupted, the call is sent again with the remaining ``wait`` time, and the timeout
-        restarts.
+        restarts. It also restarts if a node rejects the token and another one overrules it.
 
         On failure, raises the last error. Its ``outcome`` is unknown if any attempt may have taken
         effect."""
@@ -643,6 +695,7 @@ class Transport:
         seconds = node_timeout = first_timeout
         backoff = Backoff(node_count(len(self.nodes)))
         node, unknown, untrusted = self.current(), False, True
+        overrules = 0
         while True:
             try:
                 response = node.send(call, seconds + min(call.wait, _SILENCE_SECONDS_MAX))
@@ -656,6 +709,16 @@ class Transport:
                 if not unknown or time.monotonic() >= wait_until:
                     raise
                 unknown, pause = False, 0.0
+            except Forbidden as error:
+                other = self.overrule(node, error, first_timeout, call.cancellation)
+                if other is None or overrules == _OVERRULES_MAX:
+                    if unknown:
+                        error.outcome = Outcome.UNKNOWN
+                    raise
+                overrules += 1
+                node = other
+                until = time.monotonic() + timeout
+                pause = 0.0
             except RosterError as error:
                 unknown = unknown or error.outcome is Outcome.UNKNOWN
                 untrusted = untrusted and isinstance(error, Untrusted)
@@ -670,6 +733,7 @@ class Transport:
                         node = self.leave(node)
                 if served:
                     until, node_timeout = time.monotonic() + timeout, first_timeout
+                    overrules = 0
                     backoff.reset()
                 may_retry = error.outcome is Outcome.NONE or call.idempotent
                 if unknown:

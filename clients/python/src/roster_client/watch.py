@@ -459,6 +459,11 @@ class Watch:
         self._try_next_node(error)
 
     def _not_connected(self, error: RosterError) -> None:
+        other = self._transport.overrule(self._node, error, self._idle, self._cancellation)
+        if other is not None:
+            self._node = other
+            self._closed.wait(min(self._backoff.next(), _SUBSCRIBER_PAUSE_SECONDS))
+            return
         now = time.monotonic()
         if self._start_until is None:
             self._start_until = now + self._transport.timeout
@@ -510,7 +515,8 @@ class Watch:
 
     def _handle_loss_of_access(self, why: ForbiddenByNode) -> None:
         """Reloads the token file, so that the watch resumes on the same node with the current
-        token. If the node rejects that token as well, ends the watch."""
+        token. Ends the watch if the node rejects that token as well, and no other node overrules
+        it."""
         self._disconnect()
         if self._forbidden:
             self.close()
@@ -518,6 +524,7 @@ class Watch:
             detail = forbidden_detail(endpoint, f"the watch has ended, because {why}")
             raise Forbidden(detail, code="forbidden", status=403)
         self._forbidden = True
+        self._transport.token.is_rejected = True
         self._transport.token.read_again()
 
     def _disconnect(self) -> None:

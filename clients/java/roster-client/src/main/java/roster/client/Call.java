@@ -109,6 +109,7 @@ final class Call {
         RosterException reported = null;
         boolean mayHaveApplied = false;
         int failures = 0;
+        int overrules = 0;
         while (true) {
             String node = nodes.current();
             int rounds = Math.min(failures / nodes.count(), 5);
@@ -128,6 +129,9 @@ final class Call {
                     return json;
                 }
                 failure = rejection(node, response, json);
+                if (failure.rejectsToken() && isOverruled(node) && overrules++ < Nodes.OVERRULES_MAX) {
+                    continue;
+                }
             } catch (InterruptedException e) {
                 throw interrupted("a response of " + node, e);
             } catch (IOException e) {
@@ -146,6 +150,7 @@ final class Call {
                 // Either a proxy closed the idle connection or the node is gone. The next attempt will show which.
                 giveUp = Math.min(Math.max(giveUp, nowMs() + RETRY_MS), endMs);
                 failures = 0;
+                overrules = 0;
                 if (!(failure.getCause() instanceof SocketTimeoutException)) {
                     continue;
                 }
@@ -158,6 +163,13 @@ final class Call {
                 }
             }
         }
+    }
+
+    /** Returns whether another node accepts the token that {@code rejecting} has rejected. */
+    private boolean isOverruled(String rejecting) throws IOException, InterruptedException {
+        long shareMs = endMs == Long.MAX_VALUE ? attemptMs : (endMs - nowMs()) / (nodes.count() + 1);
+        int timeoutMs = (int) Math.max(Math.min(attemptMs, shareMs), 1);
+        return Background.interruptibly(() -> nodes.overrule(rejecting, timeoutMs));
     }
 
     private Nodes.Response attempt(String node, long leftMs, int timeoutMs) throws IOException, InterruptedException {

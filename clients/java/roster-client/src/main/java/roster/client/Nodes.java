@@ -31,10 +31,16 @@ import javax.net.ssl.SSLHandshakeException;
  * <p>{@link Roster} is built on this class. Use this class directly for API operations that {@link Roster} has no
  * method for.
  *
- * <p>If a node rejects the token, the client rereads the token file, and retries once if the token has changed. If a
- * TLS handshake fails, it rereads the CA file before the next handshake.
+ * <p>If a node rejects the token, the client rereads the token file, and retries once if the token has changed. If the
+ * node still rejects it, the client asks each other node once, and moves to one that is current with the leader and
+ * accepts the token. If a TLS handshake fails, the client rereads the CA file before the next handshake.
  */
 public final class Nodes {
+    /**
+     * How often in a row a request is sent again because a node has overruled the rejection of its token. More than
+     * once is needed only if a load balancer sends the request back to the node that rejects it.
+     */
+    static final int OVERRULES_MAX = 3;
     private static final int CONNECT_TIMEOUT_MS = 2_000;
     private static final int RESPONSE_BYTES_MAX = 64 << 20;
     private static final long READ_MEMBERS_EVERY_NS = TimeUnit.MINUTES.toNanos(5);
@@ -43,6 +49,8 @@ public final class Nodes {
     /** The configured nodes, followed by the other nodes of the cluster. */
     private volatile List<String> urls = configured;
     private final Credentials credentials;
+    /** True from when a node rejects the token until a node that is current with the leader accepts it. */
+    private volatile boolean isTokenRejected;
     private volatile int current;
     private final AtomicLong readMembersAt = new AtomicLong(System.nanoTime());
 
@@ -93,6 +101,11 @@ public final class Nodes {
             this.revision = revision;
         }
 
+        /** Returns whether a Roster node, and not some other server, has rejected the token. */
+        boolean rejectsToken() {
+            return status == HttpURLConnection.HTTP_UNAUTHORIZED && revision != null;
+        }
+
         /** Formats the status and the error detail for a log line or an error message. */
         @Override
         public String toString() {
@@ -116,6 +129,16 @@ public final class Nodes {
      * @throws IOException if no node responded; the message gives the reason for each node
      */
     public Response send(String method, String path, int timeoutMs, String contentType, String body, String... headers)
+        throws IOException {
+        for (int overrules = 0; ; overrules++) {
+            Response response = sendToAny(method, path, timeoutMs, contentType, body, headers);
+            if (!response.rejectsToken() || !overrule(current(), timeoutMs) || overrules == OVERRULES_MAX) {
+                return response;
+            }
+        }
+    }
+
+    private Response sendToAny(String method, String path, int timeoutMs, String contentType, String body, String... headers)
         throws IOException {
         List<String> urls = this.urls;
         int first = current;
@@ -168,12 +191,64 @@ public final class Nodes {
     }
 
     /**
+     * Called when a node has rejected the token. Asks each other node once, and returns whether one of them accepts the
+     * token. That node is tried first from then on.
+     */
+    boolean overrule(String rejecting, int timeoutMs) {
+        isTokenRejected = true;
+        List<String> urls = this.urls;
+        int first = urls.indexOf(rejecting) + 1;
+        // A single address may be a load balancer, so it counts as three nodes.
+        int others = urls.size() == 1 ? 2 : urls.size() - 1;
+        for (int i = 0; i < others; i++) {
+            int node = (first + i) % urls.size();
+            try {
+                HttpURLConnection failed = confirmToken(urls.get(node), timeoutMs);
+                if (failed == null) {
+                    current = node;
+                    return true;
+                }
+                failed.disconnect();
+            } catch (IOException e) {
+                // A node that does not respond overrules nothing.
+            }
+        }
+        return false;
+    }
+
+    /**
+     * Checks the token with a linearizable read, which succeeds only on a node that is current with the leader. Returns
+     * null if the node accepts the token, and otherwise the connection with its error response.
+     */
+    private HttpURLConnection confirmToken(String url, int timeoutMs) throws IOException {
+        HttpURLConnection connection = exchange(url, "GET", "/v1/whoami", Math.min(timeoutMs, CONNECT_TIMEOUT_MS), null, null);
+        if (connection.getResponseCode() != HttpURLConnection.HTTP_OK) {
+            return connection;
+        }
+        read(connection.getInputStream());
+        isTokenRejected = false;
+        return null;
+    }
+
+    /**
      * Opens a streaming response, such as a watch, on the first node that accepts the request. Reading from the stream
      * fails if no data arrives for {@code silenceMs}.
      *
      * @throws RosterException if no node accepts the request and at least one rejects it with a non-retryable error
      */
     InputStream open(String path, int silenceMs, String... headers) throws IOException {
+        for (int overrules = 0; ; overrules++) {
+            try {
+                return openOnAny(path, silenceMs, headers);
+            } catch (RosterException e) {
+                if (!e.rejectsToken() || !overrule(current(), silenceMs) || overrules == OVERRULES_MAX) {
+                    throw e;
+                }
+            }
+        }
+    }
+
+    private InputStream openOnAny(String path, int silenceMs, String... headers) throws IOException {
         List<String> urls = this.urls;
         int first = current;
         StringBuilder failures = new StringBuilder();
@@ -195,8 +270,14 @@ public final class Nodes {
                 }
                 Response response = new Response(connection.getResponseCode(), read(connection.getErrorStream()), null, 0);
                 describe(failures, url, response.toString());
-                // Try the other nodes anyway: a partitioned node does not know the newest tokens.
-                rejection = rejection == null ? finalRejection(url, response) : rejection;
+                RosterException latest = finalRejection(url, response);
+                if (latest != null && latest.rejectsToken()) {
+                    current = node;
+                    rejection = latest;
+                    break;
+                }
+                // Try the other nodes anyway: a partitioned node does not know the newest grants.
+                rejection = rejection == null ? latest : rejection;
             } catch (IOException e) {
                 describe(failures, url, reason(e));
             }
@@ -221,8 +302,9 @@ public final class Nodes {
         current = (current + 1) % urls.size();
     }
 
-    /** Rereads the token file. Called after a node has ended a watch because the token is no longer authorized. */
-    void readToken() {
+    /** Records that a node has ended a watch because the token is no longer authorized, and rereads the token file. */
+    void recordLossOfAccess() {
+        isTokenRejected = true;
         credentials.readAgain(null);
     }
 
@@ -305,9 +387,21 @@ public final class Nodes {
         return JsonParser.parseString(json).getAsJsonObject();
     }
 
-    /** Sends a request to one node and waits for the response headers. */
+    /**
+     * Sends a request to one node and waits for the response headers.
+     *
+     * <p>While a rejection of the token stands, the node must first overrule it. Otherwise a node that is cut off, and
+     * has not heard of a revocation, would still serve the request.
+     */
     private HttpURLConnection openRequest(String url, String method, String path, int timeoutMs, String contentType, String body,
                                   String... headers) throws IOException {
+        HttpURLConnection failed = isTokenRejected ? confirmToken(url, timeoutMs) : null;
+        return failed != null ? failed : exchange(url, method, path, timeoutMs, contentType, body, headers);
+    }
+
+    /** Like {@link #openRequest}, but ignores earlier rejections of the token. */
+    private HttpURLConnection exchange(String url, String method, String path, int timeoutMs, String contentType, String body,
+                                       String... headers) throws IOException {
         boolean isRetry = false;
         while (true) {
             HttpURLConnection connection = (HttpURLConnection) new URL(url + path).openConnection();

@@ -28,6 +28,10 @@ public final class RosterException extends IOException {
         return mayHaveApplied;
     }
 
+    boolean rejectsToken() {
+        return code.equals("unauthenticated");
+    }
+
     boolean isGone() {
         return code.equals("unknown-instance") || code.equals("unknown-app") || code.equals("unknown-session");
     }

@@ -157,7 +157,7 @@ public final class Watch implements AutoCloseable {
             } else if (type.equals("ack-request")) {
                 onAckRequest.accept(event.get("revision").getAsLong());
             } else if (type.equals("forbidden")) {
-                nodes.readToken();
+                nodes.recordLossOfAccess();
             } else if (type.equals("bye")) {
                 return true;
             }

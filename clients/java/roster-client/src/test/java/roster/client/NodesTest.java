@@ -19,6 +19,8 @@ import java.security.KeyStore;
 import java.util.Base64;
 import java.util.Collections;
 import java.util.List;
+import java.util.concurrent.atomic.AtomicInteger;
+import java.util.function.ToIntFunction;
 import javax.net.ssl.KeyManagerFactory;
 import javax.net.ssl.SSLContext;
 import org.junit.jupiter.api.Test;
@@ -61,6 +63,46 @@ class NodesTest {
         } finally {
             configured.stop(0);
             other.stop(0);
+        }
+    }
+
+    /** Starts a server that responds to each request with the status that {@code respond} returns for its path. */
+    private static HttpServer node(ToIntFunction<String> respond) throws IOException {
+        HttpServer node = HttpServer.create(new InetSocketAddress(InetAddress.getLoopbackAddress(), 0), 0);
+        node.createContext("/", exchange -> {
+            String path = exchange.getRequestURI().getPath();
+            exchange.getResponseHeaders().set("Roster-Revision", "1");
+            // Clients read the list of nodes in the background.
+            exchange.sendResponseHeaders(path.equals("/v1/cluster") ? 503 : respond.applyAsInt(path), -1);
+            exchange.close();
+        });
+        node.start();
+        return node;
+    }
+
+    @Test
+    void a_node_that_is_cut_off_does_not_overrule_a_rejection_then_or_later() throws Exception {
+        HttpServer rejecting = node(path -> 401);
+        HttpServer cutOff = node(path -> path.equals("/v1/whoami") ? 503 : 200);
+        try {
+            Nodes nodes = new Nodes(address(rejecting) + "," + address(cutOff));
+            assertEquals(401, nodes.send("GET", "/v1/apps?consistency=stale", 2_000).status);
+            rejecting.stop(0);
+            assertThrows(IOException.class, () -> nodes.send("GET", "/v1/apps?consistency=stale", 2_000));
+        } finally {
+            rejecting.stop(0);
+            cutOff.stop(0);
+        }
+    }
+
+    @Test
+    void a_single_address_is_asked_again_in_case_other_nodes_are_behind_it() throws Exception {
+        AtomicInteger requests = new AtomicInteger();
+        HttpServer balancer = node(path -> requests.incrementAndGet() <= 2 ? 401 : 200);
+        try {
+            assertEquals(200, new Nodes(address(balancer)).send("GET", "/v1/apps", 2_000).status);
+        } finally {
+            balancer.stop(0);
         }
     }
 
