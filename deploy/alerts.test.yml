@@ -390,6 +390,23 @@ tests:
                 They still count towards the majority. `roster cluster show` lists them. Restart them, or remove any
                 that are permanently gone with `roster node remove`.
 
+  # The clock of node 2 falls behind by 90 s, and is corrected five minutes later.
+  - interval: 1m
+    input_series:
+      - { series: 'roster_clock_skew_seconds{job="roster", cluster="c", instance="a", node="2"}', values: "0 -90x4 0x4" }
+      - { series: 'roster_clock_skew_seconds{job="roster", cluster="c", instance="a", node="3"}', values: "0.2x10" }
+    alert_rule_test:
+      - eval_time: 3m
+        alertname: RosterClockSkew
+        exp_alerts:
+          - exp_labels: { severity: warning, job: roster, cluster: c, node: "2" }
+            exp_annotations:
+              summary: The clock of Roster node 2 of cluster c differs from the others by 1m 30s
+              description: >-
+                A node whose clock is ahead rejects tokens and certificates before they expire, and a leader with a wrong clock
+                gives wrong dates to events and new tokens. Synchronize the clocks of all nodes with NTP.
+      - { eval_time: 8m, alertname: RosterClockSkew, exp_alerts: [] }
+
   # A node heals itself, and an operator deletes its old files five minutes later.
   - interval: 1m
     input_series:

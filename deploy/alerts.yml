@@ -49,6 +49,17 @@ groups:
             Nothing is lost, but the disk may be failing. `roster cluster show` says what was wrong. Check the disk,
             then delete the set-aside directory in the data directory.
 
+      - alert: RosterClockSkew
+        # The alarm clock-skew begins at 1 s. The metric includes an error of up to half a second from round trips.
+        expr: max by (cluster, job, node) (abs(roster_clock_skew_seconds)) > 2
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "The clock of Roster node {{ $labels.node }} of cluster {{ $labels.cluster }} differs from the others by {{ $value | humanizeDuration }}"
+          description: >-
+            A node whose clock is ahead rejects tokens and certificates before they expire, and a leader with a wrong clock
+            gives wrong dates to events and new tokens. Synchronize the clocks of all nodes with NTP.
+
       - alert: RosterNotReady
         expr: roster_ready == 0
         for: 2m

@@ -6,6 +6,7 @@
 mod advice;
 mod agents;
 mod backups;
+mod clocks;
 mod damaged_disks;
 mod distance;
 mod documents;

@@ -65,6 +65,12 @@ fn service(source: &MetricsSource, to: &mut Families<'_>) -> Result<(), Error> {
         family("disk_healed", "1 while the disk-healed alarm is active, after this node rebuilt its data from the other nodes, else 0."),
         status.map(|status| flag(status.healed_alarm().is_some())),
     )?;
+    let skews_ms = status.map(|status| status.clock_skew.skews_ms()).unwrap_or_default();
+    let skews = Vec::from_iter(skews_ms.iter().map(|(id, ms)| (id.to_string(), *ms as f64 / 1e3)));
+    to.gauges(
+        family("clock_skew", "On the leader: how far each node's clock is ahead of the median of the nodes' clocks. Negative if it is behind.").seconds(),
+        skews.iter().map(|(node, seconds)| (vec![("node", node.as_str())], *seconds)),
+    )?;
     to.gauge(
         family(
             "raft_voters_silent",

@@ -445,6 +445,8 @@ pub struct StatusResponse {
     pub elections: Vec<(u64, Duration)>,
     /// This node's `--datacenter`, and its start time in milliseconds since 1970.
     pub datacenter: (String, u64),
+    /// The responding node's wall clock, in milliseconds since 1970.
+    pub wall_ms: u64,
 }
 
 /// Header of a snapshot transfer. The stream consists of the header's length (four bytes), the

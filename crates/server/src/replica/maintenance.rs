@@ -250,8 +250,9 @@ impl Progress {
 /// this node reports that it is not ready, so that clients use another node. Runs until this node
 /// stops.
 ///
-/// The same loop checks whether full disks block the cluster's writes, and whether the heartbeat
-/// rate is too high. It also samples the load for the dashboard's charts.
+/// The same loop checks whether full disks block the cluster's writes, whether the heartbeat rate is
+/// too high, and whether the nodes' clocks differ. It also samples the load for the dashboard's
+/// charts.
 pub async fn check_leader(
     replica: Arc<Replica>,
     forward: Arc<Forward>,
@@ -277,6 +278,12 @@ pub async fn check_leader(
         };
         let (result, (), ()) =
             tokio::join!(response, check_disks, take_sample(&replica, &status, &samples));
+        // The leader has just read all clocks, when it asked the nodes about their disks.
+        if replica.leader_status.is_self() {
+            status.clock_skew.check();
+        } else {
+            status.clock_skew.clear();
+        }
         let result = match result {
             Ok(Ok(revision)) => {
                 replica.leader_status.record_revision(revision);

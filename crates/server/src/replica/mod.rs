@@ -3,6 +3,7 @@
 //! membership changes ([`members`]) and periodic work ([`maintenance`]). [`raft_node`] bundles all
 //! these components.
 
+pub mod clock_skew;
 pub mod leader_status;
 pub mod maintenance;
 pub mod members;

@@ -16,6 +16,7 @@ use roster_storage::raft_types::PeerNode;
 use roster_world::wall_ms;
 use tokio::time::Instant;
 
+use super::clock_skew::ClockSkew;
 use super::members::{followers_up, voter_limits};
 use super::round_trips::RoundTrips;
 use super::{CAUGHT_UP_WITHIN, Replica};
@@ -51,6 +52,7 @@ pub struct Status {
     /// Counters of client requests.
     traffic: Traffic,
     round_trips: RoundTrips,
+    pub clock_skew: ClockSkew,
     voter_limits: VoterLimits,
     datacenter: (String, u64),
     /// Set if this node has recovered from a damaged disk. Holds the time and reason of the
@@ -77,6 +79,7 @@ impl Status {
             certificates: node.encryption.certificates().cloned(),
             traffic,
             round_trips: RoundTrips::new(node.config.node_id, node.config.election_timeout),
+            clock_skew: ClockSkew::new(node.config.node_id),
             voter_limits: voter_limits(&node.config),
             datacenter: (node.config.datacenter.clone(), wall_ms()),
             healed: node.identity().returns_to.zip(Some(node.data.path().join(SET_ASIDE_DIR))),
@@ -120,6 +123,7 @@ impl Status {
             alarms: self.own_alarms(),
             elections: self.replica.leader_status.elections.ages(),
             datacenter: self.datacenter.clone(),
+            wall_ms: wall_ms(),
         }
     }
 
@@ -131,6 +135,7 @@ impl Status {
     /// Returns the alarms that only this node can detect. A full disk is reported separately.
     fn own_alarms(&self) -> Vec<Alarm> {
         let mut alarms = Vec::from_iter(self.round_trips.alarm());
+        alarms.extend(self.clock_skew.alarms());
         alarms.extend(self.heartbeat_alarm.alarm().into_iter().chain(self.healed_alarm()));
         for (since_ms, detail) in self.leases.shared_ids.describe(self.leases.clock.now()) {
             alarms.push(Alarm::new("shared-id", since_ms, detail));
@@ -198,6 +203,7 @@ impl Status {
         let sent_at = Instant::now();
         let response: StatusResponse = link.call(path::STATUS, &(), STATUS_TIMEOUT).await.ok()?;
         self.round_trips.record(id, sent_at.elapsed());
+        self.clock_skew.record(id, response.wall_ms, sent_at.elapsed());
         for (term, ago) in &response.elections {
             self.replica.leader_status.elections.record(*term, *ago);
         }
