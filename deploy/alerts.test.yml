@@ -522,7 +522,16 @@ tests:
     input_series:
       - { series: 'roster_agent_services_rejected{job="roster-agents", cluster="c", instance="h"}', values: "0x20 2x80" }
       - { series: 'roster_agent_services_replaced{job="roster-agents", cluster="c", instance="h"}', values: "0x4 1x8 0x8 1x80" }
+      - { series: 'roster_agent_token_rejected{job="roster-agents", cluster="c", instance="h"}', values: "0x8 1x80" }
     alert_rule_test:
+      - { eval_time: 2m, alertname: RosterAgentTokenRejected, exp_alerts: [] }
+      - eval_time: 12m
+        alertname: RosterAgentTokenRejected
+        exp_alerts:
+          - exp_labels: { severity: critical, job: roster-agents, cluster: c, instance: h }
+            exp_annotations:
+              summary: Cluster c rejects the token of Roster agent h
+              description: The agent serves its last known data, and its services will be evicted. Give it a valid token.
       - { eval_time: 6m, alertname: RosterAgentServicesRejected, exp_alerts: [] }
       - eval_time: 12m
         alertname: RosterAgentServicesRejected

@@ -351,6 +351,15 @@ groups:
             The services of its host may be missing from the cluster, and its responses may be stale. GET /readyz on the
             agent gives the reason. Check its --endpoint, its token and the network.
 
+      - alert: RosterAgentTokenRejected
+        expr: roster_agent_token_rejected == 1
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "Cluster {{ $labels.cluster }} rejects the token of Roster agent {{ $labels.instance }}"
+          description: >-
+            The agent serves its last known data, and its services will be evicted. Give it a valid token.
+
       - alert: RosterAgentServicesRejected
         expr: roster_agent_services_rejected > 0
         for: 5m

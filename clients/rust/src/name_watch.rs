@@ -126,7 +126,11 @@ impl NameWatch {
                 // An initial state for all names follows.
                 (MarkKind::Compacted, ..) => {}
                 // The node is not at fault, so the next watch may use it again.
-                (MarkKind::Lagging | MarkKind::Forbidden, ..) => return Err(self.ended(&reason())),
+                (MarkKind::Lagging, ..) => return Err(self.ended(&reason())),
+                (MarkKind::Forbidden, ..) => {
+                    self.client.authorization.set_rejected(true);
+                    return Err(self.ended(&reason()));
+                }
                 _ => return Err(self.fail_over(&reason())),
             }
         }
