@@ -554,6 +554,30 @@ tests:
                 the same service. The agent's log names the ids. Stop one of the two, or give each its own id or
                 --hostname.
 
+  # The journals of an agent and of a node stall.
+  - interval: 15s
+    input_series:
+      - { series: 'roster_agent_log_lines_dropped_total{job="roster-agents", cluster="c", instance="h"}', values: "0x20 5x80" }
+      - { series: 'roster_log_lines_dropped_total{job="roster", cluster="c", instance="a"}', values: "0x20 5x80" }
+    alert_rule_test:
+      - { eval_time: 4m, alertname: RosterLogLinesDropped, exp_alerts: [] }
+      - eval_time: 8m
+        alertname: RosterLogLinesDropped
+        exp_alerts:
+          - exp_labels: { severity: warning, job: roster-agents, cluster: c, instance: h }
+            exp_annotations:
+              summary: Roster at h drops log lines
+              description: >-
+                The node or agent keeps working, but its standard error does not accept all lines. Check the process or
+                disk that receives the log, such as the journal.
+          - exp_labels: { severity: warning, job: roster, cluster: c, instance: a }
+            exp_annotations:
+              summary: Roster at a drops log lines
+              description: >-
+                The node or agent keeps working, but its standard error does not accept all lines. Check the process or
+                disk that receives the log, such as the journal.
+      - { eval_time: 20m, alertname: RosterLogLinesDropped, exp_alerts: [] }
+
   # One agent fails a tenth of its DNS queries, another a few of very many.
   - interval: 15s
     input_series:

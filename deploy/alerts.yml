@@ -381,6 +381,15 @@ groups:
             Callers cannot find these services. Two machines have the same name, or two processes on one machine run the
             same service. The agent's log names the ids. Stop one of the two, or give each its own id or --hostname.
 
+      - alert: RosterLogLinesDropped
+        expr: increase(roster_agent_log_lines_dropped_total[10m]) > 0 or increase(roster_log_lines_dropped_total[10m]) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "Roster at {{ $labels.instance }} drops log lines"
+          description: >-
+            The node or agent keeps working, but its standard error does not accept all lines. Check the process or disk
+            that receives the log, such as the journal.
+
       - alert: RosterAgentDnsFails
         expr: >-
           sum without (code) (rate(roster_agent_dns_responses_total{code="SERVFAIL"}[5m]))

@@ -92,6 +92,12 @@ impl Serve {
 /// setting or argument, 3 not found, 4 conflict, 5 no leader or timeout. Commands that run a child
 /// process exit with its exit code.
 pub fn main() -> ExitCode {
+    let code = run();
+    roster_logging::flush();
+    code
+}
+
+fn run() -> ExitCode {
     let matches = Cli::command().get_matches();
     let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|e| e.exit());
     if !matches!(&cli.command, Command::Client(command) if command.spawns_user_command()) {

@@ -2,12 +2,14 @@
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream, UdpSocket};
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::run::{Cluster, Running, ended, roster, within};
+use crate::run::{Cluster, LIMIT, Running, ended, roster, within};
 
 /// An endpoint at which no node listens.
 const NO_NODE: &str = "127.0.0.1:1";
@@ -243,4 +245,66 @@ async fn error_responses_on_the_consul_port_are_logged_without_the_query() {
         assert_eq!(line["status"], status, "{line}");
         assert_eq!(line["client"], "127.0.0.1", "{line}");
     }
+}
+
+/// Sends an HTTP request to a local port, and returns the whole response.
+fn get(address: &str, path: &str) -> String {
+    let mut socket = TcpStream::connect(address).expect("it listens");
+    socket.set_read_timeout(Some(LIMIT)).expect("a timeout");
+    socket.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes()).expect("it is sent");
+    let mut response = String::new();
+    socket.read_to_string(&mut response).expect("a response");
+    response
+}
+
+/// Starts an agent, and makes it log while nobody reads, until it has to drop lines.
+async fn agent_with_a_full_log() -> Running {
+    let arguments = ["agent", "--listen=127.0.0.1:0", "--log=debug", "--log-format=json"];
+    let mut agent = Running::start(&arguments, NO_NODE);
+    let serving = parse(&agent.error_with("serving Consul's agent API").await);
+    let address = serving["address"].as_str().expect("an address");
+    let unknown = format!("/{}", "x".repeat(256));
+    loop {
+        for _ in 0..100 {
+            get(address, &unknown);
+        }
+        let metrics = get(address, "/metrics");
+        let mut lines = metrics.lines();
+        let dropped = lines.find_map(|it| it.strip_prefix("roster_agent_log_lines_dropped_total "));
+        if dropped.expect("a metric") != "0" {
+            return agent;
+        }
+    }
+}
+
+#[tokio::test]
+async fn an_agent_responds_while_nobody_reads_its_log_and_later_reports_the_dropped_lines() {
+    let mut agent = agent_with_a_full_log().await;
+    let report = parse(&agent.error_with("dropped log lines").await);
+    assert!(report["lines"].as_u64() > Some(0), "{report}");
+}
+
+#[tokio::test]
+async fn an_agent_exits_while_nobody_reads_its_log() {
+    let agent = agent_with_a_full_log().await;
+    assert_eq!(agent.signal(Signal::TERM).await, Some(0));
+}
+
+#[tokio::test]
+async fn a_full_standard_error_keeps_no_command_from_running_or_exiting() {
+    let (_unread, full) = UnixStream::pair().expect("a socket, like that of the journal");
+    full.set_nonblocking(true).expect("it is set");
+    while (&full).write(&[0; 1_024]).is_ok() {}
+    full.set_nonblocking(false).expect("it is set");
+    let exit_code = async |arguments: &[&str]| {
+        let mut command = roster(arguments, NO_NODE);
+        command.stderr(OwnedFd::from(full.try_clone().expect("a copy")));
+        let mut process = command.spawn().expect("it starts");
+        within("its exit", process.wait()).await.expect("a status").code()
+    };
+    let codes = tokio::join!(
+        exit_code(&["run", "pay", "--", "sh", "-c", "exit 7"]),
+        exit_code(&["serve", "--node-id=1"]),
+    );
+    assert_eq!(codes, (Some(7), Some(2)));
 }

@@ -8,7 +8,7 @@ use tokio::io::{AsyncBufRead, AsyncBufReadExt, BufReader, Lines};
 use tokio::process::{Child, ChildStderr, ChildStdout, Command};
 
 /// Timeout of each step. Generous, because the machine may be busy with other tests.
-const LIMIT: Duration = Duration::from_secs(90);
+pub const LIMIT: Duration = Duration::from_secs(90);
 
 pub async fn within<T>(what: &str, future: impl Future<Output = T>) -> T {
     let late = |_| panic!("waited {LIMIT:?} in vain for {what}");

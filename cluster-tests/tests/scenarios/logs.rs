@@ -65,7 +65,11 @@ async fn the_access_log_has_a_line_for_each_request() {
     let heartbeat = "/v1/apps/pay/instances/a/heartbeat";
     send(&at, Method::PUT, heartbeat, "heartbeat").await;
     send(&at, Method::GET, "/nowhere", "nowhere").await;
-    let lines = lines(&cluster, 1);
+    let lines = until("the last request is logged", READY_WITHIN, async || {
+        let lines = lines(&cluster, 1);
+        if of_request(&lines, "nowhere").is_empty() { Err("not yet") } else { Ok(lines) }
+    })
+    .await;
     let heartbeat = of_request(&lines, "heartbeat");
     assert_eq!(heartbeat.len(), 1, "{heartbeat:?}");
     assert_eq!(heartbeat[0]["route"], "/v1/apps/{app}/instances/{id}/heartbeat");

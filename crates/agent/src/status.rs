@@ -161,6 +161,9 @@ async fn metrics(State(status): State<Arc<Status>>) -> impl IntoResponse {
     );
     let help = "Connections that were closed to stay within the connection limit";
     registry.register("connections_closed", help, counters.closed_connections.clone());
+    let help = "Log lines that were dropped because standard error did not accept them";
+    let dropped = ConstCounter::new(roster_logging::dropped_lines());
+    registry.register("log_lines_dropped", help, dropped);
     registry.register("xds_streams", "Open xDS streams", counters.xds_streams.clone());
     let help = "xDS streams closed because of a client error or a limit";
     registry.register("xds_streams_rejected", help, counters.xds_streams_rejected.clone());

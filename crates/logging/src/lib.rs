@@ -1,9 +1,14 @@
-//! Logging for nodes and agents: lines of text or JSON on standard error.
+//! Logging for nodes and agents: lines of text or JSON on standard error. Logging never
+//! blocks: a thread writes the lines from a bounded queue.
 
-use std::fmt;
+mod queue;
+
+use std::backtrace::{Backtrace, BacktraceStatus};
 use std::io::{self, IsTerminal, Write};
+use std::panic::{self, PanicHookInfo};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::mpsc;
+use std::sync::{OnceLock, mpsc};
+use std::{fmt, thread};
 
 use serde::{Deserialize, Serialize};
 use tracing::level_filters::LevelFilter;
@@ -17,6 +22,8 @@ use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::registry::LookupSpan;
 use tracing_subscriber::util::{SubscriberInitExt, TryInitError};
 
+use crate::queue::Queue;
+
 /// The target of the node's audit log lines.
 pub const AUDIT: &str = "roster::audit";
 
@@ -25,6 +32,9 @@ pub const AUDIT: &str = "roster::audit";
 pub const COMMAND: &str = "roster::command";
 
 static IS_JSON: AtomicBool = AtomicBool::new(false);
+
+/// The lines that wait for standard error. Set once logging has started.
+static QUEUE: OnceLock<Queue> = OnceLock::new();
 
 /// Filters for noisy dependencies.
 ///
@@ -55,6 +65,8 @@ pub enum LogError {
     Filter(String),
     #[error(transparent)]
     Started(#[from] TryInitError),
+    #[error("cannot start the thread that writes the log: {0}")]
+    Thread(io::Error),
 }
 
 /// Parses a log filter: a comma-separated list of directives. Spaces and empty directives are
@@ -83,7 +95,7 @@ pub fn filter(filter: &str) -> Result<Targets, LogError> {
 }
 
 /// Starts logging to standard error. Each line is also written to `copy`; pass [`io::sink`] to
-/// discard it. Call this once per process.
+/// discard it. Call this once per process, and [`flush`] before the process exits.
 ///
 /// # Errors
 /// Fails if `directives` is not a valid filter, or if logging has already been started.
@@ -93,9 +105,59 @@ pub fn start(
     copy: impl for<'a> MakeWriter<'a> + Send + Sync + 'static,
 ) -> Result<(), LogError> {
     let has_colours = io::stderr().is_terminal();
-    subscriber(filter(directives)?, format, io::stderr.and(copy), has_colours).try_init()?;
+    let filter = filter(directives)?;
+    let writer = thread::Builder::new().name("log".into());
+    writer
+        .spawn(|| QUEUE.wait().write_forever(io::stderr(), report_dropped))
+        .map_err(LogError::Thread)?;
+    let queue = QUEUE.get_or_init(Queue::default);
+    subscriber(filter, format, (move || queue).and(copy), has_colours).try_init()?;
     IS_JSON.store(format == LogFormat::Json, Ordering::Relaxed);
+    panic::set_hook(Box::new(report_panic));
     Ok(())
+}
+
+fn report_dropped(lines: u64) {
+    tracing::warn!(
+        target: COMMAND,
+        lines,
+        "dropped log lines, because standard error did not accept them; check the process or disk \
+         that receives the log"
+    );
+}
+
+/// Reports a panic like the default hook, which would block on a full pipe.
+fn report_panic(panic: &PanicHookInfo<'_>) {
+    write_line(&format!("thread '{}' {panic}", thread::current().name().unwrap_or("<unnamed>")));
+    let backtrace = Backtrace::capture();
+    if backtrace.status() == BacktraceStatus::Captured {
+        write_line(&format!("stack backtrace:\n{backtrace}"));
+    }
+    // The process may be about to end.
+    flush();
+}
+
+/// Writes a line of plain text to standard error, and ignores errors. Once logging has started, the
+/// line goes through the log's queue, so this does not block.
+pub fn write_line(text: &str) {
+    let line = format!("{text}\n");
+    match QUEUE.get() {
+        Some(queue) => queue.push(line.as_bytes()),
+        None => drop(io::stderr().write_all(line.as_bytes())),
+    }
+}
+
+/// Waits up to a second until all queued lines are written to standard error.
+pub fn flush() {
+    if let Some(queue) = QUEUE.get() {
+        queue.flush();
+    }
+}
+
+/// Returns the number of lines that this process has dropped, because standard error did not accept
+/// them.
+pub fn dropped_lines() -> u64 {
+    QUEUE.get().map_or(0, Queue::dropped)
 }
 
 /// Returns true if this process logs JSON. If so, it must not write plain text to standard error.
@@ -136,8 +198,7 @@ fn subscriber(
         .with_max_level(LevelFilter::TRACE)
         .with_writer(writer)
         .with_ansi(has_colours)
-        // Otherwise a failed write to standard error would be reported on standard error, which
-        // panics if standard error is closed.
+        // These errors would be written directly to standard error, which may block or panic.
         .log_internal_errors(false)
         .with_target(false);
     match format {

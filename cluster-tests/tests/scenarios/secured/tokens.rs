@@ -116,9 +116,12 @@ async fn a_quiet_log_names_who_sent_forbidden_items_read_a_backup_or_asked_to_ch
     // The audit line is written before the outcome is known, because the client may disconnect
     // first.
     admin.delete("/v1/cluster/nodes/7").await.expect_err("there is no such node");
-    let log = cluster.last_log(1);
     for words in ["join cart", "for a backup", "asked to remove node 7"] {
-        assert!(log.contains(words), "no {words:?} in {log}");
+        until(&format!("the log has {words:?}"), READY_WITHIN, async || {
+            let log = cluster.last_log(1);
+            if log.contains(words) { Ok(()) } else { Err(log) }
+        })
+        .await;
     }
 }
 

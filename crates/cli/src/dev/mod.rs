@@ -6,7 +6,7 @@ mod ports;
 
 use std::ffi::OsString;
 use std::fs::{DirEntry, File};
-use std::io::{self, IsTerminal, Write};
+use std::io::{self, IsTerminal};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -464,15 +464,11 @@ async fn forward_logs(id: u16, stream: impl AsyncRead + Unpin) {
     let no_color = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
     let coloured = io::stderr().is_terminal() && !no_color;
     while let Ok(Some(line)) = lines.next_line().await {
-        let mut out = io::stderr().lock();
-        let written = if coloured {
+        if coloured {
             let colour = COLOURS[usize::from(id - 1) % COLOURS.len()];
-            writeln!(out, "\x1b[{colour}mnode {id} |\x1b[0m {line}")
+            roster_logging::write_line(&format!("\x1b[{colour}mnode {id} |\x1b[0m {line}"));
         } else {
-            writeln!(out, "node {id} | {line}")
-        };
-        if written.is_err() {
-            return;
+            roster_logging::write_line(&format!("node {id} | {line}"));
         }
     }
 }

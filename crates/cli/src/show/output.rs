@@ -174,7 +174,7 @@ pub fn fail(code: u8, problem: &dyn std::fmt::Display) -> ExitCode {
         tracing::error!(target: roster_logging::COMMAND, "{problem}");
     } else {
         // If stderr is closed, the exit code still reports the failure.
-        let _ = writeln!(io::stderr(), "roster: {problem}");
+        roster_logging::write_line(&format!("roster: {problem}"));
     }
     ExitCode::from(code)
 }
@@ -308,7 +308,7 @@ pub fn note(text: &str) {
     if roster_logging::is_json() {
         tracing::warn!(target: roster_logging::COMMAND, "{text}");
     } else {
-        let _ = writeln!(io::stderr(), "roster: {}", escaped(text));
+        roster_logging::write_line(&format!("roster: {}", escaped(text)));
     }
 }
 

@@ -63,6 +63,7 @@ pub fn on_signal() -> io::Result<CancellationToken> {
     let StopSignals { stop, force } = on_signals()?;
     tokio::spawn(async move {
         force.cancelled().await;
+        roster_logging::flush();
         std::process::exit(130);
     });
     Ok(stop)

@@ -207,6 +207,13 @@ fn writes(source: &MetricsSource, to: &mut Families<'_>) -> Result<(), Error> {
     )?;
     to.counter(
         family(
+            "log_lines_dropped",
+            "Log lines that were dropped because standard error did not accept them.",
+        ),
+        Some(roster_logging::dropped_lines() as f64),
+    )?;
+    to.counter(
+        family(
             "nodes_admitted",
             "Number of times that this node, as the leader, started to add a new node or a node with a replaced disk.",
         ),

@@ -106,6 +106,7 @@ pub fn raise_file_limit() {
 /// Re-executes the current binary in place, with the same process id, arguments and environment.
 /// Returns only if that fails.
 pub fn restart() -> std::io::Error {
+    roster_logging::flush();
     let mut arguments = std::env::args_os();
     match std::env::current_exe() {
         Ok(binary) => {
