@@ -508,7 +508,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, job: roster-agents, cluster: c, instance: h }
             exp_annotations:
-              summary: Roster agent h has lost contact with cluster c
+              summary: Roster agent h of cluster c is not ready
               description: >-
                 The services of its host may be missing from the cluster, and its responses may be stale. GET /readyz on
                 the agent gives the reason. Check its --endpoint, its token and the network.
@@ -577,6 +577,23 @@ tests:
                 The node or agent keeps working, but its standard error does not accept all lines. Check the process or
                 disk that receives the log, such as the journal.
       - { eval_time: 20m, alertname: RosterLogLinesDropped, exp_alerts: [] }
+
+  # The disk of an agent is full for a while.
+  - interval: 15s
+    input_series:
+      - { series: 'roster_agent_files_unwritten{job="roster-agents", cluster="c", instance="h"}', values: "0x8 2x20 0x20" }
+    alert_rule_test:
+      - { eval_time: 2m, alertname: RosterAgentCannotWrite, exp_alerts: [] }
+      - eval_time: 5m
+        alertname: RosterAgentCannotWrite
+        exp_alerts:
+          - exp_labels: { severity: warning, job: roster-agents, cluster: c, instance: h }
+            exp_annotations:
+              summary: Roster agent h cannot write to its data directory
+              description: >-
+                The agent works from memory, and would lose its latest registrations in a restart. Its log names the files
+                and the cause. Free space in its data directory, or repair the disk.
+      - { eval_time: 10m, alertname: RosterAgentCannotWrite, exp_alerts: [] }
 
   # One agent fails a tenth of its DNS queries, another a few of very many.
   - interval: 15s

@@ -346,7 +346,7 @@ groups:
         for: 2m
         labels: { severity: warning }
         annotations:
-          summary: "Roster agent {{ $labels.instance }} has lost contact with cluster {{ $labels.cluster }}"
+          summary: "Roster agent {{ $labels.instance }} of cluster {{ $labels.cluster }} is not ready"
           description: >-
             The services of its host may be missing from the cluster, and its responses may be stale. GET /readyz on the
             agent gives the reason. Check its --endpoint, its token and the network.
@@ -389,6 +389,16 @@ groups:
           description: >-
             The node or agent keeps working, but its standard error does not accept all lines. Check the process or disk
             that receives the log, such as the journal.
+
+      - alert: RosterAgentCannotWrite
+        expr: roster_agent_files_unwritten > 0
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "Roster agent {{ $labels.instance }} cannot write to its data directory"
+          description: >-
+            The agent works from memory, and would lose its latest registrations in a restart. Its log names the files
+            and the cause. Free space in its data directory, or repair the disk.
 
       - alert: RosterAgentDnsFails
         expr: >-

@@ -2,6 +2,7 @@
 
 mod cache;
 mod datacenter;
+mod disks;
 mod dns;
 mod duplicates;
 mod fail_static;

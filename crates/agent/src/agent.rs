@@ -129,6 +129,7 @@ impl Agent {
             store.persist(tasks, file, cache.changed.clone(), move || cache.to_persisted());
         }
 
+        tasks.spawn(store.clone().retry_writes());
         tasks.spawn(registrar.clone().watch_checks());
         let registrar = registrar.clone();
         let changed = registrar.state_changed.clone();

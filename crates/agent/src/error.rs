@@ -1,4 +1,4 @@
-//! Errors that prevent an agent from starting or from persisting its services.
+//! Errors that prevent an agent from starting.
 
 use std::io;
 use std::net::SocketAddr;

@@ -12,7 +12,6 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::cache::Cache;
 use crate::checks::LastResult;
-use crate::error::AgentError;
 use crate::host::SharedHost;
 use crate::publish::Progress;
 use crate::store::{STATE, Store, boot_id};
@@ -72,14 +71,14 @@ impl Registrar {
     }
 
     /// Writes the registrations of Consul clients to the data directory, if there is one.
-    pub async fn save(&self) -> Result<(), AgentError> {
-        self.store.save(|| self.host.lock().to_store()).await
+    pub async fn save(&self) {
+        self.store.save(|| self.host.lock().to_store()).await;
     }
 
     /// Writes the [`RestartState`] to disk immediately. Does nothing if the agent has no data
     /// directory.
-    pub async fn save_restart_state(&self) -> Result<(), AgentError> {
-        self.store.write_now(&STATE, || self.restart_state()).await.map(drop)
+    pub async fn save_restart_state(&self) {
+        self.store.write_now(&STATE, || self.restart_state()).await;
     }
 
     pub fn restart_state(&self) -> RestartState {
@@ -104,8 +103,8 @@ impl Registrar {
                 (has_removed, host.next_due())
             };
             self.state_changed.notify_one();
-            if has_removed && let Err(error) = self.save().await {
-                tracing::warn!(%error, "cannot persist the removal of a service");
+            if has_removed {
+                self.save().await;
             }
             let latest = Instant::now() + PERSIST_EVERY;
             let deadline = due.map_or(latest, |it| it.min(latest));

@@ -26,6 +26,7 @@ use crate::error::AgentError;
 use crate::metrics::{Label, Metrics};
 use crate::publish::UNACKNOWLEDGED;
 use crate::registrar::Registrar;
+use crate::store::Store;
 
 const CONNECTIONS_MAX: u64 = 64;
 
@@ -38,6 +39,16 @@ struct Status {
     datacenters: Arc<Datacenters>,
     metrics: Metrics,
     tenants: TenantAgents,
+    store: Arc<Store>,
+}
+
+impl Status {
+    /// Returns the files that the agent or its tenants cannot write, each with the cause.
+    fn unwritten(&self) -> Vec<String> {
+        let tenants = self.tenants.lock();
+        let stores = [&self.store].into_iter().chain(tenants.values().map(Agent::store));
+        stores.flat_map(|store| store.unwritten()).collect()
+    }
 }
 
 /// Serves `/metrics` and `/readyz` on `address` until the agent stops, and returns the bound
@@ -63,6 +74,7 @@ pub(crate) fn router(agent: &Agent) -> Router {
         datacenters: agent.datacenters().clone(),
         metrics: agent.metrics().clone(),
         tenants: agent.tenants().clone(),
+        store: agent.store().clone(),
     };
     Router::new()
         .route("/metrics", get(metrics))
@@ -77,6 +89,12 @@ fn check_ready(status: &Status) -> Result<(), String> {
     if let Some(Unknown::Rejected(why)) = &failure {
         return Err(format!(
             "the nodes reject the agent's token, so it serves the last known data: {why}"
+        ));
+    }
+    if let Some(file) = status.unwritten().first() {
+        return Err(format!(
+            "cannot write {file}; the agent works from memory, so free space in its data \
+             directory or repair the disk before a restart"
         ));
     }
     let has_services = !status.registrar.host.wanted().instances.is_empty();
@@ -134,6 +152,8 @@ async fn metrics(State(status): State<Arc<Status>>) -> impl IntoResponse {
         "Services whose id is registered by another process",
         replaced,
     );
+    let help = "Files in the data directory whose latest write has failed";
+    registry.register("files_unwritten", help, gauge(status.unwritten().len()));
     let apps = gauge(caches.iter().map(|it| it.apps).sum());
     registry.register("cache_apps", "Apps that the agent watches", apps);
     let instances = gauge(caches.iter().map(|it| it.instances).sum());

@@ -1,8 +1,12 @@
 //! The agent's data directory. It stores the registrations of Consul clients, which must survive a
 //! power failure because many of those clients register only once. It also stores state files that
 //! let the agent restart without its clients noticing. Those files are safe to lose.
+//!
+//! A write that fails, as on a full disk, fails no request. The agent goes on from memory, and the
+//! store retries the write until it succeeds.
 
 use std::borrow::Cow;
+use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
@@ -55,6 +59,9 @@ impl StateFile {
 /// Maximum average write rate for each state file. Larger files are written less often.
 const BYTES_PER_SECOND: f64 = 100_000.0;
 
+/// Interval at which failed writes are retried.
+const RETRY_EVERY: Duration = Duration::from_secs(5);
+
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Stored {
     pub service: Service,
@@ -67,15 +74,33 @@ pub(crate) struct Stored {
 }
 
 /// The data directory, if there is one.
-pub(crate) struct Store(Option<Directory>);
+pub(crate) struct Store(Option<Arc<Directory>>);
 
 struct Directory {
     path: PathBuf,
-    /// The directory's device and inode numbers.
+    /// The directory's device and inode numbers, or zeros if it could not be created at startup.
     numbers: [u64; 2],
-    /// The file lock that keeps other agents out until this one stops. The mutex also serializes
-    /// writes.
-    lock: Arc<Mutex<Option<Lock>>>,
+    /// The mutex also serializes writes.
+    access: Arc<Mutex<Access>>,
+    /// The files whose latest write has failed, by name.
+    unwritten: parking_lot::Mutex<BTreeMap<String, Unwritten>>,
+}
+
+enum Access {
+    /// The directory could not be created yet. Each write tries again.
+    Missing,
+    /// The file lock keeps other agents out until this one stops.
+    Locked {
+        _lock: Lock,
+    },
+    Closed,
+}
+
+#[derive(Clone)]
+struct Unwritten {
+    bytes: Arc<[u8]>,
+    durability: Durability,
+    cause: String,
 }
 
 struct Lock(File);
@@ -88,20 +113,105 @@ impl Drop for Lock {
     }
 }
 
-impl Store {
-    pub fn open(dir: Option<&Path>) -> Result<Self, AgentError> {
-        let Some(path) = dir else { return Ok(Self(None)) };
-        let created = DirBuilder::new().recursive(true).mode(0o700).create(path);
-        created.map_err(|e| AgentError::io("create", path, e))?;
-        let lock = File::open(path).map_err(|e| AgentError::io("open", path, e))?;
-        lock.try_lock().map_err(|e| match e {
+impl Lock {
+    fn acquire(path: &Path) -> Result<Self, AgentError> {
+        let file = File::open(path).map_err(|e| AgentError::io("open", path, e))?;
+        file.try_lock().map_err(|e| match e {
             fs::TryLockError::WouldBlock => AgentError::InUse { path: path.into() },
             fs::TryLockError::Error(e) => AgentError::io("lock", path, e),
         })?;
-        let about = lock.metadata().map_err(|e| AgentError::io("open", path, e))?;
-        let numbers = [about.dev(), about.ino()];
-        let lock = Arc::new(Some(Lock(lock)).into());
-        Ok(Self(Some(Directory { path: path.into(), numbers, lock })))
+        Ok(Self(file))
+    }
+}
+
+fn create_dir(path: &Path) -> io::Result<()> {
+    DirBuilder::new().recursive(true).mode(0o700).create(path)
+}
+
+impl Directory {
+    /// Replaces the file `name`. If that fails, retains the contents for a retry. Blocks the thread.
+    fn write(&self, access: &mut Access, name: &str, bytes: Arc<[u8]>, durability: Durability) {
+        let path = self.path.join(name);
+        let written = match access {
+            Access::Closed => return,
+            Access::Locked { .. } => replace(&path, &bytes, durability),
+            Access::Missing => create_dir(&self.path).and_then(|()| {
+                let lock = Lock::acquire(&self.path).map_err(io::Error::other)?;
+                *access = Access::Locked { _lock: lock };
+                replace(&path, &bytes, durability)
+            }),
+        };
+        let file = path.display();
+        let Err(error) = written else {
+            if self.unwritten.lock().remove(name).is_some() {
+                tracing::info!(%file, "a file could be written again");
+            }
+            return;
+        };
+        let unwritten = Unwritten { bytes, durability, cause: error.kind().to_string() };
+        if self.unwritten.lock().insert(name.into(), unwritten).is_none() {
+            tracing::error!(
+                %file,
+                %error,
+                "cannot write a file; going on from memory and retrying. Free space on the disk \
+                 or repair it before the agent restarts, or the latest changes will be lost"
+            );
+        }
+    }
+
+    /// Retries all failed writes.
+    async fn retry(self: &Arc<Self>) {
+        if self.unwritten.lock().is_empty() {
+            return;
+        }
+        let mut access = self.access.clone().lock_owned().await;
+        let dir = self.clone();
+        let retried = roster_world::blocking(move || {
+            let mut files = Vec::from_iter(dir.unwritten.lock().clone());
+            // If there is only a little room, the files that must not be lost get it.
+            files.sort_by_key(|(_, file)| file.durability != Durability::Fsync);
+            for (name, Unwritten { bytes, durability, .. }) in files {
+                dir.write(&mut access, &name, bytes, durability);
+            }
+        });
+        drop(retried.await);
+    }
+}
+
+impl Store {
+    /// Creates and locks the directory. If the disk is full or a file is in the way, a later write
+    /// creates it.
+    pub fn open(dir: Option<&Path>) -> Result<Self, AgentError> {
+        use io::ErrorKind::{NotADirectory, QuotaExceeded, StorageFull};
+        let Some(path) = dir else { return Ok(Self(None)) };
+        let (access, numbers) = match create_dir(path) {
+            Ok(()) => {
+                let lock = Lock::acquire(path)?;
+                let about = lock.0.metadata().map_err(|e| AgentError::io("open", path, e))?;
+                (Access::Locked { _lock: lock }, [about.dev(), about.ino()])
+            }
+            Err(e) if matches!(e.kind(), StorageFull | QuotaExceeded | NotADirectory) => {
+                (Access::Missing, [0; 2])
+            }
+            Err(e) => return Err(AgentError::io("create", path, e)),
+        };
+        let access = Arc::new(Mutex::new(access));
+        let dir = Directory { path: path.into(), numbers, access, unwritten: Default::default() };
+        Ok(Self(Some(Arc::new(dir))))
+    }
+
+    /// Retries failed writes until the agent stops.
+    pub async fn retry_writes(self: Arc<Self>) {
+        while let Some(dir) = &self.0 {
+            sleep(RETRY_EVERY).await;
+            dir.retry().await;
+        }
+    }
+
+    /// Returns each file whose latest write has failed, as `NAME: CAUSE`.
+    pub fn unwritten(&self) -> Vec<String> {
+        let Some(dir) = &self.0 else { return Vec::new() };
+        dir.unwritten.lock().iter().map(|(name, file)| format!("{name}: {}", file.cause)).collect()
     }
 
     /// Returns a string that identifies this directory. It changes after a reboot, and differs for
@@ -111,10 +221,15 @@ impl Store {
         format!("{} {device:016x} {inode:016x}", boot_id())
     }
 
-    /// Releases the directory lock, so that another agent can use the directory.
+    /// Retries failed writes for the last time. Then releases the directory lock, so that another
+    /// agent can use the directory.
     pub async fn close(&self) {
-        if let Some(dir) = &self.0 {
-            dir.lock.lock().await.take();
+        let Some(dir) = &self.0 else { return };
+        dir.retry().await;
+        *dir.access.lock().await = Access::Closed;
+        for name in std::mem::take(&mut *dir.unwritten.lock()).into_keys() {
+            let path = dir.path.join(name);
+            tracing::error!(file = %path.display(), "stopping without the latest changes to a file that cannot be written");
         }
     }
 
@@ -137,19 +252,12 @@ impl Store {
 
     /// Waits for earlier writes to finish, then replaces the persisted registrations with the
     /// result of `services`.
-    pub async fn save(&self, services: impl FnOnce() -> Vec<Stored>) -> Result<(), AgentError> {
-        self.write(SERVICES, Durability::Fsync, services, |it| Ok(serde_json::to_vec(it)?))
-            .await
-            .map(drop)
+    pub async fn save(&self, services: impl FnOnce() -> Vec<Stored>) {
+        self.write(SERVICES, Durability::Fsync, services, |it| Ok(serde_json::to_vec(it)?)).await;
     }
 
-    pub async fn save_secrets(
-        &self,
-        secrets: impl FnOnce() -> Vec<String>,
-    ) -> Result<(), AgentError> {
-        self.write(SECRETS, Durability::Fsync, secrets, |it| Ok(it.join("\n").into()))
-            .await
-            .map(drop)
+    pub async fn save_secrets(&self, secrets: impl FnOnce() -> Vec<String>) {
+        self.write(SECRETS, Durability::Fsync, secrets, |it| Ok(it.join("\n").into())).await;
     }
 
     /// Loads a state file. Returns the default value if the file is missing or damaged.
@@ -173,7 +281,7 @@ impl Store {
         &self,
         StateFile(name, _): &StateFile,
         content: impl FnOnce() -> T,
-    ) -> Result<usize, AgentError> {
+    ) -> usize {
         self.write(name, Durability::NoFsync, content, |it| {
             rmp_serde::to_vec_named(it).map_err(io::Error::other)
         })
@@ -203,18 +311,13 @@ impl Store {
         stop: &CancellationToken,
         content: impl Fn() -> T,
     ) {
-        let mut was_failing = false;
         while self.0.is_some() {
             let is_last = stop.run_until_cancelled(changed.notified()).await.is_none();
-            let written = self.write_now(file, &content).await;
-            if let (Err(why), false) = (&written, was_failing) {
-                tracing::warn!(error = %why, "cannot write a state file; if the agent restarts, it may lose state, which can affect its clients");
-            }
-            was_failing = written.is_err();
+            let size = self.write_now(file, &content).await;
             if is_last {
                 return;
             }
-            let pause = Duration::from_secs_f64(written.unwrap_or(0) as f64 / BYTES_PER_SECOND);
+            let pause = Duration::from_secs_f64(size as f64 / BYTES_PER_SECOND);
             stop.run_until_cancelled(sleep(pause.max(file.1))).await;
         }
     }
@@ -223,31 +326,40 @@ impl Store {
         let Some(path) = self.0.as_ref().map(|it| it.path.join(name)) else { return Ok(None) };
         match fs::read(&path) {
             Ok(bytes) => Ok(Some((path, bytes))),
-            Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(e) if is_absent(&e) => Ok(None),
             Err(e) => Err(AgentError::io("read", path, e)),
         }
     }
 
+    /// Writes a file, and returns its size. If that fails, the write is retried later.
     async fn write<T: Send + 'static>(
         &self,
         name: &str,
         durability: Durability,
         content: impl FnOnce() -> T,
         encode: fn(&T) -> io::Result<Vec<u8>>,
-    ) -> Result<usize, AgentError> {
-        let Some(dir) = &self.0 else { return Ok(0) };
+    ) -> usize {
+        let Some(dir) = self.0.clone() else { return 0 };
         // The write continues even if the caller is cancelled, so it must own the lock guard.
-        let guard = dir.lock.clone().lock_owned().await;
-        let path = dir.path.join(name);
-        let to = path.clone();
+        let mut access = dir.access.clone().lock_owned().await;
+        let file = name.to_owned();
         let content = content();
         let written = roster_world::blocking(move || {
-            guard.as_ref().ok_or_else(|| io::Error::other("the agent has stopped"))?;
             let bytes = encode(&content)?;
-            replace(&to, &bytes, durability).map(|()| bytes.len())
+            let size = bytes.len();
+            dir.write(&mut access, &file, bytes.into(), durability);
+            io::Result::Ok(size)
         });
-        written.await.flatten().map_err(|e| AgentError::io("write", path, e))
+        written.await.flatten().unwrap_or_else(|error| {
+            tracing::error!(file = name, %error, "cannot encode a file; please report this bug");
+            0
+        })
     }
+}
+
+/// Returns whether an error means that there is nothing at a path.
+pub(crate) fn is_absent(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory)
 }
 
 /// Returns an id that changes with every reboot. It is empty on systems other than Linux.
@@ -271,5 +383,10 @@ fn replace(path: &Path, bytes: &[u8], durability: Durability) -> io::Result<()> 
         return Ok(());
     }
     // Only the owner can read the file, which matters: session ids and check headers are secret.
-    atomic_file::replace(path, bytes, durability)
+    atomic_file::replace(path, bytes, durability).inspect_err(|_| {
+        // A partly written file would take the last free space from more important ones.
+        let mut temporary = path.as_os_str().to_owned();
+        temporary.push(atomic_file::TEMPORARY_SUFFIX);
+        drop(fs::remove_file(temporary));
+    })
 }

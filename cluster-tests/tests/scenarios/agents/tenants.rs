@@ -21,7 +21,7 @@ const NOTICES_WITHIN: Duration = Duration::from_secs(6);
 
 /// Starts an agent whose own token has full access to `cart`. Also returns a client for the port
 /// that accepts callers' tokens.
-async fn start(cluster: &Cluster) -> (Host, Client) {
+pub(super) async fn start(cluster: &Cluster) -> (Host, Client) {
     let token = format!("rst_host_{}", "H".repeat(43));
     let host =
         Host::with(&format!("http://{}", cluster.api(1)), Some(token), lasting(1), Vec::new());
@@ -29,19 +29,19 @@ async fn start(cluster: &Cluster) -> (Host, Client) {
     (host, Client::new([(0, port.expect("it listens"))].into()))
 }
 
-async fn secured() -> Cluster {
+pub(super) async fn secured() -> Cluster {
     let cluster = node_with_tokens().await;
     put_secret(&cluster, "host", "H", json!({"grants": ["join cart"]})).await;
     cluster
 }
 
 /// Rotates the secret of the token `team`, which may join `pay`, and returns a client that uses it.
-async fn team(cluster: &Cluster, port: &Client, letter: &str, overlap: &str) -> Client {
+pub(super) async fn team(cluster: &Cluster, port: &Client, letter: &str, overlap: &str) -> Client {
     let body = json!({"grants": ["join pay"], "overlap": overlap});
     port.with_token(Some(put_secret(cluster, "team", letter, body).await))
 }
 
-async fn register(caller: &Client, app: &str) -> u16 {
+pub(super) async fn register(caller: &Client, app: &str) -> u16 {
     let body = json!({"Name": app, "Check": {"TTL": "1h", "Status": "passing"}});
     status(caller.at(0).put("/v1/agent/service/register", &body).await)
 }

@@ -114,10 +114,9 @@ fn put_service(host: &mut Host, service: Service) -> Result<(), Rejection> {
 
 /// Persists a change and waits briefly for the cluster to receive it, so that the client's next
 /// read sees it.
-async fn settle(registrar: &Registrar, id: &str) -> Result<Option<Error>, Rejection> {
-    let (saved, rejection) = tokio::join!(registrar.save(), registrar.flush(id));
-    saved.map_err(|why| (StatusCode::INTERNAL_SERVER_ERROR, format!("{why}\n")))?;
-    Ok(rejection)
+async fn settle(registrar: &Registrar, id: &str) -> Option<Error> {
+    let ((), rejection) = tokio::join!(registrar.save(), registrar.flush(id));
+    rejection
 }
 
 async fn register(
@@ -188,12 +187,12 @@ async fn keep_or_undo(
     id: &str,
     before: Option<Service>,
 ) -> Result<(), Rejection> {
-    let Some(Error::Rejected(problem)) = settle(registrar, id).await? else { return Ok(()) };
+    let Some(Error::Rejected(problem)) = settle(registrar, id).await else { return Ok(()) };
     registrar.host.change(|host| match before {
         Some(before) => host.put(Origin::Port, before),
         None => host.remove(id),
     });
-    settle(registrar, id).await?;
+    settle(registrar, id).await;
     Err((StatusCode::FORBIDDEN, format!("the cluster rejected the service: {}\n", problem.detail)))
 }
 
@@ -203,7 +202,8 @@ async fn deregister(
 ) -> Result<(), Rejection> {
     let _guard = writes.lock(&id).await;
     writes.registrar.host.change(|host| changeable(host, &id).map(|_| host.remove(&id)))?;
-    settle(&writes.registrar, &id).await.map(drop)
+    settle(&writes.registrar, &id).await;
+    Ok(())
 }
 
 async fn maintenance(
@@ -220,7 +220,8 @@ async fn maintenance(
     if !writes.registrar.host.change(|host| host.force(&id, health)) {
         return Err(unknown("service", &id));
     }
-    settle(&writes.registrar, &id).await.map(drop)
+    settle(&writes.registrar, &id).await;
+    Ok(())
 }
 
 async fn register_check(
@@ -237,7 +238,8 @@ async fn register_check(
         service.checks.push(Check { avoids_loopback: !client.0.is_loopback(), ..check });
         put_service(host, service)
     })?;
-    settle(&writes.registrar, &id).await.map(drop)
+    settle(&writes.registrar, &id).await;
+    Ok(())
 }
 
 async fn deregister_check(
@@ -251,7 +253,8 @@ async fn deregister_check(
         service.checks.retain(|old| old.id.as_ref() != Some(&check));
         put_service(host, service).map(|()| id)
     })?;
-    settle(&writes.registrar, &id).await.map(drop)
+    settle(&writes.registrar, &id).await;
+    Ok(())
 }
 
 async fn update(
@@ -291,8 +294,6 @@ async fn report(
         changed.inspect(|_| registrar.host.update_wanted(&mut host))
     };
     if let Some(id) = changed {
-        // Write errors are ignored here, because the background task that persists the state logs
-        // them.
         drop(tokio::join!(registrar.save_restart_state(), registrar.flush(&id)));
     }
     Ok(())

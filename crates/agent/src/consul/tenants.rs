@@ -6,11 +6,11 @@
 //! tenants (invariant S22).
 
 use std::collections::BTreeMap;
+use std::fs;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
-use std::{fs, io};
 
 use axum::extract::{Request, State};
 use axum::response::{IntoResponse, Response};
@@ -37,7 +37,7 @@ use crate::cache::Owner;
 use crate::connections::ClientAddr;
 use crate::error::AgentError;
 use crate::settings::Settings;
-use crate::store::{Stored, secrets_in};
+use crate::store::{Stored, is_absent, secrets_in};
 use crate::tasks::Tasks;
 
 /// The subdirectory of the data directory that contains one directory per tenant.
@@ -254,17 +254,14 @@ impl Tenants {
                     registrar
                         .host
                         .change(|host| host.restore(services, Vec::new(), BTreeMap::new()));
-                    registrar.save().await.map_err(broken)?;
+                    registrar.save().await;
                 }
                 tenant
             }
         };
         if !tenant.accepts(&secret) {
             tenant.access.lock().secrets.push(secret.clone());
-            if let Err(why) = tenant.save().await {
-                tenant.forget(&secret).await;
-                return Err(broken(why));
-            }
+            tenant.save().await;
             tenant.access.lock().grants = Some(grants);
         }
         Ok(tenant)
@@ -384,7 +381,7 @@ impl Tenants {
         let Some(dir) = self.dir().map(|it| it.join(name.as_str())) else { return Ok(()) };
         let path = dir.clone();
         match roster_world::blocking(move || fs::remove_dir_all(path)).await.flatten() {
-            Err(e) if e.kind() != io::ErrorKind::NotFound => Err(AgentError::io("remove", dir, e)),
+            Err(e) if !is_absent(&e) => Err(AgentError::io("remove", dir, e)),
             Ok(()) | Err(_) => Ok(()),
         }
     }
@@ -409,9 +406,7 @@ impl Tenant {
             access.secrets.retain(|known| known != secret);
             access.last_rejected = secret.into();
         }
-        if let Err(why) = self.save().await {
-            tracing::warn!(error = %why, "cannot persist the removal of a rejected secret");
-        }
+        self.save().await;
     }
 
     fn share_secrets(&self) {
@@ -421,8 +416,8 @@ impl Tenant {
     }
 
     /// Updates the secrets that the tenant uses to authenticate with the nodes, and persists them.
-    async fn save(&self) -> Result<(), AgentError> {
+    async fn save(&self) {
         self.share_secrets();
-        self.agent.store().save_secrets(|| self.access.lock().secrets.clone()).await
+        self.agent.store().save_secrets(|| self.access.lock().secrets.clone()).await;
     }
 }
