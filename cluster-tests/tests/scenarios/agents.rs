@@ -7,6 +7,7 @@ mod dns;
 mod duplicates;
 mod fail_static;
 mod hosts;
+mod outages;
 mod outside;
 mod rejections;
 mod remotes;

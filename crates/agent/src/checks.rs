@@ -23,7 +23,7 @@ use serde::de::value::MapAccessDeserializer;
 use serde::de::{Error, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 use tokio::sync::Notify;
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
 
 pub use definition::Check;
@@ -47,10 +47,22 @@ const TIMES: RangeInclusive<Duration> =
 const STARTING_INTERVAL: Duration = Duration::from_secs(1);
 const STARTING_TIME: Duration = Duration::from_secs(60);
 
-/// Extra time for which a passing health check stays valid after an agent restart. This is needed
-/// because services cannot report their health while the agent is down. The timestamps saved on
-/// disk can also be a few seconds old.
+/// Extra time for which a passing health check stays valid after the agent has restarted or was
+/// frozen. This is needed because services cannot report their health while the agent is down. The
+/// timestamps saved on disk can also be a few seconds old.
 const RESTART_GRACE: Duration = Duration::from_secs(15);
+
+/// A timer that fires later than this shows that the agent was frozen.
+const TIMER_DELAY_MAX: Duration = Duration::from_millis(250);
+
+/// How often per TTL a check that waits for a report looks whether the agent was frozen.
+const TICKS_PER_TTL: u32 = 4;
+
+/// Time after a freeze in which a report may be an old one that has waited in a socket.
+const BACKLOG_TIME: Duration = Duration::from_secs(1);
+
+/// Maximum age of a probe's pass with which a service is registered in a new session.
+const PASS_AGE_MAX: Duration = Duration::from_secs(1);
 
 /// Deserializes and validates a list of checks. Validation runs inside a serde visitor, because
 /// only errors raised there carry a position in the file.
@@ -209,6 +221,8 @@ struct Verdict {
     state: Mutex<CheckState>,
     /// Notified when the service reports its status, which restarts the TTL.
     reported: Notify,
+    /// Notified to end the pause before the next run of a probe.
+    run_now: Notify,
     context: Arc<Context>,
 }
 
@@ -221,6 +235,11 @@ struct CheckState {
     streak: u32,
     /// The time of the last result, in Unix milliseconds.
     at_ms: u64,
+    /// Whether `health` may be outdated, so that it must not put the instance into service until
+    /// the check has a new result.
+    is_unconfirmed: bool,
+    /// Until this time, a pass confirms nothing; see [`BACKLOG_TIME`].
+    backlog_until: Instant,
 }
 
 /// The last result of a check, persisted across agent restarts.
@@ -232,7 +251,8 @@ pub(crate) struct LastResult {
 
 impl CheckState {
     fn new(health: Health, at_ms: u64) -> Self {
-        Self { health, since: Instant::now(), streak: 0, at_ms }
+        let now = Instant::now();
+        Self { health, since: now, streak: 0, at_ms, is_unconfirmed: false, backlog_until: now }
     }
 }
 
@@ -300,6 +320,7 @@ impl Monitor {
             id: id.into(),
             state: Mutex::new(state),
             reported: Notify::new(),
+            run_now: Notify::new(),
             context: context.clone(),
         };
         let verdict = Arc::new(verdict);
@@ -319,6 +340,21 @@ impl Monitor {
 
     pub fn health(&self) -> Health {
         self.verdict.state.lock().health.clone()
+    }
+
+    pub fn is_unconfirmed(&self) -> bool {
+        self.verdict.state.lock().is_unconfirmed
+    }
+
+    /// Marks a pass as unconfirmed if it is old. A probe with an unconfirmed result runs at once.
+    pub fn confirm_if_old(&self) {
+        let mut state = self.verdict.state.lock();
+        let age = Duration::from_millis(wall_ms().saturating_sub(state.at_ms));
+        let age_max = self.check.ttl.map_or(PASS_AGE_MAX, |Span(ttl)| ttl);
+        state.is_unconfirmed |= state.health.status == HealthStatus::Healthy && age > age_max;
+        if state.is_unconfirmed {
+            self.verdict.run_now.notify_waiters();
+        }
     }
 
     /// Returns when the check stopped being healthy, or `None` if it is healthy.
@@ -341,13 +377,43 @@ impl Verdict {
             Ok(Kind::Probe(probe)) => self.probe(&probe, &check, within).await,
             Ok(Kind::Ttl(ttl)) => loop {
                 let limit = ttl.min(std::mem::replace(&mut within, ttl));
-                if timeout(limit, self.reported.notified()).await.is_err() {
+                if !self.wait_for_report(limit, ttl).await {
                     let detail = format!("no report within {}", String::from(Span(ttl)));
                     self.set(HealthStatus::Unhealthy, &detail);
                     self.reported.notified().await;
                 }
             },
             Err(why) => self.set(HealthStatus::Unhealthy, &why.message),
+        }
+    }
+
+    /// Waits up to `limit` for a report, and returns whether there was one. A frozen agent accepts
+    /// no reports, so after a freeze the service gets time for another one.
+    async fn wait_for_report(&self, limit: Duration, ttl: Duration) -> bool {
+        let expiry = Instant::now() + limit;
+        let mut extended = None;
+        loop {
+            let deadline = extended.unwrap_or(expiry);
+            let now = Instant::now();
+            if deadline <= now {
+                return false;
+            }
+            let tick = deadline.min(now + ttl / TICKS_PER_TTL);
+            let has_report = timeout_at(tick, self.reported.notified()).await.is_ok();
+            if tick.elapsed() > TIMER_DELAY_MAX {
+                let now = Instant::now();
+                tracing::debug!(check = self.id, "the agent was frozen; waiting for a new report");
+                extended.get_or_insert(expiry.max(now + ttl.min(RESTART_GRACE)));
+                if expiry <= now {
+                    let mut state = self.state.lock();
+                    state.is_unconfirmed = state.health.status == HealthStatus::Healthy;
+                    state.backlog_until = now + BACKLOG_TIME;
+                    self.context.changed.notify_one();
+                }
+            }
+            if has_report {
+                return true;
+            }
         }
     }
 
@@ -358,17 +424,28 @@ impl Verdict {
         let jitter = or(check.jitter, interval / JITTER_PARTS);
         let first = Instant::now();
         // Checks from the same file start at the same time, so spread out their first runs.
-        sleep(jitter.min(STARTING_INTERVAL).mul_f64(fastrand::f64()).min(within)).await;
+        let mut next = first + jitter.min(STARTING_INTERVAL).mul_f64(fastrand::f64()).min(within);
+        // Boxed, so that a check takes little memory between its runs.
+        let run = || Box::pin(probe.run(limit, &self.context.resolver));
         loop {
-            let began = Instant::now();
-            // Boxed, so that a check takes little memory between its runs.
-            let status =
-                self.count(check, Box::pin(probe.run(limit, &self.context.resolver)).await);
+            drop(timeout_at(next, self.run_now.notified()).await);
+            let mut began = Instant::now();
+            let mut outcome = run().await;
+            if began.elapsed() > limit + TIMER_DELAY_MAX {
+                // A pass may be old, and a timeout may be the agent's own fault.
+                tracing::debug!(check = self.id, "the agent was frozen; running the check again");
+                began = Instant::now();
+                outcome = run().await;
+            }
+            let status = self.count(check, outcome);
             let mut pause = interval + jitter.mul_f64(fastrand::f64());
             if status == HealthStatus::Starting && first.elapsed() < STARTING_TIME {
                 pause = pause.min(STARTING_INTERVAL);
             }
-            sleep_until(began + pause).await;
+            if self.state.lock().is_unconfirmed {
+                pause = pause.min(INTERVAL);
+            }
+            next = began + pause;
         }
     }
 
@@ -420,6 +497,10 @@ impl Verdict {
                 detail = health.detail.as_str(),
                 "check result changed"
             );
+            self.context.changed.notify_one();
+        }
+        if state.is_unconfirmed && (!is_healthy || state.backlog_until <= Instant::now()) {
+            state.is_unconfirmed = false;
             self.context.changed.notify_one();
         }
         state.health = health;

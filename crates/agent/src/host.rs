@@ -1,6 +1,6 @@
 //! The services of this host, their running checks, and the instances derived from them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -44,6 +44,9 @@ pub(crate) struct DesiredState {
     /// A version number that is incremented on every change.
     pub number: u64,
     pub instances: BTreeMap<Key, Arc<Registration>>,
+    /// The instances whose health rests on check results that may be outdated. Until those are
+    /// confirmed, the instance must not enter service.
+    pub unconfirmed: BTreeSet<Key>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -123,7 +126,8 @@ impl SharedHost {
         let changed = Arc::new(Notify::new());
         let mut host = Host::new(settings, changed.clone(), limits);
         host.restore(stored, of_file, results);
-        let wanted = DesiredState { number: 1, instances: host.instances() };
+        let unconfirmed = host.unconfirmed();
+        let wanted = DesiredState { number: 1, instances: host.instances(), unconfirmed };
         Self { host: Mutex::new(host), changed, wanted: watch::Sender::new(Arc::new(wanted)) }
     }
 
@@ -145,11 +149,14 @@ impl SharedHost {
     /// Recomputes which instances should be registered for `host`, and notifies the watch channel's
     /// receivers if the result has changed. The caller must already hold the lock on `host`.
     pub fn update_wanted(&self, host: &mut Host) {
+        // In this order, a check that ends in between cannot confirm its previous result.
+        let unconfirmed = host.unconfirmed();
         let instances = host.instances();
         self.wanted.send_if_modified(|wanted| {
-            let is_new = wanted.instances != instances;
+            let is_new = wanted.instances != instances || wanted.unconfirmed != unconfirmed;
             if is_new {
-                *wanted = Arc::new(DesiredState { number: wanted.number + 1, instances });
+                *wanted =
+                    Arc::new(DesiredState { number: wanted.number + 1, instances, unconfirmed });
             }
             is_new
         });
@@ -274,6 +281,21 @@ impl Host {
         }
     }
 
+    /// Requires a new result of each check whose pass is old, as after a freeze or a restart.
+    pub fn confirm_old_passes(&self) {
+        let monitors = self.services.values().flat_map(|entry| entry.monitors.values());
+        monitors.for_each(Monitor::confirm_if_old);
+    }
+
+    /// See [`DesiredState::unconfirmed`].
+    fn unconfirmed(&self) -> BTreeSet<Key> {
+        let entries = self.services.iter().filter(|(_, entry)| entry.is_unconfirmed());
+        let key = |(id, entry): (&String, &Entry)| {
+            (entry.service.name.clone(), id_on_host(id, &self.settings.name))
+        };
+        entries.map(key).collect()
+    }
+
     /// Returns the service that has the check with this id.
     pub fn owner_of(&self, check: &str) -> Option<&Entry> {
         self.services.values().find(|entry| entry.monitors.contains_key(check))
@@ -393,6 +415,14 @@ fn named(checks: &[(&String, Health)]) -> String {
 impl Entry {
     fn health(&self) -> Health {
         self.forced.clone().unwrap_or_else(|| health_of(&self.monitors))
+    }
+
+    /// Returns whether the health depends on a check with an unconfirmed result.
+    fn is_unconfirmed(&self) -> bool {
+        let has_failed = |it: &Monitor| it.failing_since().is_some() && !it.is_unconfirmed();
+        self.forced.is_none()
+            && self.monitors.values().any(Monitor::is_unconfirmed)
+            && !self.monitors.values().any(has_failed)
     }
 
     /// Returns the earliest time at which `health` may be published, or `None` if no update is

@@ -173,8 +173,10 @@ impl Publisher {
     async fn reconcile(&mut self, mut changes: watch::Receiver<Arc<DesiredState>>) {
         let mut was_failing = false;
         loop {
+            // Opening a session takes time and changes the desired state, so it comes first.
+            let session = self.session().await;
             let wanted = changes.borrow_and_update().clone();
-            let failure = self.publish(&wanted).await.err();
+            let failure = self.publish(&wanted, session).await.err();
             // A host without services may use a read-only token, which cannot open a session.
             let is_unlisted = wanted.instances.is_empty()
                 && failure.as_ref().is_some_and(|why| why.is(Code::Forbidden));
@@ -239,8 +241,12 @@ impl Publisher {
     }
 
     /// Sends the writes that bring the cluster in line with `wanted`. An error means that the
-    /// attempt should be retried soon.
-    async fn publish(&mut self, wanted: &DesiredState) -> Result<(), Error> {
+    /// attempt should be retried soon. `session` is the result of [`Self::session`].
+    async fn publish(
+        &mut self,
+        wanted: &DesiredState,
+        session: Result<String, Error>,
+    ) -> Result<(), Error> {
         let ttl = self.settings.ttl.unwrap_or(Duration::from_millis(TTL_MS_DEFAULT));
         let probation = PROBATION.min(ttl.mul_f64(PROBATION_PER_TTL));
         for key in wanted.instances.keys() {
@@ -250,9 +256,14 @@ impl Publisher {
         }
         for (key, slot) in &mut self.slots {
             let is_probed = self.host.lock().is_probed(&key.1);
-            slot.want(wanted.instances.get(key), is_probed, probation);
+            slot.want(
+                wanted.instances.get(key),
+                wanted.unconfirmed.contains(key),
+                is_probed,
+                probation,
+            );
         }
-        let session = self.session().await?;
+        let session = session?;
         let writer = Writer { client: &self.client, session: &session };
         // Deregister last, so that a service that changes its id is never missing.
         for is_wanted in [true, false] {
@@ -289,6 +300,9 @@ impl Publisher {
         });
         self.session_opened.notify_one();
         tracing::debug!(session = %session_number(&id), "session opened");
+        // The previous session may have expired because the agent was frozen or down. A service may
+        // have died in that time.
+        self.host.change(|host| host.confirm_old_passes());
         self.open = Some(Open {
             listings: listings(self.client.clone(), id.clone()),
             session,

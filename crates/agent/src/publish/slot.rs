@@ -49,6 +49,8 @@ pub(super) struct Slot {
     /// time, the service may replace another process's registration at the same address. The value
     /// is `None` while the service is not healthy.
     proven_at: Option<Instant>,
+    /// Whether the health in `wanted` rests on check results that may be outdated.
+    is_unconfirmed: bool,
     /// Whether the agent runs a check against this service.
     is_probed: bool,
     /// Whether the health checks may have reached another process instead of this service. This can
@@ -112,6 +114,7 @@ impl Slot {
     pub fn want(
         &mut self,
         wanted: Option<&Arc<Registration>>,
+        is_unconfirmed: bool,
         is_probed: bool,
         probation: Duration,
     ) {
@@ -120,6 +123,7 @@ impl Slot {
             is_healthy.then(|| self.proven_at.unwrap_or_else(|| Instant::now() + probation));
         self.rejected.take_if(|it| wanted.is_none_or(|wanted| !are_alike(wanted, &it.record)));
         self.wanted = wanted.cloned();
+        self.is_unconfirmed = is_unconfirmed;
         self.is_probed = is_probed;
     }
 
@@ -212,6 +216,7 @@ impl Slot {
         match (&self.seen, self.wanted.as_deref()) {
             (ObservedState::Unknown, _) => Some(Step::Read),
             (ObservedState::Own(own), None) => Some(Step::Delete(own.incarnation)),
+            (_, Some(wanted)) if self.awaits_confirmation(wanted) => None,
             (ObservedState::Own(own), Some(wanted)) if is_rejected => {
                 let record = with_health_of(wanted, &own.record);
                 put(&record, Some(own.revision))
@@ -234,6 +239,15 @@ impl Slot {
                 None
             }
         }
+    }
+
+    /// Returns whether writing `wanted` would put the instance into service because of a check
+    /// result that may be outdated.
+    fn awaits_confirmation(&self, wanted: &Registration) -> bool {
+        let is_healthy = |record: &Registration| record.health.status == HealthStatus::Healthy;
+        let is_in_service =
+            matches!(&self.seen, ObservedState::Own(own) if is_healthy(&own.record));
+        self.is_unconfirmed && is_healthy(wanted) && !is_in_service
     }
 
     fn may_replace(&self, duplicate: &Live, wanted: &Registration) -> bool {
