@@ -70,12 +70,12 @@ impl Agent {
         validate_host(&settings).map_err(AgentError::Invalid)?;
         let store = Arc::new(Store::open(settings.data_dir.as_deref())?);
         let stored = store.services()?;
-        let RestartState { session, mut results, boot, rejected } = store.load(&STATE);
-        results.retain(|_, _| boot == boot_id());
         let limits = match owner {
             Owner::Host => Limits::OF_HOST,
             Owner::Tenant => Limits::of_tenant(),
         };
+        let RestartState { session, results, boot, rejected } = store.load(&STATE);
+        let results = (boot == boot_id()).then_some(results);
         let host = Arc::new(SharedHost::new(settings.clone(), limits, stored, services, results));
         let (progress_sender, progress) =
             watch::channel(Progress { session, rejected, ..Progress::default() });

@@ -235,8 +235,8 @@ struct CheckState {
     streak: u32,
     /// The time of the last result, in Unix milliseconds.
     at_ms: u64,
-    /// Whether `health` may be outdated, so that it must not put the instance into service until
-    /// the check has a new result.
+    /// Whether `health` may be outdated, so that it must neither put the instance into service nor
+    /// take it out until the check has a new result.
     is_unconfirmed: bool,
     /// Until this time, a pass confirms nothing; see [`BACKLOG_TIME`].
     backlog_until: Instant,
@@ -254,6 +254,12 @@ impl CheckState {
         let now = Instant::now();
         Self { health, since: now, streak: 0, at_ms, is_unconfirmed: false, backlog_until: now }
     }
+}
+
+/// Returns the health of a check that has no result yet.
+fn initial_health(check: &Check) -> Health {
+    let status = if check.starts_healthy { HealthStatus::Healthy } else { HealthStatus::Starting };
+    Health::new(status, "")
 }
 
 impl Monitor {
@@ -274,14 +280,7 @@ impl Monitor {
                 return before;
             }
             Some(before) => before.verdict.state.lock().clone(),
-            None => {
-                let status = if check.starts_healthy {
-                    HealthStatus::Healthy
-                } else {
-                    HealthStatus::Starting
-                };
-                CheckState::new(Health::new(status, ""), wall_ms())
-            }
+            None => CheckState::new(initial_health(check), wall_ms()),
         };
         Self::start(id, check, state, Duration::MAX, context)
     }
@@ -293,9 +292,18 @@ impl Monitor {
     }
 
     /// Resumes a check after the agent has restarted. `last` is the result saved before the
-    /// restart. If that result was a pass and has expired, it is discarded.
-    pub fn resuming(last: LastResult, id: &str, check: &Check, context: &Arc<Context>) -> Self {
-        let LastResult { mut health, at_ms } = last;
+    /// restart, if any. If that result was a pass and has expired, it is discarded.
+    ///
+    /// The previous agent may have published a newer result than it saved, so the result is
+    /// unconfirmed. Only reports for TTL checks are saved before they are acknowledged.
+    pub fn resuming(
+        last: Option<LastResult>,
+        id: &str,
+        check: &Check,
+        context: &Arc<Context>,
+    ) -> Self {
+        let LastResult { mut health, at_ms } =
+            last.unwrap_or_else(|| LastResult { health: initial_health(check), at_ms: wall_ms() });
         let counts_for =
             check.ttl.or(check.interval).map_or(INTERVAL, |Span(it)| it) + RESTART_GRACE;
         let left =
@@ -303,7 +311,9 @@ impl Monitor {
         if health.status == HealthStatus::Healthy && left.is_zero() {
             health = Health::new(HealthStatus::Starting, "");
         }
-        Self::start(id, check, CheckState::new(health, at_ms), left, context)
+        let is_unconfirmed = check.ttl.is_none() || health.status == HealthStatus::Starting;
+        let state = CheckState { is_unconfirmed, ..CheckState::new(health, at_ms) };
+        Self::start(id, check, state, left, context)
     }
 
     /// Spawns a task that runs a health check. The first run starts no later than `within` from

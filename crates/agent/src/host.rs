@@ -45,7 +45,7 @@ pub(crate) struct DesiredState {
     pub number: u64,
     pub instances: BTreeMap<Key, Arc<Registration>>,
     /// The instances whose health rests on check results that may be outdated. Until those are
-    /// confirmed, the instance must not enter service.
+    /// confirmed, the instance must neither enter nor leave service.
     pub unconfirmed: BTreeSet<Key>,
 }
 
@@ -81,9 +81,9 @@ pub(crate) struct Host {
     checks: Arc<Context>,
     pub limits: Limits,
     pub services: BTreeMap<String, Entry>,
-    /// The check results of the previous agent process, keyed by check id. Used only during
-    /// startup.
-    results: BTreeMap<String, LastResult>,
+    /// The check results of the previous agent process, keyed by check id. Set only during
+    /// startup, and only if that process ran since the last reboot.
+    results: Option<BTreeMap<String, LastResult>>,
 }
 
 pub(crate) struct Entry {
@@ -121,7 +121,7 @@ impl SharedHost {
         limits: Limits,
         stored: Vec<Stored>,
         of_file: Vec<Service>,
-        results: BTreeMap<String, LastResult>,
+        results: Option<BTreeMap<String, LastResult>>,
     ) -> Self {
         let changed = Arc::new(Notify::new());
         let mut host = Host::new(settings, changed.clone(), limits);
@@ -182,7 +182,7 @@ impl Host {
     /// Creates a host without services. `changed` is notified whenever a check result changes.
     fn new(settings: Settings, changed: Arc<Notify>, limits: Limits) -> Self {
         let checks = Arc::new(Context { changed, resolver: Resolver::new(limits.lookups) });
-        Self { settings, checks, limits, services: BTreeMap::new(), results: BTreeMap::new() }
+        Self { settings, checks, limits, services: BTreeMap::new(), results: None }
     }
 
     /// Adds a service, or replaces the one with its id.
@@ -206,8 +206,8 @@ impl Host {
         );
         let monitors = service.named_checks().map(|(id, check)| {
             let before = old.as_mut().and_then(|old| old.monitors.remove(&id));
-            let monitor = match self.results.remove(&id) {
-                Some(last) => Monitor::resuming(last, &id, check, &self.checks),
+            let monitor = match &mut self.results {
+                Some(results) => Monitor::resuming(results.remove(&id), &id, check, &self.checks),
                 None => Monitor::replacing(before, &id, check, &self.checks),
             };
             (id, monitor)
@@ -307,7 +307,7 @@ impl Host {
         &mut self,
         stored: Vec<Stored>,
         of_file: Vec<Service>,
-        results: BTreeMap<String, LastResult>,
+        results: Option<BTreeMap<String, LastResult>>,
     ) {
         self.results = results;
         self.replace_all(Origin::File, of_file);
@@ -318,7 +318,7 @@ impl Host {
             }
             self.force(&id, forced);
         }
-        self.results.clear();
+        self.results = None;
     }
 
     pub fn to_store(&self) -> Vec<Stored> {

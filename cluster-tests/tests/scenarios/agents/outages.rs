@@ -163,3 +163,38 @@ async fn a_short_freeze_fails_neither_a_running_check_nor_a_ttl_check() {
         [["up"]; 2]
     );
 }
+
+#[apply(simulated)]
+async fn a_successor_whose_state_file_lacks_the_latest_results_changes_no_instance() {
+    let cluster = three_nodes().nodes(1).start().await;
+    let (_port, alive) = probed("alive");
+    let (dying_port, dead) = probed("dead");
+    let (late_port, late) = probed("late");
+    let late_address = late_port.local_addr().expect("an address");
+    drop(late_port);
+    let file = [alive, dead, late, pay("reporting", json!({"ttl": "1m"}))];
+    let agent = spawn_agent(&cluster, &file);
+    let before =
+        ["alive@host-1 up", "dead@host-1 up", "late@host-1 starting", "reporting@host-1 starting"];
+    until_listed(&cluster, RECOVERS_WITHIN, &before).await;
+    sleep(Duration::from_secs(1)).await;
+    let path = simulator::dir().join("host-1/state.msgpack");
+    let outdated = std::fs::read(&path).expect("a file");
+
+    drop(dying_port);
+    let _late_port = roster_world::listen(late_address).expect("the port is free");
+    spawn_local(keep_reporting("reporting"));
+    let after =
+        ["alive@host-1 up", "dead@host-1 unhealthy", "late@host-1 up", "reporting@host-1 up"];
+    until_listed(&cluster, RECOVERS_WITHIN, &after).await;
+    // The agent is killed before it has written these results.
+    agent.kill();
+    std::fs::write(&path, outdated).expect("written");
+    spawn_agent(&cluster, &file);
+    sleep(RECOVERS_WITHIN).await;
+    let mut histories = Vec::new();
+    for id in ["alive", "dead", "late", "reporting"] {
+        histories.push(history(&cluster, id).await.join(" "));
+    }
+    assert_eq!(histories, ["up", "up unhealthy", "up", "up"]);
+}

@@ -251,9 +251,7 @@ impl Tenants {
                 if let Some(Suspended { services, .. }) = suspended.filter(|it| it.secret == secret)
                 {
                     let registrar = tenant.agent.registrar();
-                    registrar
-                        .host
-                        .change(|host| host.restore(services, Vec::new(), BTreeMap::new()));
+                    registrar.host.change(|host| host.restore(services, Vec::new(), None));
                     registrar.save().await;
                 }
                 tenant

@@ -241,13 +241,18 @@ impl Slot {
         }
     }
 
-    /// Returns whether writing `wanted` would put the instance into service because of a check
-    /// result that may be outdated.
+    /// Returns whether writing `wanted` would put the instance into service or take it out because
+    /// of a check result that may be outdated.
     fn awaits_confirmation(&self, wanted: &Registration) -> bool {
         let is_healthy = |record: &Registration| record.health.status == HealthStatus::Healthy;
-        let is_in_service =
-            matches!(&self.seen, ObservedState::Own(own) if is_healthy(&own.record));
-        self.is_unconfirmed && is_healthy(wanted) && !is_in_service
+        self.is_unconfirmed
+            && match &self.seen {
+                // The cluster's health says nothing about a service whose definition has changed.
+                ObservedState::Own(own) if is_healthy(&own.record) => {
+                    !is_healthy(wanted) && are_alike(wanted, &own.record)
+                }
+                _ => is_healthy(wanted),
+            }
     }
 
     fn may_replace(&self, duplicate: &Live, wanted: &Registration) -> bool {
