@@ -27,6 +27,7 @@ use roster_wire::query::PollParams;
 use roster_wire::session::SessionView;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, sleep_until};
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::host::{DesiredState, Key, SharedHost};
 use crate::settings::Settings;
@@ -46,6 +47,10 @@ const AUDIT_RETRY_AFTER: Duration = Duration::from_secs(5);
 /// Range of the random delay before a failed attempt to publish is retried, in milliseconds. The
 /// API client has already retried for several seconds before it reports a failure.
 const RETRY_AFTER_MS: Range<u64> = 500..2_500;
+
+/// Number of heartbeats per TTL for a session that is being resumed. They are more frequent than
+/// usual, because the restart has used up part of the TTL.
+const RESUMING_HEARTBEATS_PER_TTL: u32 = 6;
 
 /// Maximum number of concurrent registration requests. Also limits the number of concurrent long
 /// polls. The agent uses a long poll to watch an instance when another process has already
@@ -116,6 +121,8 @@ pub(crate) struct Publisher {
     /// so that the session can be resumed if it still exists.
     settings: SessionSettings,
     open: Option<Open>,
+    /// The task that keeps the previous process's session alive until it is resumed.
+    resuming: Option<AbortOnDropHandle<()>>,
     slots: BTreeMap<Key, Slot>,
     progress: watch::Sender<Progress>,
 }
@@ -155,6 +162,7 @@ impl Publisher {
             session_opened,
             settings,
             open: None,
+            resuming: None,
             slots: BTreeMap::new(),
             progress,
         }
@@ -163,11 +171,18 @@ impl Publisher {
     /// Runs until the agent stops. Then closes the session, unless the agent is only restarting.
     pub async fn run(mut self, tasks: Tasks) {
         let changes = self.host.subscribe();
+        self.resuming = self.settings.resumes.clone().map(|id| {
+            AbortOnDropHandle::new(tokio::spawn(keep_alive(self.client.clone(), id, self.ttl())))
+        });
         tasks.stop_token().run_until_cancelled(self.reconcile(changes)).await;
         if let Some(Open { session, .. }) = self.open.filter(|_| tasks.is_leaving()) {
             tracing::debug!("closing the session, which deregisters all instances");
             session.try_close().await;
         }
+    }
+
+    fn ttl(&self) -> Duration {
+        self.settings.ttl.unwrap_or(Duration::from_millis(TTL_MS_DEFAULT))
     }
 
     async fn reconcile(&mut self, mut changes: watch::Receiver<Arc<DesiredState>>) {
@@ -247,8 +262,7 @@ impl Publisher {
         wanted: &DesiredState,
         session: Result<String, Error>,
     ) -> Result<(), Error> {
-        let ttl = self.settings.ttl.unwrap_or(Duration::from_millis(TTL_MS_DEFAULT));
-        let probation = PROBATION.min(ttl.mul_f64(PROBATION_PER_TTL));
+        let probation = PROBATION.min(self.ttl().mul_f64(PROBATION_PER_TTL));
         for key in wanted.instances.keys() {
             if !self.slots.contains_key(key) {
                 self.slots.insert(key.clone(), Slot::default());
@@ -289,7 +303,12 @@ impl Publisher {
         if let Some(open) = &self.open {
             return Ok(open.session.id().into());
         }
-        let session = self.client.keep_session(&self.settings).await?;
+        let session = self.client.keep_session(&self.settings).await;
+        // If the cluster rejects this agent, nobody would keep the session's instances up to date.
+        if !session.as_ref().is_err_and(Error::is_retryable) {
+            self.resuming = None;
+        }
+        let session = session?;
         let id = session.id().to_owned();
         self.settings.resumes = Some(id.clone());
         self.progress.send_modify(|progress| {
@@ -349,6 +368,22 @@ impl Publisher {
         }
         for (key, slot) in &mut self.slots {
             slot.audit(revision, listed.get(key).copied().flatten());
+        }
+    }
+}
+
+/// Sends heartbeats for the session `id` until it has ended. Resuming a session is a write, which
+/// may wait for one node for longer than the session lasts (invariant S21).
+async fn keep_alive(client: Client, id: String, ttl: Duration) {
+    let Ok(path) = path(&["v1", "sessions", &id, "heartbeat"]) else { return };
+    let ticks = stream::once(async {})
+        .chain(stream::repeat(()).then(|()| sleep(ttl / RESUMING_HEARTBEATS_PER_TTL)));
+    // A heartbeat may wait for a node just as long, so it must not delay the next one.
+    let heartbeats = ticks.map(|()| client.send(Call::put(path.clone())));
+    let mut responses = heartbeats.buffer_unordered(CALLS_AT_ONCE).boxed();
+    while let Some(response) = responses.next().await {
+        if response.is_err_and(|why| why.is(Code::UnknownSession)) {
+            return;
         }
     }
 }

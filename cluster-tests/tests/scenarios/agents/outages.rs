@@ -198,3 +198,21 @@ async fn a_successor_whose_state_file_lacks_the_latest_results_changes_no_instan
     }
     assert_eq!(histories, ["up", "up unhealthy", "up", "up"]);
 }
+
+#[apply(simulated)]
+async fn a_session_lasts_while_a_restarted_agent_waits_for_a_node_that_has_lost_its_power() {
+    let mut cluster = three_nodes().start().await;
+    let file = [service(json!({"name": "pay"}))];
+    let agent = spawn_agent(&cluster, &file);
+    until_listed(&cluster, RECOVERS_WITHIN, &["pay@host-1 up"]).await;
+    sleep(Duration::from_secs(1)).await;
+
+    // Two nodes are slow to resume the session. The last one gets the whole timeout of a call.
+    agent.kill();
+    let requests = [1, 2, 3].map(|node| hold_request(AGENT_HOST, node, "POST /v1/sessions"));
+    spawn_agent(&cluster, &file);
+    requests[2].caught().await;
+    cluster.cut_power(3);
+    sleep(2 * RECOVERS_WITHIN).await;
+    assert_eq!(history(&cluster, "pay").await, ["up"]);
+}
