@@ -595,6 +595,23 @@ tests:
                 and the cause. Free space in its data directory, or repair the disk.
       - { eval_time: 10m, alertname: RosterAgentCannotWrite, exp_alerts: [] }
 
+  # An agent starts with a damaged file.
+  - interval: 15s
+    input_series:
+      - { series: 'roster_agent_services_orphaned{job="roster-agents", cluster="c", instance="h"}', values: "0x8 2x20 0x20" }
+    alert_rule_test:
+      - { eval_time: 1m, alertname: RosterAgentServicesOrphaned, exp_alerts: [] }
+      - eval_time: 4m
+        alertname: RosterAgentServicesOrphaned
+        exp_alerts:
+          - exp_labels: { severity: warning, job: roster-agents, cluster: c, instance: h }
+            exp_annotations:
+              summary: Roster agent h has lost the definitions of 2 services
+              description: >-
+                The agent has set a damaged file aside. The instances in it are no longer checked, and are removed 5 minutes
+                after its start. Its log names them. Register these services again, and check the disk.
+      - { eval_time: 10m, alertname: RosterAgentServicesOrphaned, exp_alerts: [] }
+
   # One agent fails a tenth of its DNS queries, another a few of very many.
   - interval: 15s
     input_series:

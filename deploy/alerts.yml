@@ -400,6 +400,15 @@ groups:
             The agent works from memory, and would lose its latest registrations in a restart. Its log names the files
             and the cause. Free space in its data directory, or repair the disk.
 
+      - alert: RosterAgentServicesOrphaned
+        expr: roster_agent_services_orphaned > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "Roster agent {{ $labels.instance }} has lost the definitions of {{ $value }} services"
+          description: >-
+            The agent has set a damaged file aside. The instances in it are no longer checked, and are removed 5 minutes
+            after its start. Its log names them. Register these services again, and check the disk.
+
       - alert: RosterAgentDnsFails
         expr: >-
           sum without (code) (rate(roster_agent_dns_responses_total{code="SERVFAIL"}[5m]))

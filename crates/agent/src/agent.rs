@@ -8,6 +8,7 @@ use parking_lot::Mutex;
 use roster_client::{Client, Code, DrainView, Error, Health, HealthStatus};
 use roster_registry::names::TokenName;
 use roster_wire::instance::id_on_host;
+use roster_world::wall_ms;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
@@ -18,6 +19,7 @@ use crate::error::AgentError;
 use crate::host::{Limits, Origin, SharedHost};
 use crate::metrics::Metrics;
 use crate::publish::{Progress, Publisher};
+use crate::recovery::RECOVERY_TIME;
 use crate::registrar::{Registrar, RestartState};
 use crate::service::{Service, validate_host};
 use crate::settings::Settings;
@@ -74,9 +76,22 @@ impl Agent {
             Owner::Host => Limits::OF_HOST,
             Owner::Tenant => Limits::of_tenant(),
         };
-        let RestartState { session, results, boot, rejected } = store.load(&STATE);
+        let RestartState { session, results, boot, rejected, recovery_ends_ms } =
+            store.load(&STATE);
         let results = (boot == boot_id()).then_some(results);
+        let recovery_time = match stored {
+            // A reboot has ended the processes of the lost services.
+            _ if results.is_none() => None,
+            None => Some(RECOVERY_TIME),
+            Some(_) => {
+                recovery_ends_ms.map(|ms| Duration::from_millis(ms.saturating_sub(wall_ms())))
+            }
+        };
+        let stored = stored.unwrap_or_default();
         let host = Arc::new(SharedHost::new(settings.clone(), limits, stored, services, results));
+        if let Some(time) = recovery_time {
+            host.begin_recovery(time);
+        }
         let (progress_sender, progress) =
             watch::channel(Progress { session, rejected, ..Progress::default() });
 

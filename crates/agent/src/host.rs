@@ -15,6 +15,7 @@ use tokio::time::Instant;
 
 use crate::checks::{Context, LastResult, Monitor, Resolver, short};
 use crate::connections::share_of_files;
+use crate::recovery::Recovery;
 use crate::service::Service;
 use crate::settings::Settings;
 use crate::store::Stored;
@@ -84,6 +85,8 @@ pub(crate) struct Host {
     /// The check results of the previous agent process, keyed by check id. Set only during
     /// startup, and only if that process ran since the last reboot.
     results: Option<BTreeMap<String, LastResult>>,
+    /// Set while the services of a damaged file may register again.
+    pub recovery: Option<Recovery>,
 }
 
 pub(crate) struct Entry {
@@ -162,6 +165,23 @@ impl SharedHost {
         });
     }
 
+    /// Gives the instances that the session has, but the host does not, `time` to register again.
+    pub fn begin_recovery(&self, time: Duration) {
+        self.change(|host| {
+            host.recovery = Some(Recovery::new(time, host.services.keys().cloned()))
+        });
+    }
+
+    /// Retains an instance of the agent's session if its service was lost with a damaged file.
+    /// Returns its record, or `None` if it should be deregistered.
+    pub fn adopt(&self, (app, instance): &Key, record: &Registration) -> Option<Arc<Registration>> {
+        let mut host = self.host.lock();
+        let id = service_id(instance, &host.settings.name)?;
+        let record = host.recovery.as_mut()?.adopt(id, app, record)?;
+        self.changed.notify_one();
+        Some(record)
+    }
+
     /// Returns the instances that should currently be registered.
     pub fn wanted(&self) -> Arc<DesiredState> {
         self.wanted.borrow().clone()
@@ -182,7 +202,7 @@ impl Host {
     /// Creates a host without services. `changed` is notified whenever a check result changes.
     fn new(settings: Settings, changed: Arc<Notify>, limits: Limits) -> Self {
         let checks = Arc::new(Context { changed, resolver: Resolver::new(limits.lookups) });
-        Self { settings, checks, limits, services: BTreeMap::new(), results: None }
+        Self { settings, checks, limits, services: BTreeMap::new(), results: None, recovery: None }
     }
 
     /// Adds a service, or replaces the one with its id.
@@ -204,10 +224,12 @@ impl Host {
             replaces = old.is_some(),
             "local service added"
         );
+        let was_lost = self.recovery.as_mut().is_some_and(|recovery| recovery.settle(&id));
         let monitors = service.named_checks().map(|(id, check)| {
             let before = old.as_mut().and_then(|old| old.monitors.remove(&id));
             let monitor = match &mut self.results {
                 Some(results) => Monitor::resuming(results.remove(&id), &id, check, &self.checks),
+                None if was_lost => Monitor::resuming(None, &id, check, &self.checks),
                 None => Monitor::replacing(before, &id, check, &self.checks),
             };
             (id, monitor)
@@ -249,6 +271,9 @@ impl Host {
     }
 
     pub fn remove(&mut self, id: &str) {
+        if let Some(recovery) = &mut self.recovery {
+            recovery.settle(id);
+        }
         if self.services.remove(id).is_some() {
             tracing::debug!(service = id, "local service removed");
         }
@@ -293,7 +318,22 @@ impl Host {
         let key = |(id, entry): (&String, &Entry)| {
             (entry.service.name.clone(), id_on_host(id, &self.settings.name))
         };
-        entries.map(key).collect()
+        entries.map(key).chain(self.orphans().map(|(key, _)| key)).collect()
+    }
+
+    /// Returns the instances whose services are lost; see [`Recovery`].
+    pub fn orphans(&self) -> impl Iterator<Item = (Key, Arc<Registration>)> {
+        let orphans = self.recovery.iter().flat_map(|recovery| &recovery.orphans);
+        orphans.map(|(id, (app, record))| {
+            ((app.clone(), id_on_host(id, &self.settings.name)), record.clone())
+        })
+    }
+
+    /// Removes the instances of lost services once their time to register again is over.
+    pub fn end_recovery_if_due(&mut self, now: Instant) {
+        if let Some(recovery) = self.recovery.take_if(|recovery| recovery.until <= now) {
+            recovery.end();
+        }
     }
 
     /// Returns the service that has the check with this id.
@@ -367,14 +407,17 @@ impl Host {
             entry.take_health(now);
             ((entry.service.name.clone(), id_on_host(id, name)), entry.record.clone())
         };
-        self.services.iter_mut().map(instance).collect()
+        let mut instances = BTreeMap::from_iter(self.services.iter_mut().map(instance));
+        instances.extend(self.orphans());
+        instances
     }
 
     /// Returns the time of the next scheduled action, which is either a delayed health change or an
     /// automatic deregistration.
     pub fn next_due(&self) -> Option<Instant> {
         let times = |entry: &Entry| [entry.change_due(&entry.health()), entry.removal_due()];
-        self.services.values().flat_map(times).flatten().min()
+        let recovery_ends = self.recovery.as_ref().map(|recovery| recovery.until);
+        self.services.values().flat_map(times).flatten().chain(recovery_ends).min()
     }
 }
 

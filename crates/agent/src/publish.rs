@@ -278,7 +278,7 @@ impl Publisher {
             );
         }
         let session = session?;
-        let writer = Writer { client: &self.client, session: &session };
+        let writer = Writer { client: &self.client, host: &self.host, session: &session };
         // Deregister last, so that a service that changes its id is never missing.
         for is_wanted in [true, false] {
             let due = self.slots.iter_mut().filter(|(_, slot)| slot.is_wanted() == is_wanted);

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use roster_client::Error;
+use roster_world::wall_ms;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, timeout, timeout_at};
@@ -32,6 +33,9 @@ pub(crate) struct RestartState {
     pub boot: String,
     /// See [`Progress::rejected`].
     pub rejected: BTreeSet<String>,
+    /// When the services of a damaged file must have registered again, in Unix milliseconds.
+    #[serde(default)]
+    pub recovery_ends_ms: Option<u64>,
 }
 
 /// Manages the agent's local services, and tracks which changes to them have reached the cluster.
@@ -83,12 +87,15 @@ impl Registrar {
 
     pub fn restart_state(&self) -> RestartState {
         let results = self.host.lock().results(self.tasks.is_leaving());
+        let recovery_ends = self.host.lock().recovery.as_ref().map(|recovery| recovery.until);
+        let left = recovery_ends.map(|until| until.saturating_duration_since(Instant::now()));
         let Progress { session, rejected, .. } = &*self.progress.borrow();
         RestartState {
             session: session.clone(),
             results,
             boot: boot_id().into(),
             rejected: rejected.clone(),
+            recovery_ends_ms: left.map(|left| wall_ms() + left.as_millis() as u64),
         }
     }
 
@@ -99,6 +106,7 @@ impl Registrar {
             let (has_removed, due) = {
                 let mut host = self.host.lock();
                 let has_removed = host.remove_failed(Instant::now());
+                host.end_recovery_if_due(Instant::now());
                 self.host.update_wanted(&mut host);
                 (has_removed, host.next_due())
             };

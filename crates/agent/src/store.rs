@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use roster_client::Health;
 use roster_util::atomic_file::{self, Durability};
+use rustix::io::Errno;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Mutex, Notify};
@@ -27,6 +28,13 @@ use crate::service::Service;
 use crate::tasks::Tasks;
 
 const SERVICES: &str = "services.json";
+
+/// The format of [`SERVICES`]. Raise it with every addition to [`Stored`], or an older version will
+/// take a file that uses the addition for a damaged one.
+const SERVICES_FORMAT: u32 = 1;
+
+/// Suffix that is appended to the name of a file that is set aside.
+const DAMAGED_SUFFIX: &str = ".damaged";
 
 /// The file that stores a tenant's token secrets, one per line. The agent runs a separate internal
 /// agent, called a tenant, for each token that Consul clients send.
@@ -71,6 +79,20 @@ pub(crate) struct Stored {
     /// preserve its maintenance status.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_in_file: bool,
+}
+
+/// The contents of [`SERVICES`].
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct ServicesFile {
+    format: u32,
+    services: Vec<Stored>,
+}
+
+/// The part of [`SERVICES`] that every version can read.
+#[derive(Deserialize)]
+struct Header {
+    format: u32,
 }
 
 /// The data directory, if there is one.
@@ -234,11 +256,45 @@ impl Store {
     }
 
     /// Reads the persisted registrations. They are validated as strictly as new registrations from
-    /// Consul clients, and invalid ones are skipped.
-    pub fn services(&self) -> Result<Vec<Stored>, AgentError> {
-        let Some((path, json)) = self.read(SERVICES)? else { return Ok(Vec::new()) };
-        let mut stored: Vec<Stored> = serde_json::from_slice(&json)
-            .map_err(|source| AgentError::Damaged { path: path.clone(), source })?;
+    /// Consul clients, and invalid ones are skipped. Returns `None` if the file was damaged and has
+    /// been set aside.
+    ///
+    /// # Errors
+    /// Fails if the agent may not read the file, or if only a newer version understands it.
+    pub fn services(&self) -> Result<Option<Vec<Stored>>, AgentError> {
+        let damaged = |path: &Path, error: &dyn std::error::Error| {
+            tracing::error!(
+                file = %path.display(),
+                %error,
+                "the file is damaged; setting it aside and starting without it. The services that \
+                 were registered through Consul's API must register again"
+            );
+            if let Err(error) = set_aside(path) {
+                tracing::warn!(%error, "the damaged file stays until it is overwritten");
+            }
+            Ok(None)
+        };
+        let (path, json) = match self.read(SERVICES) {
+            Ok(Some(file)) => file,
+            Ok(None) => return Ok(Some(Vec::new())),
+            Err(AgentError::Io { path, source, .. })
+                if Errno::from_io_error(&source) == Some(Errno::IO) =>
+            {
+                return damaged(&path, &source);
+            }
+            Err(why) => return Err(why),
+        };
+        let mut stored = match serde_json::from_slice(&json) {
+            Ok(ServicesFile { services, .. }) => services,
+            Err(source) => {
+                return match serde_json::from_slice(&json) {
+                    Ok(Header { format }) if format > SERVICES_FORMAT => {
+                        Err(AgentError::Newer { path, source })
+                    }
+                    Ok(_) | Err(_) => damaged(&path, &source),
+                };
+            }
+        };
         stored.retain(|Stored { service, .. }| {
             let rejection = service
                 .is_privileged()
@@ -247,13 +303,14 @@ impl Store {
             tracing::error!(service = service.id(), file = %path.display(), error = %why, "ignoring an invalid persisted service");
             false
         });
-        Ok(stored)
+        Ok(Some(stored))
     }
 
     /// Waits for earlier writes to finish, then replaces the persisted registrations with the
     /// result of `services`.
     pub async fn save(&self, services: impl FnOnce() -> Vec<Stored>) {
-        self.write(SERVICES, Durability::Fsync, services, |it| Ok(serde_json::to_vec(it)?)).await;
+        let file = || ServicesFile { format: SERVICES_FORMAT, services: services() };
+        self.write(SERVICES, Durability::Fsync, file, |it| Ok(serde_json::to_vec(it)?)).await;
     }
 
     pub async fn save_secrets(&self, secrets: impl FnOnce() -> Vec<String>) {
@@ -369,11 +426,36 @@ pub(crate) fn boot_id() -> &'static str {
     &ID
 }
 
-/// Reads what [`Store::save_secrets`] has written to a data directory.
+/// Reads what [`Store::save_secrets`] has written to a data directory. Skips damaged lines.
 pub(crate) fn secrets_in(dir: &Path) -> Result<Vec<String>, AgentError> {
     let path = dir.join(SECRETS);
-    let text = fs::read_to_string(&path).map_err(|e| AgentError::io("read", path, e))?;
-    Ok(text.lines().map(Into::into).collect())
+    let bytes = fs::read(&path).map_err(|e| AgentError::io("read", &path, e))?;
+    let is_intact = |line: &&str| {
+        line.starts_with(roster_wire::token::PREFIX) && line.bytes().all(|it| it.is_ascii_graphic())
+    };
+    Ok(String::from_utf8_lossy(&bytes).lines().filter(is_intact).map(Into::into).collect())
+}
+
+/// Sets the secrets and the registrations in a tenant's directory aside, so that a new tenant can
+/// start there without them.
+///
+/// # Errors
+/// Fails without a change if the registrations are from a newer version.
+pub(crate) fn set_tenant_aside(dir: &Path) -> Result<(), AgentError> {
+    let store = Store::open(Some(dir))?;
+    store.services()?;
+    set_aside(&dir.join(SERVICES))?;
+    set_aside(&dir.join(SECRETS))
+}
+
+/// Renames a file, if it exists, so that an operator can still inspect it.
+fn set_aside(path: &Path) -> Result<(), AgentError> {
+    let mut to = path.as_os_str().to_owned();
+    to.push(DAMAGED_SUFFIX);
+    match fs::rename(path, to) {
+        Err(e) if !is_absent(&e) => Err(AgentError::io("rename", path, e)),
+        Ok(()) | Err(_) => Ok(()),
+    }
 }
 
 /// Replaces a file atomically. With [`Durability::NoFsync`], the write is skipped if the file

@@ -9,8 +9,9 @@ use cluster_tests::cluster::Cluster;
 use cluster_tests::wait::until;
 use cluster_tests::{apply, simulated};
 use serde_json::{Value, json};
+use tokio::time::sleep;
 
-use super::tenants::{register, secured, start, team};
+use super::tenants::{register, secured, services, start, team};
 use super::{Host, RECOVERS_WITHIN, lasting, service, status, until_listed};
 use crate::three_nodes;
 
@@ -105,4 +106,99 @@ async fn a_tenant_works_before_its_directory_can_be_created() {
     host.agent.stop().await;
     let _restarted = start(&cluster).await;
     until_listed(&cluster, RECOVERS_WITHIN, &["pay@host-1 up"]).await;
+}
+
+/// How long the services of a damaged file have to register again.
+const RECOVERY_TIME: Duration = Duration::from_secs(5 * 60);
+
+#[apply(simulated)]
+async fn the_services_of_a_damaged_file_stay_in_service_for_a_while_and_may_register_again() {
+    let cluster = three_nodes().nodes(1).start().await;
+    let host = start_host(&cluster);
+    for id in ["leaves", "returns", "silent"] {
+        let body = json!({"Name": "pay", "ID": id, "Check": {"TTL": "1h", "Status": "passing"}});
+        host.put("service/register", body).await;
+    }
+    host.put("service/register", json!({"Name": "cart"})).await;
+    host.agent.stop_for_restart().await;
+    fs::write(data_dir().join("services.json"), "").expect("written");
+
+    let host = start_host(&cluster);
+    assert!(data_dir().join("services.json.damaged").exists());
+    sleep(RECOVERS_WITHIN).await;
+    let all = ["filed@host-1 up", "leaves@host-1 up", "returns@host-1 up", "silent@host-1 up"];
+    until_listed(&cluster, Duration::ZERO, &all).await;
+    assert_eq!(host.resolve("cart").await, "10.0.0.1");
+    assert_eq!(host.metric("services_orphaned").await, 4);
+
+    // This response tells a client to register again.
+    assert_eq!(status(host.port.at(0).put("/v1/agent/check/pass/service:returns", &()).await), 404);
+    host.put("service/register", pay("returns")).await;
+    host.put("service/deregister/leaves", Value::Null).await;
+    let remaining = ["filed@host-1 up", "returns@host-1 up", "silent@host-1 up"];
+    until_listed(&cluster, Duration::ZERO, &remaining).await;
+    host.put("check/pass/service:returns", Value::Null).await;
+
+    // Another restart neither ends nor extends the time.
+    host.agent.stop_for_restart().await;
+    let host = start_host(&cluster);
+    sleep(RECOVERY_TIME - 2 * RECOVERS_WITHIN).await;
+    until_listed(&cluster, Duration::ZERO, &remaining).await;
+    until_listed(&cluster, RECOVERS_WITHIN, &["filed@host-1 up", "returns@host-1 up"]).await;
+    assert_eq!(host.metric("services_orphaned").await, 0);
+}
+
+#[apply(simulated)]
+async fn a_tenant_with_a_damaged_file_keeps_its_instances_when_its_caller_returns() {
+    let cluster = secured().await;
+    let (mut host, port) = start(&cluster).await;
+    let mut caller = team(&cluster, &port, "A", "0s").await;
+    for file in ["services.json", "secrets"] {
+        assert_eq!(register(&caller, "pay").await, 200);
+        host.agent.stop_for_restart().await;
+        fs::write(data_dir().join("tokens/team").join(file), [0; 64]).expect("written");
+
+        let (restarted, port) = start(&cluster).await;
+        host = restarted;
+        caller = team(&cluster, &port, "A", "0s").await;
+        assert_eq!(services(&caller).await, Ok(Vec::new()), "{file}");
+        sleep(RECOVERS_WITHIN).await;
+        until_listed(&cluster, Duration::ZERO, &["pay@host-1 up"]).await;
+        assert_eq!(host.metric("services_orphaned").await, 1, "{file}");
+    }
+}
+
+#[apply(simulated)]
+async fn a_file_from_a_newer_version_is_left_alone() {
+    let cluster = secured().await;
+    let (host, port) = start(&cluster).await;
+    assert_eq!(register(&team(&cluster, &port, "A", "0s").await, "pay").await, 200);
+    host.agent.stop_for_restart().await;
+    let newer = r#"{"format":2,"services":[{"service":{"name":"pay","colour":"red"}}]}"#;
+
+    let of_tenant = data_dir().join("tokens/team/services.json");
+    fs::write(&of_tenant, newer).expect("written");
+    let (host, port) = start(&cluster).await;
+    assert_eq!(register(&team(&cluster, &port, "A", "0s").await, "pay").await, 500);
+    host.agent.stop_for_restart().await;
+    assert_eq!(fs::read_to_string(of_tenant).expect("it is there"), newer);
+
+    let of_host = data_dir().join("services.json");
+    fs::write(&of_host, newer).expect("written");
+    let client = roster_client::Client::new(&cluster.endpoints(0)).expect("a client");
+    let why = roster_agent::Agent::start(client, lasting(1), Vec::new()).err().expect("it fails");
+    assert!(why.to_string().contains("newer"), "{why}");
+    assert_eq!(fs::read_to_string(of_host).expect("it is there"), newer);
+}
+
+/// Reading the start of a process's memory fails like reading a bad sector.
+#[cfg(target_os = "linux")]
+#[apply(simulated)]
+async fn a_file_that_the_disk_cannot_read_is_set_aside() {
+    let cluster = three_nodes().nodes(1).start().await;
+    fs::create_dir_all(data_dir()).expect("created");
+    std::os::unix::fs::symlink("/proc/self/mem", data_dir().join("services.json")).expect("linked");
+    let _host = start_host(&cluster);
+    until_listed(&cluster, RECOVERS_WITHIN, &["filed@host-1 up"]).await;
+    assert!(data_dir().join("services.json.damaged").is_symlink());
 }

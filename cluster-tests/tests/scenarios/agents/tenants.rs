@@ -46,7 +46,7 @@ pub(super) async fn register(caller: &Client, app: &str) -> u16 {
     status(caller.at(0).put("/v1/agent/service/register", &body).await)
 }
 
-async fn services(caller: &Client) -> Result<Vec<String>, u16> {
+pub(super) async fn services(caller: &Client) -> Result<Vec<String>, u16> {
     let response =
         caller.at(0).get("/v1/agent/services").await.map_err(|it| status::<()>(Err(it)))?;
     Ok(response.json().as_object().expect("a map").keys().cloned().collect())

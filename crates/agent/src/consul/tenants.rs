@@ -5,7 +5,7 @@
 //! token, so the nodes decide what the tenant may do. A tenant cannot see the host's agent or other
 //! tenants (invariant S22).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -36,8 +36,9 @@ use crate::agent::{Agent, TenantAgents};
 use crate::cache::Owner;
 use crate::connections::ClientAddr;
 use crate::error::AgentError;
+use crate::recovery::RECOVERY_TIME;
 use crate::settings::Settings;
-use crate::store::{Stored, is_absent, secrets_in};
+use crate::store::{Stored, is_absent, secrets_in, set_tenant_aside};
 use crate::tasks::Tasks;
 
 /// The subdirectory of the data directory that contains one directory per tenant.
@@ -79,6 +80,8 @@ struct Tenants {
     /// verified at a time.
     new_secrets: WeakMap<IpAddr, tokio::sync::Mutex<()>>,
     suspended: Mutex<BTreeMap<TokenName, Suspended>>,
+    /// The tenants that have a directory, but could not be started from it.
+    unrestored: Mutex<BTreeSet<TokenName>>,
 }
 
 /// The saved services of a stopped tenant. A tenant is an embedded agent that serves the callers of
@@ -120,6 +123,7 @@ pub(super) fn router(host: &Agent, resources: Resources) -> Router {
         changing: tokio::sync::Mutex::default(),
         new_secrets: WeakMap::default(),
         suspended: Mutex::default(),
+        unrestored: Mutex::default(),
     });
     tenants.resume();
     tenants.tasks.spawn_graceful(tenants.clone().run());
@@ -245,9 +249,12 @@ impl Tenants {
                 return Err((StatusCode::TOO_MANY_REQUESTS, why));
             }
             None => {
-                self.remove_dir(&name).await.map_err(broken)?;
+                let has_lost_services = self.clear_dir(&name).await.map_err(broken)?;
                 let suspended = self.suspended.lock().remove(&name);
                 let tenant = self.start(name, &secret, Vec::new()).map_err(broken)?;
+                if has_lost_services {
+                    tenant.agent.registrar().host.begin_recovery(RECOVERY_TIME);
+                }
                 if let Some(Suspended { services, .. }) = suspended.filter(|it| it.secret == secret)
                 {
                     let registrar = tenant.agent.registrar();
@@ -296,14 +303,17 @@ impl Tenants {
     fn resume(&self) {
         let dirs = self.dir().and_then(|it| fs::read_dir(it).ok());
         for dir in dirs.into_iter().flatten().flatten() {
-            let Some(name) = dir.file_name().to_str().and_then(|it| it.parse().ok()) else {
-                continue;
-            };
+            let name = dir.file_name().to_str().and_then(|it| it.parse::<TokenName>().ok());
+            let Some(name) = name else { continue };
             let started = secrets_in(&dir.path()).and_then(|secrets| {
-                secrets.last().cloned().map(|last| self.start(name, &last, secrets)).transpose()
+                let last = secrets.last().cloned().ok_or_else(|| {
+                    AgentError::Invalid(format!("{} has no intact secret", dir.path().display()))
+                })?;
+                self.start(name.clone(), &last, secrets)
             });
             if let Err(why) = started {
                 tracing::error!(error = %why, "cannot restore a tenant; its services must register again");
+                self.unrestored.lock().insert(name);
             }
         }
     }
@@ -373,6 +383,21 @@ impl Tenants {
         if let Err(why) = self.remove_dir(name).await {
             tracing::warn!(error = %why, "cannot remove the directory of a tenant");
         }
+    }
+
+    /// Prepares the directory for a new tenant, which must not get the services of an earlier token
+    /// with the same name. Returns true if it belongs to a tenant that could not be restored. That
+    /// tenant's session is then retained, because the token is probably still the same.
+    async fn clear_dir(&self, name: &TokenName) -> Result<bool, AgentError> {
+        let is_unrestored = self.unrestored.lock().contains(name);
+        let Some(dir) = self.dir().filter(|_| is_unrestored) else {
+            return self.remove_dir(name).await.map(|()| false);
+        };
+        let path = dir.join(name.as_str());
+        let cleared = roster_world::blocking(move || set_tenant_aside(&path)).await;
+        cleared.map_err(|e| AgentError::io("clear", dir, e))??;
+        self.unrestored.lock().remove(name);
+        Ok(true)
     }
 
     async fn remove_dir(&self, name: &TokenName) -> Result<(), AgentError> {

@@ -21,7 +21,7 @@ use roster_client::{
 };
 use tokio::time::Instant;
 
-use crate::host::Key;
+use crate::host::{Key, SharedHost};
 
 /// Maximum number of requests sent for one instance in one reconciliation round. This limit is
 /// sufficient unless another client is changing the instance at the same time.
@@ -34,6 +34,7 @@ const REJECTED_PAUSE_MAX: Duration = Duration::from_secs(45);
 
 pub(super) struct Writer<'a> {
     pub client: &'a Client,
+    pub host: &'a SharedHost,
     /// The session id, including its secret part.
     pub session: &'a str,
 }
@@ -276,6 +277,12 @@ impl Slot {
                 self.report_duplicate(key);
                 return Ok(());
             };
+            if let (Step::Delete(_), ObservedState::Own(own)) = (&step, &self.seen)
+                && let Some(orphan) = writer.host.adopt(key, &own.record)
+            {
+                self.wanted = Some(orphan);
+                return Ok(());
+            }
             // The request may change the cluster even if it fails or is cancelled.
             let before = std::mem::replace(&mut self.seen, ObservedState::Unknown);
             self.seen = match step {

@@ -210,6 +210,7 @@ async fn the_data_directory_is_exclusive_and_cannot_supply_commands_or_files() {
         {"service": {"name": "reading", "check": [{"http": "https://db", "ca_file": "/a"}]}},
         {"service": {"name": "pay"}},
     ]);
+    let stored = json!({"format": 1, "services": stored});
     std::fs::write(dir.join("services.json"), stored.to_string()).expect("written");
     std::fs::write(dir.join("cache.msgpack"), "damaged").expect("written");
     let local = Local::with(with_data_dir(), Vec::new());
