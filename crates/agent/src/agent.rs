@@ -60,6 +60,7 @@ impl Agent {
         settings: Settings,
         services: Vec<Service>,
     ) -> Result<Self, AgentError> {
+        settings.data_dir.as_deref().map_or(Ok(()), Store::create)?;
         Self::start_for(Owner::Host, client, settings, services)
     }
 

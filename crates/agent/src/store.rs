@@ -201,10 +201,20 @@ impl Directory {
 }
 
 impl Store {
-    /// Creates and locks the directory. If the disk is full or a file is in the way, a later write
-    /// creates it.
+    /// Creates the directory that the operator has configured, so that a wrong path is reported at
+    /// startup. A full disk is no error.
+    pub fn create(path: &Path) -> Result<(), AgentError> {
+        use io::ErrorKind::{QuotaExceeded, StorageFull};
+        match create_dir(path) {
+            Err(e) if !matches!(e.kind(), StorageFull | QuotaExceeded) => {
+                Err(AgentError::io("create", path, e))
+            }
+            Ok(()) | Err(_) => Ok(()),
+        }
+    }
+
+    /// Creates and locks the directory. If it cannot be created, each write tries again.
     pub fn open(dir: Option<&Path>) -> Result<Self, AgentError> {
-        use io::ErrorKind::{NotADirectory, QuotaExceeded, StorageFull};
         let Some(path) = dir else { return Ok(Self(None)) };
         let (access, numbers) = match create_dir(path) {
             Ok(()) => {
@@ -212,10 +222,7 @@ impl Store {
                 let about = lock.0.metadata().map_err(|e| AgentError::io("open", path, e))?;
                 (Access::Locked { _lock: lock }, [about.dev(), about.ino()])
             }
-            Err(e) if matches!(e.kind(), StorageFull | QuotaExceeded | NotADirectory) => {
-                (Access::Missing, [0; 2])
-            }
-            Err(e) => return Err(AgentError::io("create", path, e)),
+            Err(_) => (Access::Missing, [0; 2]),
         };
         let access = Arc::new(Mutex::new(access));
         let dir = Directory { path: path.into(), numbers, access, unwritten: Default::default() };

@@ -237,3 +237,13 @@ async fn an_agent_without_nodes_is_not_ready_and_says_why() {
         assert!(docs.contains(&format!("`{name}")), "docs/guides/agent.md does not mention {name}");
     }
 }
+
+#[apply(simulated)]
+async fn a_data_directory_with_a_wrong_path_is_an_error() {
+    let file = simulator::dir().join("file");
+    std::fs::write(&file, "").expect("written");
+    let settings = Settings { data_dir: Some(file.join("agent")), ..settings() };
+    let client = roster_client::Client::new("127.0.0.1:1").expect("a client");
+    let started = roster_agent::Agent::start(client, settings, Vec::new());
+    assert!(matches!(started, Err(AgentError::Io { action: "create", .. })));
+}
