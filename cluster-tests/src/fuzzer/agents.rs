@@ -1,10 +1,13 @@
 //! Simulates hosts that run an agent, to test invariants S21, S22 and L8. The services on these
 //! hosts fail, recover and change. While the fuzzer injects faults into the cluster nodes, it also
-//! restarts, kills, freezes, duplicates, partitions and drains each agent.
+//! restarts, kills, freezes, duplicates, partitions and drains each agent, fills its disk and
+//! damages its files.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
 use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -64,6 +67,13 @@ const UNNOTICED: Duration = Duration::from_millis(2_500);
 /// The maximum delay before a health change reaches the cluster. The agent retries a write for this
 /// long.
 const LATE_BY: Duration = Duration::from_secs(20);
+
+/// The files of an agent or a tenant that may be damaged. Without the others, it could not resume
+/// its session.
+const DAMAGED_FILES: [&str; 2] = ["services.json", "cache.msgpack"];
+
+/// The time within which an agent retries a failed write.
+const WRITES_AGAIN_WITHIN: Duration = Duration::from_millis(5_100);
 
 /// A set of services, identified by host and port.
 type Targets = BTreeSet<(Host, u16)>;
@@ -152,6 +162,14 @@ impl Fuzzer {
             self.until("L8: a host has to be resumed", async |it: &Self| {
                 if !machine.is_calm.get() {
                     return Err("its last fault is still active".into());
+                }
+                // After damage, the agent retains a service that was removed from its file while it
+                // was down, because it cannot tell it from one that the damaged file held.
+                if machine.services.borrow()["changing"].is_removed {
+                    let port = machine.caller_at(AGENT_PORT);
+                    let removed =
+                        port.at(0).put("/v1/agent/service/deregister/changing", &()).await;
+                    removed.map_err(|e| e.to_string())?;
                 }
                 it.client().at(it.any_member()).delete(&path).await.map_err(|e| e.to_string())
             })
@@ -259,10 +277,39 @@ impl Machine {
         Settings::new(self.name(), address(self.host, 0).ip().to_string())
     }
 
+    fn data_dir(&self) -> PathBuf {
+        simulator::dir().join(self.name())
+    }
+
+    /// Returns the existing data directories of the agent and its tenants.
+    fn data_dirs(&self) -> BTreeSet<PathBuf> {
+        let tenants = fs::read_dir(self.data_dir().join("tokens")).into_iter().flatten().flatten();
+        tenants.map(|it| it.path()).chain([self.data_dir()]).filter(|it| it.exists()).collect()
+    }
+
+    /// Makes the agent's writes fail for `span`, by blocking the names of its temporary files. Then
+    /// waits for its retry, because an agent that is killed before that loses its changes.
+    async fn fill_disk(&self, span: Duration) {
+        let files = ["services.json", "secrets", "state.msgpack", "cache.msgpack"];
+        let in_dir = |dir: PathBuf| files.map(|name| dir.join(format!("{name}.tmp")));
+        let obstacles = Vec::from_iter(self.data_dirs().into_iter().flat_map(in_dir));
+        obstacles.iter().for_each(|path| fs::create_dir(path).expect("created"));
+        sleep(span).await;
+        // A tenant that has stopped has removed its directory.
+        obstacles.iter().for_each(|path| drop(fs::remove_dir(path)));
+        sleep(WRITES_AGAIN_WITHIN).await;
+    }
+
+    fn damage_files(&self) {
+        for dir in self.data_dirs() {
+            fs::write(dir.join(any(DAMAGED_FILES)), any(["", "{\"format\":1,"])).expect("written");
+        }
+    }
+
     /// Runs the agent, and updates it whenever this machine's service definitions change. Also
     /// repeatedly queries the agent for the instances of the test app ([`APP`]).
     async fn run_agent(self: Rc<Self>) {
-        let data_dir = Some(simulator::dir().join(self.name()));
+        let data_dir = Some(self.data_dir());
         let mut file = self.file();
         let agent = self.start_agent(Settings { data_dir, ..self.settings() }, file.clone());
         let zone = Zone::new(&agent, dns::Settings::of(vec!["*".into()])).expect("a zone");
@@ -353,7 +400,8 @@ impl Machine {
     }
 
     /// Simulates a service that registers itself with the agent. The service registers once, and
-    /// then periodically reports its TTL health check as passing.
+    /// then periodically reports its TTL health check as passing. It registers again only if the
+    /// agent does not know the check.
     async fn report(self: Rc<Self>) {
         let port = if self.token.is_some() { TOKEN_PORT } else { AGENT_PORT };
         let client = self.caller_at(port).with_token(self.token.clone());
@@ -362,7 +410,10 @@ impl Machine {
             sleep(QUERY_INTERVAL).await;
         }
         loop {
-            drop(client.at(0).put(&format!("/v1/agent/check/pass/service:{REPORTING}"), &()).await);
+            let path = format!("/v1/agent/check/pass/service:{REPORTING}");
+            if client.at(0).put(&path, &()).await.is_err_and(|it| it.status() == Some(404)) {
+                drop(client.at(0).put("/v1/agent/service/register", &service).await);
+            }
             sleep(Duration::from_secs(2)).await;
         }
     }
@@ -397,15 +448,20 @@ impl Machine {
                 "duplicate",
                 "duplicate",
                 "drain",
+                "fill",
+                "damage",
             ]);
             log(format!("{}: {what}, {span:?}", self.name()));
             let is_noticed = ["kill", "freeze"].contains(&what) && span > UNNOTICED;
             self.present_since.set(self.present_since.get().filter(|_| !is_noticed));
             match what {
-                "restart" => {
+                "restart" | "damage" => {
                     self.restarts.set(true);
                     while agent.exit_code().is_none() {
                         sleep(TICK).await;
+                    }
+                    if what == "damage" {
+                        self.damage_files();
                     }
                     agent = start();
                 }
@@ -427,6 +483,7 @@ impl Machine {
                     });
                     sleep(span).await;
                 }
+                "fill" => self.fill_disk(span).await,
                 "duplicate" => self.run_duplicate(span).await,
                 _ => self.drain(span).await,
             }
