@@ -9,6 +9,8 @@ use std::sync::atomic::Ordering;
 use crate::support::Server;
 use crate::support::document::{Document, Operation};
 use crate::support::schema::validate;
+use axum::body::Body;
+use http::Request;
 use roster_api::ApiOptions;
 use serde_json::{Value, json};
 
@@ -141,6 +143,12 @@ async fn every_read_response_has_the_revision_that_was_read() {
                 // A watch never ends, so only the start of its response is read.
                 Some(path) => {
                     let stream = server.stream(path, &[]).await;
+                    (stream.status, stream.headers)
+                }
+                None if operation.id() == "watchNames" => {
+                    let request = Request::post(line.trim_start_matches("POST "));
+                    let request = request.body(Body::from(r#"{"sequence":1}"#));
+                    let stream = server.open(request.expect("a request")).await;
                     (stream.status, stream.headers)
                 }
                 None => {

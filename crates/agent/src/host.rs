@@ -48,6 +48,8 @@ pub(crate) struct DesiredState {
     /// The instances whose health rests on check results that may be outdated. Until those are
     /// confirmed, the instance must neither enter nor leave service.
     pub unconfirmed: BTreeSet<Key>,
+    /// True while services may be missing from `instances`, because their file was damaged.
+    pub is_incomplete: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -130,7 +132,12 @@ impl SharedHost {
         let mut host = Host::new(settings, changed.clone(), limits);
         host.restore(stored, of_file, results);
         let unconfirmed = host.unconfirmed();
-        let wanted = DesiredState { number: 1, instances: host.instances(), unconfirmed };
+        let wanted = DesiredState {
+            number: 1,
+            instances: host.instances(),
+            unconfirmed,
+            is_incomplete: false,
+        };
         Self { host: Mutex::new(host), changed, wanted: watch::Sender::new(Arc::new(wanted)) }
     }
 
@@ -155,11 +162,14 @@ impl SharedHost {
         // In this order, a check that ends in between cannot confirm its previous result.
         let unconfirmed = host.unconfirmed();
         let instances = host.instances();
+        let is_incomplete = host.recovery.is_some();
         self.wanted.send_if_modified(|wanted| {
-            let is_new = wanted.instances != instances || wanted.unconfirmed != unconfirmed;
+            let is_new = wanted.instances != instances
+                || wanted.unconfirmed != unconfirmed
+                || wanted.is_incomplete != is_incomplete;
             if is_new {
-                *wanted =
-                    Arc::new(DesiredState { number: wanted.number + 1, instances, unconfirmed });
+                let number = wanted.number + 1;
+                *wanted = Arc::new(DesiredState { number, instances, unconfirmed, is_incomplete });
             }
             is_new
         });

@@ -88,7 +88,7 @@ pub(crate) struct Progress {
     pub number: u64,
     /// The full id of the latest session, which may have been opened by a previous agent process.
     pub session: Option<String>,
-    /// The session that this host had before `session`.
+    /// The last session of this process that has ended.
     pub former_session: Option<SessionId>,
     /// The lease of this process's session, or `None` if the process has no session.
     pub lease: Option<Lease>,
@@ -252,6 +252,7 @@ impl Publisher {
     fn forget_session(&mut self, why: &Error) {
         tracing::warn!(error = %why, "the session has ended; registering all services again");
         self.open = None;
+        self.progress.send_modify(|progress| progress.former_session = progress.session_number());
         self.slots.values_mut().for_each(Slot::forget);
     }
 
@@ -311,12 +312,7 @@ impl Publisher {
         let session = session?;
         let id = session.id().to_owned();
         self.settings.resumes = Some(id.clone());
-        self.progress.send_modify(|progress| {
-            if progress.session.as_ref() != Some(&id) {
-                progress.former_session = progress.session_number();
-                progress.session = Some(id.clone());
-            }
-        });
+        self.progress.send_modify(|progress| progress.session = Some(id.clone()));
         self.session_opened.notify_one();
         tracing::debug!(session = %session_number(&id), "session opened");
         // The previous session may have expired because the agent was frozen or down. A service may

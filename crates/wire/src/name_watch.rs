@@ -6,7 +6,7 @@
 //! names, with an initial state for the added names.
 
 use roster_types::names::{AppName, Revision};
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::scalar::Integer;
 
@@ -15,6 +15,10 @@ use crate::schemas::Name;
 
 /// Maximum number of names in one watch.
 pub const NAMES_MAX: usize = 12_000;
+
+fn null_as_empty<'de, D: Deserializer<'de>>(names: D) -> Result<Vec<AppName>, D::Error> {
+    Option::deserialize(names).map(Option::unwrap_or_default)
+}
 
 /// The request that opens a name watch.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -26,8 +30,8 @@ pub struct NameWatchBody {
     #[cfg_attr(feature = "openapi", schema(value_type = u64))]
     pub sequence: Integer<u64>,
     /// The names whose initial state the node should send.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[cfg_attr(feature = "openapi", schema(value_type = Vec<Name>))]
+    #[serde(default, deserialize_with = "null_as_empty", skip_serializing_if = "Vec::is_empty")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<Vec<Name>>))]
     pub add: Vec<AppName>,
     /// The names that the subscriber has loaded from an earlier watch.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -59,11 +63,11 @@ pub struct NameChangeBody {
     #[cfg_attr(feature = "openapi", schema(value_type = u64))]
     pub sequence: Integer<u64>,
     /// The names to add, or to load again. This also applies to a name that is in `remove`.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[cfg_attr(feature = "openapi", schema(value_type = Vec<Name>))]
+    #[serde(default, deserialize_with = "null_as_empty", skip_serializing_if = "Vec::is_empty")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<Vec<Name>>))]
     pub add: Vec<AppName>,
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[cfg_attr(feature = "openapi", schema(value_type = Vec<Name>))]
+    #[serde(default, deserialize_with = "null_as_empty", skip_serializing_if = "Vec::is_empty")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<Vec<Name>>))]
     pub remove: Vec<AppName>,
 }
 

@@ -149,6 +149,18 @@ async fn the_services_of_a_damaged_file_stay_in_service_for_a_while_and_may_regi
 }
 
 #[apply(simulated)]
+async fn the_services_of_a_damaged_file_stay_in_their_own_hosts_dns_without_nodes() {
+    let mut cluster = three_nodes().nodes(1).start().await;
+    let host = start_host(&cluster);
+    host.put("service/register", json!({"Name": "cart"})).await;
+    assert_eq!(host.resolve("cart").await, "10.0.0.1");
+    host.agent.stop_for_restart().await;
+    fs::write(data_dir().join("services.json"), "").expect("written");
+    cluster.kill_all();
+    assert_eq!(start_host(&cluster).resolve("cart").await, "10.0.0.1");
+}
+
+#[apply(simulated)]
 async fn a_tenant_with_a_damaged_file_keeps_its_instances_when_its_caller_returns() {
     let cluster = secured().await;
     let (mut host, port) = start(&cluster).await;

@@ -109,10 +109,6 @@ impl App {
             .chain(&self.retained)
     }
 
-    pub fn is_retained(&self, id: &InstanceId) -> bool {
-        self.retained.contains_key(id)
-    }
-
     pub fn retained_count(&self) -> usize {
         self.retained.len()
     }

@@ -122,10 +122,8 @@ impl Entry {
         let mut apps = BTreeMap::new();
         let mut policies = BTreeMap::new();
         for (name, app) in self.state.apps() {
-            let listed = app
-                .listed()
-                .filter(|(id, listed)| !app.is_retained(id) || local.may_retain(name, id, listed));
-            apps.insert(name.clone(), listed.map(|(id, it)| (id.clone(), it.clone())).collect());
+            let listed = app.listed().map(|(id, listed)| (id.clone(), listed.clone()));
+            apps.insert(name.clone(), listed.collect());
             policies.insert(name.clone(), app.policy);
         }
         local.apply(&mut apps, &mut policies);

@@ -148,13 +148,16 @@ impl<'a> LocalServices<'a> {
         Self { overlay, wanted, progress, is_remote }
     }
 
-    /// Returns whether to list an instance that the cluster has lost. If it was this host's, the
-    /// agent knows whether it will come back.
-    pub fn may_retain(&self, app: &AppName, id: &InstanceId, listed: &Listed) -> bool {
-        let was_own =
-            !self.is_remote && Some(listed.instance.session) == self.progress.former_session;
-        let record = || self.wanted.instances.get(&(app.to_string(), id.to_string()));
-        !was_own || record().is_some_and(|it| it.health.status == HealthStatus::Healthy)
+    /// Returns whether a cached instance belongs to this host's ended session, and will not be
+    /// registered again as healthy. It needs no grace period.
+    fn has_ended(&self, app: &AppName, id: &InstanceId, listed: &Listed) -> bool {
+        if self.is_remote || Some(listed.instance.session) != self.progress.former_session {
+            return false;
+        }
+        let key = (app.to_string(), id.to_string());
+        let is_healthy = |it: &Arc<Registration>| it.health.status == HealthStatus::Healthy;
+        !self.wanted.instances.get(&key).is_some_and(is_healthy)
+            && !self.wanted.unconfirmed.contains(&key)
     }
 
     /// Updates the cached instances in `apps` with the current state of this host's services.
@@ -162,6 +165,8 @@ impl<'a> LocalServices<'a> {
     /// - Failures and removals always take effect immediately.
     /// - Additions and other updates normally take effect once the cluster has accepted them. If
     ///   the cache is stale, they take effect immediately.
+    /// - What the agent does not know for certain has no effect: an unconfirmed check result, and
+    ///   the absence of a service after its file was damaged.
     ///
     /// Even if the cache is stale, a service is added only to an app in which this host already has
     /// a registered instance.
@@ -181,14 +186,22 @@ impl<'a> LocalServices<'a> {
             overlay.is_stale && !progress.rejected.contains(service)
         };
         for (app, instances) in apps {
+            if overlay.session != progress.former_session {
+                instances.retain(|id, listed| !self.has_ended(app, id, listed));
+            }
             let Some(accepted) = instances.values().find(|it| is_own(it)).cloned() else {
                 continue;
             };
             let of_app = wanted.instances.range((app.to_string(), String::new())..);
             let of_app = of_app.take_while(|((of, _), _)| of == app.as_str());
-            let of_app = BTreeMap::from_iter(of_app.map(|((_, id), record)| (id.as_str(), record)));
-            instances.retain(|id, listed| !is_own(listed) || of_app.contains_key(id.as_str()));
-            for (id, record) in of_app {
+            let of_app = BTreeMap::from_iter(of_app.map(|(key, it)| (key.1.as_str(), (key, it))));
+            if !wanted.is_incomplete {
+                instances.retain(|id, listed| !is_own(listed) || of_app.contains_key(id.as_str()));
+            }
+            for (id, (key, record)) in of_app {
+                if wanted.unconfirmed.contains(key) {
+                    continue;
+                }
                 let corrected = match instances.get(id) {
                     Some(listed) if !is_own(listed) => continue,
                     Some(listed) if may_precede(id, record) => listed.with(profile_of(record)),

@@ -14,6 +14,7 @@
 //! | `arrived`, `responded`, `own-app APP`, `stop` | the other events |
 //! | `wait SECONDS`, `idle SECONDS` | lets time pass; `idle` sends a bookmark every second |
 //! | `restart`, `stats` | continues from the persisted cache; shows the statistics |
+//! | `clear` | hides the block's output so far, which only sets the scene |
 //!
 //! An object is `APP` or `APP/ID[=STATE]`. Instances have a TTL of 15 s, or of 4 s if their id begins
 //! with `short`, or none if it begins with `persistent`. `NAME{3}` stands for `NAME1 NAME2 NAME3`, and
@@ -121,6 +122,7 @@ impl World {
                 entry.awaited_at = Some(now);
                 entry.polled_at = Some(now);
             }
+            ["clear"] => self.output.clear(),
             ["invalidate"] => self.machine.invalidate(),
             ["datacenter"] => {
                 let datacenter = self.machine.datacenter();
@@ -306,7 +308,10 @@ impl World {
         let mut groups = BTreeMap::<_, Vec<_>>::new();
         lines.for_each(|(text, name)| groups.entry(text).or_default().push(name));
         for ((before, after), mut names) in groups {
-            names.dedup();
+            if before == "wake" {
+                names.sort();
+                names.dedup();
+            }
             self.print(format!("{before} {} {after}", list(&names)));
         }
     }
