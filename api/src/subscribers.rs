@@ -844,8 +844,9 @@ impl Entry {
     /// acknowledgement from a subscriber that has an id.
     fn wait_for(&mut self, revision: Revision, now: Instant) {
         self.awaited = self.awaited().or(Some((revision, now)));
+        // Ask even if the drain ends first, or the subscriber would be taken for stalled.
+        self.progress.is_ack_due.store(self.subscriber.id.is_some(), Ordering::Relaxed);
         if self.subscriber.id.is_some() && self.progress.sent() >= revision {
-            self.progress.is_ack_due.store(true, Ordering::Relaxed);
             self.progress.ack_needed.notify_one();
         }
     }

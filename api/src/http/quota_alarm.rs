@@ -26,27 +26,38 @@ struct Rejections {
     /// The time of the first rejection, in milliseconds since 1970.
     since_ms: u64,
     last_at: Instant,
-    last: ApiError,
+    is_raised: bool,
 }
 
 impl QuotaAlarm {
-    /// Records a `rate-limited` response.
+    /// Records a `rate-limited` response. Logs it if it raises the alarm.
     pub fn record(&self, error: &ApiError) {
         let now = Instant::now();
         let mut rejections = self.0.lock();
-        let ongoing = rejections.take().filter(|it| now < it.last_at + CLEARED_AFTER);
-        let (first_at, since_ms) =
-            ongoing.map_or((now, wall_ms()), |it| (it.first_at, it.since_ms));
-        *rejections = Some(Rejections { first_at, since_ms, last_at: now, last: error.clone() });
+        rejections.take_if(|it| it.last_at + CLEARED_AFTER <= now);
+        let series = rejections.get_or_insert_with(|| Rejections {
+            first_at: now,
+            since_ms: wall_ms(),
+            last_at: now,
+            is_raised: false,
+        });
+        series.last_at = now;
+        if !series.is_raised && series.first_at + RAISED_AFTER <= now {
+            series.is_raised = true;
+            tracing::warn!(error = error.detail(), "this node keeps rejecting requests");
+        }
     }
 
+    /// Returns the alarm if it is raised. Every client can read it, so it names no token.
     pub fn alarm(&self, node: NodeId) -> Option<Alarm> {
         let rejections = self.0.lock();
-        let Rejections { first_at, since_ms, last_at, last } = rejections.as_ref()?;
-        let is_raised = *first_at + RAISED_AFTER <= *last_at && last_at.elapsed() < CLEARED_AFTER;
-        is_raised.then(|| {
-            let detail = format!("node {node} keeps rejecting requests: {}", last.detail());
-            Alarm::new("quota-reached", *since_ms, detail)
+        let series = rejections.as_ref().filter(|it| it.is_raised)?;
+        (series.last_at.elapsed() < CLEARED_AFTER).then(|| {
+            let detail = format!(
+                "node {node} keeps rejecting requests because of a quota or a limit, which its log \
+                 names. `roster token show` lists a token's quotas and their use"
+            );
+            Alarm::new("quota-reached", series.since_ms, detail)
         })
     }
 }

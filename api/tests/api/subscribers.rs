@@ -73,6 +73,14 @@ async fn a_named_watch_gets_ack_requests_only_from_a_drain_and_must_acknowledge(
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_subscriber_is_asked_to_acknowledge_even_if_the_drain_ends_before_it_gets_the_change() {
+    let server = with_instances("pay").await;
+    let mut stream = server.lines("/v1/watch?app=pay&kind=instance&from=2&subscriber=s").await;
+    server.call("PUT /v1/apps/pay/instances/a/override?wait=1ms", r#"{"state":"draining"}"#).await;
+    assert!(stream.some(5).await.contains(r#"{"event":"ack-request","revision":3}"#));
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_acknowledgement_sets_the_settling_times_of_a_limited_number_of_watches() {
     let wide: String = (0..1_000).map(|it| format!("&app=a-{it}")).collect();
     for (newer, seconds) in [(3, 9), (4, 0)] {
