@@ -178,7 +178,7 @@ impl SharedHost {
     /// Gives the instances that the session has, but the host does not, `time` to register again.
     pub fn begin_recovery(&self, time: Duration) {
         self.change(|host| {
-            host.recovery = Some(Recovery::new(time, host.services.keys().cloned()))
+            host.recovery = Some(Recovery::new(time, host.services.keys().cloned()));
         });
     }
 

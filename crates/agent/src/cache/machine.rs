@@ -544,9 +544,9 @@ impl Machine {
         }
         if is_due(self.request_at(now)) {
             if matches!(self.watch, Watch::Current) {
-                self.change_names()
+                self.change_names();
             } else {
-                self.connect(now)
+                self.connect(now);
             }
         }
         if is_due(self.stale_read_at()) {
