@@ -30,6 +30,7 @@ const (
 )
 
 // Instances is a cache of an app's available instances. While the cluster is unreachable, it keeps the last known list.
+// Afterwards, it gives evicted instances a grace period of one TTL in which to register again.
 // The cache is a subscriber of the app until it is closed: a drain of an instance waits until the cache has stopped
 // using that instance.
 type Instances struct {
@@ -46,6 +47,13 @@ type Instances struct {
 	former   []*calls
 	// The number of consecutive streams that timed out before the node confirmed that the list is up to date.
 	silences int
+	// The revision at which the cluster was created or restored.
+	beganAfter uint64
+	// The end of each instance's grace period, if it has one.
+	grace map[string]time.Time
+	// The instances that are listed only because of their grace period, each with the member that takes its place
+	// afterwards, or nil.
+	retained map[string]*member
 }
 
 // A list is an immutable snapshot of the instances. Its channel is closed when a newer snapshot replaces it.
@@ -98,6 +106,7 @@ func (c *Client) WatchInstances(ctx context.Context, app string) (*Instances, er
 	// The host name lets operators locate a stalled subscriber. If it is missing, they still see the subscriber's address.
 	host, _ := os.Hostname()
 	i := &Instances{client: c, app: app, id: fmt.Sprintf("%.100s-%012x", host, rand.Uint64()>>16)}
+	i.grace, i.retained = map[string]time.Time{}, map[string]*member{}
 	empty, failed := &list{changed: make(chan struct{})}, make(chan error, 1)
 	i.list.Store(empty)
 	watching, stop := context.WithCancel(context.WithoutCancel(ctx))
@@ -276,10 +285,11 @@ func (i *Instances) watch(ctx context.Context) error {
 }
 
 type event struct {
-	Event, Kind, ID string
-	Revision        uint64
-	More            bool
-	Value           struct {
+	Event, Kind, ID, Reason string
+	Revision                uint64
+	BeganAfter              uint64 `json:"began_after"`
+	More                    bool
+	Value                   struct {
 		record
 		policy
 	}
@@ -292,6 +302,8 @@ func (i *Instances) read(ctx context.Context, stream io.Reader, heard func() boo
 	lines := bufio.NewScanner(stream)
 	lines.Buffer(nil, 1<<20)
 	var events []event
+	// A gap ends with the first revision or bookmark of a stream that resumes.
+	resume := sync.OnceFunc(func() { i.beginGrace(false) })
 	for heard() && lines.Scan() && heard() {
 		var e event
 		if json.Unmarshal(lines.Bytes(), &e) != nil {
@@ -301,16 +313,24 @@ func (i *Instances) read(ctx context.Context, stream io.Reader, heard func() boo
 		case "compacted", "initial-state-begin":
 			i.position, events = 0, nil
 		case "initial-state-end":
+			i.beginGrace(e.BeganAfter != i.beganAfter)
+			i.beganAfter = e.BeganAfter
+			resume = func() {}
 			i.confirm()
 			i.publish(events, true)
 			i.position, events = e.Revision, nil
 		case "put", "delete":
 			if events = append(events, e); i.position > 0 && !e.More {
+				resume()
 				i.publish(events, false)
 				i.position, events = e.Revision, nil
 			}
 		case "bookmark":
+			resume()
 			i.confirm()
+			if i.hasRetentionEnded() {
+				i.publish(nil, false)
+			}
 			i.position = e.Revision
 		case "ack-request":
 			go i.acknowledge(ctx, e.Revision, slices.Clone(i.former))
@@ -323,10 +343,38 @@ func (i *Instances) read(ctx context.Context, stream io.Reader, heard func() boo
 	return false
 }
 
+// beginGrace begins a grace period for each instance that may have missed too many heartbeats, had it shared the gap
+// since the last confirmation.
+func (i *Instances) beginGrace(isNewCluster bool) {
+	for _, m := range i.list.Load().members {
+		gap, ttl := time.Since(*i.confirmed.Load()), time.Duration(m.EffectiveTTL)
+		if ttl > 0 && (isNewCluster || gap > min(subscriberLease, ttl/2)) {
+			i.grace[m.ID] = time.Now().Add(ttl)
+		}
+	}
+}
+
+// confirm records that the list is up to date. Grace periods end only here, so that none runs out during an outage.
 func (i *Instances) confirm() {
 	now := time.Now()
 	i.confirmed.Store(&now)
 	i.silences = 0
+	maps.DeleteFunc(i.grace, func(_ string, end time.Time) bool { return !now.Before(end) })
+}
+
+func (i *Instances) hasRetentionEnded() bool {
+	for id := range i.retained {
+		if _, ok := i.grace[id]; !ok {
+			return true
+		}
+	}
+	return false
+}
+
+// isFromBackup reports whether r is unchanged since it was restored from a backup. An operator's override changes the
+// state without changing the record, so it may be newer.
+func (i *Instances) isFromBackup(r record) bool {
+	return r.Revision == i.beganAfter && r.State != "draining" && r.State != "maintenance"
 }
 
 func (i *Instances) publish(events []event, isInitial bool) {
@@ -334,28 +382,56 @@ func (i *Instances) publish(events []event, isInitial bool) {
 	for _, member := range before.members {
 		known[member.ID] = member
 	}
-	next, members := &list{changed: make(chan struct{})}, map[string]member{}
-	if !isInitial {
-		next.policy, members = before.policy, maps.Clone(known)
+	next, members := &list{changed: make(chan struct{})}, maps.Clone(known)
+	set := func(id string, m *member) {
+		delete(i.retained, id)
+		if delete(members, id); m != nil {
+			members[id] = *m
+		}
+	}
+	wasRetained := maps.Clone(i.retained)
+	if isInitial {
+		// Each instance counts as lost until the initial state lists it.
+		for id := range known {
+			i.retained[id] = nil
+		}
+	} else {
+		next.policy = before.policy
 	}
 	for _, e := range events {
 		if e.Kind == "app" {
 			next.policy = e.Value.policy
+			if e.Event == "delete" && e.Reason != "expired" {
+				clear(i.grace)
+			}
 			continue
 		}
-		if e.Event != "put" || e.Value.State != "up" && e.Value.State != "suspect" {
-			delete(members, e.ID)
-			continue
-		}
-		m := known[e.ID]
-		if m.Incarnation != e.Value.Incarnation {
-			if m = (member{since: time.Now(), calls: &calls{}}); isInitial {
-				m.since = e.Value.RegisteredAt
+		cached, isCached := known[e.ID]
+		var m *member
+		if e.Event == "put" && (e.Value.State == "up" || e.Value.State == "suspect") {
+			m = &member{record: e.Value.record, since: cached.since, calls: cached.calls}
+			m.App, m.ID = i.app, e.ID
+			if m.Incarnation != cached.Incarnation {
+				m.calls = &calls{}
+				// A retained instance has been serving all along, even if it has registered again.
+				if _, ok := wasRetained[e.ID]; !ok {
+					if m.since = time.Now(); isInitial {
+						m.since = m.RegisteredAt
+					}
+				}
 			}
 		}
-		m.record = e.Value.record
-		m.App, m.ID = i.app, e.ID
-		members[e.ID] = m
+		if isCached && (e.Reason == "expired" || isInitial && i.isFromBackup(e.Value.record)) {
+			i.retained[e.ID] = m
+		} else {
+			set(e.ID, m)
+		}
+	}
+	// A lost instance stays listed only during its grace period.
+	for id, successor := range i.retained {
+		if _, ok := i.grace[id]; !ok {
+			set(id, successor)
+		}
 	}
 	for _, member := range members {
 		next.members = append(next.members, member)

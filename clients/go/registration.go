@@ -55,6 +55,7 @@ type record struct {
 	Incarnation, Revision uint64
 	State                 string
 	RegisteredAt          time.Time `json:"registered_at"`
+	EffectiveTTL          span      `json:"ttl"` // 0 for a persistent instance.
 }
 
 // Registration keeps an instance registered. It registers again after an eviction or if the cluster is recreated.

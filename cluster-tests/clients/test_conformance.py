@@ -242,17 +242,23 @@ def test_an_instance_that_was_removed_returns_with_the_changes_of_others(languag
 
 
 def test_a_new_cluster_begins_at_the_same_addresses(language: str, cluster: Cluster, processes: Processes) -> None:
-    cluster.register("pay", "gone")
+    cluster.register("pay", "gone", persistent=True, ttl=None)
+    cluster.register("pay", "lost")
     client = processes.driver(language, endpoints(cluster)).do("register pay a 80", "subscribe pay")
     first = int(client.ask("lock job 0"))
     cluster.recreate()
-    client.until("instances", "a")
+    wait_until("it has registered again", lambda: record(cluster, "pay", "a"))
+    cluster.register("pay", "new")
+    client.until("instances", "a lost new")
+    cluster.register("pay", "lost", health={"status": "draining"})
+    client.until("instances", "a new")
     client.until("held", "false")
     assert int(client.ask("lock job 0")) > first
 
 
 def test_the_changes_that_a_watch_needs_are_compacted(language: str, cluster: Cluster, processes: Processes) -> None:
-    cluster.register("pay", "gone")
+    # A persistent instance gets no grace period, however long the gap is.
+    cluster.register("pay", "gone", persistent=True, ttl=None)
     client = processes.driver(language, endpoints(cluster)).do("subscribe pay")
     position = cluster.get("/v1/apps/pay/instances")["revision"]
     with client.frozen():
@@ -299,6 +305,33 @@ def test_a_token_is_rotated_and_revoked(language: str, processes: Processes, tmp
         # The list and the registration recover independently of each other.
         client.until("registration", "safe")
         assert client.ask("rejected") == "false"
+
+
+def test_after_a_gap_an_evicted_instance_stays_listed_for_one_ttl(language: str, processes: Processes, tmp_path: Path) -> None:
+    with running_cluster(SecuredCluster) as cluster:
+        file = tmp_path / "token"
+        file.write_text(f"rst_pay_{secrets.token_hex(32)}")
+        token = {"grants": ["join pay"], "sha256": hashlib.sha256(file.read_bytes()).hexdigest()}
+        cluster.call("PUT", "/v1/tokens/pay", token)
+        cluster.call("PUT", "/v1/cluster/evictions", {"scope": "all", "mode": "suspend", "expires": "1h"})
+        for name in ("drained", "evicted", "left"):
+            cluster.register("pay", name, ttl="3s")
+        settings = {"ROSTER_TOKEN_FILE": str(file), "ROSTER_CA_FILE": str(cluster.ca_file)}
+        caller = processes.driver(language, endpoints(cluster), **settings).do("subscribe pay")
+
+        cluster.call("DELETE", "/v1/tokens/pay")
+        caller.until("rejected", "true")
+        cluster.call("DELETE", "/v1/apps/pay/instances/left")
+        cluster.call("PUT", "/v1/apps/pay/instances/drained/health", {"status": "draining"})
+        # This renews the instance, so the gap lasts for at least its TTL.
+        cluster.register("pay", "evicted", ttl="3s")
+        cluster.call("PUT", "/v1/cluster/evictions", {"scope": "all", "mode": "allow"})
+        wait_until("it is evicted", lambda: not record(cluster, "pay", "evicted"))
+        cluster.register("pay", "new")
+
+        cluster.call("PUT", "/v1/tokens/pay", token)
+        caller.until("instances", "evicted new")
+        caller.until("instances", "new")
 
 
 def test_a_node_whose_clock_is_ahead_rejects_a_valid_token(

@@ -44,6 +44,8 @@ pub struct ApiResponse {
     pub etag: Option<String>,
     /// The index for Consul's blocking queries.
     pub consul_index: Option<String>,
+    /// For Consul's reads, the time since the data was last confirmed.
+    pub last_contact: Option<Duration>,
     pub text: String,
 }
 
@@ -264,6 +266,8 @@ impl NodeClient<'_> {
             consistency: header(&headers, CONSISTENCY),
             etag: header(&headers, "etag"),
             consul_index: header(&headers, "x-consul-index"),
+            last_contact: header(&headers, "x-consul-lastcontact")
+                .and_then(|ms| ms.parse().ok().map(Duration::from_millis)),
             text,
         })
     }

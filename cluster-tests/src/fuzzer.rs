@@ -196,9 +196,8 @@ impl Fuzzer {
         fuzzer.clients.start_missing();
         fuzzer.clients.start_auditor();
         if fuzzer.setup.has_agents && fuzzer.probe.has("agents") {
-            let token = fuzzer.setup.has_tokens().then(|| setup::token_secret(setup::PLAIN));
             let nodes = Vec::from_iter(fuzzer.members.keys().chain(fuzzer.broken.keys()).copied());
-            fuzzer.agents = Agents::start(token, &nodes, &fuzzer.checker, &fuzzer.probe);
+            fuzzer.agents = Agents::start(&fuzzer.setup, &nodes, &fuzzer.checker, &fuzzer.probe);
         }
         if fuzzer.setup.has_callers && fuzzer.probe.has("edge") {
             let has_far_cluster = fastrand::bool() && fuzzer.probe.has("far");

@@ -365,8 +365,12 @@ enum Id {
 /// A marker: a line in a watch stream that reports progress, or the reason why the stream ends.
 pub(crate) enum Mark {
     InitialStateBegin(Revision),
-    /// The second field is set in a name watch.
-    InitialStateEnd(Revision, Option<Box<NamesView>>),
+    InitialStateEnd {
+        at: Revision,
+        began_after: Revision,
+        /// Set in a name watch.
+        names: Option<Box<NamesView>>,
+    },
     Bookmark(Revision),
     AckRequest(Revision),
     Lagging(Revision),
@@ -381,7 +385,7 @@ impl Mark {
     fn kind(&self) -> MarkKind {
         match self {
             Self::InitialStateBegin(_) => MarkKind::InitialStateBegin,
-            Self::InitialStateEnd(..) => MarkKind::InitialStateEnd,
+            Self::InitialStateEnd { .. } => MarkKind::InitialStateEnd,
             Self::Bookmark(_) => MarkKind::Bookmark,
             Self::AckRequest(_) => MarkKind::AckRequest,
             Self::Lagging(_) => MarkKind::Lagging,
@@ -398,7 +402,7 @@ impl Mark {
     /// would resume from a revision and never get the rest of the initial state.
     fn id(&self) -> Id {
         match self {
-            Self::InitialStateEnd(at, _)
+            Self::InitialStateEnd { at, .. }
             | Self::Bookmark(at)
             | Self::Lagging(at)
             | Self::Bye(at) => Id::Set(*at),
@@ -410,7 +414,7 @@ impl Mark {
     fn view(&self) -> MarkView {
         let (revision, restart_from, detail) = match self {
             Self::InitialStateBegin(at)
-            | Self::InitialStateEnd(at, _)
+            | Self::InitialStateEnd { at, .. }
             | Self::Bookmark(at)
             | Self::AckRequest(at) => (Some(at), None, None),
             Self::Lagging(at) => {
@@ -436,12 +440,16 @@ impl Mark {
         };
         let revision = revision.copied();
         let restart_from = restart_from.copied();
-        let names = if let Self::InitialStateEnd(_, names) = self { names.clone() } else { None };
+        let (began_after, names) = match self {
+            Self::InitialStateEnd { began_after, names, .. } => (Some(*began_after), names.clone()),
+            _ => (None, None),
+        };
         MarkView {
             event: self.kind(),
             revision,
             restart_from,
             detail: detail.map(Into::into),
+            began_after,
             names,
         }
     }

@@ -98,7 +98,11 @@ impl InitialState {
         let is_complete = writer.write_chunk().await;
         let Writer { mut position, mut frames, .. } = writer;
         if is_complete {
-            frames.mark(&Mark::InitialStateEnd(self.revision, self.names));
+            frames.mark(&Mark::InitialStateEnd {
+                at: self.revision,
+                began_after: version.catalog.clock().began_after,
+                names: self.names,
+            });
             return Ok((frames, None));
         }
         position.work.claim(&budget)?;

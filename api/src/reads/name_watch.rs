@@ -118,7 +118,6 @@ impl NameWatch {
             reloaded: added.is_none(),
             denied,
             fingerprint: fingerprint(readable, version),
-            began_after: version.catalog.clock().began_after,
             datacenter: api.options.datacenter.clone(),
         };
         let interest = EventFilter { apps: Some(apps), names: None, ..options.interest.clone() };

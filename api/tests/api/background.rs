@@ -121,7 +121,7 @@ async fn a_watch_that_is_sending_its_initial_state_waits_when_the_node_is_busy()
     let mut stream = server.lines("/v1/watch?app=many&kind=instance").await;
     let lines = stream.some(MANY + 2).await;
     assert!(
-        lines.trim_end().ends_with(r#"{"event":"initial-state-end","revision":1}"#),
+        lines.trim_end().ends_with(r#"{"event":"initial-state-end","revision":1,"began_after":0}"#),
         "{lines:.200}"
     );
     let pieces = background_jobs(&server);

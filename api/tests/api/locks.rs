@@ -825,7 +825,7 @@ async fn a_watch_reports_all_holders_and_waiters_and_their_changes() {
     {"event":"put","kind":"lock","revision":5,"id":"pay","value":{"session":"1","owner":"w","mode":"exclusive","fencing_token":5}}
     {"event":"put","kind":"election","revision":4,"id":"main","value":{"session":"1","value":"v","fencing_token":4}}
     {"event":"put","kind":"election","revision":6,"id":"main","value":{"session":"2","value":"","fencing_token":null}}
-    {"event":"initial-state-end","revision":7}
+    {"event":"initial-state-end","revision":7,"began_after":0}
     "#);
     assert_ok(&release(&server, "other", json!({"session": "1"})).await);
     campaign(&server, "main", json!({"session": "2", "value": "b"})).await;

@@ -372,7 +372,7 @@ async fn a_watch_of_rings_reports_the_description_and_each_change_once() {
     insta::assert_snapshot!(stream.some(3).await, @r#"
 {"event":"initial-state-begin","revision":4}
 {"event":"put","kind":"ring","revision":4,"app":"fetchers","id":"fetchers","value":{"v":1,"kind":"jump-probe-1","group":"fetchers","epoch":4,"seed":0,"replicas":1,"workers":[["f1",1],["f2",1]],"slots":[0,1]}}
-{"event":"initial-state-end","revision":4}
+{"event":"initial-state-end","revision":4,"began_after":0}
 "#);
     server.call("PATCH /v1/apps/fetchers/instances/f1", r#"{"weight":2}"#).await;
     server.call("DELETE /v1/apps/fetchers?cascade=true", "").await;

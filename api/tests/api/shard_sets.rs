@@ -644,7 +644,7 @@ async fn a_watch_of_a_worker_reports_its_shards_and_their_changes() {
     {"event":"initial-state-begin","revision":10}
     {"event":"put","kind":"worker","revision":8,"app":"fetchers","id":"f1","set":"main","shard":"pay/s2","value":{"set":"main","worker":"f1","shard":"pay/s2","app":"pay","instance":"s2","ip":"10.0.0.1","port":8719,"fencing_token":8,"revoking":false}}
     {"event":"put","kind":"worker","revision":8,"app":"fetchers","id":"f1","set":"main","shard":"pay/s3","value":{"set":"main","worker":"f1","shard":"pay/s3","app":"pay","instance":"s3","ip":"10.0.0.1","port":8719,"fencing_token":8,"revoking":false}}
-    {"event":"initial-state-end","revision":10}
+    {"event":"initial-state-end","revision":10,"began_after":0}
     "#);
     let (shard, fencing_token, _) = &of_one[0];
     let release = json!({"shards": [{"shard": shard, "fencing_token": fencing_token}]}).to_string();

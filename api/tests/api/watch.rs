@@ -46,7 +46,7 @@ async fn a_watch_reports_the_initial_state_and_then_changes() {
     {"event":"put","kind":"app","revision":1,"app":"pay","id":"pay","value":{"app":"pay","dns_label":"pay","kind":0,"ttl":null,"ttl_min":null,"ttl_max":null,"remove_when_empty_after":null,"metrics":false,"self_preservation":null,"revision":1}}
     {"event":"put","kind":"instance","revision":1,"app":"pay","id":"a","incarnation":1,"value":{"app":"pay","id":"a","incarnation":1,"ip":"10.0.0.1","port":8719,"hostname":"","version":"","zone":"a","weight":1,"metadata":{},"payload":"","state":"up","ttl":"30s","session":"1","registered_at":"2026-11-21T20:36:17.351Z","revision":1}}
     {"event":"put","kind":"shard","revision":1,"app":"pay","id":"pay/a","incarnation":1,"value":{"shard":"pay/a","app":"pay","instance":"a","ip":"10.0.0.1","port":8719,"revision":1}}
-    {"event":"initial-state-end","revision":2}
+    {"event":"initial-state-end","revision":2,"began_after":0}
     "#);
     register(&server, "cart", "c", BODY).await;
     server.call("DELETE /v1/apps/pay/instances/a", "").await;
@@ -454,7 +454,7 @@ async fn watches_include_documents() {
     insta::assert_snapshot!(stream.some(4).await, @r#"
     {"event":"initial-state-begin","revision":1}
     {"event":"put","kind":"document","revision":1,"app":"pay","id":"flow","value":{"app":"pay","name":"flow","value":{"qps":[1.50,2]},"by":"ann","changed_at":"2026-11-21T20:36:17.351Z","revision":1}}
-    {"event":"initial-state-end","revision":1}
+    {"event":"initial-state-end","revision":1,"began_after":0}
     {"event":"delete","kind":"document","revision":2,"time":"2026-11-21T20:36:17.352Z","app":"pay","id":"flow","reason":"operator","detail":"removed by an operator","by":"bob"}
     "#);
 }

@@ -90,6 +90,7 @@ pub(super) enum Message {
     },
     InitialStateEnd {
         revision: Revision,
+        began_after: Revision,
         line: Box<str>,
     },
     Change(Box<Event>),
@@ -141,7 +142,10 @@ impl Message {
         let detail = mark.detail.unwrap_or_default();
         Ok(match mark.event {
             MarkKind::InitialStateBegin => Self::InitialStateBegin { revision: at?, line },
-            MarkKind::InitialStateEnd => Self::InitialStateEnd { revision: at?, line },
+            MarkKind::InitialStateEnd => {
+                let began_after = mark.began_after.unwrap_or_default();
+                Self::InitialStateEnd { revision: at?, began_after, line }
+            }
             MarkKind::Bookmark => Self::Bookmark { revision: at?, line },
             MarkKind::AckRequest => Self::AckRequest { revision: at? },
             MarkKind::Lagging => Self::Lagging { revision: at?, detail },

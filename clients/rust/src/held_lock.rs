@@ -249,10 +249,10 @@ mod tests {
         send(Item::InitialStateBegin { revision, line: line.clone() });
         send(Item::Listed(Event::parse(OWN_REQUEST).expect("an event")));
         assert_eq!(ended(), None);
-        send(Item::InitialStateEnd { revision, line: line.clone() });
+        send(Item::InitialStateEnd { revision, began_after: Revision(0), line: line.clone() });
         assert_eq!(ended(), None, "it is there");
         send(Item::InitialStateBegin { revision, line: line.clone() });
-        send(Item::InitialStateEnd { revision, line });
+        send(Item::InitialStateEnd { revision, began_after: Revision(0), line });
         assert_eq!(ended().as_deref(), Some("no longer held"));
     }
 }

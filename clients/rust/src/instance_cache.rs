@@ -1,6 +1,11 @@
 //! An in-memory cache of an app's available instances, updated by a watch.
+//!
+//! After a gap in the watch, the instances may have had the same outage. They were evicted, or are
+//! missing from a restored backup, although they are healthy. So each gets a *grace period* of one
+//! TTL in which to register again. If it disappears in that time without a known reason, the cache
+//! *retains* it (invariant L7).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;
 use std::ops::Deref;
 use std::sync::Arc;
@@ -17,7 +22,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::subscriber::new_subscriber_id;
-use crate::{Action, Client, Error, Event, Instance, Item, WatchRequest};
+use crate::{Action, Client, Error, Event, Instance, Item, Revision, Watch, WatchRequest};
 
 /// The fraction of its weight that an instance gets at the start of its warm-up.
 const INITIAL_WEIGHT_FRACTION: f64 = 0.1;
@@ -27,7 +32,7 @@ const INITIAL_WEIGHT_FRACTION: f64 = 0.1;
 const CALLS_END_WITHIN: Duration = Duration::from_secs(5);
 
 /// A cache of an app's instances that are `up` or `suspect`. While the cluster is unreachable, it
-/// keeps the last known list.
+/// keeps the last known list. Afterwards, it gives evicted instances one TTL to register again.
 ///
 /// When an instance is drained (taken out of service), the cluster waits until this cache has
 /// stopped using that instance. The cluster no longer waits for the cache once the cache is closed.
@@ -98,6 +103,15 @@ struct List {
     stays_in_zone: bool,
 }
 
+impl List {
+    fn set(&mut self, id: &str, member: Option<Arc<Member>>) {
+        match member {
+            Some(member) => self.members.insert(id.into(), member),
+            None => self.members.remove(id),
+        };
+    }
+}
+
 impl Client {
     /// Creates a cache that watches the instances of an app. Returns once the initial instance list
     /// has arrived. The app does not have to exist yet.
@@ -116,10 +130,17 @@ impl Client {
             ..WatchRequest::default()
         };
         let (confirm, confirmed) = watch::channel(Instant::now());
-        let client = self.clone();
-        let removed = Vec::new();
-        let updater =
-            CacheUpdater { client, request, list: list.clone(), report, confirm, removed };
+        let updater = CacheUpdater {
+            client: self.clone(),
+            request,
+            list: list.clone(),
+            report,
+            confirm,
+            removed: Vec::new(),
+            began_after: Revision::default(),
+            grace: BTreeMap::new(),
+            retained: BTreeMap::new(),
+        };
         let task = AbortOnDropHandle::new(tokio::spawn(updater.run()));
         let first = state.wait_for(Option::is_some).await.ok().and_then(|it| it.clone());
         first.unwrap_or_else(|| Err(Error::Background("the cache's task failed".into())))?;
@@ -164,7 +185,12 @@ impl InstanceCache {
     /// The cluster may take instances out of service without waiting for a stale cache to see the
     /// change.
     pub fn is_stale(&self) -> bool {
-        self.confirmed.borrow().elapsed() > LEASE
+        self.confirmed_at().elapsed() > LEASE
+    }
+
+    /// Returns the last time a node confirmed that the instance list is up to date.
+    pub fn confirmed_at(&self) -> Instant {
+        *self.confirmed.borrow()
     }
 
     /// Returns the error if the cluster is currently rejecting the cache's watch, for example
@@ -203,30 +229,54 @@ struct CacheUpdater {
     report: watch::Sender<Option<Result<(), Error>>>,
     confirm: watch::Sender<Instant>,
     removed: Vec<RemovedMember>,
+    /// The revision at which the cluster was created or restored.
+    began_after: Revision,
+    /// The end of each instance's grace period, if it has one.
+    grace: BTreeMap<String, Instant>,
+    /// The instances that are listed only because of their grace period, each with the member that
+    /// takes its place afterwards, if any.
+    retained: BTreeMap<String, Option<Arc<Member>>>,
 }
 
 impl CacheUpdater {
     async fn run(mut self) {
         loop {
-            let Err(rejection) = self.run_watch().await;
+            let mut watch = self.client.watch(self.request.clone());
+            let Err(rejection) = self.run_watch(&mut watch).await;
+            // Unlike a new initial state, the missed changes say why an instance is gone.
+            self.request.from = watch.position();
             self.report.send_replace(Some(Err(rejection)));
             sleep(self.client.options.backoff_max).await;
         }
     }
 
-    async fn run_watch(&mut self) -> Result<std::convert::Infallible, Error> {
-        let mut watch = self.client.watch(self.request.clone());
+    async fn run_watch(&mut self, watch: &mut Watch) -> Result<std::convert::Infallible, Error> {
         let mut events = Vec::new();
         let mut acks = JoinSet::new();
+        let mut has_resumed = true;
         loop {
-            match watch.next().await? {
+            let item = watch.next().await?;
+            if matches!(item, Item::Changed(_) | Item::Bookmark { .. }) && take(&mut has_resumed) {
+                self.begin_grace(false);
+            }
+            match item {
+                Item::Resumed { .. } => has_resumed = true,
                 Item::InitialStateBegin { .. } => events.clear(),
                 Item::Listed(event) => events.push(event),
-                Item::InitialStateEnd { .. } => {
-                    self.confirm.send_replace(Instant::now());
+                Item::InitialStateEnd { began_after, .. } => {
+                    has_resumed = false;
+                    self.begin_grace(began_after != self.began_after);
+                    self.began_after = began_after;
+                    self.confirm();
                     self.publish(take(&mut events), true);
                 }
-                Item::Bookmark { .. } => drop(self.confirm.send_replace(Instant::now())),
+                Item::Bookmark { .. } => {
+                    self.confirm();
+                    let was_rejected = matches!(*self.report.borrow(), Some(Err(_)));
+                    if was_rejected || self.retained.keys().any(|id| !self.grace.contains_key(id)) {
+                        self.publish(Vec::new(), false);
+                    }
+                }
                 Item::Changed(event) => {
                     let is_last = !event.more;
                     events.push(event);
@@ -249,37 +299,89 @@ impl CacheUpdater {
         }
     }
 
+    /// Begins a grace period for each instance that may have missed too many heartbeats, had it
+    /// shared the gap since the last confirmation.
+    fn begin_grace(&mut self, is_new_cluster: bool) {
+        let gap = self.confirm.borrow().elapsed();
+        for (id, member) in &self.list.load().members {
+            let ttl = member.instance.ttl.duration();
+            if !member.instance.persistent && (is_new_cluster || gap > LEASE.min(ttl / 2)) {
+                self.grace.insert(id.clone(), Instant::now() + ttl);
+            }
+        }
+    }
+
+    /// Records that the list is up to date. Grace periods end only here, so that none runs out
+    /// during an outage.
+    fn confirm(&mut self) {
+        let now = Instant::now();
+        self.confirm.send_replace(now);
+        self.grace.retain(|_, end| now < *end);
+    }
+
+    /// Returns whether a record is unchanged since it was restored from a backup. An operator's
+    /// override changes the state without changing the record, so it may be newer.
+    fn is_from_backup(&self, record: &Instance) -> bool {
+        record.revision == self.began_after
+            && !["draining", "maintenance"].contains(&record.state.as_str())
+    }
+
     /// Applies the events of one revision to the list, or rebuilds the list from an initial state.
     fn publish(&mut self, events: Vec<Event>, is_initial: bool) {
         let before = self.list.load_full();
         let mut list = if is_initial { List::default() } else { List::clone(&before) };
+        let was_retained = BTreeSet::from_iter(self.retained.keys().cloned());
+        if is_initial {
+            // Each instance counts as lost until the initial state lists it.
+            for (id, member) in &before.members {
+                list.set(id, Some(member.clone()));
+                self.retained.insert(id.clone(), None);
+            }
+        }
         for event in events {
+            let is_expiry = event.reason.as_deref() == Some("expired");
             if event.kind == "app" {
+                if event.action == Action::Delete && !is_expiry {
+                    self.grace.clear();
+                }
                 let policy = event.value_as::<AppView>();
                 let warm_up = policy.as_ref().and_then(|app| app.warm_up);
                 list.own_zone_first = policy.and_then(|app| app.own_zone_first);
                 list.warm_up = warm_up.map(|it| it.duration()).unwrap_or_default();
                 continue;
             }
-            let instance = event.value_as::<Instance>().filter(|instance| {
-                event.action == Action::Put && ["up", "suspect"].contains(&instance.state.as_str())
-            });
-            let Some(instance) = instance else {
-                list.members.remove(&event.id);
-                continue;
-            };
+            let instance = event.value_as::<Instance>().filter(|_| event.action == Action::Put);
             let existing = before.members.get(&event.id);
-            let seen = match existing.filter(|it| it.instance.incarnation == instance.incarnation) {
-                Some(existing) => existing.seen,
-                None if is_initial => {
-                    let age =
-                        roster_world::wall_time().duration_since(instance.registered_at.time());
-                    (Instant::now(), age.unwrap_or_default())
-                }
-                None => (Instant::now(), Duration::ZERO),
-            };
-            let member = Member { instance, seen, released: CancellationToken::new() };
-            list.members.insert(event.id.clone(), Arc::new(member));
+            let is_from_backup = instance.as_ref().is_some_and(|it| self.is_from_backup(it));
+            let is_lost = existing.is_some() && if is_initial { is_from_backup } else { is_expiry };
+            let in_service = instance.filter(|it| ["up", "suspect"].contains(&it.state.as_str()));
+            let member = in_service.map(|instance| {
+                // A retained instance has been serving all along, even if it has registered again.
+                let is_same = |it: &&Arc<Member>| {
+                    it.instance.incarnation == instance.incarnation
+                        || was_retained.contains(&event.id)
+                };
+                let seen = match existing.filter(is_same) {
+                    Some(existing) => existing.seen,
+                    None if is_initial => {
+                        let age =
+                            roster_world::wall_time().duration_since(instance.registered_at.time());
+                        (Instant::now(), age.unwrap_or_default())
+                    }
+                    None => (Instant::now(), Duration::ZERO),
+                };
+                Arc::new(Member { instance, seen, released: CancellationToken::new() })
+            });
+            if is_lost {
+                self.retained.insert(event.id.clone(), member);
+            } else {
+                self.retained.remove(&event.id);
+                list.set(&event.id, member);
+            }
+        }
+        // A lost instance stays listed only during its grace period.
+        for (id, successor) in self.retained.extract_if(.., |id, _| !self.grace.contains_key(id)) {
+            list.set(&id, successor);
         }
         let up = list.members.values().map(|it| &it.instance).filter(|it| it.state == "up");
         let zones = up.map(|it| it.zone.as_str());

@@ -27,6 +27,8 @@ pub enum NameItem {
     InitialState {
         /// The revision of the initial state.
         revision: Revision,
+        /// The revision at which the cluster was created or restored.
+        began_after: Revision,
         /// Says which request this responds to, and which names the events cover.
         names: Box<NamesView>,
         /// The apps and their instances.
@@ -112,14 +114,15 @@ impl NameWatch {
                 }
                 None => continue,
             };
-            let MarkView { event, revision, names, detail, .. } = mark;
+            let MarkView { event, revision, began_after, names, detail, .. } = mark;
             let reason =
                 || format!("{}: {}", event.as_str(), detail.as_deref().unwrap_or("no detail"));
             match (event, revision, names) {
                 (MarkKind::InitialStateBegin, ..) => is_initial_state = true,
                 (MarkKind::InitialStateEnd, Some(revision), Some(names)) => {
                     self.lines.idle_timeout = SILENCE_MAX;
-                    return Ok(NameItem::InitialState { revision, names, events });
+                    let began_after = began_after.unwrap_or_default();
+                    return Ok(NameItem::InitialState { revision, began_after, names, events });
                 }
                 (MarkKind::Bookmark, Some(at), _) => return Ok(NameItem::Bookmark(at)),
                 (MarkKind::AckRequest, Some(at), _) => return Ok(NameItem::AckRequested(at)),

@@ -101,6 +101,9 @@ pub enum Item {
         /// The revision of the initial state. The watch continues with the changes after this
         /// revision.
         revision: Revision,
+        /// The revision at which the cluster was created or restored. Objects from a backup have
+        /// this revision until they change.
+        began_after: Revision,
         /// The raw line of the watch stream from which this item was parsed.
         line: Box<str>,
     },

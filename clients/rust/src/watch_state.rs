@@ -94,10 +94,10 @@ impl WatchState {
                 out.push_back(Item::InitialStateBegin { revision, line });
                 Ok(Next::Continue)
             }
-            Message::InitialStateEnd { revision, line } if self.in_initial_state => {
+            Message::InitialStateEnd { revision, began_after, line } if self.in_initial_state => {
                 self.in_initial_state = false;
                 self.position = Some(revision);
-                out.push_back(Item::InitialStateEnd { revision, line });
+                out.push_back(Item::InitialStateEnd { revision, began_after, line });
                 Ok(Next::Complete)
             }
             Message::InitialStateEnd { revision, .. } => Err(Rejected::OutOfOrder(format!(

@@ -1,7 +1,7 @@
-//! Simulates hosts that run an agent, to test invariants S21, S22 and L8. The services on these
-//! hosts fail, recover and change. While the fuzzer injects faults into the cluster nodes, it also
-//! restarts, kills, freezes, duplicates, partitions and drains each agent, fills its disk and
-//! damages its files.
+//! Simulates hosts that run an agent, to test invariants S21, S22, S25 and L8. The services on
+//! these hosts fail, recover and change. While the fuzzer injects faults into the cluster nodes, it
+//! also restarts, kills, freezes, duplicates, partitions and drains each agent, fills its disk and
+//! damages its files. At times, all agents lose the nodes together, or their token expires.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,17 +18,17 @@ use roster_agent::dns::{self, Transport, Zone};
 use roster_agent::{Agent, Service, Settings, consul};
 use roster_client::{Options, Token};
 use serde_json::json;
-use simulator::network::{Impairment, address, impair};
+use simulator::network::{Impaired, Impairment, address, impair};
 use simulator::{Exit, Host, Process, log, now};
 use tokio::task::spawn_local;
 use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::checker::{Checker, Departure, QUERY_INTERVAL, QUERY_TIMEOUT};
+use super::checker::{AgentList, Checker, Departure, QUERY_INTERVAL, QUERY_TIMEOUT};
 use super::model::{Key, Record, is_serving};
 use super::probe::Probe;
-use super::setup::DATACENTER;
-use super::{Fuzzer, TICK, any, any_ms};
+use super::setup::{self, DATACENTER, Setup};
+use super::{Fuzzer, TICK, any, any_ms, one_in};
 use crate::client::{Client, instance};
 use crate::simulation::addresses;
 
@@ -47,7 +47,8 @@ const TTL: Duration = Duration::from_secs(8);
 /// The last service registers itself through the agent and reports its own health by updating a TTL
 /// check. That service sends an access token if authentication is enabled for the run.
 const SERVICES: [(&str, u16); 5] =
-    [("fickle", 1), ("changing", 2), ("steady", 3), (DUPLICATED, 4), (REPORTING, 5)];
+    [("fickle", 1), ("changing", 2), STEADY, (DUPLICATED, 4), (REPORTING, 5)];
+const STEADY: (&str, u16) = ("steady", 3);
 const DUPLICATED: &str = "duplicated";
 const REPORTING: &str = "reporting";
 
@@ -70,7 +71,11 @@ const LATE_BY: Duration = Duration::from_secs(20);
 
 /// The files of an agent or a tenant that may be damaged. Without the others, it could not resume
 /// its session.
-const DAMAGED_FILES: [&str; 2] = ["services.json", "cache.msgpack"];
+const DAMAGED_FILES: [&str; 2] = ["services.json", CACHE_FILE];
+const CACHE_FILE: &str = "cache.msgpack";
+
+/// The usual lifetime of the agents' token. A node whose clock is an hour ahead takes it for expired.
+const TOKEN_LIFETIME: &str = "30m";
 
 /// The time within which an agent retries a failed write.
 const WRITES_AGAIN_WITHIN: Duration = Duration::from_millis(5_100);
@@ -84,6 +89,8 @@ pub struct Agents(Vec<Rc<Machine>>);
 
 struct Machine {
     host: Host,
+    /// The token of the agent, and the token of its callers.
+    agent_token: Option<String>,
     token: Option<String>,
     /// The current cluster members.
     nodes: RefCell<Vec<u64>>,
@@ -99,6 +106,7 @@ struct Machine {
     /// query and a Consul query that specify only the service. The last two are for queries that
     /// also specify a tag and a datacenter.
     responses: RefCell<[Option<Targets>; 4]>,
+    list: RefCell<AgentList>,
     has_faults: Cell<bool>,
     is_calm: Cell<bool>,
     checker: Checker,
@@ -115,17 +123,20 @@ struct ServiceState {
 }
 
 impl Agents {
-    pub fn start(token: Option<String>, nodes: &[u64], checker: &Checker, probe: &Probe) -> Self {
+    pub fn start(setup: &Setup, nodes: &[u64], checker: &Checker, probe: &Probe) -> Self {
+        let secret = |name| setup.has_tokens().then(|| setup::token_secret(name));
         let start = |host| {
             let machine = Rc::new(Machine {
                 host,
-                token: token.clone(),
+                agent_token: secret(setup::AGENTS),
+                token: secret(setup::PLAIN),
                 nodes: nodes.to_vec().into(),
                 services: BTreeMap::from(SERVICES.map(|(id, _)| (id, ServiceState::default())))
                     .into(),
                 restarts: false.into(),
                 present_since: Some(Duration::ZERO).into(),
                 responses: RefCell::default(),
+                list: AgentList::new(host_name(host), APP, TTL).into(),
                 has_faults: true.into(),
                 is_calm: false.into(),
                 checker: checker.clone(),
@@ -137,7 +148,16 @@ impl Agents {
             spawn_local(machine.clone().check_departures());
             machine
         };
-        Self(HOSTS.map(start).into())
+        let machines = HOSTS.map(start);
+        let first = &machines[0];
+        if probe.has("partitions") {
+            spawn_local(probe.apart("partitions", first.clone().partition_all_hosts()));
+        }
+        if setup.has_tokens() && probe.has("expiries") {
+            let expiries = first.clone().let_token_expire(setup.operator_token());
+            spawn_local(probe.apart("expiries", expiries));
+        }
+        Self(machines.into())
     }
 
     pub fn set_nodes<'a>(&self, nodes: impl Iterator<Item = &'a u64> + Clone) {
@@ -218,7 +238,7 @@ impl Fuzzer {
 
 impl Machine {
     fn name(&self) -> String {
-        format!("host-{}", self.host)
+        host_name(self.host)
     }
 
     fn spawn<F: Future<Output = ()> + 'static>(
@@ -247,13 +267,22 @@ impl Machine {
             Vec::from_iter(BTreeSet::from_iter(self.nodes.borrow().iter().copied().chain([1])));
         fastrand::shuffle(&mut nodes);
         let urls = Vec::from_iter(nodes.iter().map(|id| format!("http://{}", addresses(*id)[0])));
-        let options = Options { token: self.token.clone().map(Token::Text), ..Options::default() };
+        let options =
+            Options { token: self.agent_token.clone().map(Token::Text), ..Options::default() };
         let client = roster_client::Client::with(&urls.join(","), options).expect("a client");
         Agent::start(client, Settings { ttl: Some(TTL), ..settings }, services).expect("it starts")
     }
 
     fn plain_client(&self, nodes: impl IntoIterator<Item = (u64, SocketAddr)>) -> Client {
         Client::new(nodes.into_iter().collect()).with_timeout(QUERY_TIMEOUT)
+    }
+
+    fn node_client(&self, node: u64, token: Option<String>) -> Client {
+        self.plain_client([(node, addresses(node)[0])]).with_token(token)
+    }
+
+    fn any_node(&self) -> u64 {
+        *fastrand::choice(&*self.nodes.borrow()).expect("a node")
     }
 
     fn definition(id: &str, port: u16, version: u32, checked: SocketAddr) -> Service {
@@ -302,7 +331,11 @@ impl Machine {
 
     fn damage_files(&self) {
         for dir in self.data_dirs() {
-            fs::write(dir.join(any(DAMAGED_FILES)), any(["", "{\"format\":1,"])).expect("written");
+            let file = dir.join(any(DAMAGED_FILES));
+            fs::write(&file, any(["", "{\"format\":1,"])).expect("written");
+            if file == self.data_dir().join(CACHE_FILE) {
+                self.list.borrow_mut().lost();
+            }
         }
     }
 
@@ -320,10 +353,10 @@ impl Machine {
             let port = self.plain_client([(0, port)]);
             loop {
                 let responses = [
-                    resolve(&zone, &format!("{APP}.service")).await,
-                    passing(&port, "").await,
-                    resolve(&zone, &format!("tagged.{APP}.service.{DATACENTER}")).await,
-                    passing(&port, &format!("&tag={TAG}&dc={DATACENTER}")).await,
+                    self.resolve(&zone, &format!("{APP}.service")).await,
+                    self.passing(&port, "").await,
+                    self.resolve(&zone, &format!("tagged.{APP}.service.{DATACENTER}")).await,
+                    self.passing(&port, &format!("&tag={TAG}&dc={DATACENTER}")).await,
                 ];
                 *self.responses.borrow_mut() = responses;
                 sleep(QUERY_INTERVAL).await;
@@ -341,6 +374,42 @@ impl Machine {
         tokio::select! {
             () = reloading => agent.stop_for_restart().await,
             never = querying => never,
+        }
+    }
+
+    async fn resolve(&self, zone: &Zone, name: &str) -> Option<Targets> {
+        let targets = resolve(zone, name).await;
+        self.check_list(targets.as_ref(), None);
+        targets
+    }
+
+    /// Queries the agent's Consul API for the app's services that pass their health checks. The
+    /// parameters in `more` are appended to the query string.
+    async fn passing(&self, port: &Client, more: &str) -> Option<Targets> {
+        let path = format!("/v1/health/service/{APP}?passing{more}");
+        let response = match port.at(0).get(&path).await {
+            // The agent was frozen, or waits for its first list.
+            Err(error) if error.status().is_none() => return None,
+            response => response.ok(),
+        };
+        let target = |entry: &serde_json::Value| {
+            let host = entry["Service"]["Address"].as_str()?.rsplit('.').next()?.parse().ok()?;
+            Some((host, entry["Service"]["Port"].as_u64()?.try_into().ok()?))
+        };
+        let targets: Option<Targets> =
+            response.as_ref().and_then(|it| it.json().as_array()?.iter().map(target).collect());
+        self.check_list(targets.as_ref(), response.and_then(|it| it.last_contact));
+        targets
+    }
+
+    /// Checks that a response still has the services that are always healthy (invariant S25). A
+    /// failed query has no `targets`.
+    fn check_list(&self, targets: Option<&Targets>, age: Option<Duration>) {
+        let (id, port) = STEADY;
+        let hosts = targets.into_iter().flatten().filter(|it| it.1 == port);
+        let ids = hosts.map(|(host, _)| format!("{id}@{}", host_name(*host))).collect();
+        if !self.probe.starves_clients() {
+            self.list.borrow_mut().check(&self.checker, &ids, age);
         }
     }
 
@@ -419,7 +488,7 @@ impl Machine {
     }
 
     async fn survey(self: Rc<Self>, node: u64) {
-        let client = self.plain_client([(node, addresses(node)[0])]).with_token(self.token.clone());
+        let client = self.node_client(node, self.agent_token.clone());
         loop {
             let sent = now();
             let response = client.at(node).get(&instance("none", "it")).await;
@@ -467,6 +536,7 @@ impl Machine {
                 }
                 "kill" => {
                     agent.kill();
+                    self.list.borrow_mut().killed();
                     sleep(span + TICK).await;
                     agent = start();
                 }
@@ -476,11 +546,7 @@ impl Machine {
                     agent.resume();
                 }
                 "cut" => {
-                    let host = self.host;
-                    let is_node = |it: Host| (1..100).contains(&it);
-                    let _cut = impair(Impairment::Cut, move |from, to| {
-                        (from == host && is_node(to)) || (is_node(from) && to == host)
-                    });
+                    let _cut = cut_off(self.host);
                     sleep(span).await;
                 }
                 "fill" => self.fill_disk(span).await,
@@ -488,6 +554,42 @@ impl Machine {
                 _ => self.drain(span).await,
             }
             self.present_since.set(self.present_since.get().or(Some(now())));
+        }
+    }
+
+    /// At random intervals, cuts all hosts off from the nodes, mostly for longer than their TTL. The
+    /// hosts return one by one.
+    async fn partition_all_hosts(self: Rc<Self>) {
+        loop {
+            sleep(any_ms(2_000..=40_000)).await;
+            if !self.has_faults.get() {
+                return;
+            }
+            let span = any_ms(5_000..=14_000);
+            log(format!("all hosts: cut, {span:?}"));
+            let mut cuts = HOSTS.map(cut_off);
+            fastrand::shuffle(&mut cuts);
+            sleep(span).await;
+            for cut in cuts {
+                drop(cut);
+                sleep(any_ms(0..=6_000)).await;
+            }
+        }
+    }
+
+    /// Keeps renewing the agents' token, but sometimes too late. A restore may also bring back an
+    /// expired token.
+    async fn let_token_expire(self: Rc<Self>, operator_token: Option<String>) {
+        let path = format!("/v1/tokens/{}", setup::AGENTS);
+        loop {
+            let is_late = self.has_faults.get() && one_in(8);
+            let mut body = setup::token_body(setup::AGENTS);
+            body["expires"] = if is_late { "1s" } else { TOKEN_LIFETIME }.into();
+            let node = self.any_node();
+            let client = self.node_client(node, operator_token.clone());
+            let is_put = client.at(node).put(&path, &body).await.is_ok();
+            log(format!("the agents' token expires in {}: {is_put}", body["expires"]));
+            sleep(any_ms(0..=if is_late { 16_000 } else { 4_000 })).await;
         }
     }
 
@@ -547,8 +649,8 @@ impl Machine {
     /// three out of four cases, sends a request to resume the host. Either request may fail. The
     /// host may therefore stay drained until the end of the run.
     async fn drain(&self, span: Duration) {
-        let node = *fastrand::choice(&*self.nodes.borrow()).expect("a node");
-        let client = self.plain_client([(node, addresses(node)[0])]).with_token(self.token.clone());
+        let node = self.any_node();
+        let client = self.node_client(node, self.token.clone());
         let at = client.at(node);
         let path = format!("/v1/hosts/{}/drain", self.name());
         drop(at.send(at.request(Method::PUT, &path)).await);
@@ -595,6 +697,18 @@ impl Machine {
     }
 }
 
+fn host_name(host: Host) -> String {
+    format!("host-{host}")
+}
+
+/// Cuts a host off from all nodes, until the result is dropped.
+fn cut_off(host: Host) -> Impaired {
+    let is_node = |it: Host| (1..100).contains(&it);
+    impair(Impairment::Cut, move |from, to| {
+        (from == host && is_node(to)) || (is_node(from) && to == host)
+    })
+}
+
 fn listen(address: SocketAddr) -> AbortOnDropHandle<()> {
     let listener = roster_world::listen(address).expect("the port is free");
     AbortOnDropHandle::new(tokio::spawn(async move { while listener.accept().await.is_ok() {} }))
@@ -612,16 +726,4 @@ pub(super) async fn resolve(zone: &Zone, name: &str) -> Option<Targets> {
         Some((Host::from_str_radix(&srv.target.to_ascii()[6..8], 16).ok()?, srv.port))
     };
     Message::from_vec(&response).ok()?.answers.iter().map(|record| target(&record.data)).collect()
-}
-
-/// Queries the agent's Consul API for the app's services that pass their health checks. The
-/// parameters in `more` are appended to the query string.
-async fn passing(port: &Client, more: &str) -> Option<Targets> {
-    let path = format!("/v1/health/service/{APP}?passing{more}");
-    let list = port.at(0).get(&path).await.ok()?.json();
-    let target = |entry: &serde_json::Value| {
-        let host = entry["Service"]["Address"].as_str()?.rsplit('.').next()?.parse().ok()?;
-        Some((host, entry["Service"]["Port"].as_u64()?.try_into().ok()?))
-    };
-    list.as_array()?.iter().map(target).collect()
 }

@@ -6,6 +6,7 @@
 mod callers;
 mod calm;
 mod departures;
+mod lists;
 mod nodes;
 mod translate;
 mod watches;
@@ -30,8 +31,9 @@ use super::model::{
 };
 use super::setup::DRIFT_PPM_MAX;
 use crate::simulation::Disk;
-pub use callers::{QUERY_INTERVAL, QUERY_TIMEOUT};
+pub use callers::{QUERY_INTERVAL, QUERY_TIMEOUT, SERVER_TTL};
 pub use departures::Departure;
+pub use lists::AgentList;
 
 /// The invariant checker, shared by all processes of a run. Cheap to clone.
 #[derive(Clone)]

@@ -112,7 +112,7 @@ impl Fuzzer {
         if is_required {
             self.members.values_mut().for_each(|it| it.push("--allow-unauthenticated".into()));
         }
-        for name in [setup::PLAIN, setup::SMALL, setup::FICKLE, setup::OPERATOR] {
+        for name in [setup::PLAIN, setup::AGENTS, setup::SMALL, setup::FICKLE, setup::OPERATOR] {
             let path = format!("/v1/tokens/{name}");
             let body = setup::token_body(name);
             let put =

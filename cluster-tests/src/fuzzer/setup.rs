@@ -28,6 +28,8 @@ pub const RESTORE_GRACE: Duration = Duration::from_secs(3);
 pub const OPERATOR: &str = "operator";
 /// The name of the default token for clients that use plain HTTP.
 pub const PLAIN: &str = "plain";
+/// The name of the agents' token, which occasionally expires.
+pub const AGENTS: &str = "agents";
 /// The name of a token that has small quotas and is occasionally revoked.
 pub const SMALL: &str = "small";
 /// The name of a token that occasionally loses its grants.

@@ -197,6 +197,11 @@ pub struct MarkView {
     pub restart_from: Option<Revision>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub detail: Option<String>,
+    /// Present only on `initial-state-end`: the revision at which the cluster was created or
+    /// restored. Objects from a backup have this revision until they change.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<u64>))]
+    pub began_after: Option<Revision>,
     /// Present only on `initial-state-end` in a name watch.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub names: Option<Box<NamesView>>,

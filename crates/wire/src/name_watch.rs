@@ -5,7 +5,7 @@
 //! yet. The node responds to the request that opens the watch, and to each later change of the
 //! names, with an initial state for the added names.
 
-use roster_types::names::{AppName, Revision};
+use roster_types::names::AppName;
 use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::scalar::Integer;
@@ -86,10 +86,6 @@ pub struct NamesView {
     /// An opaque value that identifies the cluster and the token's grants. A watch can resume only
     /// if both are unchanged.
     pub fingerprint: String,
-    /// The revision at which the cluster was created or restored. Every change made in this cluster
-    /// has a higher revision.
-    #[cfg_attr(feature = "openapi", schema(value_type = u64))]
-    pub began_after: Revision,
     /// The name of the cluster's datacenter.
     pub datacenter: String,
 }

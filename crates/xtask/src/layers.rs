@@ -199,10 +199,9 @@ fn a_cycle_through_the_crate_root_or_a_parent_is_found() {
     let module = |path: &str| path.split("::").map(String::from).collect();
     let files = files.iter().map(|(path, source)| (module(path), (*source).into())).collect();
     assert_eq!(
-        upward_uses(&files, &[]),
+        upward_uses(&files),
         ["a uses crate::Shared", "a::x uses crate::a::A", "b uses crate::Shared"]
     );
-    assert_eq!(upward_uses(&files, &["a"]).len(), 2);
 }
 
 #[test]

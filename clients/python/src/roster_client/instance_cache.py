@@ -53,12 +53,14 @@ class _Calls:
         return not self.open or time.monotonic() >= self.count_until
 
 
-_Members = Dict[str, Tuple[Mapping[str, Any], _Calls]]
+_Member = Tuple[Mapping[str, Any], _Calls]
+_Members = Dict[str, _Member]
 
 
 class InstanceCache:
     """A cache of an app's instances that are ``up`` or ``suspect`` (expired but not evicted yet).
-    While the cluster is unreachable, the cache keeps the last known list.
+    While the cluster is unreachable, the cache keeps the last known list. Afterwards, it gives
+    evicted instances a grace period of one TTL in which to register again.
 
     The cache watches the app until you close the cache. A request to drain an instance (take it out
     of service) waits until the cache has stopped using that instance.
@@ -146,6 +148,15 @@ class _Subscription:
         self._warm_up, self._own_zone_first = 0.0, 0
         self._former: List[_Calls] = []
         self._events: List[Event] = []
+        # The revision at which the cluster was created or restored.
+        self._began_after = 0
+        # When the stream of the latest event began.
+        self._connected_at = 0.0
+        # The end of each instance's grace period, if it has one.
+        self._grace: Dict[str, float] = {}
+        # The instances that are listed only because of their grace period, each with the member
+        # that takes its place afterwards, if any.
+        self._retained: Dict[str, Optional[_Member]] = {}
         self._closed = threading.Event()
         self._begin_watch()
         for event in self._watch:
@@ -154,7 +165,7 @@ class _Subscription:
                 break
         threading.Thread(target=self._run, name=f"roster-instances-{app}", daemon=True).start()
 
-    def pick(self) -> Tuple[Mapping[str, Any], _Calls]:
+    def pick(self) -> _Member:
         members, now, warm_up = list(self.members.values()), time.monotonic(), self._warm_up
         if not members:
             raise NotFound(f"the app {self._app!r} has no instance in service")
@@ -174,9 +185,10 @@ class _Subscription:
         self._watch.close()
         self._client.send(Call("DELETE", path("v1", "subscribers", self._id)))
 
-    def _begin_watch(self) -> None:
-        kinds = ["app", "instance"]
-        self._watch = self._client.watch(apps=[self._app], kinds=kinds, subscriber=self._id)
+    def _begin_watch(self, position: Optional[int] = None) -> None:
+        self._watch = self._client.watch(
+            apps=[self._app], kinds=["app", "instance"], from_revision=position, subscriber=self._id
+        )
 
     def _run(self) -> None:
         while not self._closed.is_set():
@@ -190,40 +202,101 @@ class _Subscription:
                     _log.warning("the instances of %s may be outdated: %s", self._app, error)
                 self.error = error
                 self._closed.wait(_RETRY_SECONDS)
-                self._begin_watch()
+                # Unlike a new initial state, the missed changes say why an instance is gone.
+                self._begin_watch(self._watch.position)
 
     def _take(self, event: Event) -> None:
-        if event.event in ("bookmark", "initial-state-end"):
-            self.confirmed_at = time.monotonic()
         if event.event == "initial-state-begin":
             self._events = []
         elif event.event == "initial-state-end":
+            began_after = (event.raw or {}).get("began_after", 0)
+            self._begin_grace(is_new_cluster=began_after != self._began_after)
+            self._began_after = began_after
+            self._confirm()
             self._publish(is_initial=True)
+        elif event.event == "bookmark":
+            self._resume()
+            self._confirm()
+            self.error = None
+            if self._retained.keys() - self._grace.keys():
+                self._publish(is_initial=False)
         elif event.event in ("put", "delete"):
             self._events.append(event)
             if not event.listed and not event.more:
+                self._resume()
                 self._publish(is_initial=False)
         elif event.event == "ack-request":
             arguments = (event.revision, self._former)
             threading.Thread(target=self._acknowledge, args=arguments, daemon=True).start()
 
+    def _resume(self) -> None:
+        """Ends the gap, if the watch has reconnected since its last revision or confirmation."""
+        if self._connected_at != self._watch.connected_at:
+            self._begin_grace(is_new_cluster=False)
+
+    def _begin_grace(self, *, is_new_cluster: bool) -> None:
+        """Begins a grace period for each instance that may have missed too many heartbeats, had it
+        shared the gap since the last confirmation."""
+        self._connected_at = self._watch.connected_at
+        now = time.monotonic()
+        for name, (record, _) in self.members.items():
+            ttl = parse_duration(record["ttl"])  # 0 for a persistent instance
+            if ttl and (is_new_cluster or now - self.confirmed_at > min(LEASE_SECONDS, ttl / 2)):
+                self._grace[name] = now + ttl
+
+    def _confirm(self) -> None:
+        """Records that the list is up to date. Grace periods end only here, so that none runs out
+        during an outage."""
+        self.confirmed_at = time.monotonic()
+        self._grace = {name: end for name, end in self._grace.items() if self.confirmed_at < end}
+
+    def _is_from_backup(self, record: Mapping[str, Any]) -> bool:
+        """Whether a record is unchanged since it was restored from a backup. An operator's override
+        changes the state without changing the record, so it may be newer."""
+        is_overridden = record["state"] in ("draining", "maintenance")
+        return record["revision"] == self._began_after and not is_overridden
+
+    def _member_of(self, event: Event, *, was_retained: bool) -> Optional[_Member]:
+        """Returns the member that an event describes, or ``None`` if it is not in service."""
+        record, cached = event.value or {}, self.members.get(event.id)
+        if record.get("state") not in ("up", "suspect"):
+            return None
+        if cached and cached[1].incarnation == record["incarnation"]:
+            return record, cached[1]
+        if cached and was_retained:
+            # The instance has been serving all along, although this is a new registration.
+            return record, _Calls(record["incarnation"], cached[1].since)
+        registered = datetime.fromisoformat(record["registered_at"].replace("Z", "+00:00"))
+        age = time.time() - registered.timestamp() if event.listed else 0.0
+        return record, _Calls(record["incarnation"], time.monotonic() - age)
+
     def _publish(self, *, is_initial: bool) -> None:
         """Applies the events of one revision to the list, or rebuilds it from an initial state."""
         before, events, self._events = self.members, self._events, []
-        members: _Members = {} if is_initial else dict(before)
+        updated: Dict[str, Optional[_Member]] = dict(before)
+        was_retained = set(self._retained)
+        if is_initial:
+            # Each instance counts as lost until the initial state lists it.
+            self._retained = dict.fromkeys(before)
         for event in events:
             value = event.value or {}
             if event.kind == "app":
                 self._warm_up = parse_duration(value.get("warm_up", "0s"))
                 self._own_zone_first = value.get("own_zone_first", 0)
-            elif value.get("state") not in ("up", "suspect"):
-                members.pop(event.id, None)
-            elif event.id in before and before[event.id][1].incarnation == value["incarnation"]:
-                members[event.id] = (value, before[event.id][1])
+                if event.event == "delete" and event.reason != "expired":
+                    self._grace.clear()
+                continue
+            member = self._member_of(event, was_retained=event.id in was_retained)
+            is_lost = self._is_from_backup(value) if is_initial else event.reason == "expired"
+            if is_lost and event.id in before:
+                self._retained[event.id] = member
             else:
-                registered = datetime.fromisoformat(value["registered_at"].replace("Z", "+00:00"))
-                age = time.time() - registered.timestamp() if is_initial else 0.0
-                members[event.id] = (value, _Calls(value["incarnation"], time.monotonic() - age))
+                self._retained.pop(event.id, None)
+                updated[event.id] = member
+        # A lost instance stays listed only during its grace period.
+        for name in self._retained.keys() - self._grace.keys():
+            updated[name] = self._retained.pop(name)
+        members = {name: member for name, member in updated.items() if member}
         self.members, self.error = members, None
         gone = [it for name, (_, it) in before.items() if members.get(name, (0, 0))[1] is not it]
         for calls in gone:

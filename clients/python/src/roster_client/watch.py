@@ -338,6 +338,11 @@ class Watch:
         or duplicates."""
         return self._position
 
+    @property
+    def connected_at(self) -> float:
+        """When the latest stream began, on the clock of :func:`time.monotonic`."""
+        return self._connected_at
+
     def __iter__(self) -> Watch:
         return self
 

@@ -4,6 +4,7 @@
 mod calls;
 mod credentials;
 mod history;
+mod instance_cache;
 mod registration;
 mod rings;
 mod shards;

@@ -1,20 +1,25 @@
 //! Checks callers, which are clients that pick servers from a cached instance list. The checks
 //! apply while a caller can reach a majority of the nodes. The caller must not call a server whose
 //! drain has completed (invariant S20). Its instance list must not be out of date by much more than
-//! the subscriber lease (invariant L7).
+//! the subscriber lease (invariant L7), except for the instances that it retains after a gap.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::time::Duration;
 
+use roster_wire::subscriber::LEASE;
 use simulator::{Host, now};
 
-use super::{Checker, Step};
-use crate::fuzzer::model::is_serving;
+use super::{Checker, Seen, Step};
+use crate::fuzzer::model::{Write, is_serving};
 use crate::fuzzer::setup::CALLED;
 
 /// How far a client's cached instance list may lag behind the cluster. The limit is the time
 /// allowed for failing over to another node, plus a margin.
-const BEHIND_MAX: Duration = Duration::from_secs(7);
+pub(super) const BEHIND_MAX: Duration = Duration::from_secs(7);
+
+/// The TTL of the servers, which is also their grace period in a caller's cache.
+pub const SERVER_TTL: Duration = Duration::from_secs(15);
 
 /// The interval between the linearizable reads that test whether a node is available to callers.
 pub const QUERY_INTERVAL: Duration = Duration::from_millis(200);
@@ -103,15 +108,25 @@ impl Checker {
     }
 
     /// Checks that a caller's cached instance list, `ids`, is recent enough (invariant L7). The
-    /// `nodes` argument lists the nodes that the caller is configured with.
-    pub fn chooses_from(&self, who: &str, ids: &BTreeSet<String>, nodes: &[Host]) {
+    /// `nodes` argument lists the nodes that the caller is configured with, and `gaps` the periods
+    /// of more than a lease in which no node confirmed its list.
+    pub fn chooses_from(
+        &self,
+        who: &str,
+        ids: &BTreeSet<String>,
+        nodes: &[Host],
+        gaps: &[Range<Duration>],
+    ) {
         let seen = self.0.lock();
         if !seen.callers.majority().is_some_and(|it| nodes.iter().any(|node| it.contains(node))) {
             return;
         }
         let oldest = now().saturating_sub(BEHIND_MAX);
-        for step in seen.log.values().rev() {
-            if serving(step).eq(ids) {
+        for (revision, step) in seen.log.iter().rev() {
+            let served = BTreeSet::from_iter(serving(step).cloned());
+            if served.is_subset(ids)
+                && ids.difference(&served).all(|id| seen.may_retain(id, *revision, gaps))
+            {
                 return;
             }
             assert!(
@@ -120,6 +135,34 @@ impl Checker {
                  {oldest:?} or earlier"
             );
         }
+    }
+}
+
+impl Seen {
+    /// Returns whether a caller with these gaps may still list the instance `id`, which is not in
+    /// service at `revision`.
+    fn may_retain(&self, id: &str, revision: u64, gaps: &[Range<Duration>]) -> bool {
+        // A restore counts as a gap even if the caller finds the new cluster within a lease.
+        let restores = self.log.values().skip(1).filter(|step| step.applied.is_none());
+        let restores = restores.map(|step| step.time..step.time + LEASE);
+        let gaps = Vec::from_iter(restores.chain(gaps.iter().cloned()));
+        // A grace period ends with the next confirmation, which comes within a lease or after a gap.
+        if gaps.iter().all(|gap| now() > gap.end + SERVER_TTL + LEASE) {
+            return false;
+        }
+        let mut earlier = self.log.range(..revision).rev();
+        let Some((served_at, _)) = earlier.find(|(_, step)| serving(step).any(|it| it == id))
+        else {
+            return false;
+        };
+        let (_, left) = self.log.range(served_at + 1..).next().expect("a later step");
+        // If the changes of a gap were lost in a restore or compacted, the caller reads a new
+        // initial state, which does not say why an instance is missing.
+        let is_missed = |gap: &Range<Duration>| {
+            // The node that last confirmed the list may have lagged behind.
+            gap.start <= left.time + LEASE && left.time <= gap.end
+        };
+        matches!(left.write, Write::Evict { .. }) || gaps.iter().any(is_missed)
     }
 }
 

@@ -10,6 +10,7 @@ use std::rc::Rc;
 use futures::future::join_all;
 use reqwest::Method;
 use roster_client::{Client, Options, Token};
+use roster_wire::subscriber::LEASE;
 use serde_json::json;
 use simulator::{log, now};
 use tokio::task::spawn_local;
@@ -18,7 +19,7 @@ use tokio::time::sleep;
 use super::{FuzzClient, Job};
 use crate::client::instance;
 use crate::fuzzer::any_ms;
-use crate::fuzzer::checker::{QUERY_INTERVAL, QUERY_TIMEOUT};
+use crate::fuzzer::checker::{QUERY_INTERVAL, QUERY_TIMEOUT, SERVER_TTL};
 use crate::fuzzer::setup::{self, CALLED, token_secret};
 use crate::simulation::addresses;
 
@@ -71,9 +72,16 @@ impl FuzzClient {
             }
         };
         let probe = &self.shared.probe;
+        let mut confirmed_at = cache.confirmed_at();
+        let mut gaps = Vec::new();
         loop {
             let chosen = cache.choose();
             sleep(any_ms(1..=200)).await;
+            let unconfirmed_for = confirmed_at.elapsed();
+            if unconfirmed_for > LEASE {
+                gaps.push(now().saturating_sub(unconfirmed_for)..now());
+            }
+            confirmed_at = cache.confirmed_at();
             if probe.starves_clients() {
                 continue;
             }
@@ -83,7 +91,7 @@ impl FuzzClient {
                 self.checker.called(&who, &chosen.id, chosen.incarnation.0);
             }
             let ids = cache.instances().into_iter().map(|it| it.id.to_string());
-            self.checker.chooses_from(&who, &ids.collect(), &nodes);
+            self.checker.chooses_from(&who, &ids.collect(), &nodes, &gaps);
             self.progressed(Job::Call);
         }
     }
@@ -95,7 +103,7 @@ impl FuzzClient {
         let ip = Ipv4Addr::from_bits(0x7f00_0000 + fastrand::u32(..1 << 24));
         let id = format!("{:08x}", ip.to_bits());
         let path = instance(CALLED, &id);
-        let record = json!({"ttl": "15s", "ip": ip, "port": 80});
+        let record = json!({"ttl": format!("{}s", SERVER_TTL.as_secs()), "ip": ip, "port": 80});
         let register = self.request(Method::PUT, &path).json(record);
         let incarnation = self.call_in_order(&register).await.ok()?.json()["incarnation"].as_u64();
         sleep(any_ms(0..=2_000)).await;

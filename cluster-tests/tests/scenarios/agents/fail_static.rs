@@ -1,4 +1,4 @@
-//! Trouble in Roster does not take a healthy service from an agent's callers.
+//! Trouble in Roster does not take a healthy service from an agent's callers (invariant S25).
 
 use std::fs;
 use std::time::Duration;

@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use roster_client::{Incarnation, Revision};
+use roster_client::Revision;
 use roster_registry::names::{AppName, InstanceId};
 use roster_wire::subscriber::LEASE;
 use serde::{Deserialize, Serialize};
@@ -76,18 +76,15 @@ pub(super) fn apply(apps: &mut Apps, Change { app: name, kind }: Change) {
     }
 }
 
-/// Carries the state of `before` over into `apps`, which were loaded anew. `restored_at` is the
-/// first revision of the cluster, if it is not the cluster that `before` came from.
-pub(super) fn reload(apps: &mut Apps, before: Apps, restored_at: Option<Revision>) {
+/// Carries the state of `before` over into `apps`, which were loaded anew. `began_after` is the
+/// revision at which the cluster was created or restored.
+pub(super) fn reload(apps: &mut Apps, before: Apps, began_after: Revision) {
     for (name, old) in before {
         let deleted = App { policy: old.policy, is_deleted: true, ..App::default() };
         let new = apps.entry(name).or_insert(deleted);
         for (id, listed) in old.listed() {
             // A record from the backup is older than the one in the cache.
-            let is_current = |it: &&mut Listed| {
-                Some(it.instance.incarnation) != restored_at.map(Incarnation::from)
-            };
-            match new.instances.get_mut(id).filter(is_current) {
+            match new.instances.get_mut(id).filter(|it| !it.is_from_backup(began_after)) {
                 Some(current) => current.keep_warm_up_of(listed),
                 None if old.grace.contains_key(id) && listed.state.is_in_service() => {
                     new.retained.insert(id.clone(), listed.clone());
@@ -152,10 +149,5 @@ impl App {
     pub fn end_grace(&mut self, now: Instant) -> bool {
         self.grace.retain(|_, until| now < *until);
         self.retained.extract_if(.., |id, _| !self.grace.contains_key(id)).count() > 0
-    }
-
-    /// Returns the time at which the next grace period ends.
-    pub fn next_grace_end(&self) -> Option<Instant> {
-        self.grace.values().min().copied()
     }
 }

@@ -307,9 +307,9 @@ async fn read_stale(client: Client, subscriber: Arc<str>, add: Vec<AppName>) -> 
 
 fn event_of(item: NameItem) -> Event {
     match item {
-        NameItem::InitialState { revision, names, events } => {
+        NameItem::InitialState { revision, began_after, names, events } => {
             let changes = events.iter().filter_map(|it| change_of(it, None)).collect();
-            Event::InitialState(InitialState { revision, names: *names, changes })
+            Event::InitialState(InitialState { revision, began_after, names: *names, changes })
         }
         NameItem::Changes(revision, events) => {
             let now_ms = Some(wall_ms());

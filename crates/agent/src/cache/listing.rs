@@ -92,6 +92,13 @@ impl Listed {
         }
     }
 
+    /// Returns whether this record is unchanged since it was restored from a backup. An operator's
+    /// override changes the state without changing the record, so it may be newer.
+    pub(super) fn is_from_backup(&self, began_after: Revision) -> bool {
+        self.instance.revision == began_after
+            && !matches!(self.state, State::Draining | State::Maintenance)
+    }
+
     /// Returns a copy of this instance with a different profile. A state override set by an
     /// operator is preserved.
     fn with(&self, profile: Profile) -> Self {

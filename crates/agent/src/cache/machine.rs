@@ -117,6 +117,8 @@ pub(super) enum Event {
 
 pub(super) struct InitialState {
     pub revision: Revision,
+    /// The revision at which the cluster was created or restored.
+    pub began_after: Revision,
     pub names: NamesView,
     pub changes: Vec<Change>,
 }
@@ -294,7 +296,7 @@ pub(super) struct Machine {
     wants_stale_read: bool,
 
     acks: Acks,
-    /// When to evict names and to end grace periods next.
+    /// When to evict names next.
     tidy_at: Instant,
     effects: Vec<Effect>,
 }
@@ -697,19 +699,17 @@ impl Machine {
 
     /// Handles the response to a request. A node that has lost the changes which the watch needs
     /// also sends an initial state unrequested.
-    fn load(&mut self, InitialState { revision, names, changes }: InitialState, now: Instant) {
+    fn load(&mut self, state: InitialState, now: Instant) {
+        let InitialState { revision, began_after, names, changes } = state;
         let is_first = !self.watch.is_current();
         let is_response = self.responded < names.sequence;
-        let restored_at = Some(names.began_after).filter(|it| *it != self.cluster.began_after);
         if is_first {
-            self.begin_grace(
-                if restored_at.is_some() { Duration::MAX } else { self.gap(now) },
-                now,
-            );
+            let is_new_cluster = began_after != self.cluster.began_after;
+            self.begin_grace(if is_new_cluster { Duration::MAX } else { self.gap(now) }, now);
         }
         self.cluster = Cluster {
             datacenter: Some(names.datacenter),
-            began_after: names.began_after,
+            began_after,
             position: revision,
             fingerprint: names.fingerprint,
         };
@@ -730,7 +730,7 @@ impl Machine {
             let state = if denied.contains(&name) {
                 State::Denied
             } else {
-                app::reload(&mut apps, entry.state.take_apps(), restored_at);
+                app::reload(&mut apps, entry.state.take_apps(), began_after);
                 State::of(apps)
             };
             self.set_state(&name, state, revision, now);
@@ -787,6 +787,7 @@ impl Machine {
         if self.watch.is_current() {
             self.cluster.position = revision;
             self.confirmed_at = Some(now);
+            self.end_grace(now);
         }
     }
 
@@ -838,7 +839,7 @@ impl Machine {
         if let Some(state) = state {
             if self.cluster.datacenter.is_none() {
                 self.cluster.datacenter = Some(state.names.datacenter);
-                self.cluster.began_after = state.names.began_after;
+                self.cluster.began_after = state.began_after;
             }
             loaded = group(state.changes);
             revision = state.revision;
@@ -862,13 +863,13 @@ impl Machine {
         apps.for_each(|app| app.begin_grace(gap, now));
     }
 
-    /// Ends the grace periods that are over, and brings `tidy_at` forward to the end of the next.
+    /// Ends the grace periods that are over. Only a confirmation does this, so that no period runs
+    /// out during another outage, or while the agent is frozen.
     fn end_grace(&mut self, now: Instant) {
         let mut shrunk = BTreeSet::new();
         for (name, entry) in &mut self.entries {
             for app in entry.state.watched_apps() {
                 shrunk.extend(app.end_grace(now).then(|| name.clone()));
-                self.tidy_at = app.next_grace_end().map_or(self.tidy_at, |it| it.min(self.tidy_at));
             }
         }
         for name in shrunk {
@@ -885,10 +886,6 @@ impl Machine {
     fn tidy(&mut self, now: Instant) {
         self.tidy_at = now + BOOKMARK_EVERY;
         self.evict(now);
-        // During another outage, the hosts cannot use their grace period.
-        if self.watch.is_current() {
-            self.end_grace(now);
-        }
         self.acks.schedule(now, Report::IfChanged);
     }
 

@@ -16,9 +16,10 @@
 //! | `restart`, `stats` | continues from the persisted cache; shows the statistics |
 //! | `clear` | hides the block's output so far, which only sets the scene |
 //!
-//! An object is `APP` or `APP/ID[=STATE]`. Instances have a TTL of 15 s, or of 4 s if their id begins
-//! with `short`, or none if it begins with `persistent`. `NAME{3}` stands for `NAME1 NAME2 NAME3`, and
-//! `NAME+200` for the name padded to 200 bytes. Long lists in the output are abbreviated.
+//! An object is `APP` or `APP/ID[=STATE]`. In an initial state, `@REVISION` gives its last change.
+//! Instances have a TTL of 15 s, or of 4 s if their id begins with `short`, or none if it begins with
+//! `persistent`. `NAME{3}` stands for `NAME1 NAME2 NAME3`, and `NAME+200` for the name padded to 200
+//! bytes. Long lists in the output are abbreviated.
 //!
 //! `cargo xtask scripts` writes the actual effects to the files.
 
@@ -207,7 +208,11 @@ impl World {
                 Some(("denied", name)) => denied.push(app(name)),
                 _ => {
                     let name = word.split('/').next().unwrap();
-                    changes.extend([name, word].map(|it| put(it, self.revision)));
+                    let (word, revision) = match word.split_once('@') {
+                        Some((word, revision)) => (word, revision.parse().unwrap()),
+                        None => (*word, self.revision),
+                    };
+                    changes.extend([name, word].map(|it| put(it, revision)));
                 }
             }
         }
@@ -216,10 +221,9 @@ impl World {
             reloaded,
             denied,
             fingerprint: format!("f{}", self.began_after),
-            began_after: self.began_after,
             datacenter: "dc1".into(),
         };
-        InitialState { revision: self.revision, names, changes }
+        InitialState { revision: self.revision, began_after: self.began_after, names, changes }
     }
 
     fn read(&mut self, names: &[&str], freshness: Freshness) {

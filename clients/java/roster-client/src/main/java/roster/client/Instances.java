@@ -9,9 +9,12 @@ import java.time.Instant;
 import java.util.ArrayList;
 import java.util.Collection;
 import java.util.Collections;
+import java.util.HashMap;
+import java.util.HashSet;
 import java.util.List;
 import java.util.Map;
 import java.util.Optional;
+import java.util.Set;
 import java.util.TreeMap;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.CopyOnWriteArrayList;
@@ -25,6 +28,7 @@ import java.util.stream.Collectors;
 
 /**
  * A cache of an app's available instances. While the cluster is unreachable, it keeps the last known list.
+ * Afterwards, it gives evicted instances a grace period of one TTL in which to register again.
  *
  * <p>When an instance is drained (taken out of service), the cluster waits until this cache has stopped using that
  * instance. The cluster no longer waits for the cache once the cache is closed.
@@ -51,6 +55,15 @@ public final class Instances implements AutoCloseable {
 
     // Only the watch thread uses these fields.
     private final List<Calls> former = new ArrayList<>();
+    /** The revision at which the cluster was created or restored. */
+    private long beganAfter;
+    /** The end of each instance's grace period, if it has one. */
+    private final Map<String, Long> graceEndsMs = new HashMap<>();
+    /**
+     * The instances that are listed only because of their grace period, each with the member that takes its place
+     * afterwards, or null.
+     */
+    private final Map<String, Member> retained = new HashMap<>();
     /**
      * Completes when all listeners have been notified of the pending changes. The cache waits for this future before it
      * acknowledges those changes to the node.
@@ -86,13 +99,39 @@ public final class Instances implements AutoCloseable {
         final Calls calls;
         final boolean isNear;
         final boolean isUp;
+        /** 0 for a persistent instance. */
+        final long ttlMs;
 
-        Member(Instance instance, Calls calls, String ownZone, boolean isUp) {
+        Member(Instance instance, Calls calls, String ownZone, JsonObject record) {
             this.instance = instance;
             this.weight = instance.weight();
             this.calls = calls;
             this.isNear = !ownZone.isEmpty() && ownZone.equals(instance.zone());
-            this.isUp = isUp;
+            this.isUp = record.get("state").getAsString().equals("up");
+            this.ttlMs = Lease.millis(record.get("ttl").getAsString());
+        }
+    }
+
+    /** Begins and ends the grace periods. */
+    private final class Grace implements Watch.Progress {
+        /** Begins one for each instance that may have missed too many heartbeats, had it shared the gap. */
+        @Override
+        public void resumed(long gapMs, long beganAfter) {
+            Instances.this.beganAfter = beganAfter;
+            members.forEach((id, member) -> {
+                if (member.ttlMs > 0 && gapMs > Math.min(Watch.LEASE_MS, member.ttlMs / 2)) {
+                    graceEndsMs.put(id, Call.nowMs() + member.ttlMs);
+                }
+            });
+        }
+
+        /** Grace periods end only here, so that none runs out during an outage. */
+        @Override
+        public void confirmed() {
+            graceEndsMs.values().removeIf(endMs -> endMs <= Call.nowMs());
+            if (!graceEndsMs.keySet().containsAll(retained.keySet())) {
+                publish(Collections.emptyList(), false);
+            }
         }
     }
 
@@ -128,7 +167,7 @@ public final class Instances implements AutoCloseable {
         id = String.format("%.100s-%012x", hostName(), Call.random(1L << 47));
         String query = "kind=app,instance&app=" + Nodes.encode(app)
             + "&subscriber=" + Nodes.encode(id) + (ownApp == null ? "" : "&subscriber_app=" + Nodes.encode(ownApp));
-        watch = new Watch(nodes, query, this::publish, this::onAckRequest);
+        watch = new Watch(nodes, query, this::publish, this::onAckRequest, new Grace());
         try {
             watch.loaded.get();
         } catch (InterruptedException e) {
@@ -255,30 +294,66 @@ public final class Instances implements AutoCloseable {
         }
     }
 
+    /**
+     * Returns whether a record is unchanged since it was restored from a backup. An operator's override changes the
+     * state without changing the record, so it may be newer.
+     */
+    private boolean isFromBackup(JsonObject record) {
+        return record.get("revision").getAsLong() == beganAfter
+            && !record.get("state").getAsString().matches("draining|maintenance");
+    }
+
+    /** Returns the member that a record describes, or null if it is not in service. */
+    private Member memberOf(String id, JsonObject record, boolean isInitial, boolean wasRetained) {
+        if (!record.has("state") || !record.get("state").getAsString().matches("up|suspect")) {
+            return null;
+        }
+        long incarnation = record.get("incarnation").getAsLong();
+        Calls calls = members.containsKey(id) ? members.get(id).calls : null;
+        if (calls == null || calls.incarnation != incarnation) {
+            long registeredMs = Instant.parse(record.get("registered_at").getAsString()).toEpochMilli();
+            long ageMs = isInitial ? System.currentTimeMillis() - registeredMs : 0;
+            // A retained instance has been serving all along, although this is a new registration.
+            calls = new Calls(incarnation, wasRetained ? calls.sinceMs : Call.nowMs() - ageMs);
+        }
+        return new Member(Instance.of(app, id, "", 0).updated(record), calls, ownZone, record);
+    }
+
     private void publish(List<JsonObject> events, boolean isInitial) {
         Map<String, Member> before = members;
-        Map<String, Member> next = isInitial ? new TreeMap<>() : new TreeMap<>(before);
+        Map<String, Member> next = new TreeMap<>(before);
+        Set<String> wasRetained = new HashSet<>(retained.keySet());
+        if (isInitial) {
+            // Each instance counts as lost until the initial state lists it.
+            before.keySet().forEach(id -> retained.put(id, null));
+        }
         for (JsonObject event : events) {
             JsonObject value = event.has("value") ? event.getAsJsonObject("value") : new JsonObject();
+            boolean isExpiry = event.has("reason") && event.get("reason").getAsString().equals("expired");
             if (event.get("kind").getAsString().equals("app")) {
                 warmUpMs = value.has("warm_up") ? Lease.millis(value.get("warm_up").getAsString()) : 0;
                 ownZoneFirst = value.has("own_zone_first") ? value.get("own_zone_first").getAsInt() : 0;
+                if (event.get("event").getAsString().equals("delete") && !isExpiry) {
+                    graceEndsMs.clear();
+                }
                 continue;
             }
             String id = event.get("id").getAsString();
-            if (!value.has("state") || !value.get("state").getAsString().matches("up|suspect")) {
-                next.remove(id);
-                continue;
+            Member member = memberOf(id, value, isInitial, wasRetained.contains(id));
+            if (before.containsKey(id) && (isInitial ? isFromBackup(value) : isExpiry)) {
+                retained.put(id, member);
+            } else {
+                retained.remove(id);
+                next.put(id, member);
             }
-            long incarnation = value.get("incarnation").getAsLong();
-            Calls calls = before.containsKey(id) ? before.get(id).calls : null;
-            if (calls == null || calls.incarnation != incarnation) {
-                long registered = Instant.parse(value.get("registered_at").getAsString()).toEpochMilli();
-                calls = new Calls(incarnation, Call.nowMs() - (isInitial ? System.currentTimeMillis() - registered : 0));
-            }
-            boolean isUp = value.get("state").getAsString().equals("up");
-            next.put(id, new Member(Instance.of(app, id, "", 0).updated(value), calls, ownZone, isUp));
         }
+        // A lost instance stays listed only during its grace period.
+        for (String id : new ArrayList<>(retained.keySet())) {
+            if (!graceEndsMs.containsKey(id)) {
+                next.put(id, retained.remove(id));
+            }
+        }
+        next.values().removeIf(member -> member == null);
         members = next;
         before.forEach((id, member) -> {
             if (!next.containsKey(id) || next.get(id).calls != member.calls) {

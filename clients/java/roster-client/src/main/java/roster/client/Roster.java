@@ -88,7 +88,7 @@ public final class Roster {
                 throw new IllegalStateException("the listener has failed");
             }
             failures.set(0);
-        }, null);
+        }, null, new Watch.Progress() { });
     }
 
     /**

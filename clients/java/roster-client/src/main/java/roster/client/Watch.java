@@ -36,6 +36,23 @@ public final class Watch implements AutoCloseable {
         void changed(List<String> events, boolean isInitial);
     }
 
+    /** Learns of the gaps in a watch and of its confirmations, in the watch's thread. */
+    interface Progress {
+        /**
+         * The watch works again. Called before the first events or confirmation of each stream, and before
+         * each initial state.
+         *
+         * @param gapMs the time since the last confirmation, or {@code Long.MAX_VALUE} in a new or restored cluster
+         * @param beganAfter the revision at which the cluster was created or restored
+         */
+        default void resumed(long gapMs, long beganAfter) {
+        }
+
+        /** A node has confirmed that the events so far are up to date. */
+        default void confirmed() {
+        }
+    }
+
     /**
      * Completes when the first full snapshot has arrived. Fails if no snapshot arrives in time. If the watch subscribes
      * to an app, this future also fails when the cluster rejects the subscription.
@@ -49,12 +66,14 @@ public final class Watch implements AutoCloseable {
     private final String query;
     private final BiConsumer<List<JsonObject>, Boolean> changed;
     private final LongConsumer onAckRequest;
+    private final Progress progress;
     private final boolean isSubscriber;
     private final int usualSilenceMs;
     private volatile boolean isClosed;
 
     // Only the watch thread uses these fields.
     private String position;
+    private long beganAfter;
     /**
      * Counts consecutive connection attempts that timed out before the watch caught up. Each one doubles the timeout of
      * the next attempt, up to a limit.
@@ -67,10 +86,12 @@ public final class Watch implements AutoCloseable {
      * @param onAckRequest called when the node asks this client to acknowledge a revision, which happens when an
      *     instance is being taken out of service. Pass null if the cluster should not wait for this client
      */
-    Watch(Nodes nodes, String query, BiConsumer<List<JsonObject>, Boolean> changed, LongConsumer onAckRequest) {
+    Watch(Nodes nodes, String query, BiConsumer<List<JsonObject>, Boolean> changed, LongConsumer onAckRequest,
+            Progress progress) {
         this.nodes = nodes;
         this.query = query;
         this.changed = changed;
+        this.progress = progress;
         this.onAckRequest = onAckRequest == null ? revision -> { } : onAckRequest;
         isSubscriber = onAckRequest != null;
         usualSilenceMs = isSubscriber ? SUBSCRIBER_SILENCE_MS : SILENCE_MS;
@@ -129,6 +150,7 @@ public final class Watch implements AutoCloseable {
     private boolean read(BufferedReader lines, int silenceMs) throws IOException {
         List<JsonObject> events = new ArrayList<>();
         long heardMs = Call.nowMs();
+        boolean hasResumed = false;
         for (String line = readLine(lines); line != null && !isClosed; line = readLine(lines)) {
             if (Call.nowMs() - heardMs > Math.max(silenceMs, LEASE_MS)) {
                 throw new SocketTimeoutException("this process was paused, so the buffered lines of the watch are stale");
@@ -140,12 +162,20 @@ public final class Watch implements AutoCloseable {
             if (isChange) {
                 events.add(event);
             }
-            if (type.equals("bookmark") || type.equals("initial-state-end")) {
+            boolean isConfirmation = type.equals("bookmark") || type.equals("initial-state-end");
+            if (!hasResumed && (isConfirmation || isChange && position != null)) {
+                hasResumed = true;
+                long before = beganAfter;
+                beganAfter = event.has("began_after") ? event.get("began_after").getAsLong() : before;
+                progress.resumed(beganAfter == before ? heardMs - confirmedMs : Long.MAX_VALUE, beganAfter);
+            }
+            if (isConfirmation) {
                 confirmedMs = heardMs;
                 silences = 0;
             }
             if (type.equals("compacted") || type.equals("initial-state-begin")) {
                 position = null;
+                hasResumed = false;
                 events.clear();
             } else if (type.equals("initial-state-end") || isChange && position != null && !event.has("more")) {
                 changed.accept(events, position == null);
@@ -160,6 +190,9 @@ public final class Watch implements AutoCloseable {
                 nodes.recordLossOfAccess();
             } else if (type.equals("bye")) {
                 return true;
+            }
+            if (isConfirmation) {
+                progress.confirmed();
             }
             // Reconnect to restore the usual timeout, which cannot be lowered on an open connection.
             if (silences == 0 && silenceMs > usualSilenceMs) {
