@@ -35,6 +35,7 @@ def main() -> int:
         document = valid_document(cluster)
         sessions = fill(cluster)
         check_watches(cluster, document, sessions)
+        check_name_watch(cluster, document)
         return check_requests(cluster, sessions, chosen.seed, chosen.max_examples)
 
 
@@ -95,6 +96,23 @@ def check_watches(cluster: Cluster, document: Any, sessions: list[str]) -> None:
         missing = {"app", "instance", "shard", "ring", "document", "worker", "lock", "election"} - kinds
         assert not missing, f"the watch had no events of {missing}"
         print(f"the watch matches the document: {accept}", flush=True)
+
+
+def check_name_watch(cluster: Cluster, document: Any) -> None:
+    """Checks the initial state of a name watch against the OpenAPI document."""
+    validator = Draft202012Validator({"$ref": "#/components/schemas/WatchLine", "components": document["components"]})
+    body = json.dumps({"sequence": 1, "add": ["PAY", "missing"]}).encode()
+    headers = {"Accept": "application/x-ndjson", "Content-Type": "application/json"}
+    request = urllib.request.Request(cluster.base("1") + "/v1/subscribers/conformance/watch", body, headers)
+    with urllib.request.urlopen(request, timeout=TIMEOUT) as stream:
+        for line in map(json.loads, stream):
+            validator.validate(line)
+            if "names" in line:
+                break
+        else:
+            raise AssertionError("the name watch had no initial state")
+    cluster.call("DELETE", "/v1/subscribers/conformance")
+    print("the name watch matches the document", flush=True)
 
 
 def check_requests(cluster: Cluster, sessions: list[str], seed: int, max_examples: int) -> int:

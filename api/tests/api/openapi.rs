@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use crate::support::Server;
 use crate::support::document::{Document, Operation};
@@ -13,6 +14,7 @@ use axum::body::Body;
 use http::Request;
 use roster_api::ApiOptions;
 use serde_json::{Value, json};
+use tokio::time::timeout;
 
 const HTTP_API: &str = include_str!("../../../docs/reference/http-api.md");
 
@@ -212,9 +214,12 @@ async fn every_body_may_have_null_for_optional_fields_and_a_decimal_point_in_int
         let body = document.resolved(&operation.described["requestBody"]);
         for probe in probes(document, &body["content"]["application/json"]["schema"]) {
             let line = format!("{} {}", operation.method.to_uppercase(), named_7(operation.path));
-            let reply = server.call(&line, &probe.to_string()).await;
+            // A watch that is accepted never ends.
+            let reply =
+                timeout(Duration::from_secs(60), server.call(&line, &probe.to_string())).await;
+            assert!(reply.is_ok() || operation.id() == "watchNames", "{line} {probe}: no response");
             // The body is incomplete, so the node may reject it, but never for a wrong type.
-            let text = reply.text();
+            let text = reply.map(|it| it.text().to_string()).unwrap_or_default();
             assert!(!text.contains("invalid type"), "{line} {probe}: {text}");
             fields += 1;
         }

@@ -477,7 +477,7 @@ async fn a_connection_counts_for_its_token_and_is_in_use_only_while_the_token_is
     assert_eq!(status(&first, read).await, 200);
     assert_eq!(status(&first, read).await, 200);
     assert_eq!(status(&second, read).await, 429);
-    assert_eq!(status(&second, &format!("PUT {INSTANCE}")).await, 200);
+    assert_eq!(status(&second, &format!("GET {INSTANCE}")).await, 200);
     assert_eq!(status(&second, &format!("PUT {INSTANCE}/heartbeat")).await, 200);
     assert_eq!((first.is_set(), second.is_set()), (true, false));
     server.as_admin("DELETE /v1/tokens/a", Value::Null).await;
