@@ -88,7 +88,7 @@ impl Setup {
         let client = self.cluster.client();
         let incarnation = async || {
             let (_, listed) = client.at(self.leader).list("pay").await.expect("a list");
-            let up = listed.iter().find(|it| it.id == id && it.state.to_string() == "up");
+            let up = listed.iter().find(|it| it.id == id && it.state == "up");
             up.expect("the instance is up").incarnation
         };
         let before = incarnation().await;
