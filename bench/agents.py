@@ -27,6 +27,7 @@ API_PORT, PEER_PORT, FIRST_DNS_PORT = 17401, 17501, 18000
 NODES = [f"127.0.0.1:{API_PORT + number}" for number in range(3)]
 QUERIES = 20_000
 CHANGES = 200
+FOLLOWED_APPS, ADDED_APPS = 200, 40
 
 
 def cpu_ms(pids: list[int]) -> float:
@@ -141,7 +142,7 @@ def measure(roster: str, count: int, directory: Path, stack: ExitStack) -> dict[
     _, drained = cost([], lambda: call("PUT", drain, {"state": "draining"}))
     cached = min(cost(agents[:1], lambda: resolve(FIRST_DNS_PORT, "app-0", QUERIES))[0] for _ in range(5))
     firsts.sort()
-    return {
+    results = {
         "An agent's start: CPU time of the nodes": f"{starts / count:.1f} ms",
         "An agent's start: its own CPU time": f"{own_start / count:.0f} ms",
         "All agents have started and responded after": f"{took - 1:.1f} s",
@@ -153,6 +154,17 @@ def measure(roster: str, count: int, directory: Path, stack: ExitStack) -> dict[
         "An idle agent: CPU time, memory": f"{of_agents / count:.2f} ms/s, {resident_mib(agents) / count:.1f} MiB",
         "Memory of a node": f"{resident_mib(nodes) / 3:.0f} MiB",
     }
+
+    def add_apps(numbers: range, pause: float) -> None:
+        for number in numbers:
+            resolve(FIRST_DNS_PORT, f"app-{number}")
+            time.sleep(pause)
+
+    add_apps(range(FOLLOWED_APPS), 0)
+    time.sleep(10)
+    further = range(FOLLOWED_APPS, FOLLOWED_APPS + ADDED_APPS)
+    added, _ = cost(nodes, lambda: add_apps(further, 0.25), idle(nodes, 30))
+    return results | {f"Adding an app to {FOLLOWED_APPS}: CPU time of the nodes": f"{added / ADDED_APPS:.2f} ms"}
 
 
 def main() -> None:

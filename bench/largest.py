@@ -28,7 +28,7 @@ from typing import Any
 
 API_PORT, PEER_PORT = 17401, 17501
 LEADER, FOLLOWER = 0, 1
-OBJECTS, ATTACHMENTS, BATCH, STATIC_SHARDS, WATCHES = 25_000, 10_000, 5_000, 100_000, 5_000
+OBJECTS, ATTACHMENTS, BATCH, STATIC_SHARDS, WATCHES, NAMES = 25_000, 10_000, 5_000, 100_000, 5_000, 12_000
 METADATA = {f"{key:x}": "v" * 60 for key in range(256)}
 LARGEST_INSTANCE = {"ttl": "1h", "metadata": METADATA, "payload": base64.b64encode(bytes(64 << 10)).decode()}
 # A frame without a header, which a node rejects.
@@ -198,6 +198,10 @@ async def subscribers(table: Table) -> None:
     watches = [(f"GET /v1/watch?{wide}&kind=instance&subscriber=w{it}&subscriber_app=c{it}", None) for it in range(120)]
     async with waiting(watches, LEADER):
         await table.row("`/peer/subscribers`: the graph of 120 watches of 1,000 apps", call("GET /v1/dependencies"))
+    names = [f"App-{it}" for it in range(NAMES)]
+    async with waiting([("POST /v1/subscribers/agent/watch", {"sequence": 1})], LEADER):
+        change = call("PATCH /v1/subscribers/agent/watch", {"sequence": 2, "add": names, "remove": names})
+        await table.row("The same: a change of 12,000 names, sent to another node", change)
     async with waiting([(f"GET /v1/watch?app=one&subscriber={it}", None) for it in range(WATCHES)], LEADER):
         await table.row("The same: a list of 5,000", call("GET /v1/apps/one/subscribers"))
         drains = (call("PUT /v1/apps/one/instances/a/health?wait=2s", {"status": "draining"}) for _ in range(300))
