@@ -219,7 +219,7 @@ async fn every_body_may_have_null_for_optional_fields_and_a_decimal_point_in_int
                 timeout(Duration::from_secs(60), server.call(&line, &probe.to_string())).await;
             assert!(reply.is_ok() || operation.id() == "watchNames", "{line} {probe}: no response");
             // The body is incomplete, so the node may reject it, but never for a wrong type.
-            let text = reply.map(|it| it.text().to_string()).unwrap_or_default();
+            let text = reply.map(|it| it.text()).unwrap_or_default();
             assert!(!text.contains("invalid type"), "{line} {probe}: {text}");
             fields += 1;
         }

@@ -4,7 +4,8 @@
 //! | command | meaning |
 //! |---|---|
 //! | `read NAME [ordered\|consistent]` | begins a read, whose result is shown once it has one |
-//! | `pin NAME`, `poll NAME`, `invalidate`, `datacenter` | the other things that readers do |
+//! | `pin NAME`, `poll [NAME]`, `invalidate`, `datacenter` | the other things that readers do |
+//! | `load NAME…` | reads the names, and responds to each request with an app for each name |
 //! | `connected`, `disconnected`, `fail unreachable\|rejected` | events of the watch |
 //! | `state REVISION [reloaded] [restored=REVISION] [denied=NAME] OBJECT…` | an initial state |
 //! | `put REVISION OBJECT…`, `delete REVISION OBJECT…`, `expire REVISION OBJECT…` | changes |
@@ -13,17 +14,20 @@
 //! | `callers APP/ID[@REVISION][!]…` | sets the callers; `@` marks a lagging, `!` a stalled one |
 //! | `arrived`, `responded`, `own-app APP`, `stop` | the other events |
 //! | `wait SECONDS`, `idle SECONDS` | lets time pass; `idle` sends a bookmark every second |
-//! | `restart`, `stats` | continues from the persisted cache; shows the statistics |
+//! | `restart` | continues from the persisted cache |
+//! | `stats`, `show NAME…` | shows the statistics; shows the states of names without reading them |
 //! | `clear` | hides the block's output so far, which only sets the scene |
 //!
-//! An object is `APP` or `APP/ID[=STATE]`. In an initial state, `@REVISION` gives its last change.
+//! An object is `APP`, `APP=failover` for an app with that policy, or `APP/ID[=STATE]`. In an initial
+//! state, `@REVISION` gives its last change.
+//!
 //! Instances have a TTL of 15 s, or of 4 s if their id begins with `short`, or none if it begins with
 //! `persistent`. `NAME{3}` stands for `NAME1 NAME2 NAME3`, and `NAME+200` for the name padded to 200
 //! bytes. Long lists in the output are abbreviated.
 //!
 //! `cargo xtask scripts` writes the actual effects to the files.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
 use std::sync::Arc;
@@ -39,10 +43,12 @@ use roster_wire::subscriber::{AckBody, CallerBody};
 use tokio::time::Instant;
 
 use super::app::{Cause, Change, ChangeKind};
-use super::listing::{Listed, Policy};
+use super::listing::{Listed, LocalServices, Policy};
 use super::machine::{
     Effect, Event, Found, Freshness, InitialState, Machine, PersistedCache, Query, Read, Unknown,
 };
+use crate::host::DesiredState;
+use crate::publish::Progress;
 
 #[test]
 fn every_script_shows_the_actual_effects() {
@@ -89,6 +95,8 @@ struct World {
     /// The number of the last request, and the last revision that the node has sent.
     sequence: u64,
     revision: Revision,
+    /// The names that the last change has added.
+    added: Vec<AppName>,
     began_after: Revision,
     output: Vec<String>,
 }
@@ -104,6 +112,7 @@ impl World {
             callers: Vec::new(),
             sequence: 0,
             revision: Revision(0),
+            added: Vec::new(),
             began_after: Revision(0),
             output: Vec::new(),
         }
@@ -123,14 +132,24 @@ impl World {
                 entry.awaited_at = Some(now);
                 entry.polled_at = Some(now);
             }
+            ["poll"] => self.machine.entries_mut().for_each(|entry| entry.polled_at = Some(now)),
+            ["load", ref names @ ..] => self.load(names),
+            ["show", ref names @ ..] => {
+                let state =
+                    |name| self.machine.entry(name).map_or("uncached", |it| it.state.as_str());
+                let names = Vec::from_iter(names.iter().map(|name| app(name)));
+                let lines = names.iter().map(|it| (("show", state(it).to_owned()), it.clone()));
+                self.print_grouped(Vec::from_iter(lines).into_iter());
+            }
             ["clear"] => self.output.clear(),
             ["invalidate"] => self.machine.invalidate(),
             ["datacenter"] => {
                 let datacenter = self.machine.datacenter();
+                assert_eq!(self.machine.known_datacenter(), datacenter.iter().flatten().next());
                 self.print(format!("datacenter {datacenter:?}"));
             }
             ["callers", ref callers @ ..] => {
-                self.callers = callers.iter().map(|it| caller(it)).collect()
+                self.callers = callers.iter().map(|it| caller(it)).collect();
             }
             ["wait", seconds] => self.wait(Duration::from_secs_f64(seconds.parse().unwrap())),
             ["idle", seconds] => {
@@ -231,6 +250,20 @@ impl World {
         self.reads.extend(names.iter().map(|name| (app(name), query, self.now)));
     }
 
+    fn load(&mut self, names: &[&str]) {
+        self.read(names, Freshness::Cached);
+        self.wait(Duration::ZERO);
+        for _ in names {
+            let added = std::mem::take(&mut self.added);
+            if added.is_empty() {
+                return;
+            }
+            let state = self.initial_state(&Vec::from_iter(added.iter().map(AppName::as_str)));
+            self.step(Event::InitialState(state));
+            self.wait(Duration::ZERO);
+        }
+    }
+
     /// Advances the time from deadline to deadline, as the driver and the readers do.
     fn wait(&mut self, span: Duration) {
         let end = self.now + span;
@@ -254,7 +287,7 @@ impl World {
         for (name, query, _) in std::mem::take(&mut self.reads) {
             self.machine.request(&name, self.now);
             match self.machine.read(&name, query, self.now) {
-                Read::Ready(found) => results.push((describe(&found), name)),
+                Read::Ready(found) => results.push((describe(found), name)),
                 Read::Failed(why) => results.push((format!("fails: {why}"), name)),
                 Read::Wait(until) => self.reads.push((name, query, until)),
             }
@@ -283,6 +316,7 @@ impl World {
                 Effect::ChangeNames(body) => {
                     self.sequence = body.sequence.0;
                     let add = list(&body.add);
+                    self.added = body.add;
                     self.print(format!(
                         "change #{} add={add} remove={}",
                         self.sequence,
@@ -341,7 +375,9 @@ fn app(name: &str) -> AppName {
 /// `revision`.
 fn put(object: &str, revision: Revision) -> Change {
     let Some((name, instance)) = object.split_once('/') else {
-        return Change { app: app(object), kind: ChangeKind::PutApp(Some(Policy::default())) };
+        let name = object.trim_end_matches("=failover");
+        let policy = Policy { failover: name != object, ..Policy::default() };
+        return Change { app: app(name), kind: ChangeKind::PutApp(Some(policy)) };
     };
     let (id, state) = instance.split_once('=').unwrap_or((instance, "up"));
     let instance = Instance {
@@ -402,15 +438,24 @@ fn list(items: &[impl ToString]) -> String {
 
 /// Describes the result of a read. An instance is shown as `APP/ID=STATE@START`, with the revision
 /// at which it came into service.
-fn describe(found: &Found<'_>) -> String {
+fn describe(found: Found<'_>) -> String {
+    let wanted = DesiredState {
+        number: 0,
+        instances: BTreeMap::new(),
+        unconfirmed: BTreeSet::new(),
+        is_incomplete: false,
+    };
+    let progress = Progress::default();
+    let no_services = LocalServices::new(&wanted, &progress, false, false);
+    let listing = found.entry.listing(&no_services, found.began_after);
     let mut instances = Vec::new();
-    for (name, app) in found.entry.state.apps() {
-        let count = instances.len();
+    for (name, listed) in &listing.apps {
         let describe = |(id, it): (_, &Listed)| {
             format!("{name}/{id}={}@{}", it.state.as_str(), it.serving_since_ms)
         };
-        instances.extend(app.listed().map(describe));
-        instances.extend((instances.len() == count).then(|| "an empty app".to_owned()));
+        instances.extend(listed.iter().map(describe));
+        instances.extend(listed.is_empty().then(|| "an empty app".to_owned()));
+        instances.extend(listing.policy(name).failover.then(|| "with failover".to_owned()));
     }
     let stale = found.stale_for.map(|age| format!(", stale for {age:?}")).unwrap_or_default();
     let unconfirmed = if found.was_confirmed { "" } else { ", unconfirmed" };
