@@ -51,7 +51,7 @@ type Instances struct {
 	beganAfter uint64
 	// The end of each instance's grace period, if it has one.
 	grace map[string]time.Time
-	// The instances that are listed only because of their grace period, each with the member that takes its place
+	// The instances whose loss or restore waits for the end of their grace period, each with the member that is listed
 	// afterwards, or nil.
 	retained map[string]*member
 }
@@ -313,8 +313,11 @@ func (i *Instances) read(ctx context.Context, stream io.Reader, heard func() boo
 		case "compacted", "initial-state-begin":
 			i.position, events = 0, nil
 		case "initial-state-end":
-			i.beginGrace(e.BeganAfter != i.beganAfter)
+			isNewCluster := e.BeganAfter != i.beganAfter && i.confirmed.Load() != nil
 			i.beganAfter = e.BeganAfter
+			if i.beginGrace(isNewCluster); isNewCluster {
+				i.beginGraceOfBackup(events)
+			}
 			resume = func() {}
 			i.confirm()
 			i.publish(events, true)
@@ -344,12 +347,25 @@ func (i *Instances) read(ctx context.Context, stream io.Reader, heard func() boo
 }
 
 // beginGrace begins a grace period for each instance that may have missed too many heartbeats, had it shared the gap
-// since the last confirmation.
+// since the last confirmation. The period of a retained instance only pauses.
 func (i *Instances) beginGrace(isNewCluster bool) {
 	for _, m := range i.list.Load().members {
 		gap, ttl := time.Since(*i.confirmed.Load()), time.Duration(m.EffectiveTTL)
 		if ttl > 0 && (isNewCluster || gap > min(subscriberLease, ttl/2)) {
+			end, hasGrace := i.grace[m.ID]
+			if _, isRetained := i.retained[m.ID]; isRetained && hasGrace && !isNewCluster {
+				ttl = min(ttl, time.Until(end)+gap)
+			}
 			i.grace[m.ID] = time.Now().Add(ttl)
+		}
+	}
+}
+
+// beginGraceOfBackup begins a grace period for each record of a backup, which may have failed or left since.
+func (i *Instances) beginGraceOfBackup(events []event) {
+	for _, e := range events {
+		if ttl := time.Duration(e.Value.EffectiveTTL); ttl > 0 && i.isFromBackup(e.Value.record) {
+			i.grace[e.ID] = time.Now().Add(ttl)
 		}
 	}
 }
@@ -392,6 +408,7 @@ func (i *Instances) publish(events []event, isInitial bool) {
 	wasRetained := maps.Clone(i.retained)
 	if isInitial {
 		// Each instance counts as lost until the initial state lists it.
+		clear(i.retained)
 		for id := range known {
 			i.retained[id] = nil
 		}
@@ -407,6 +424,11 @@ func (i *Instances) publish(events []event, isInitial bool) {
 			continue
 		}
 		cached, isCached := known[e.ID]
+		_, isRetained := wasRetained[e.ID]
+		if isRetained && !isInitial && e.Event == "put" {
+			// If this event is from the gap, the instance may have been lost again since.
+			i.grace[e.ID] = time.Now().Add(time.Duration(e.Value.EffectiveTTL))
+		}
 		var m *member
 		if e.Event == "put" && (e.Value.State == "up" || e.Value.State == "suspect") {
 			m = &member{record: e.Value.record, since: cached.since, calls: cached.calls}
@@ -414,20 +436,20 @@ func (i *Instances) publish(events []event, isInitial bool) {
 			if m.Incarnation != cached.Incarnation {
 				m.calls = &calls{}
 				// A retained instance has been serving all along, even if it has registered again.
-				if _, ok := wasRetained[e.ID]; !ok {
+				if !isCached || !isRetained {
 					if m.since = time.Now(); isInitial {
 						m.since = m.RegisteredAt
 					}
 				}
 			}
 		}
-		if isCached && (e.Reason == "expired" || isInitial && i.isFromBackup(e.Value.record)) {
+		if e.Reason == "expired" || e.Reason == "revoked" || isInitial && i.isFromBackup(e.Value.record) {
 			i.retained[e.ID] = m
 		} else {
 			set(e.ID, m)
 		}
 	}
-	// A lost instance stays listed only during its grace period.
+	// A loss or a restore takes effect when the grace period ends.
 	for id, successor := range i.retained {
 		if _, ok := i.grace[id]; !ok {
 			set(id, successor)

@@ -41,7 +41,7 @@ func TestCachedRecordsOutlastThoseOfABackup(t *testing.T) {
 		put("started", "up", 1, 1), mark("initial-state-end", 1))
 	expectAfter(t, i, "back@1 lost@1 old@1 started@1",
 		mark("initial-state-begin", newCluster+1), put("drained", "draining", newCluster, newCluster),
-		put("old", "up", newCluster, newCluster), put("started", "starting", newCluster, newCluster),
+		put("left", "up", newCluster, newCluster), put("old", "up", newCluster, newCluster), put("started", "starting", newCluster, newCluster),
 		`{"event": "initial-state-end", "revision": 101, "began_after": 100}`)
 
 	since := i.list.Load().members[0].since
@@ -54,10 +54,32 @@ func TestCachedRecordsOutlastThoseOfABackup(t *testing.T) {
 	for id := range i.grace {
 		i.grace[id] = time.Now()
 	}
-	expectAfter(t, i, "back@102 old@100", mark("bookmark", newCluster+2))
+	expectAfter(t, i, "back@102 left@100 old@100", mark("bookmark", newCluster+2))
 	select {
 	case <-changed:
 	default:
 		t.Fatal("the end of the retention is not reported")
 	}
+}
+
+func TestAnotherGapOnlyPausesTheGracePeriodOfARetainedInstance(t *testing.T) {
+	i := &Instances{grace: map[string]time.Time{}, retained: map[string]*member{}}
+	i.list.Store(&list{changed: make(chan struct{})})
+	gap := func() {
+		before := time.Now().Add(-time.Minute)
+		i.confirmed.Store(&before)
+	}
+	revoked := func(id string) string {
+		return fmt.Sprintf(`{"event": "delete", "kind": "instance", "id": %q, "revision": 2, "reason": "revoked"}`, id)
+	}
+	expectAfter(t, i, "back@1 dead@1", put("back", "up", 1, 1), put("dead", "up", 1, 1), mark("initial-state-end", 1))
+	gap()
+	expectAfter(t, i, "back@1 dead@1", revoked("back"), revoked("dead"))
+
+	// Both periods were over when the next gap began.
+	for id := range i.grace {
+		i.grace[id] = time.Now().Add(-2 * time.Minute)
+	}
+	gap()
+	expectAfter(t, i, "back@3", put("back", "up", 3, 3), revoked("back"), mark("bookmark", 4))
 }

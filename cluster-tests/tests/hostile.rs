@@ -30,8 +30,9 @@ const MET_WITHIN: Duration = Duration::from_secs(120);
 /// How long slow attackers hold a connection open. This is longer than the other team's TTLs.
 const SLOWLY: Duration = Duration::from_secs(20);
 
-/// The hostile team's four tokens, followed by the other team's token.
+/// The hostile team's five tokens, followed by the other team's token.
 const WRITER: &str = "rst_writer_hostile";
+const UPLOADER: &str = "rst_uploader_hostile";
 const READER: &str = "rst_reader_hostile";
 const WATCHER: &str = "rst_watcher_hostile";
 const POWERLESS: &str = "rst_none_hostile";
@@ -162,6 +163,10 @@ impl Hostile {
             let unfinished = Arc::new(request(POWERLESS, line, 1 << 20, &vec![b' '; 1_000_000]));
             self.flood((25, plain), (slowly, false), move |_| unfinished.to_vec());
         }
+        // These use up the token's `bytes_in_flight`, and then its reserve for health changes.
+        let line = "PUT /v1/apps/a-hot/instances/two";
+        let unfinished = Arc::new(request(UPLOADER, line, 1 << 20, &vec![b' '; 1_000_000]));
+        self.flood((40, plain), (slowly, false), move |_| unfinished.to_vec());
         let list = "/v1/health/service/a-big?passing=1";
         self.flood((100, plain), (slowly, false), |_| get(READER, list));
         self.flood((250, plain), (slowly, false), |_| get(READER, "/v1/apps/a-big"));
@@ -224,6 +229,7 @@ async fn start(
     let admin = cluster.client().with_timeout(READY_WITHIN);
     for (name, secret, grants) in [
         ("writer", WRITER, json!(["operate a-*"])),
+        ("uploader", UPLOADER, json!(["join a-*"])),
         ("reader", READER, json!(["read a-*"])),
         ("watcher", WATCHER, json!(["read a-*"])),
         ("none", POWERLESS, json!([])),

@@ -680,7 +680,8 @@ async fn sessions_end_with_their_token_but_outlast_its_rotation() {
     server.as_admin("DELETE /v1/tokens/a", Value::Null).await;
     assert_eq!(sessions(), 0);
     let events = server.as_admin("GET /v1/events?kind=lock", Value::Null).await.json();
-    assert_eq!(events["events"][0]["detail"], "removed by an operator: token a was revoked");
+    assert_eq!(events["events"][0]["reason"], "revoked");
+    assert_eq!(events["events"][0]["detail"], "token a was revoked");
 }
 
 #[tokio::test(start_paused = true)]

@@ -27,7 +27,7 @@ const APPS_MAX = 100;
  *  instance, they would repeat that instance's events. */
 const KINDS = ['instance', 'app', 'document', 'ring', 'worker', 'lock', 'election', 'alarm'];
 
-const REASONS = ['expired', 'deregistered', 'health', 'operator', 'replaced', 'released', 'worker-left', 'evicted', 'recovered'];
+const REASONS = ['expired', 'deregistered', 'health', 'operator', 'revoked', 'replaced', 'released', 'worker-left', 'evicted', 'recovered'];
 
 export function title() {
   return ['Events'];

@@ -65,6 +65,19 @@ def test_only_an_expiry_is_held_back_and_only_for_one_ttl(monkeypatch: pytest.Mo
     assert cache.after(delete("back")) == []
 
 
+def test_another_gap_only_pauses_the_period_of_a_retained_instance(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    cache = Cache(monkeypatch, put("back"), put("dead"))
+    cache.outage(30)
+    cache.after(delete("back", "revoked"), delete("dead"))
+    cache.after_idling(15)
+    cache.outage(30)
+    cache.after(put("back", listed=False), delete("back"))
+    assert cache.after_idling(4) == ["back", "dead"]
+    assert cache.after_idling(1) == ["back"]
+
+
 def test_a_short_gap_counts_only_for_a_short_ttl(monkeypatch: pytest.MonkeyPatch) -> None:
     cache = Cache(monkeypatch, *(put(ttl, ttl=ttl) for ttl in ["1s", "20s", "4s"]))
     cache.after_idling(1)
@@ -82,10 +95,11 @@ def test_cached_records_outlast_those_of_a_backup(monkeypatch: pytest.MonkeyPatc
     cache.outage(1)
     assert cache.after(
         put("drained", incarnation=NEW_CLUSTER, revision=NEW_CLUSTER, state="draining"),
+        put("left", incarnation=NEW_CLUSTER, revision=NEW_CLUSTER),
         put("old", incarnation=NEW_CLUSTER, revision=NEW_CLUSTER),
         put("started", incarnation=NEW_CLUSTER, revision=NEW_CLUSTER, state="starting"),
         Event("initial-state-end", NEW_CLUSTER + 1, raw={"began_after": NEW_CLUSTER}),
     ) == ["lost", "old", "started"]
     assert cache.subscription.members["old"][0]["incarnation"] == 1
-    assert cache.after_idling(20) == ["old"]
+    assert cache.after_idling(20) == ["left", "old"]
     assert cache.subscription.members["old"][0]["incarnation"] == NEW_CLUSTER

@@ -35,7 +35,8 @@ pub(super) enum InvalidEvent {
 ///
 /// The field `reason` says why the change happened:
 ///
-/// - For any deletion, the reason can be `deregistered`, `expired`, `replaced` or `operator`.
+/// - For any deletion, the reason can be `deregistered`, `expired`, `replaced`, `operator` or
+///   `revoked`.
 /// - For a deleted shard assignment, the reason can also be `released`. It is `worker-left` if the
 ///   worker's registration ended.
 /// - For a deleted lock request or candidacy, the reason can also be `released`, even if the

@@ -48,6 +48,7 @@ impl fmt::Display for Loss {
                 write!(f, "its session has ended or could not be renewed in time")
             }
             Self::Ended(reason) if reason == "operator" => write!(f, "an operator released it"),
+            Self::Ended(reason) if reason == "revoked" => write!(f, "its token was revoked"),
             Self::Ended(reason) => write!(f, "it ended: {reason}"),
         }
     }

@@ -137,7 +137,7 @@ impl Client {
             report,
             confirm,
             removed: Vec::new(),
-            began_after: Revision::default(),
+            began_after: None,
             grace: BTreeMap::new(),
             retained: BTreeMap::new(),
         };
@@ -230,11 +230,11 @@ struct CacheUpdater {
     confirm: watch::Sender<Instant>,
     removed: Vec<RemovedMember>,
     /// The revision at which the cluster was created or restored.
-    began_after: Revision,
+    began_after: Option<Revision>,
     /// The end of each instance's grace period, if it has one.
     grace: BTreeMap<String, Instant>,
-    /// The instances that are listed only because of their grace period, each with the member that
-    /// takes its place afterwards, if any.
+    /// The instances whose loss or restore waits for the end of their grace period, each with the
+    /// member that is listed afterwards, if any.
     retained: BTreeMap<String, Option<Arc<Member>>>,
 }
 
@@ -265,8 +265,12 @@ impl CacheUpdater {
                 Item::Listed(event) => events.push(event),
                 Item::InitialStateEnd { began_after, .. } => {
                     has_resumed = false;
-                    self.begin_grace(began_after != self.began_after);
-                    self.began_after = began_after;
+                    let before = self.began_after.replace(began_after);
+                    let is_new_cluster = before.is_some_and(|it| it != began_after);
+                    self.begin_grace(is_new_cluster);
+                    if is_new_cluster {
+                        self.begin_grace_of_backup(&events);
+                    }
                     self.confirm();
                     self.publish(take(&mut events), true);
                 }
@@ -300,13 +304,26 @@ impl CacheUpdater {
     }
 
     /// Begins a grace period for each instance that may have missed too many heartbeats, had it
-    /// shared the gap since the last confirmation.
+    /// shared the gap since the last confirmation. The period of a retained instance only pauses.
     fn begin_grace(&mut self, is_new_cluster: bool) {
         let gap = self.confirm.borrow().elapsed();
         for (id, member) in &self.list.load().members {
             let ttl = member.instance.ttl.duration();
             if !member.instance.persistent && (is_new_cluster || gap > LEASE.min(ttl / 2)) {
-                self.grace.insert(id.clone(), Instant::now() + ttl);
+                let end = Instant::now() + ttl;
+                let is_paused = self.retained.contains_key(id) && !is_new_cluster;
+                let before = self.grace.get(id).filter(|_| is_paused);
+                self.grace.insert(id.clone(), before.map_or(end, |it| end.min(*it + gap)));
+            }
+        }
+    }
+
+    /// Begins a grace period for each record of a backup, which may have failed or left since.
+    fn begin_grace_of_backup(&mut self, events: &[Event]) {
+        for event in events.iter().filter(|event| event.kind != "app") {
+            let record = event.value_as::<Instance>();
+            if let Some(record) = record.filter(|it| self.is_from_backup(it) && !it.persistent) {
+                self.grace.insert(event.id.clone(), Instant::now() + record.ttl.duration());
             }
         }
     }
@@ -322,7 +339,7 @@ impl CacheUpdater {
     /// Returns whether a record is unchanged since it was restored from a backup. An operator's
     /// override changes the state without changing the record, so it may be newer.
     fn is_from_backup(&self, record: &Instance) -> bool {
-        record.revision == self.began_after
+        Some(record.revision) == self.began_after
             && !["draining", "maintenance"].contains(&record.state.as_str())
     }
 
@@ -333,15 +350,16 @@ impl CacheUpdater {
         let was_retained = BTreeSet::from_iter(self.retained.keys().cloned());
         if is_initial {
             // Each instance counts as lost until the initial state lists it.
+            self.retained.clear();
             for (id, member) in &before.members {
                 list.set(id, Some(member.clone()));
                 self.retained.insert(id.clone(), None);
             }
         }
         for event in events {
-            let is_expiry = event.reason.as_deref() == Some("expired");
+            let is_loss = matches!(event.reason.as_deref(), Some("expired" | "revoked"));
             if event.kind == "app" {
-                if event.action == Action::Delete && !is_expiry {
+                if event.action == Action::Delete && !is_loss {
                     self.grace.clear();
                 }
                 let policy = event.value_as::<AppView>();
@@ -353,7 +371,13 @@ impl CacheUpdater {
             let instance = event.value_as::<Instance>().filter(|_| event.action == Action::Put);
             let existing = before.members.get(&event.id);
             let is_from_backup = instance.as_ref().is_some_and(|it| self.is_from_backup(it));
-            let is_lost = existing.is_some() && if is_initial { is_from_backup } else { is_expiry };
+            let is_lost = if is_initial { is_from_backup } else { is_loss };
+            // If this event is from the gap, the instance may have been lost again since.
+            if let Some(back) =
+                instance.as_ref().filter(|_| !is_initial && was_retained.contains(&event.id))
+            {
+                self.grace.insert(event.id.clone(), Instant::now() + back.ttl.duration());
+            }
             let in_service = instance.filter(|it| ["up", "suspect"].contains(&it.state.as_str()));
             let member = in_service.map(|instance| {
                 // A retained instance has been serving all along, even if it has registered again.
@@ -379,7 +403,7 @@ impl CacheUpdater {
                 list.set(&event.id, member);
             }
         }
-        // A lost instance stays listed only during its grace period.
+        // A loss or a restore takes effect when the grace period ends.
         for (id, successor) in self.retained.extract_if(.., |id, _| !self.grace.contains_key(id)) {
             list.set(&id, successor);
         }

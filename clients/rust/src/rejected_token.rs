@@ -15,6 +15,11 @@ use crate::request::no_response_within;
 use crate::{Call, Client};
 
 impl Client {
+    /// Returns true if a node has rejected the client's token, and no node has accepted it since.
+    pub fn is_token_rejected(&self) -> bool {
+        self.authorization.is_rejected()
+    }
+
     /// Handles a rejection of the token by the node at index `rejecting`: asks each other node
     /// once, for at most `limit` each. Returns the index of the first node that accepts the token,
     /// which becomes the preferred node. Returns `None` if the rejection stands.

@@ -72,7 +72,7 @@ impl Agent {
     ) -> Result<Self, AgentError> {
         validate_host(&settings).map_err(AgentError::Invalid)?;
         let store = Arc::new(Store::open(settings.data_dir.as_deref())?);
-        let stored = store.services()?;
+        let (stored, has_lost_services) = store.services()?;
         let limits = match owner {
             Owner::Host => Limits::OF_HOST,
             Owner::Tenant => Limits::of_tenant(),
@@ -80,15 +80,10 @@ impl Agent {
         let RestartState { session, results, boot, rejected, recovery_ends_ms } =
             store.load(&STATE);
         let results = (boot == boot_id()).then_some(results);
-        let recovery_time = match stored {
-            // A reboot has ended the processes of the lost services.
-            _ if results.is_none() => None,
-            None => Some(RECOVERY_TIME),
-            Some(_) => {
-                recovery_ends_ms.map(|ms| Duration::from_millis(ms.saturating_sub(wall_ms())))
-            }
-        };
-        let stored = stored.unwrap_or_default();
+        let left = recovery_ends_ms.map(|ms| Duration::from_millis(ms.saturating_sub(wall_ms())));
+        // A reboot has ended the processes of the lost services.
+        let recovery_time =
+            has_lost_services.then_some(RECOVERY_TIME).or(left).filter(|_| results.is_some());
         let host = Arc::new(SharedHost::new(settings.clone(), limits, stored, services, results));
         if let Some(time) = recovery_time {
             host.begin_recovery(time);

@@ -306,10 +306,12 @@ impl Monitor {
             last.unwrap_or_else(|| LastResult { health: initial_health(check), at_ms: wall_ms() });
         let counts_for =
             check.ttl.or(check.interval).map_or(INTERVAL, |Span(it)| it) + RESTART_GRACE;
-        let left =
+        let mut left =
             counts_for.saturating_sub(Duration::from_millis(wall_ms().saturating_sub(at_ms)));
         if health.status == HealthStatus::Healthy && left.is_zero() {
             health = Health::new(HealthStatus::Starting, "");
+            // The wall clock may have jumped, so the service gets time for another report.
+            left = check.ttl.map_or(left, |Span(ttl)| ttl);
         }
         let is_unconfirmed = check.ttl.is_none() || health.status == HealthStatus::Starting;
         let state = CheckState { is_unconfirmed, ..CheckState::new(health, at_ms) };

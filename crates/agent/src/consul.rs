@@ -8,6 +8,7 @@
 //! that run commands.
 
 mod catalog;
+mod grace;
 mod reads;
 mod rejection;
 mod relay;

@@ -15,14 +15,14 @@ pub enum AgentError {
     InFile { path: PathBuf, line: usize, problem: String },
     #[error("cannot {action} {}: {source}", path.display())]
     Io { action: &'static str, path: PathBuf, source: io::Error },
-    /// The registrations in the data directory use something that this version does not know.
+    /// The registrations in the data directory have a format that this version does not know.
     #[error(
-        "{} was written by a Roster version newer than {}: {source}. Run the newer version, or \
+        "{} was written by a Roster version newer than {}, in format {format}. Run the newer version, or \
          remove the file and register the services again",
         path.display(),
         env!("CARGO_PKG_VERSION")
     )]
-    Newer { path: PathBuf, source: serde_json::Error },
+    Newer { path: PathBuf, format: u32 },
     #[error("another agent uses {}; stop that one, or give this one another --data-dir", path.display())]
     InUse { path: PathBuf },
     /// A service file has insecure permissions: another user could modify it. This is an error only

@@ -396,9 +396,17 @@ fn listings(
     id: String,
 ) -> BoxStream<'static, Result<(Revision, SessionView), Error>> {
     let next = |(client, id, mut index): (Client, String, Option<Revision>)| async move {
+        let mut is_rejected = false;
         loop {
             sleep(AUDIT_PAUSE).await;
             match read_session(&client, &id, index.take()).await {
+                Err(why) if why.is(Code::Unauthenticated) && !replace(&mut is_rejected, true) => {
+                    tracing::error!(
+                        error = %why,
+                        "the nodes reject the token, so the services of this host will be evicted; \
+                         replace the token"
+                    );
+                }
                 Err(why) if !why.is(Code::UnknownSession) => sleep(AUDIT_RETRY_AFTER).await,
                 listed => {
                     let index = listed.as_ref().ok().map(|(revision, _)| *revision);

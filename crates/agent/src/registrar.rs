@@ -5,13 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use roster_client::Error;
+use roster_client::{Code, Error};
 use roster_world::wall_ms;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, timeout, timeout_at};
 
-use crate::cache::Cache;
+use crate::cache::{Cache, Owner};
 use crate::checks::LastResult;
 use crate::host::SharedHost;
 use crate::publish::Progress;
@@ -72,6 +72,12 @@ impl Registrar {
         let rejection = reached.and_then(|progress| progress.rejections.get(id).cloned());
         self.cache.invalidate();
         rejection
+    }
+
+    /// Returns whether `error` rejects the host's own token. That is an outage, and no verdict on a
+    /// service.
+    pub fn is_outage(&self, error: &Error) -> bool {
+        self.cache.owner == Owner::Host && error.is(Code::Unauthenticated)
     }
 
     /// Writes the registrations of Consul clients to the data directory, if there is one.

@@ -21,7 +21,7 @@ use roster_client::{Code, HealthStatus};
 use crate::agent::{Agent, TenantAgents};
 use crate::cache::{Stats, Unknown};
 use crate::connections::{accept, serve_http};
-use crate::datacenters::Datacenters;
+use crate::datacenters::{Datacenters, HOME};
 use crate::error::AgentError;
 use crate::metrics::{Label, Metrics};
 use crate::publish::UNACKNOWLEDGED;
@@ -43,6 +43,17 @@ struct Status {
 }
 
 impl Status {
+    /// Returns why the nodes reject the agent's token, if they do.
+    fn rejection(&self) -> Option<String> {
+        match self.datacenters.home_cache().stats().failure {
+            Some(Unknown::Rejected(why)) => Some(why),
+            // An agent that has had no query has no watch.
+            _ => {
+                self.datacenters[HOME].client.is_token_rejected().then(|| "it is not valid".into())
+            }
+        }
+    }
+
     /// Returns the files that the agent or its tenants cannot write, each with the cause.
     fn unwritten(&self) -> Vec<String> {
         let tenants = self.tenants.lock();
@@ -86,7 +97,7 @@ pub(crate) fn router(agent: &Agent) -> Router {
 /// string is used as the body of the `/readyz` response.
 fn check_ready(status: &Status) -> Result<(), String> {
     let Stats { stale_apps, failure, .. } = status.datacenters.home_cache().stats();
-    if let Some(Unknown::Rejected(why)) = &failure {
+    if let Some(why) = status.rejection() {
         return Err(format!(
             "the nodes reject the agent's token, so it serves the last known data: {why}"
         ));
@@ -166,8 +177,7 @@ async fn metrics(State(status): State<Arc<Status>>) -> impl IntoResponse {
     registry.register("cache_retained_instances", help, retained);
     let stale = gauge(caches.iter().map(|it| it.stale_apps).sum());
     registry.register("cache_stale_apps", "Apps that are served from stale data", stale);
-    let home = status.datacenters.home_cache().stats();
-    let is_rejected = gauge(matches!(home.failure, Some(Unknown::Rejected(_))).into());
+    let is_rejected = gauge(status.rejection().is_some().into());
     registry.register("token_rejected", "1 while the nodes reject the agent's token", is_rejected);
     let lookups = ConstCounter::new(caches.iter().map(|it| it.lookups).sum::<u64>());
     registry.register(

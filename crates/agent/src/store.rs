@@ -16,7 +16,6 @@ use std::time::Duration;
 
 use roster_client::Health;
 use roster_util::atomic_file::{self, Durability};
-use rustix::io::Errno;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Mutex, Notify};
@@ -40,8 +39,8 @@ const DAMAGED_SUFFIX: &str = ".damaged";
 /// agent, called a tenant, for each token that Consul clients send.
 const SECRETS: &str = "secrets";
 
-/// Describes a state file: its name and the minimum interval between writes. Losing a state file is
-/// harmless.
+/// Describes a state file: its name and the minimum interval between writes. The agent can start
+/// without its state files.
 pub(crate) struct StateFile(Cow<'static, str>, Duration);
 
 pub(crate) const STATE: StateFile = StateFile::new("state.msgpack", Duration::from_millis(50));
@@ -263,12 +262,11 @@ impl Store {
     }
 
     /// Reads the persisted registrations. They are validated as strictly as new registrations from
-    /// Consul clients, and invalid ones are skipped. Returns `None` if the file was damaged and has
-    /// been set aside.
+    /// Consul clients. Returns the valid ones, and whether any may have been lost.
     ///
     /// # Errors
-    /// Fails if the agent may not read the file, or if only a newer version understands it.
-    pub fn services(&self) -> Result<Option<Vec<Stored>>, AgentError> {
+    /// Fails if the file is from a newer version.
+    pub fn services(&self) -> Result<(Vec<Stored>, bool), AgentError> {
         let damaged = |path: &Path, error: &dyn std::error::Error| {
             tracing::error!(
                 file = %path.display(),
@@ -279,38 +277,34 @@ impl Store {
             if let Err(error) = set_aside(path) {
                 tracing::warn!(%error, "the damaged file stays until it is overwritten");
             }
-            Ok(None)
+            Ok((Vec::new(), true))
         };
         let (path, json) = match self.read(SERVICES) {
             Ok(Some(file)) => file,
-            Ok(None) => return Ok(Some(Vec::new())),
-            Err(AgentError::Io { path, source, .. })
-                if Errno::from_io_error(&source) == Some(Errno::IO) =>
-            {
-                return damaged(&path, &source);
-            }
+            Ok(None) => return Ok((Vec::new(), false)),
+            Err(AgentError::Io { path, source, .. }) => return damaged(&path, &source),
             Err(why) => return Err(why),
         };
+        if let Ok(Header { format }) = serde_json::from_slice(&json)
+            && format > SERVICES_FORMAT
+        {
+            return Err(AgentError::Newer { path, format });
+        }
         let mut stored = match serde_json::from_slice(&json) {
             Ok(ServicesFile { services, .. }) => services,
-            Err(source) => {
-                return match serde_json::from_slice(&json) {
-                    Ok(Header { format }) if format > SERVICES_FORMAT => {
-                        Err(AgentError::Newer { path, source })
-                    }
-                    Ok(_) | Err(_) => damaged(&path, &source),
-                };
-            }
+            Err(source) => return damaged(&path, &source),
         };
+        let count = stored.len();
         stored.retain(|Stored { service, .. }| {
             let rejection = service
                 .is_privileged()
-                .then(|| "checks that run commands or read files are only allowed in the agent's service files".into());
-            let Some(why) = rejection.or_else(|| Some(service.validate().err()?.message)) else { return true };
+                .then(|| "only a service file may run a command or use a file".into());
+            let Some(why) = rejection.or(service.validate().err()) else { return true };
             tracing::error!(service = service.id(), file = %path.display(), error = %why, "ignoring an invalid persisted service");
             false
         });
-        Ok(Some(stored))
+        let has_lost = stored.len() < count;
+        Ok((stored, has_lost))
     }
 
     /// Waits for earlier writes to finish, then replaces the persisted registrations with the

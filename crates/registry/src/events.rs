@@ -67,6 +67,10 @@ pub enum Reason {
     Displaced {
         by: InstanceKey,
     },
+    /// The token that had opened the session was revoked.
+    Revoked {
+        token: TokenName,
+    },
 }
 
 impl Reason {
@@ -76,11 +80,12 @@ impl Reason {
 
     /// All reason codes. The list contains every value that [`Self::code`] can return, plus
     /// [`Self::HEALTH`].
-    pub const CODES: [&'static str; 9] = [
+    pub const CODES: [&'static str; 10] = [
         "deregistered",
         "expired",
         "replaced",
         "operator",
+        "revoked",
         "released",
         "worker-left",
         "recovered",
@@ -101,6 +106,7 @@ impl Reason {
             Self::Expired { .. } | Self::Empty => "expired",
             Self::Replaced { .. } | Self::Displaced { .. } => "replaced",
             Self::Operator | Self::OperatorBecause { .. } => "operator",
+            Self::Revoked { .. } => "revoked",
             Self::Released | Self::LockReleased | Self::LeftQueue => "released",
             Self::WorkerLeft => "worker-left",
             Self::Recovered => "recovered",
@@ -128,6 +134,7 @@ impl Reason {
             Self::OperatorBecause { why } => {
                 smol_str::format_smolstr!("removed by an operator: {why}")
             }
+            Self::Revoked { token } => smol_str::format_smolstr!("token {token} was revoked"),
             Self::Empty => "the app had no instances for too long".into(),
             Self::Released => "released by its worker".into(),
             Self::WorkerLeft => "its worker left".into(),

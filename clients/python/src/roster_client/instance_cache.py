@@ -34,6 +34,9 @@ _CALLS_END_SECONDS = 5.0
 # Pause after the cluster has rejected the watch.
 _RETRY_SECONDS = 2.0
 
+# The reasons for a deletion after which the instance may still be healthy.
+_LOSSES = ("expired", "revoked")
+
 
 @dataclass
 class _Calls:
@@ -149,13 +152,13 @@ class _Subscription:
         self._former: List[_Calls] = []
         self._events: List[Event] = []
         # The revision at which the cluster was created or restored.
-        self._began_after = 0
+        self._began_after: Optional[int] = None
         # When the stream of the latest event began.
         self._connected_at = 0.0
         # The end of each instance's grace period, if it has one.
         self._grace: Dict[str, float] = {}
-        # The instances that are listed only because of their grace period, each with the member
-        # that takes its place afterwards, if any.
+        # The instances whose loss or restore waits for the end of their grace period, each with the
+        # member that is listed afterwards, if any.
         self._retained: Dict[str, Optional[_Member]] = {}
         self._closed = threading.Event()
         self._begin_watch()
@@ -210,8 +213,11 @@ class _Subscription:
             self._events = []
         elif event.event == "initial-state-end":
             began_after = (event.raw or {}).get("began_after", 0)
-            self._begin_grace(is_new_cluster=began_after != self._began_after)
+            is_new_cluster = self._began_after not in (None, began_after)
             self._began_after = began_after
+            self._begin_grace(is_new_cluster=is_new_cluster)
+            if is_new_cluster:
+                self._begin_grace_of_backup()
             self._confirm()
             self._publish(is_initial=True)
         elif event.event == "bookmark":
@@ -236,13 +242,23 @@ class _Subscription:
 
     def _begin_grace(self, *, is_new_cluster: bool) -> None:
         """Begins a grace period for each instance that may have missed too many heartbeats, had it
-        shared the gap since the last confirmation."""
+        shared the gap since the last confirmation. The period of a retained instance only pauses.
+        """
         self._connected_at = self._watch.connected_at
         now = time.monotonic()
+        gap = now - self.confirmed_at
         for name, (record, _) in self.members.items():
             ttl = parse_duration(record["ttl"])  # 0 for a persistent instance
-            if ttl and (is_new_cluster or now - self.confirmed_at > min(LEASE_SECONDS, ttl / 2)):
-                self._grace[name] = now + ttl
+            if ttl and (is_new_cluster or gap > min(LEASE_SECONDS, ttl / 2)):
+                is_paused = name in self._retained and not is_new_cluster
+                before = self._grace.get(name) if is_paused else None
+                self._grace[name] = now + ttl if before is None else min(now + ttl, before + gap)
+
+    def _begin_grace_of_backup(self) -> None:
+        """Begins a grace period for each record of a backup, which may have failed or left."""
+        for event in self._events:
+            if event.kind != "app" and self._is_from_backup(event.value):
+                self._grace[event.id] = time.monotonic() + parse_duration(event.value["ttl"])
 
     def _confirm(self) -> None:
         """Records that the list is up to date. Grace periods end only here, so that none runs out
@@ -287,13 +303,15 @@ class _Subscription:
                     self._grace.clear()
                 continue
             member = self._member_of(event, was_retained=event.id in was_retained)
-            is_lost = self._is_from_backup(value) if is_initial else event.reason == "expired"
-            if is_lost and event.id in before:
+            if value and not is_initial and event.id in was_retained:
+                # If this event is from the gap, the instance may have been lost again since.
+                self._grace[event.id] = time.monotonic() + parse_duration(value["ttl"])
+            if self._is_from_backup(value) if is_initial else event.reason in _LOSSES:
                 self._retained[event.id] = member
             else:
                 self._retained.pop(event.id, None)
                 updated[event.id] = member
-        # A lost instance stays listed only during its grace period.
+        # A loss or a restore takes effect when the grace period ends.
         for name in self._retained.keys() - self._grace.keys():
             updated[name] = self._retained.pop(name)
         members = {name: member for name, member in updated.items() if member}

@@ -189,6 +189,7 @@ async fn cached_records_outlast_those_of_a_backup() {
     node.send_state(&[
         restored("drained", "draining", NEW_CLUSTER),
         restored("failed", "unhealthy", NEW_CLUSTER + 1),
+        restored("left", "up", NEW_CLUSTER),
         restored("moved", "up", NEW_CLUSTER),
         restored("started", "starting", NEW_CLUSTER),
     ])
@@ -196,8 +197,24 @@ async fn cached_records_outlast_those_of_a_backup() {
     assert_eq!(ids(&cache), "lost moved started");
     assert_eq!(cache.instances()[1].port, 80);
     node.idle(21).await;
-    assert_eq!(ids(&cache), "moved");
-    assert_eq!(cache.instances()[0].port, 81);
+    assert_eq!(ids(&cache), "left moved");
+    assert_eq!(cache.instances()[1].port, 81);
+}
+
+#[apply(simulated)]
+async fn another_gap_only_pauses_the_grace_period_of_a_retained_instance() {
+    let (mut node, cache) = Node::with_cache(&["back", "dead"].map(up)).await;
+    node.outage(30).await;
+    node.send(delete("back", "revoked")).await;
+    node.send(delete("dead", "expired")).await;
+    node.idle(15).await;
+    node.outage(30).await;
+    node.send(put(up("back"))).await;
+    node.send(delete("back", "expired")).await;
+    node.idle(3).await;
+    assert_eq!(ids(&cache), "back dead");
+    node.idle(4).await;
+    assert_eq!(ids(&cache), "back");
 }
 
 #[apply(simulated)]

@@ -11,7 +11,7 @@ use roster_wire::subscriber::LEASE;
 use simulator::{Host, now};
 
 use super::{Checker, Seen, Step};
-use crate::fuzzer::model::{Write, is_serving};
+use crate::fuzzer::model::{Record, Write, is_serving};
 use crate::fuzzer::setup::CALLED;
 
 /// How far a client's cached instance list may lag behind the cluster. The limit is the time
@@ -124,7 +124,7 @@ impl Checker {
         let oldest = now().saturating_sub(BEHIND_MAX);
         for (revision, step) in seen.log.iter().rev() {
             let served = BTreeSet::from_iter(serving(step).cloned());
-            if served.is_subset(ids)
+            if served.difference(ids).all(|id| seen.may_hide(id, *revision, gaps))
                 && ids.difference(&served).all(|id| seen.may_retain(id, *revision, gaps))
             {
                 return;
@@ -139,15 +139,39 @@ impl Checker {
 }
 
 impl Seen {
+    fn restores(&self) -> impl DoubleEndedIterator<Item = (&u64, &Step)> {
+        let first = self.log.keys().next();
+        self.log
+            .iter()
+            .filter(move |(revision, step)| step.applied.is_none() && Some(*revision) != first)
+    }
+
+    /// Returns a caller's `gaps`, and the restores, if one of them may have begun a grace period
+    /// that still lasts. Otherwise returns none.
+    fn gaps_with_grace(&self, gaps: &[Range<Duration>]) -> Vec<Range<Duration>> {
+        // A restore counts as a gap even if the caller finds the new cluster within a lease.
+        let restores = self.restores().map(|(_, step)| step.time..step.time + LEASE);
+        let gaps = Vec::from_iter(restores.chain(gaps.iter().cloned()));
+        // A grace period ends with the next confirmation, which comes within a lease or after a gap.
+        let is_over = gaps.iter().all(|gap| now() > gap.end + SERVER_TTL + LEASE);
+        if is_over { Vec::new() } else { gaps }
+    }
+
+    /// Returns whether a caller with these gaps may still hide the instance `id`, which is in service
+    /// at `revision`, because it is only known from a backup.
+    fn may_hide(&self, id: &str, revision: u64, gaps: &[Range<Duration>]) -> bool {
+        let record = Record::new("instance", CALLED, id);
+        let restore = self.restores().rfind(|(at, _)| **at <= revision);
+        restore.is_some_and(|(_, step)| {
+            step.records.get(&record) == self.log[&revision].records.get(&record)
+        }) && !self.gaps_with_grace(gaps).is_empty()
+    }
+
     /// Returns whether a caller with these gaps may still list the instance `id`, which is not in
     /// service at `revision`.
     fn may_retain(&self, id: &str, revision: u64, gaps: &[Range<Duration>]) -> bool {
-        // A restore counts as a gap even if the caller finds the new cluster within a lease.
-        let restores = self.log.values().skip(1).filter(|step| step.applied.is_none());
-        let restores = restores.map(|step| step.time..step.time + LEASE);
-        let gaps = Vec::from_iter(restores.chain(gaps.iter().cloned()));
-        // A grace period ends with the next confirmation, which comes within a lease or after a gap.
-        if gaps.iter().all(|gap| now() > gap.end + SERVER_TTL + LEASE) {
+        let gaps = self.gaps_with_grace(gaps);
+        if gaps.is_empty() {
             return false;
         }
         let mut earlier = self.log.range(..revision).rev();

@@ -2,6 +2,7 @@
 //! for the reasons that invariant S25 allows.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::time::Duration;
 
 use roster_wire::subscriber::LEASE;
@@ -22,17 +23,23 @@ pub struct AgentList {
     ttl: Duration,
     /// For each listed instance, the number of confirmed responses that had it.
     listed: BTreeMap<String, u32>,
-    /// The times of the last response that a node had confirmed within a lease, and of the last
-    /// one that no node had.
+    /// The time of the last response that a node had confirmed within a lease.
     confirmed_at: Duration,
-    stale_at: Duration,
+    /// The periods in which the responses were stale instead.
+    stale: Vec<Range<Duration>>,
 }
 
 impl AgentList {
     /// Creates the list of the agent `name`, for an app whose instances have this TTL.
     pub fn new(name: String, app: &'static str, ttl: Duration) -> Self {
-        let never = Duration::ZERO;
-        Self { name, app, ttl, listed: BTreeMap::new(), confirmed_at: never, stale_at: never }
+        Self {
+            name,
+            app,
+            ttl,
+            listed: BTreeMap::new(),
+            confirmed_at: Duration::ZERO,
+            stale: Vec::new(),
+        }
     }
 
     /// Forgets the instances that a killed agent may not have persisted.
@@ -52,11 +59,11 @@ impl AgentList {
         for id in self.listed.keys().filter(|id| !ids.contains(*id)) {
             assert!(
                 self.may_leave(&seen, id),
-                "S25: {id} has left the list of {}, which was last confirmed at {:?} and last stale \
-                 at {:?}",
+                "S25: {id} has left the list of {}, which was last confirmed at {:?} and stale in \
+                 {:?}",
                 self.name,
                 self.confirmed_at,
-                self.stale_at
+                self.stale
             );
         }
         self.listed.retain(|id, _| ids.contains(id));
@@ -65,7 +72,10 @@ impl AgentList {
                 self.confirmed_at = now();
                 ids.iter().for_each(|id| *self.listed.entry(id.clone()).or_default() += 1);
             }
-            Some(_) => self.stale_at = now(),
+            Some(_) => match self.stale.last_mut().filter(|it| it.start >= self.confirmed_at) {
+                Some(period) => period.end = now(),
+                None => self.stale.push(now()..now()),
+            },
             None => {}
         }
     }
@@ -77,8 +87,13 @@ impl AgentList {
         // The agent has seen all earlier steps.
         let oldest = self.confirmed_at.saturating_sub(BEHIND_MAX);
         let mut was_missing = seen.log.values().next_back().is_some_and(|step| !serves(step));
-        let mut gap_ended_at = self.stale_at;
         let steps = seen.log.values().rev();
+        let last_loss =
+            steps.clone().zip(steps.clone().skip(1)).find(|(new, old)| serves(old) && !serves(new));
+        let Some((loss, _)) = last_loss else { return false };
+        // Only a gap that began before the loss begins a grace period. Later ones just pause it.
+        let gap = self.stale.iter().rfind(|period| period.start <= loss.time + LEASE);
+        let mut gap_ended_at = gap.map_or(Duration::ZERO, |period| period.end);
         for (new, old) in steps.clone().zip(steps.skip(1)).take_while(|(it, _)| it.time >= oldest) {
             was_missing |= !serves(old);
             if serves(new) || new.records.get(&record) == old.records.get(&record) {

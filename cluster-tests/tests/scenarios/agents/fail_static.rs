@@ -15,7 +15,9 @@ use simulator::network::{Impaired, Impairment, impair};
 use simulator::{Exit, MAIN_HOST};
 use tokio::time::{sleep, timeout};
 
-use super::{Host, RECOVERS_WITHIN, node_with_tokens, put_token, settings, until_listed};
+use super::{
+    Host, RECOVERS_WITHIN, node_with_tokens, put_secret, put_token, settings, until_listed,
+};
 use crate::three_nodes;
 
 const TTL: Duration = Duration::from_secs(15);
@@ -77,6 +79,33 @@ async fn an_agent_whose_token_is_rejected_serves_its_last_data_and_says_so() {
 }
 
 #[apply(simulated)]
+async fn after_a_revocation_hosts_get_one_ttl_to_receive_a_new_token() {
+    let cluster = node_with_tokens().await;
+    let url = format!("http://{}", cluster.api(1));
+    let grants = json!({"grants": ["join pay"]});
+    let start = async |number, name, services| {
+        let token = put_secret(&cluster, name, "A", grants.clone()).await;
+        Host::with(&url, Some(token), settings(number), services)
+    };
+    let caller = start(1, "early", Vec::new()).await;
+    let late = start(2, "late", vec![super::service(json!({"name": "pay", "port": 80}))]).await;
+    caller.until_resolves_to(&[2]).await;
+
+    for name in ["early", "late"] {
+        cluster.client().at(1).delete(&format!("/v1/tokens/{name}")).await.expect("revoked");
+    }
+    until("an agent without queries notices", LEASE, async || has_token_rejected(&late).await)
+        .await;
+    sleep(TTL).await;
+    caller.put("service/register", json!({"Name": "pay", "Port": 80})).await;
+    put_secret(&cluster, "early", "A", grants).await;
+    caller.until_resolves_to(&[1, 2]).await;
+    holds_throughout("DNS has both hosts", TTL / 2, async || caller.resolves_to(&[1, 2]).await)
+        .await;
+    caller.until_resolves_to(&[1]).await;
+}
+
+#[apply(simulated)]
 async fn after_a_long_partition_hosts_get_one_ttl_to_return() {
     let cluster = three_nodes().start().await;
     let caller = Host::with_pay(&cluster, 1).await;
@@ -95,6 +124,35 @@ async fn after_a_long_partition_hosts_get_one_ttl_to_return() {
     drop(of_late);
     holds_throughout("DNS has all hosts", TTL / 2, all_stay).await;
     until("the dead host leaves", LEASE, async || caller.resolves_to(&[1, 2]).await).await;
+}
+
+#[apply(simulated)]
+async fn an_app_whose_hosts_are_all_late_stays_in_the_lists_of_all_services_and_checks() {
+    let cluster = three_nodes().start().await;
+    let caller = Host::start(&cluster, 1).await;
+    start_other_host(&cluster, 2);
+    caller.until_resolves_to(&[2]).await;
+    let get = async |path| caller.port.at(0).get(path).await.expect("a list").json();
+    let lists = async || {
+        let checks = get("/v1/health/state/any").await;
+        let of_pay =
+            checks.as_array().expect("a list").iter().filter(|it| it["ServiceName"] == "pay");
+        (get("/v1/catalog/services").await, Vec::from_iter(of_pay.cloned()))
+    };
+    let before = lists().await;
+    assert_eq!((&before.0, before.1.len()), (&json!({"pay": []}), 1));
+
+    let [of_caller, _of_late] = [MAIN_HOST, machine(2)].map(cut_off);
+    sleep(3 * TTL).await;
+    drop(of_caller);
+    let is_listed = async || {
+        let now = lists().await;
+        (now == before).then_some(()).ok_or(format!("{now:?}"))
+    };
+    holds_throughout("both lists have the app", TTL - LEASE, is_listed).await;
+    assert_eq!(caller.metric("cache_retained_instances").await, 1);
+    sleep(TTL).await;
+    assert_eq!(lists().await, (json!({}), Vec::new()));
 }
 
 #[apply(simulated)]

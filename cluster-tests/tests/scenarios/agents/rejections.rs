@@ -232,6 +232,24 @@ async fn a_tenant_keeps_its_services_when_the_clock_of_the_agents_node_jumps_ahe
     assert_eq!(status(caller.at(0).get("/v1/agent/services").await), 200);
 }
 
+#[apply(simulated)]
+async fn a_tenant_that_reached_only_a_node_with_a_wrong_clock_returns_with_its_check_results() {
+    let setup = Setup::start().await;
+    let (_host, caller) = setup.host_with_tenant().await;
+    let pay = json!({"Name": "pay", "Check": {"TTL": "1h"}});
+    caller.at(0).put("/v1/agent/service/register", &pay).await.expect("registered");
+    caller.at(0).put("/v1/agent/check/pass/service:pay", &()).await.expect("reported");
+
+    set_offset(setup.faulty, TWO_HOURS_MS);
+    setup.cluster.network().cut([(CLIENTS, setup.leader), (CLIENTS, setup.healthy)]);
+    sleep(2 * RECOVERS_WITHIN).await;
+    assert_eq!(status(caller.at(0).get("/v1/agent/services").await), 403);
+    setup.cluster.network().cut([]);
+    set_offset(setup.faulty, 0);
+    sleep(RECOVERS_WITHIN).await;
+    setup.stays_up("pay@host-1").await;
+}
+
 /// S22.
 #[apply(simulated)]
 async fn an_agent_admits_no_revoked_token_on_the_word_of_a_node_that_is_cut_off() {

@@ -4,6 +4,9 @@
 //! Their instances were evicted, or are missing from a restored backup, although they are healthy.
 //! So each instance gets a *grace period* of one TTL in which to register again. If it disappears in
 //! that time without a known reason, the cache *retains* it (invariant L7).
+//!
+//! A backup is older than the cache, so its records count only after the grace period. Otherwise it
+//! would bring back instances that have failed or left since.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -38,8 +41,8 @@ pub(super) enum ChangeKind {
 pub(super) enum Cause {
     /// A client or an operator requested it.
     Request,
-    /// The cluster deleted it after a timeout.
-    Expiry,
+    /// The cluster deleted it after a timeout, or with its token. It may still be healthy.
+    Loss,
 }
 
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -47,9 +50,9 @@ pub(super) struct App {
     pub policy: Policy,
     /// The instances as the cluster has them.
     instances: Instances,
-    /// The instances that the cluster has lost during their grace period. They take precedence over
-    /// `instances`.
-    retained: Instances,
+    /// What the cache knew about the instances that the cluster has lost or restored during their
+    /// grace period. This takes precedence over `instances`. `None` hides a restored instance.
+    retained: BTreeMap<InstanceId, Option<Listed>>,
     /// True if the cluster no longer has the app, which is cached only for `retained`.
     is_deleted: bool,
     /// The end of each instance's grace period, if it has one.
@@ -58,7 +61,7 @@ pub(super) struct App {
 }
 
 /// Applies a change to the apps of one name.
-pub(super) fn apply(apps: &mut Apps, Change { app: name, kind }: Change) {
+pub(super) fn apply(apps: &mut Apps, Change { app: name, kind }: Change, now: Instant) {
     if matches!(kind, ChangeKind::PutApp(_)) {
         apps.entry(name.clone()).or_default();
     }
@@ -69,9 +72,9 @@ pub(super) fn apply(apps: &mut Apps, Change { app: name, kind }: Change) {
             app.policy = policy.unwrap_or(app.policy);
             app.is_deleted = false;
         }
-        ChangeKind::DeleteApp(Cause::Expiry) if !app.retained.is_empty() => app.is_deleted = true,
+        ChangeKind::DeleteApp(Cause::Loss) if !app.retained.is_empty() => app.is_deleted = true,
         ChangeKind::DeleteApp(_) => drop(apps.remove(&name)),
-        ChangeKind::PutInstance(id, listed) => app.put(id, listed),
+        ChangeKind::PutInstance(id, listed) => app.put(id, listed, now),
         ChangeKind::DeleteInstance(id, cause) => app.delete(&id, cause),
     }
 }
@@ -82,14 +85,18 @@ pub(super) fn reload(apps: &mut Apps, before: Apps, began_after: Revision) {
     for (name, old) in before {
         let deleted = App { policy: old.policy, is_deleted: true, ..App::default() };
         let new = apps.entry(name).or_insert(deleted);
-        for (id, listed) in old.listed() {
-            // A record from the backup is older than the one in the cache.
-            match new.instances.get_mut(id).filter(|it| !it.is_from_backup(began_after)) {
-                Some(current) => current.keep_warm_up_of(listed),
-                None if old.grace.contains_key(id) && listed.state.is_in_service() => {
-                    new.retained.insert(id.clone(), listed.clone());
+        let hidden = old.retained.iter().filter(|(_, it)| it.is_none()).map(|(id, _)| (id, None));
+        for (id, known) in old.listed().map(|(id, listed)| (id, Some(listed))).chain(hidden) {
+            let is_retained = match new.instances.get_mut(id) {
+                Some(current) if !current.is_from_backup(began_after) => {
+                    known.inspect(|known| current.keep_warm_up_of(known));
+                    false
                 }
-                None => {}
+                Some(_) => true,
+                None => known.is_some_and(|it| it.state.is_in_service()),
+            };
+            if is_retained && old.grace.contains_key(id) {
+                new.retained.insert(id.clone(), known.cloned());
             }
         }
         new.grace = old.grace;
@@ -98,16 +105,31 @@ pub(super) fn reload(apps: &mut Apps, before: Apps, began_after: Revision) {
 }
 
 impl App {
+    /// Hides the records of a backup that the cache did not have, for a grace period. Call this
+    /// after [`reload`], when the cache first sees the cluster that was restored at `began_after`.
+    pub fn hide_restored(&mut self, began_after: Revision, now: Instant) {
+        for (id, listed) in self.instances.iter().filter(|(_, it)| it.is_from_backup(began_after)) {
+            if let Some(ttl) = listed.ttl() {
+                self.retained.entry(id.clone()).or_default();
+                self.grace.insert(id.clone(), now + ttl);
+            }
+        }
+    }
+
     /// Returns the instances that readers see. Each id occurs once.
     pub fn listed(&self) -> impl Iterator<Item = (&InstanceId, &Listed)> {
         self.instances
             .iter()
             .filter(|(id, _)| !self.retained.contains_key(*id))
-            .chain(&self.retained)
+            .chain(self.retained.iter().filter_map(|(id, it)| Some((id, it.as_ref()?))))
     }
 
     pub fn retained_count(&self) -> usize {
-        self.retained.len()
+        self.retained.values().flatten().count()
+    }
+
+    pub fn is_in_grace(&self) -> bool {
+        !self.grace.is_empty()
     }
 
     /// Returns false if the app should leave the cache.
@@ -115,8 +137,10 @@ impl App {
         !self.is_deleted || !self.retained.is_empty()
     }
 
-    fn put(&mut self, id: InstanceId, mut listed: Listed) {
-        if let Some(retained) = self.retained.remove(&id) {
+    fn put(&mut self, id: InstanceId, mut listed: Listed, now: Instant) {
+        if let Some(Some(retained)) = self.retained.remove(&id) {
+            // If this event is from the gap, the instance may have been lost again since.
+            self.grace.extend(listed.ttl().map(|ttl| (id.clone(), now + ttl)));
             // The instance has been serving all along, although this is a new registration.
             listed.serving_since_ms = retained.serving_since_ms;
         } else if let Some(before) = self.instances.get(&id) {
@@ -130,16 +154,23 @@ impl App {
         if cause == Cause::Request {
             self.retained.remove(id);
         } else if let Some(deleted) = deleted.filter(|_| self.grace.contains_key(id)) {
-            self.retained.entry(id.clone()).or_insert(deleted);
+            self.retained.entry(id.clone()).or_insert(Some(deleted));
         }
     }
 
     /// Begins a grace period for each instance whose host may have missed too many heartbeats, had
     /// it shared the agent's outage of length `gap`. Persistent instances have no TTL, and get none.
-    pub fn begin_grace(&mut self, gap: Duration, now: Instant) {
+    ///
+    /// The period of a retained instance only pauses, for the time `paused`. Otherwise a link that
+    /// fails again and again would keep a dead instance listed. A `gap` of [`Duration::MAX`] renews
+    /// all periods.
+    pub fn begin_grace(&mut self, gap: Duration, paused: Duration, now: Instant) {
         let grace = |(id, listed): (&InstanceId, &Listed)| {
-            let ttl = Duration::from_millis(listed.ttl_ms?);
-            (gap > LEASE.min(ttl / 2)).then(|| (id.clone(), now + ttl))
+            let ttl = listed.ttl().filter(|ttl| gap > LEASE.min(*ttl / 2))?;
+            let is_paused = self.retained.contains_key(id) && gap < Duration::MAX;
+            let before = self.grace.get(id).filter(|_| is_paused);
+            let end = before.map_or(now + ttl, |end| (*end + paused).min(now + ttl));
+            Some((id.clone(), end))
         };
         let begun = Vec::from_iter(self.listed().filter_map(grace));
         self.grace.extend(begun);

@@ -138,6 +138,13 @@ impl CacheDriver {
                 let from = from.unwrap_or("uncached");
                 let to = to.unwrap_or("uncached");
                 tracing::debug!(datacenter, name, from, to, "cache entry changed state");
+                if (from, to) == ("present", "denied") {
+                    tracing::error!(
+                        datacenter,
+                        name,
+                        "the token may no longer read an app that callers use; restore its grant"
+                    );
+                }
             }
             Effect::WatchTransition { from, to } => {
                 tracing::debug!(datacenter, from, to, "cache watch changed state");
@@ -323,8 +330,8 @@ fn event_of(item: NameItem) -> Event {
 /// Converts a watch event. `now_ms` is the Unix time, or `None` in an initial state.
 fn change_of(event: &EventView, now_ms: Option<u64>) -> Option<Change> {
     let app = AppName::new(event.app.as_ref()?).ok()?;
-    let is_expiry = event.reason.as_deref() == Some("expired");
-    let cause = if is_expiry { Cause::Expiry } else { Cause::Request };
+    let is_loss = matches!(event.reason.as_deref(), Some("expired" | "revoked"));
+    let cause = if is_loss { Cause::Loss } else { Cause::Request };
     let kind = match (event.kind.as_str(), event.action) {
         ("app", Action::Delete) => ChangeKind::DeleteApp(cause),
         ("app", Action::Put) => {

@@ -4,6 +4,7 @@
 use std::any::Any;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use roster_client::{Health, HealthStatus, Registration, Revision};
@@ -90,6 +91,10 @@ impl Listed {
         {
             self.serving_since_ms = before.serving_since_ms;
         }
+    }
+
+    pub(super) fn ttl(&self) -> Option<Duration> {
+        self.ttl_ms.map(Duration::from_millis)
     }
 
     /// Returns whether this record is unchanged since it was restored from a backup. An operator's

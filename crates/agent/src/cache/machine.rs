@@ -273,6 +273,8 @@ pub(super) struct Machine {
     /// When a node last confirmed that the cache is up to date.
     confirmed_at: Option<Instant>,
     started_at: Instant,
+    /// The time up to which the grace periods have run, or were extended for an outage.
+    grace_ran_at: Instant,
 
     /// The numbers of the first request, of the last one sent, and of the last one with a response.
     first_sequence: u64,
@@ -331,6 +333,7 @@ impl Machine {
             failure: None,
             confirmed_at: None,
             started_at: now,
+            grace_ran_at: now,
             first_sequence,
             sent: first_sequence - 1,
             responded: 0,
@@ -491,6 +494,19 @@ impl Machine {
         let Some(confirmed_at) = self.confirmed_at else { return Some(LEASE) };
         let is_rejected = matches!(self.failure(), Some(Unknown::Rejected(_)));
         Some(now - confirmed_at).filter(|age| *age > LEASE || is_rejected)
+    }
+
+    /// Returns the names whose instances are in a grace period, or may be once the watch works again.
+    pub fn names_in_grace(&self) -> Vec<AppName> {
+        let is_in_grace = |entry: &Entry| {
+            let mut apps = entry.state.apps().filter(|_| entry.state.is_watched());
+            apps.any(|(_, app)| app.is_in_grace() || !self.watch.is_current())
+        };
+        self.entries
+            .iter()
+            .filter(|(_, it)| is_in_grace(it))
+            .map(|(name, _)| name.clone())
+            .collect()
     }
 
     /// Returns whether the machine has ever tried to open its watch.
@@ -703,8 +719,8 @@ impl Machine {
         let InitialState { revision, began_after, names, changes } = state;
         let is_first = !self.watch.is_current();
         let is_response = self.responded < names.sequence;
+        let is_new_cluster = began_after != self.cluster.began_after;
         if is_first {
-            let is_new_cluster = began_after != self.cluster.began_after;
             self.begin_grace(if is_new_cluster { Duration::MAX } else { self.gap(now) }, now);
         }
         self.cluster = Cluster {
@@ -717,7 +733,7 @@ impl Machine {
         let watched = self.entries.iter().filter(|(_, it)| names.reloaded && it.state.is_watched());
         let covered = Vec::from_iter(watched.map(|(name, _)| name).chain(&added).cloned());
         let denied = BTreeSet::from_iter(names.denied);
-        let mut loaded = group(changes);
+        let mut loaded = group(changes, now);
         let mut has_missed = false;
         for name in covered {
             let Some(entry) = self.entries.get_mut(&name) else {
@@ -730,7 +746,11 @@ impl Machine {
             let state = if denied.contains(&name) {
                 State::Denied
             } else {
+                let is_restore = is_new_cluster && entry.state.is_watched();
                 app::reload(&mut apps, entry.state.take_apps(), began_after);
+                if is_restore {
+                    apps.values_mut().for_each(|app| app.hide_restored(began_after, now));
+                }
                 State::of(apps)
             };
             self.set_state(&name, state, revision, now);
@@ -778,7 +798,7 @@ impl Machine {
             let entry = self.entries.get_mut(&name).filter(|it| it.state.is_watched());
             let Some(entry) = entry else { continue };
             let mut apps = entry.state.take_apps();
-            changes.into_iter().for_each(|change| app::apply(&mut apps, change));
+            changes.into_iter().for_each(|change| app::apply(&mut apps, change, now));
             self.set_state(&name, State::of(apps), revision, now);
         }
     }
@@ -841,7 +861,7 @@ impl Machine {
                 self.cluster.datacenter = Some(state.names.datacenter);
                 self.cluster.began_after = state.began_after;
             }
-            loaded = group(state.changes);
+            loaded = group(state.changes, now);
             revision = state.revision;
         }
         for name in names {
@@ -859,13 +879,15 @@ impl Machine {
     }
 
     fn begin_grace(&mut self, gap: Duration, now: Instant) {
+        let paused = now - replace(&mut self.grace_ran_at, now);
         let apps = self.entries.values_mut().flat_map(|entry| entry.state.watched_apps());
-        apps.for_each(|app| app.begin_grace(gap, now));
+        apps.for_each(|app| app.begin_grace(gap, paused, now));
     }
 
     /// Ends the grace periods that are over. Only a confirmation does this, so that no period runs
     /// out during another outage, or while the agent is frozen.
     fn end_grace(&mut self, now: Instant) {
+        self.grace_ran_at = now;
         let mut shrunk = BTreeSet::new();
         for (name, entry) in &mut self.entries {
             for app in entry.state.watched_apps() {
@@ -965,10 +987,10 @@ impl Machine {
 }
 
 /// Builds the apps of each name from the changes in an initial state.
-fn group(changes: Vec<Change>) -> BTreeMap<AppName, Apps> {
+fn group(changes: Vec<Change>, now: Instant) -> BTreeMap<AppName, Apps> {
     let mut names = BTreeMap::new();
     for change in changes {
-        app::apply(names.entry(change.app.folded()).or_default(), change);
+        app::apply(names.entry(change.app.folded()).or_default(), change, now);
     }
     names
 }

@@ -96,6 +96,11 @@ impl Cache {
         self.machine.lock().stats(Instant::now())
     }
 
+    /// See [`Machine::names_in_grace`].
+    pub fn names_in_grace(&self) -> Vec<AppName> {
+        self.machine.lock().names_in_grace()
+    }
+
     /// Returns an error if the nodes are unlikely to respond soon.
     pub fn outage(&self) -> Option<Unknown> {
         self.machine.lock().outage(Instant::now())

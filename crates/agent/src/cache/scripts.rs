@@ -167,10 +167,11 @@ impl World {
             ["stats"] => {
                 let it = self.machine.stats(now);
                 self.print(format!(
-                    "apps={} instances={} retained={} stale={} lookups={} denied={} outage={} subscribed={}",
+                    "apps={} instances={} retained={} grace={} stale={} lookups={} denied={} outage={} subscribed={}",
                     it.apps,
                     it.instances,
                     it.retained,
+                    list(&self.machine.names_in_grace()),
                     it.stale_apps,
                     it.lookups,
                     it.denied_names,
@@ -205,7 +206,7 @@ impl World {
                 Event::Changes(revision, objects.iter().map(|it| put(it, revision)).collect())
             }
             ["delete", ..] => Event::Changes(revision, deletions(Cause::Request)),
-            ["expire", ..] => Event::Changes(revision, deletions(Cause::Expiry)),
+            ["expire", ..] => Event::Changes(revision, deletions(Cause::Loss)),
             ["bookmark", _] => Event::Bookmark(revision),
             ["ack-request", _] => Event::AckRequested(revision),
             ["own-app", name] => Event::OwnApp(Some(app(name))),

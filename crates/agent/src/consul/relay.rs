@@ -25,6 +25,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, Semaphore, SemaphorePermit};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
+use super::grace;
 use super::reads::{self, query};
 use super::rejection::{Rejection, bad_request, failed};
 use crate::cache::{Cache, Owner};
@@ -226,7 +227,7 @@ async fn read(relays: Arc<Relays>, path: &str, uri: Uri) -> Result<Response, Rej
     let age = Duration::from_millis(wall_ms().saturating_sub(response.current_at_ms));
     reads::respond(
         &relays.outbox,
-        response.body,
+        grace::complete(&relay.cache, path, is_consistent, response.body).await,
         response.index,
         (!response.has_leader).then_some(age),
     )

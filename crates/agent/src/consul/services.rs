@@ -187,7 +187,8 @@ async fn keep_or_undo(
     id: &str,
     before: Option<Service>,
 ) -> Result<(), Rejection> {
-    let Some(Error::Rejected(problem)) = settle(registrar, id).await else { return Ok(()) };
+    let rejection = settle(registrar, id).await.filter(|why| !registrar.is_outage(why));
+    let Some(Error::Rejected(problem)) = rejection else { return Ok(()) };
     registrar.host.change(|host| match before {
         Some(before) => host.put(Origin::Port, before),
         None => host.remove(id),

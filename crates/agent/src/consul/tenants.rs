@@ -34,6 +34,7 @@ use super::request::{detached, identify, parameter};
 use super::routes::{self, Resources};
 use crate::agent::{Agent, TenantAgents};
 use crate::cache::Owner;
+use crate::checks::LastResult;
 use crate::connections::ClientAddr;
 use crate::error::AgentError;
 use crate::recovery::RECOVERY_TIME;
@@ -90,6 +91,7 @@ struct Tenants {
 struct Suspended {
     secret: String,
     services: Vec<Stored>,
+    results: BTreeMap<String, LastResult>,
     since: Instant,
 }
 
@@ -255,10 +257,11 @@ impl Tenants {
                 if has_lost_services {
                     tenant.agent.registrar().host.begin_recovery(RECOVERY_TIME);
                 }
-                if let Some(Suspended { services, .. }) = suspended.filter(|it| it.secret == secret)
+                if let Some(Suspended { services, results, .. }) =
+                    suspended.filter(|it| it.secret == secret)
                 {
                     let registrar = tenant.agent.registrar();
-                    registrar.host.change(|host| host.restore(services, Vec::new(), None));
+                    registrar.host.change(|host| host.restore(services, Vec::new(), Some(results)));
                     registrar.save().await;
                 }
                 tenant
@@ -376,8 +379,9 @@ impl Tenants {
         let services = tenant.agent.registrar().host.lock().to_store();
         if !services.is_empty() {
             let secret = tenant.access.lock().last_rejected.clone();
-            let since = Instant::now();
-            self.suspended.lock().insert(name.clone(), Suspended { secret, services, since });
+            let results = tenant.agent.registrar().host.lock().results(false);
+            let suspended = Suspended { secret, services, results, since: Instant::now() };
+            self.suspended.lock().insert(name.clone(), suspended);
         }
         tenant.agent.stop().await;
         if let Err(why) = self.remove_dir(name).await {

@@ -43,8 +43,9 @@ pub struct Events {
     /// Show only changes with this reason; can be repeated
     ///
     /// Reasons include expired (the heartbeats stopped), deregistered (the instance removed
-    /// itself), operator (an operator made the change), replaced (another process took over the
-    /// id), released (a lock or shard was given up) and worker-left (a shard's worker is gone).
+    /// itself), operator (an operator made the change), revoked (its token was revoked), replaced
+    /// (another process took over the id), released (a lock or shard was given up) and worker-left
+    /// (a shard's worker is gone).
     ///
     /// When an alarm ends, the reason is either recovered (heartbeats resumed) or evicted (the
     /// expired instances were removed).

@@ -114,7 +114,7 @@ impl Catalog {
         check(c.condition, Some(revision), || Rejection::TokenExists(c.name.clone()))?;
         self.set_token(&c.name, None);
         events.push(Event::TokenDeleted { name: c.name.clone(), reason: Reason::Operator });
-        let reason = Reason::operator(&format_smolstr!("token {} was revoked", c.name));
+        let reason = Reason::Revoked { token: c.name.clone() };
         for session in self.sessions_of_token(&c.name) {
             sometimes!("a session ended with its token");
             self.end_session(at, session, &reason, events);

@@ -56,11 +56,13 @@ public final class Instances implements AutoCloseable {
     // Only the watch thread uses these fields.
     private final List<Calls> former = new ArrayList<>();
     /** The revision at which the cluster was created or restored. */
-    private long beganAfter;
+    private Long beganAfter;
+    /** Whether the current stream is the first one from a new or restored cluster. */
+    private boolean isNewCluster;
     /** The end of each instance's grace period, if it has one. */
     private final Map<String, Long> graceEndsMs = new HashMap<>();
     /**
-     * The instances that are listed only because of their grace period, each with the member that takes its place
+     * The instances whose loss or restore waits for the end of their grace period, each with the member that is listed
      * afterwards, or null.
      */
     private final Map<String, Member> retained = new HashMap<>();
@@ -117,10 +119,14 @@ public final class Instances implements AutoCloseable {
         /** Begins one for each instance that may have missed too many heartbeats, had it shared the gap. */
         @Override
         public void resumed(long gapMs, long beganAfter) {
+            isNewCluster = Instances.this.beganAfter != null && Instances.this.beganAfter != beganAfter;
             Instances.this.beganAfter = beganAfter;
             members.forEach((id, member) -> {
-                if (member.ttlMs > 0 && gapMs > Math.min(Watch.LEASE_MS, member.ttlMs / 2)) {
-                    graceEndsMs.put(id, Call.nowMs() + member.ttlMs);
+                if (member.ttlMs > 0 && (isNewCluster || gapMs > Math.min(Watch.LEASE_MS, member.ttlMs / 2))) {
+                    long endMs = Call.nowMs() + member.ttlMs;
+                    // The period of a retained instance only pauses.
+                    Long beforeMs = retained.containsKey(id) && !isNewCluster ? graceEndsMs.get(id) : null;
+                    graceEndsMs.put(id, beforeMs == null ? endMs : Math.min(endMs, beforeMs + gapMs));
                 }
             });
         }
@@ -325,29 +331,36 @@ public final class Instances implements AutoCloseable {
         Set<String> wasRetained = new HashSet<>(retained.keySet());
         if (isInitial) {
             // Each instance counts as lost until the initial state lists it.
+            retained.clear();
             before.keySet().forEach(id -> retained.put(id, null));
         }
         for (JsonObject event : events) {
             JsonObject value = event.has("value") ? event.getAsJsonObject("value") : new JsonObject();
-            boolean isExpiry = event.has("reason") && event.get("reason").getAsString().equals("expired");
+            boolean isLoss = event.has("reason") && event.get("reason").getAsString().matches("expired|revoked");
             if (event.get("kind").getAsString().equals("app")) {
                 warmUpMs = value.has("warm_up") ? Lease.millis(value.get("warm_up").getAsString()) : 0;
                 ownZoneFirst = value.has("own_zone_first") ? value.get("own_zone_first").getAsInt() : 0;
-                if (event.get("event").getAsString().equals("delete") && !isExpiry) {
+                if (event.get("event").getAsString().equals("delete") && !isLoss) {
                     graceEndsMs.clear();
                 }
                 continue;
             }
             String id = event.get("id").getAsString();
-            Member member = memberOf(id, value, isInitial, wasRetained.contains(id));
-            if (before.containsKey(id) && (isInitial ? isFromBackup(value) : isExpiry)) {
+            Member member = memberOf(id, value, isInitial, wasRetained.contains(id) && before.containsKey(id));
+            boolean isRestored = isInitial && isFromBackup(value);
+            // A record of a backup may have failed or left since. An instance that is back may be lost again in the gap.
+            boolean getsGrace = isInitial ? isRestored && isNewCluster : wasRetained.contains(id);
+            if (getsGrace && member != null && member.ttlMs > 0) {
+                graceEndsMs.put(id, Call.nowMs() + member.ttlMs);
+            }
+            if (isRestored || isLoss) {
                 retained.put(id, member);
             } else {
                 retained.remove(id);
                 next.put(id, member);
             }
         }
-        // A lost instance stays listed only during its grace period.
+        // A loss or a restore takes effect when the grace period ends.
         for (String id : new ArrayList<>(retained.keySet())) {
             if (!graceEndsMs.containsKey(id)) {
                 next.put(id, retained.remove(id));

@@ -42,7 +42,7 @@ public final class Watch implements AutoCloseable {
          * The watch works again. Called before the first events or confirmation of each stream, and before
          * each initial state.
          *
-         * @param gapMs the time since the last confirmation, or {@code Long.MAX_VALUE} in a new or restored cluster
+         * @param gapMs the time since the last confirmation
          * @param beganAfter the revision at which the cluster was created or restored
          */
         default void resumed(long gapMs, long beganAfter) {
@@ -165,9 +165,8 @@ public final class Watch implements AutoCloseable {
             boolean isConfirmation = type.equals("bookmark") || type.equals("initial-state-end");
             if (!hasResumed && (isConfirmation || isChange && position != null)) {
                 hasResumed = true;
-                long before = beganAfter;
-                beganAfter = event.has("began_after") ? event.get("began_after").getAsLong() : before;
-                progress.resumed(beganAfter == before ? heardMs - confirmedMs : Long.MAX_VALUE, beganAfter);
+                beganAfter = event.has("began_after") ? event.get("began_after").getAsLong() : beganAfter;
+                progress.resumed(heardMs - confirmedMs, beganAfter);
             }
             if (isConfirmation) {
                 confirmedMs = heardMs;

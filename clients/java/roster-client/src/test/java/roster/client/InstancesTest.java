@@ -51,7 +51,7 @@ class InstancesTest {
 
             streams.add(mark("initial-state-begin", NEW_CLUSTER + 1)
                 + put("drained", "draining", NEW_CLUSTER, NEW_CLUSTER)
-                + put("started", "starting", NEW_CLUSTER, NEW_CLUSTER)
+                + put("left", "up", NEW_CLUSTER, NEW_CLUSTER) + put("started", "starting", NEW_CLUSTER, NEW_CLUSTER)
                 + "{\"event\": \"initial-state-end\", \"revision\": 101, \"began_after\": 100}\n");
             assertEquals(List.of("lost", "started"), lists.poll(1, TimeUnit.MINUTES));
             streams.add(put("started", "unhealthy", NEW_CLUSTER, NEW_CLUSTER + 2));
