@@ -355,7 +355,7 @@ def test_a_node_whose_clock_is_ahead_rejects_a_valid_token(
         running = client_of_one_node(language, cluster, processes, node, "register pay a 80", "subscribe pay", **settings)
 
         clock_ahead.touch()
-        new = processes.driver(language, endpoints(cluster, node), **settings)
+        new = processes.driver(language, endpoints(cluster, node), **settings).do("register pay-new a 80")
         assert new.ask("lock pay-job 0").isdigit()
         cluster.register("pay", "b")
         running.until("instances", "a b")
