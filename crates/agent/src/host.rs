@@ -187,6 +187,10 @@ impl SharedHost {
     pub fn adopt(&self, (app, instance): &Key, record: &Registration) -> Option<Arc<Registration>> {
         let mut host = self.host.lock();
         let id = service_id(instance, &host.settings.name)?;
+        // The service may have registered again since the caller read the desired state.
+        if let Some(entry) = host.services.get(id).filter(|entry| entry.service.name == *app) {
+            return host.recovery.as_ref().map(|_| entry.record.clone());
+        }
         let record = host.recovery.as_mut()?.adopt(id, app, record)?;
         self.changed.notify_one();
         Some(record)
