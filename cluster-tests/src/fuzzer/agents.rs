@@ -74,9 +74,6 @@ const LATE_BY: Duration = Duration::from_secs(20);
 const DAMAGED_FILES: [&str; 2] = ["services.json", CACHE_FILE];
 const CACHE_FILE: &str = "cache.msgpack";
 
-/// The usual lifetime of the agents' token. A node whose clock is an hour ahead takes it for expired.
-const TOKEN_LIFETIME: &str = "30m";
-
 /// The time within which an agent retries a failed write.
 const WRITES_AGAIN_WITHIN: Duration = Duration::from_millis(5_100);
 
@@ -577,20 +574,46 @@ impl Machine {
         }
     }
 
-    /// Keeps renewing the agents' token, but sometimes too late. A restore may also bring back an
-    /// expired token.
+    /// At random intervals, lets the secret of the agents' token expire, by rotating the token. Later
+    /// makes that secret valid again, also if a restore or a wrong clock has ended it.
     async fn let_token_expire(self: Rc<Self>, operator_token: Option<String>) {
-        let path = format!("/v1/tokens/{}", setup::AGENTS);
-        loop {
-            let is_late = self.has_faults.get() && one_in(8);
-            let mut body = setup::token_body(setup::AGENTS);
-            body["expires"] = if is_late { "1s" } else { TOKEN_LIFETIME }.into();
+        let put = async |body: serde_json::Value| {
             let node = self.any_node();
             let client = self.node_client(node, operator_token.clone());
-            let is_put = client.at(node).put(&path, &body).await.is_ok();
-            log(format!("the agents' token expires in {}: {is_put}", body["expires"]));
-            sleep(any_ms(0..=if is_late { 16_000 } else { 4_000 })).await;
+            drop(client.at(node).put(&format!("/v1/tokens/{}", setup::AGENTS), &body).await);
+        };
+        let rotation = |overlap| {
+            let sha256 = format!("{:064x}", fastrand::u128(..));
+            json!({"grants": ["operate *"], "sha256": sha256, "overlap": overlap})
+        };
+        loop {
+            sleep(any_ms(0..=4_000)).await;
+            if self.has_faults.get() && one_in(8) {
+                log("the agents' token expires");
+                put(rotation("1s")).await;
+                sleep(any_ms(0..=16_000)).await;
+            }
+            if self.is_token_rejected().await {
+                log("the agents' token is renewed");
+                // A secret that the token still has cannot be given a new expiry.
+                put(rotation("0s")).await;
+                put(setup::token_body(setup::AGENTS)).await;
+            }
         }
+    }
+
+    /// Returns true if a node rejects the agents' token, and none accepts it.
+    async fn is_token_rejected(&self) -> bool {
+        let mut is_rejected = false;
+        let nodes = self.nodes.borrow().clone();
+        for node in nodes {
+            let client = self.node_client(node, self.agent_token.clone());
+            match client.at(node).get("/v1/whoami").await {
+                Ok(_) => return false,
+                Err(error) => is_rejected |= error.status() == Some(401),
+            }
+        }
+        is_rejected
     }
 
     /// At random intervals, breaks, repairs, updates or removes one of this machine's services.
