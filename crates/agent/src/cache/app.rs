@@ -79,6 +79,15 @@ pub(super) fn apply(apps: &mut Apps, Change { app: name, kind }: Change, now: In
     }
 }
 
+/// Builds the apps of each name from the changes in an initial state.
+pub(super) fn group(changes: Vec<Change>, now: Instant) -> BTreeMap<AppName, Apps> {
+    let mut names = BTreeMap::new();
+    for change in changes {
+        apply(names.entry(change.app.folded()).or_default(), change, now);
+    }
+    names
+}
+
 /// Carries the state of `before` over into `apps`, which were loaded anew. `began_after` is the
 /// revision at which the cluster was created or restored.
 pub(super) fn reload(apps: &mut Apps, before: Apps, began_after: Revision) {
