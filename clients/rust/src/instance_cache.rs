@@ -238,6 +238,18 @@ struct CacheUpdater {
     retained: BTreeMap<String, Option<Arc<Member>>>,
 }
 
+/// Returns whether the cluster has deleted something by itself, so that it may still be healthy.
+fn is_loss(event: &Event) -> bool {
+    matches!(event.reason.as_deref(), Some("expired" | "revoked"))
+}
+
+/// Returns [`Member::seen`] for an instance that is new to the cache.
+fn first_seen(instance: &Instance, is_initial: bool) -> (Instant, Duration) {
+    let age = roster_world::wall_time().duration_since(instance.registered_at.time());
+    // A registration time in the future counts as now.
+    (Instant::now(), if is_initial { age.unwrap_or_default() } else { Duration::ZERO })
+}
+
 impl CacheUpdater {
     async fn run(mut self) {
         loop {
@@ -343,6 +355,16 @@ impl CacheUpdater {
             && !["draining", "maintenance"].contains(&record.state.as_str())
     }
 
+    fn apply_to_app(&mut self, list: &mut List, event: &Event) {
+        if event.action == Action::Delete && !is_loss(event) {
+            self.grace.clear();
+        }
+        let policy = event.value_as::<AppView>();
+        let warm_up = policy.as_ref().and_then(|app| app.warm_up);
+        list.own_zone_first = policy.and_then(|app| app.own_zone_first);
+        list.warm_up = warm_up.map(|it| it.duration()).unwrap_or_default();
+    }
+
     /// Applies the events of one revision to the list, or rebuilds the list from an initial state.
     fn publish(&mut self, events: Vec<Event>, is_initial: bool) {
         let before = self.list.load_full();
@@ -357,50 +379,33 @@ impl CacheUpdater {
             }
         }
         for event in events {
-            let is_loss = matches!(event.reason.as_deref(), Some("expired" | "revoked"));
             if event.kind == "app" {
-                if event.action == Action::Delete && !is_loss {
-                    self.grace.clear();
-                }
-                let policy = event.value_as::<AppView>();
-                let warm_up = policy.as_ref().and_then(|app| app.warm_up);
-                list.own_zone_first = policy.and_then(|app| app.own_zone_first);
-                list.warm_up = warm_up.map(|it| it.duration()).unwrap_or_default();
+                self.apply_to_app(&mut list, &event);
                 continue;
             }
+            let id = &event.id;
             let instance = event.value_as::<Instance>().filter(|_| event.action == Action::Put);
-            let existing = before.members.get(&event.id);
             let is_from_backup = instance.as_ref().is_some_and(|it| self.is_from_backup(it));
-            let is_lost = if is_initial { is_from_backup } else { is_loss };
+            let has_returned = was_retained.contains(id);
             // If this event is from the gap, the instance may have been lost again since.
-            if let Some(back) =
-                instance.as_ref().filter(|_| !is_initial && was_retained.contains(&event.id))
-            {
-                self.grace.insert(event.id.clone(), Instant::now() + back.ttl.duration());
+            if let Some(back) = instance.as_ref().filter(|_| has_returned && !is_initial) {
+                self.grace.insert(id.clone(), Instant::now() + back.ttl.duration());
             }
             let in_service = instance.filter(|it| ["up", "suspect"].contains(&it.state.as_str()));
             let member = in_service.map(|instance| {
                 // A retained instance has been serving all along, even if it has registered again.
-                let is_same = |it: &&Arc<Member>| {
-                    it.instance.incarnation == instance.incarnation
-                        || was_retained.contains(&event.id)
-                };
-                let seen = match existing.filter(is_same) {
-                    Some(existing) => existing.seen,
-                    None if is_initial => {
-                        let age =
-                            roster_world::wall_time().duration_since(instance.registered_at.time());
-                        (Instant::now(), age.unwrap_or_default())
-                    }
-                    None => (Instant::now(), Duration::ZERO),
-                };
+                let same = before.members.get(id);
+                let same = same
+                    .filter(|it| has_returned || it.instance.incarnation == instance.incarnation);
+                let seen = same.map_or_else(|| first_seen(&instance, is_initial), |it| it.seen);
                 Arc::new(Member { instance, seen, released: CancellationToken::new() })
             });
-            if is_lost {
-                self.retained.insert(event.id.clone(), member);
+            let must_wait = if is_initial { is_from_backup } else { is_loss(&event) };
+            if must_wait {
+                self.retained.insert(id.clone(), member);
             } else {
-                self.retained.remove(&event.id);
-                list.set(&event.id, member);
+                self.retained.remove(id);
+                list.set(id, member);
             }
         }
         // A loss or a restore takes effect when the grace period ends.
