@@ -14,7 +14,7 @@ use scripted_node::{Action, HungServer, Scripted, Then, endpoints, problem, stre
 
 const BEGIN: &str = r#"{"event":"initial-state-begin","revision":4}"#;
 const LISTED: &str = r#"{"event":"put","kind":"instance","revision":3,"time":"2026-11-21T20:36:17.350Z","app":"pay","id":"a","incarnation":3,"value":{"app":"pay","id":"a","incarnation":3,"ip":"10.0.0.1","port":8719,"hostname":"","version":"","zone":"z\u001b[2J","weight":2,"metadata":{},"payload":"","state":"up","ttl":"30s","session":"1","registered_at":"2026-11-21T20:36:17.350Z","revision":3}}"#;
-const END: &str = r#"{"event":"initial-state-end","revision":4}"#;
+const END: &str = r#"{"event":"initial-state-end","revision":4,"began_after":0}"#;
 const EXPIRED: &str = r#"{"event":"delete","kind":"shard","revision":5,"time":"2026-11-21T20:36:18.350Z","app":"pay","id":"pay/a","incarnation":3,"reason":"expired","detail":"last heartbeat 15.2 s before"}"#;
 const BOOKMARK: &str = r#"{"event":"bookmark","revision":6}"#;
 const COMPACTED: &str = r#"{"event":"compacted","restart_from":4,"detail":"too old"}"#;

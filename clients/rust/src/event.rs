@@ -144,7 +144,8 @@ impl Message {
         Ok(match mark.event {
             MarkKind::InitialStateBegin => Self::InitialStateBegin { revision: at?, line },
             MarkKind::InitialStateEnd => {
-                let began_after = mark.began_after.unwrap_or_default();
+                let began_after =
+                    mark.began_after.ok_or(InvalidEvent::MissingField(kind, "began_after"))?;
                 Self::InitialStateEnd { revision: at?, began_after, line }
             }
             MarkKind::Bookmark => Self::Bookmark { revision: at?, line },

@@ -117,11 +117,10 @@ impl NameWatch {
             let MarkView { event, revision, began_after, names, detail, .. } = mark;
             let reason =
                 || format!("{}: {}", event.as_str(), detail.as_deref().unwrap_or("no detail"));
-            match (event, revision, names) {
+            match (event, revision, began_after.zip(names)) {
                 (MarkKind::InitialStateBegin, ..) => is_initial_state = true,
-                (MarkKind::InitialStateEnd, Some(revision), Some(names)) => {
+                (MarkKind::InitialStateEnd, Some(revision), Some((began_after, names))) => {
                     self.lines.idle_timeout = SILENCE_MAX;
-                    let began_after = began_after.unwrap_or_default();
                     return Ok(NameItem::InitialState { revision, began_after, names, events });
                 }
                 (MarkKind::Bookmark, Some(at), _) => return Ok(NameItem::Bookmark(at)),

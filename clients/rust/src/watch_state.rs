@@ -308,7 +308,7 @@ mod tests {
         assert_eq!(out, ["begin 9", "listed 7 x"]);
         state.take(message(r#"{"event":"bye","revision":9}"#), &mut VecDeque::new()).expect("");
         assert_eq!(state.position(), None);
-        let end = message(r#"{"event":"initial-state-end","revision":9}"#);
+        let end = message(r#"{"event":"initial-state-end","revision":9,"began_after":0}"#);
         play(&mut state, vec![message(begin), end]);
         assert_eq!(state.position(), Some(Revision(9)));
     }

@@ -17,7 +17,7 @@ use serde_json::json;
 use scripted_node::{Action, Scripted, Then, endpoints, fast_options, problem, stream, within};
 
 const BEGIN: &str = r#"{"event":"initial-state-begin","revision":4}"#;
-const END: &str = r#"{"event":"initial-state-end","revision":4}"#;
+const END: &str = r#"{"event":"initial-state-end","revision":4,"began_after":0}"#;
 const FORBIDDEN: &str = r#"{"event":"forbidden","revision":9}"#;
 
 fn write(file: &Path, token: &str) {

@@ -17,7 +17,7 @@ use scripted_node::{
 };
 
 const BEGIN: &str = r#"{"event":"initial-state-begin","revision":4}"#;
-const END: &str = r#"{"event":"initial-state-end","revision":4}"#;
+const END: &str = r#"{"event":"initial-state-end","revision":4,"began_after":0}"#;
 
 fn put(revision: u64, id: &str) -> String {
     format!(r#"{{"event":"put","kind":"instance","revision":{revision},"app":"pay","id":"{id}"}}"#)

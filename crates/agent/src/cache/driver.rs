@@ -344,17 +344,22 @@ fn change_of(event: &EventView, now_ms: Option<u64>) -> Option<Change> {
             }
             ChangeKind::PutApp(policy)
         }
-        ("instance", action) => {
+        ("instance", Action::Put) => {
             let id = InstanceId::new(&event.id).ok()?;
-            match event.value_as::<Instance>().filter(|_| action == Action::Put) {
-                Some(instance) => {
-                    let mut listed = Listed::from(instance);
-                    listed.serving_since_ms = now_ms.unwrap_or(listed.serving_since_ms);
-                    ChangeKind::PutInstance(id, listed)
-                }
-                None => ChangeKind::DeleteInstance(id, cause),
-            }
+            let Some(instance) = event.value_as::<Instance>() else {
+                // The change may be a drain, so the previous record must not stay.
+                tracing::warn!(
+                    app = event.app,
+                    id = id.as_str(),
+                    "cannot parse an instance, so it is omitted; upgrade this agent"
+                );
+                return Some(Change { app, kind: ChangeKind::DeleteInstance(id, Cause::Request) });
+            };
+            let mut listed = Listed::from(instance);
+            listed.serving_since_ms = now_ms.unwrap_or(listed.serving_since_ms);
+            ChangeKind::PutInstance(id, listed)
         }
+        ("instance", _) => ChangeKind::DeleteInstance(InstanceId::new(&event.id).ok()?, cause),
         _ => return None,
     };
     Some(Change { app, kind })

@@ -20,6 +20,7 @@ pub(super) async fn complete(cache: &Cache, path: &str, is_consistent: bool, bod
     };
     let mut listings = Vec::new();
     for name in cache.names_in_grace() {
+        // A name that the cache cannot serve has nothing to add.
         let view = cache.get(&name, Freshness::Ordered).await.ok();
         let view = view.filter(|it| !is_consistent || it.stale_for.is_none());
         listings.extend(view.map(|it| it.listing));
@@ -28,7 +29,18 @@ pub(super) async fn complete(cache: &Cache, path: &str, is_consistent: bool, bod
     if services.is_empty() {
         return body;
     }
-    add(&body, &services).map_or(body, Bytes::from)
+    add(&body, &services).map_or_else(
+        |error| {
+            tracing::warn!(
+                path,
+                %error,
+                "cannot parse a node's response, so it lacks the instances in a grace period; \
+                 upgrade this agent"
+            );
+            body
+        },
+        Bytes::from,
+    )
 }
 
 fn in_service(listing: &Listing) -> impl Iterator<Item = Service<'_>> {
