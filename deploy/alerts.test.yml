@@ -608,8 +608,8 @@ tests:
             exp_annotations:
               summary: Roster agent h has lost the definitions of 2 services
               description: >-
-                The agent has set a damaged file aside. The instances in it are no longer checked, and are removed 5 minutes
-                after its start. Its log names them. Register these services again, and check the disk.
+                The agent has started with a damaged or outdated file. The lost services are no longer checked, and are removed
+                5 minutes after its start. Its log names them. Register these services again, and check the disk.
       - { eval_time: 10m, alertname: RosterAgentServicesOrphaned, exp_alerts: [] }
 
   # One agent fails a tenth of its DNS queries, another a few of very many.

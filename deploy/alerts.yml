@@ -406,8 +406,8 @@ groups:
         annotations:
           summary: "Roster agent {{ $labels.instance }} has lost the definitions of {{ $value }} services"
           description: >-
-            The agent has set a damaged file aside. The instances in it are no longer checked, and are removed 5 minutes
-            after its start. Its log names them. Register these services again, and check the disk.
+            The agent has started with a damaged or outdated file. The lost services are no longer checked, and are removed
+            5 minutes after its start. Its log names them. Register these services again, and check the disk.
 
       - alert: RosterAgentDnsFails
         expr: >-

@@ -122,6 +122,11 @@ impl Agent {
             tasks,
         };
         agent.spawn_tasks(progress_sender);
+        if has_lost_services {
+            // Otherwise each restart would begin a new recovery.
+            let registrar = agent.registrar.clone();
+            agent.tasks.spawn_graceful(async move { registrar.save().await });
+        }
         Ok(agent)
     }
 

@@ -48,7 +48,7 @@ pub(crate) struct DesiredState {
     /// The instances whose health rests on check results that may be outdated. Until those are
     /// confirmed, the instance must neither enter nor leave service.
     pub unconfirmed: BTreeSet<Key>,
-    /// True while services may be missing from `instances`, because their file was damaged.
+    /// True while services may be missing from `instances`, because their file was lost.
     pub is_incomplete: bool,
 }
 
@@ -87,7 +87,7 @@ pub(crate) struct Host {
     /// The check results of the previous agent process, keyed by check id. Set only during
     /// startup, and only if that process ran since the last reboot.
     results: Option<BTreeMap<String, LastResult>>,
-    /// Set while the services of a damaged file may register again.
+    /// Set while lost services may register again.
     pub recovery: Option<Recovery>,
 }
 
@@ -182,7 +182,7 @@ impl SharedHost {
         });
     }
 
-    /// Retains an instance of the agent's session if its service was lost with a damaged file.
+    /// Retains an instance of the agent's session if its service was lost; see [`Recovery`].
     /// Returns its record, or `None` if it should be deregistered.
     pub fn adopt(&self, (app, instance): &Key, record: &Registration) -> Option<Arc<Registration>> {
         let mut host = self.host.lock();

@@ -13,7 +13,7 @@
 //! registrar                            applies and persists changes to local services
 //! datacenters, cache, downstreams      cache each cluster's apps and track xDS acknowledgements
 //! publish, host, store                 publish, track and store local services and their health
-//! recovery                             retains the instances of a damaged file for a while
+//! recovery                             retains the instances of lost services for a while
 //! consul_schema, service, checks       define services and run health checks
 //! connections, metrics, tasks, …       provide shared utilities
 //! ```

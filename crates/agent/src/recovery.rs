@@ -1,5 +1,5 @@
 //! Keeps instances registered for a while after the agent has lost the definitions of their
-//! services, so that a damaged file takes no healthy service away (invariant S21).
+//! services, so that a damaged or outdated file takes no healthy service away (invariant S21).
 //!
 //! Such an instance is an *orphan*. The agent finds it in the session that it has resumed, and
 //! leaves it as it is, without checks, until its service registers again or the time is over.
@@ -11,7 +11,7 @@ use std::time::Duration;
 use roster_client::Registration;
 use tokio::time::Instant;
 
-/// Time that the services of a damaged file have to register again.
+/// Time that lost services have to register again.
 pub(crate) const RECOVERY_TIME: Duration = Duration::from_secs(5 * 60);
 
 /// Maximum number of service ids that a recovery remembers. A client can deregister any id.

@@ -33,7 +33,7 @@ pub(crate) struct RestartState {
     pub boot: String,
     /// See [`Progress::rejected`].
     pub rejected: BTreeSet<String>,
-    /// When the services of a damaged file must have registered again, in Unix milliseconds.
+    /// When lost services must have registered again, in Unix milliseconds.
     #[serde(default)]
     pub recovery_ends_ms: Option<u64>,
 }

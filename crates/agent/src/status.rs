@@ -164,7 +164,7 @@ async fn metrics(State(status): State<Arc<Status>>) -> impl IntoResponse {
         replaced,
     );
     let orphaned = gauge(all().map(|it| it.host.lock().orphans().count()).sum());
-    let help = "Services that were lost with a damaged file and have not registered again";
+    let help = "Services that were lost in a restart and have not registered again";
     registry.register("services_orphaned", help, orphaned);
     let help = "Files in the data directory whose latest write has failed";
     registry.register("files_unwritten", help, gauge(status.unwritten().len()));

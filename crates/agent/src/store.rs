@@ -3,7 +3,8 @@
 //! let the agent restart without its clients noticing. Those files are safe to lose.
 //!
 //! A write that fails, as on a full disk, fails no request. The agent goes on from memory, and the
-//! store retries the write until it succeeds.
+//! store retries the write until it succeeds. It leaves an empty temporary file, which tells the next
+//! agent process that the file is outdated.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -15,7 +16,7 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use roster_client::Health;
-use roster_util::atomic_file::{self, Durability};
+use roster_util::atomic_file::{self, Durability, temporary_path};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Mutex, Notify};
@@ -257,7 +258,10 @@ impl Store {
         *dir.access.lock().await = Access::Closed;
         for name in std::mem::take(&mut *dir.unwritten.lock()).into_keys() {
             let path = dir.path.join(name);
-            tracing::error!(file = %path.display(), "stopping without the latest changes to a file that cannot be written");
+            tracing::error!(
+                file = %path.display(),
+                "stopping without the latest changes to a file that cannot be written"
+            );
         }
     }
 
@@ -267,6 +271,20 @@ impl Store {
     /// # Errors
     /// Fails if the file is from a newer version.
     pub fn services(&self) -> Result<(Vec<Stored>, bool), AgentError> {
+        let (stored, is_damaged) = self.read_services()?;
+        let path = self.0.as_ref().map(|dir| dir.path.join(SERVICES));
+        let outdated = path.filter(|path| temporary_path(path).exists());
+        if let Some(path) = &outdated {
+            tracing::error!(
+                file = %path.display(),
+                "the previous agent process could not write this file. Repeat the registrations, \
+                 deregistrations and maintenance since its first error"
+            );
+        }
+        Ok((stored, is_damaged || outdated.is_some()))
+    }
+
+    fn read_services(&self) -> Result<(Vec<Stored>, bool), AgentError> {
         let damaged = |path: &Path, error: &dyn std::error::Error| {
             tracing::error!(
                 file = %path.display(),
@@ -300,7 +318,12 @@ impl Store {
                 .is_privileged()
                 .then(|| "only a service file may run a command or use a file".into());
             let Some(why) = rejection.or(service.validate().err()) else { return true };
-            tracing::error!(service = service.id(), file = %path.display(), error = %why, "ignoring an invalid persisted service");
+            tracing::error!(
+                service = service.id(),
+                file = %path.display(),
+                error = %why,
+                "ignoring an invalid persisted service"
+            );
             false
         });
         let has_lost = stored.len() < count;
@@ -467,9 +490,9 @@ fn replace(path: &Path, bytes: &[u8], durability: Durability) -> io::Result<()> 
     }
     // Only the owner can read the file, which matters: session ids and check headers are secret.
     atomic_file::replace(path, bytes, durability).inspect_err(|_| {
-        // A partly written file would take the last free space from more important ones.
-        let mut temporary = path.as_os_str().to_owned();
-        temporary.push(atomic_file::TEMPORARY_SUFFIX);
-        drop(fs::remove_file(temporary));
+        // A partly written file would take the last free space from more important ones, so
+        // replace it with an empty one.
+        let temporary = temporary_path(path);
+        drop(fs::remove_file(&temporary).and_then(|()| File::create_new(temporary)));
     })
 }

@@ -7,7 +7,7 @@
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// Suffix that is appended to a file's name while its new contents are being written.
 pub const TEMPORARY_SUFFIX: &str = ".tmp";
@@ -21,11 +21,17 @@ pub enum Durability {
     NoFsync,
 }
 
+/// Returns the path of the temporary file through which [`replace`] writes `path`.
+pub fn temporary_path(path: &Path) -> PathBuf {
+    let mut temporary = path.as_os_str().to_owned();
+    temporary.push(TEMPORARY_SUFFIX);
+    temporary.into()
+}
+
 /// Creates or replaces the file at `path` by writing a temporary file and renaming it. Only the
 /// owner can read the new file. Blocks the thread.
 pub fn replace(path: &Path, contents: &[u8], durability: Durability) -> io::Result<()> {
-    let mut temporary = path.as_os_str().to_owned();
-    temporary.push(TEMPORARY_SUFFIX);
+    let temporary = temporary_path(path);
     // Never reuse an existing file: it may be a link, or have another mode.
     if let Err(error) = fs::remove_file(&temporary)
         && error.kind() != io::ErrorKind::NotFound

@@ -149,6 +149,46 @@ async fn the_services_of_a_damaged_file_stay_in_service_for_a_while_and_may_regi
 }
 
 #[apply(simulated)]
+async fn a_service_that_could_not_be_written_stays_in_service_after_a_restart() {
+    let cluster = three_nodes().nodes(1).start().await;
+    let host = start_host(&cluster);
+    // As on a full disk, the temporary file can be created, but the write fails later.
+    let obstacle = data_dir().join("services.json");
+    fs::create_dir(&obstacle).expect("created");
+    host.put("service/register", json!({"Name": "pay", "ID": "unwritten"})).await;
+    host.agent.stop_for_restart().await;
+    fs::remove_dir(obstacle).expect("removed");
+
+    let host = start_host(&cluster);
+    sleep(RECOVERY_TIME - RECOVERS_WITHIN).await;
+    until_listed(&cluster, Duration::ZERO, &["filed@host-1 up", "unwritten@host-1 up"]).await;
+    assert_eq!(host.metric("services_orphaned").await, 1);
+}
+
+#[apply(simulated)]
+async fn an_invalid_entry_loses_only_its_own_service_and_only_once() {
+    let cluster = three_nodes().nodes(1).start().await;
+    let host = start_host(&cluster);
+    host.put("service/register", json!({"Name": "pay", "ID": "intact"})).await;
+    host.put("service/register", json!({"Name": "cart", "ID": "damaged"})).await;
+    host.agent.stop_for_restart().await;
+    let file = data_dir().join("services.json");
+    let json = fs::read_to_string(&file).expect("it is there");
+    fs::write(&file, json.replace(r#""cart""#, r#""""#)).expect("written");
+
+    let host = start_host(&cluster);
+    sleep(RECOVERY_TIME / 2).await;
+    assert_eq!(host.metric("services_orphaned").await, 1);
+    assert_eq!(host.resolve("cart").await, "10.0.0.1");
+
+    host.agent.stop_for_restart().await;
+    let host = start_host(&cluster);
+    sleep(RECOVERY_TIME / 2 + RECOVERS_WITHIN).await;
+    assert_eq!(host.metric("services_orphaned").await, 0);
+    until_listed(&cluster, Duration::ZERO, &["filed@host-1 up", "intact@host-1 up"]).await;
+}
+
+#[apply(simulated)]
 async fn the_services_of_a_damaged_file_stay_in_their_own_hosts_dns_without_nodes() {
     let mut cluster = three_nodes().nodes(1).start().await;
     let host = start_host(&cluster);

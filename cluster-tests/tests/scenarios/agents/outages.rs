@@ -10,6 +10,7 @@ use cluster_tests::cluster::Cluster;
 use cluster_tests::{apply, simulated};
 use roster_agent::{Agent, Service, Settings, consul};
 use serde_json::{Value, json};
+use simulator::clocks::set_offset;
 use simulator::network::{Impairment, address, hold_request, impair};
 use simulator::{Host, MAIN_HOST, Process};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -197,6 +198,26 @@ async fn a_successor_whose_state_file_lacks_the_latest_results_changes_no_instan
         histories.push(history(&cluster, id).await.join(" "));
     }
     assert_eq!(histories, ["up", "up unhealthy", "up", "up"]);
+}
+
+#[apply(simulated)]
+async fn a_clock_that_jumps_before_a_restart_fails_no_check() {
+    let cluster = three_nodes().nodes(1).start().await;
+    let (_port, alive) = probed("alive");
+    let file = [alive, pay("reporting", json!({"ttl": "5s"}))];
+    let agent = spawn_agent(&cluster, &file);
+    spawn_local(keep_reporting("reporting"));
+    until_listed(&cluster, RECOVERS_WITHIN, &["alive@host-1 up", "reporting@host-1 up"]).await;
+    sleep(Duration::from_millis(500)).await;
+
+    agent.kill();
+    set_offset(AGENT_HOST, 2 * 60 * 60 * 1000);
+    spawn_agent(&cluster, &file);
+    sleep(RECOVERS_WITHIN).await;
+    assert_eq!(
+        [history(&cluster, "alive").await, history(&cluster, "reporting").await],
+        [["up"]; 2]
+    );
 }
 
 #[apply(simulated)]
