@@ -71,6 +71,11 @@ impl Grant {
         if self.is_prefix { name.starts_with(&*self.name) } else { *name == *self.name }
     }
 
+    fn covers_in_any_case(&self, name: &str) -> bool {
+        let compared = if self.is_prefix { name.get(..self.name.len()) } else { Some(name) };
+        compared.is_some_and(|it| it.eq_ignore_ascii_case(&self.name))
+    }
+
     fn covers_all(&self) -> bool {
         self.is_prefix && self.name.is_empty()
     }
@@ -159,6 +164,11 @@ impl Readable {
 
     pub fn covers(&self, name: &str) -> bool {
         self.0.as_ref().is_none_or(|grants| grants.iter().any(|grant| grant.covers(name)))
+    }
+
+    /// Returns whether `name` is readable in at least one letter case.
+    pub fn covers_in_any_case(&self, name: &str) -> bool {
+        self.0.as_ref().is_none_or(|grants| grants.iter().any(|it| it.covers_in_any_case(name)))
     }
 }
 

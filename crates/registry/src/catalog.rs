@@ -42,8 +42,7 @@ use crate::command::{Command, Outcome, Rejection, ReleasedBy, Reply};
 use crate::events::{Address, Event};
 use crate::eviction::{EvictionMode, Scope, SelfPreservation};
 use crate::limits::{
-    CASE_INSENSITIVE_BYTES_MAX, CASE_VARIANTS_MAX, STATE_HASH_EVERY, STATE_HASHES_RETAINED,
-    TIMERS_PER_ENTRY_MAX,
+    CASE_VARIANTS_MAX, STATE_HASH_EVERY, STATE_HASHES_RETAINED, TIMERS_PER_ENTRY_MAX,
 };
 use crate::lock::{LockOwner, LockQueue};
 use crate::names::{
@@ -78,6 +77,8 @@ pub struct Catalog {
     /// be compared.
     hash_marks: Vector<(u64, u64)>,
     // The following fields are derived from the maps above, and rebuilt when a snapshot is loaded.
+    /// The name of each app, after its [`AppName::folded`] form.
+    folded_names: OrdSet<(AppName, AppName)>,
     /// Instances attached to each shared session. Private sessions are not listed: each has a
     /// single instance, which is stored in its [`Session`].
     held: OrdSet<(SessionId, InstanceKey)>,
@@ -368,24 +369,13 @@ impl Catalog {
     /// not those apps exist. It also includes up to [`CASE_VARIANTS_MAX`] names of existing apps
     /// that match `name` when case is ignored.
     pub fn case_variants(&self, name: &AppName) -> BTreeSet<AppName> {
-        let is_prefix_of_app = |prefix: &String| {
-            let Ok(name) = AppName::new(prefix.clone()) else { return true };
-            let next = self.apps.range::<_, AppName>(&name..).next();
-            next.is_some_and(|(next, _)| next.as_str().starts_with(prefix.as_str()))
-        };
         let folded = name.folded();
-        let name = name.as_str();
-        let mut found =
-            Vec::from_iter((name.len() <= CASE_INSENSITIVE_BYTES_MAX).then(String::new));
-        for letter in name.chars() {
-            let cases = BTreeSet::from([letter.to_ascii_lowercase(), letter.to_ascii_uppercase()]);
-            let longer =
-                found.iter().flat_map(|prefix| cases.iter().map(move |c| format!("{prefix}{c}")));
-            found = longer.filter(is_prefix_of_app).take(CASE_VARIANTS_MAX).collect();
-        }
-        found.extend([name.to_ascii_uppercase(), name.to_ascii_lowercase(), name.into()]);
-        let found = found.into_iter().filter_map(|name| AppName::new(name).ok());
-        found.filter(|variant| variant.folded() == folded).collect()
+        // Upper case sorts first, so this is the lowest possible variant.
+        let upper = name.upper_case();
+        let later = self.folded_names.range((folded.clone(), upper.clone())..);
+        let existing = later.take_while(|(it, _)| *it == folded).take(CASE_VARIANTS_MAX);
+        let existing = existing.map(|(_, app)| app.clone());
+        existing.chain([name.clone(), upper, folded.clone()]).collect()
     }
 
     pub fn app_count(&self) -> usize {

@@ -256,7 +256,3 @@ pub const QUOTA_SHARD_SETS_DEFAULT: u64 = SHARD_SETS_MAX as u64 / 4;
 
 /// Maximum number of matching apps that a case-insensitive name lookup returns.
 pub const CASE_VARIANTS_MAX: usize = 8;
-
-/// Maximum length in bytes of a name that is looked up case-insensitively. The cost of the lookup
-/// is quadratic in the length.
-pub const CASE_INSENSITIVE_BYTES_MAX: usize = 128;

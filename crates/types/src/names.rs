@@ -9,9 +9,7 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 use smol_str::{SmolStr, StrExt};
 
-use crate::limits::{
-    CASE_INSENSITIVE_BYTES_MAX, ID_BYTES_MAX, SHARD_ID_BYTES_MAX, TOKEN_NAME_BYTES_MAX,
-};
+use crate::limits::{ID_BYTES_MAX, SHARD_ID_BYTES_MAX, TOKEN_NAME_BYTES_MAX};
 
 /// The reason why a string is not a valid id.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -198,15 +196,20 @@ name! {
 
 impl AppName {
     /// Returns the form in which names are compared when case is ignored: ASCII letters become
-    /// lower case. A name that is longer than [`CASE_INSENSITIVE_BYTES_MAX`] is left unchanged.
+    /// lower case.
     #[must_use]
     pub fn folded(&self) -> Self {
-        let has_upper_case = || self.0.bytes().any(|byte| byte.is_ascii_uppercase());
-        if self.0.len() <= CASE_INSENSITIVE_BYTES_MAX && has_upper_case() {
+        if self.0.bytes().any(|byte| byte.is_ascii_uppercase()) {
             Self(self.0.to_ascii_lowercase_smolstr())
         } else {
             self.clone()
         }
+    }
+
+    /// Returns the name with its ASCII letters in upper case, as Eureka's clients write it.
+    #[must_use]
+    pub fn upper_case(&self) -> Self {
+        Self(self.0.to_ascii_uppercase_smolstr())
     }
 }
 

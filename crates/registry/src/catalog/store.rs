@@ -50,6 +50,7 @@ impl Catalog {
             shapes: Shapes::default(),
         };
         self.move_timer(None, empty_app_timer(&app), || Timer::EmptyApp(name.clone()));
+        self.folded_names.insert((name.folded(), name.clone()));
         self.apps.insert(name, Arc::new(app));
     }
 
@@ -59,6 +60,7 @@ impl Catalog {
         debug_assert!(app.instances.is_empty(), "instances are removed before their app");
         debug_assert!(app.documents.is_empty(), "documents are removed before their app");
         debug_assert!(app.ring.is_none(), "the ring is removed before its app");
+        self.folded_names.remove(&(name.folded(), name.clone()));
         self.hash.change_app(name, Some(&app.record), None);
         self.charge(app.record.token.as_ref(), Usage::of_app(name), Usage::default());
         self.move_timer(empty_app_timer(&app), None, || Timer::EmptyApp(name.clone()));

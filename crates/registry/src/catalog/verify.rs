@@ -22,6 +22,10 @@ impl Catalog {
         check(self.agents == self.recomputed_agents(), || {
             "the hosts do not match the sessions".into()
         })?;
+        let folded_names = self.apps.keys().map(|name| (name.folded(), name.clone()));
+        check(self.folded_names == folded_names.collect(), || {
+            "the index of folded names does not match the apps".into()
+        })?;
         check(self.ledger == self.recomputed_ledger(), || {
             format!("the per-token usage does not match the records: {:?}", self.ledger)
         })?;
