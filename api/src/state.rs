@@ -13,6 +13,7 @@ use parking_lot::Mutex;
 use roster_probes::sometimes;
 use roster_registry::command::Operation;
 use roster_registry::names::Revision;
+use roster_registry::quota::Quota;
 use roster_registry::version::Version;
 use roster_wire::query::ReadParams;
 use tokio::sync::Semaphore;
@@ -113,13 +114,14 @@ impl ApiState {
             })?;
         let registry = GuardedRegistry::new(self.registry.clone(), caller, &self.accounts);
         let connected = extensions.get::<InUse>().map_or(Ok(()), |it| it.set_for(&registry));
+        let is_connection_counted = connected.is_ok();
         if let Some(in_flight) = extensions.get::<InFlight>() {
             if !in_flight.bypasses_quotas() {
                 connected?;
             }
             in_flight.admit(&registry.budget)?;
         }
-        Ok(Api { registry, state: self.clone() })
+        Ok(Api { registry, state: self.clone(), is_connection_counted })
     }
 }
 
@@ -130,6 +132,8 @@ impl ApiState {
 pub struct Api {
     pub registry: GuardedRegistry,
     state: Arc<ApiState>,
+    /// False if the request was admitted although its token has too many connections.
+    is_connection_counted: bool,
 }
 
 impl Deref for Api {
@@ -152,6 +156,13 @@ impl FromRequestParts<Arc<ApiState>> for Api {
 }
 
 impl Api {
+    /// Fails if the request's connection exceeds its token's quota. The node closes such a
+    /// connection early, so it is of no use for a stream.
+    pub(crate) fn check_connection(&self) -> Result<(), ApiError> {
+        let budget = &self.registry.budget;
+        if self.is_connection_counted { Ok(()) } else { Err(budget.reached(Quota::Connections)) }
+    }
+
     /// Checks that the caller may read `subject`, and returns a snapshot of the replicated state.
     /// Also records the snapshot's revision for the `Roster-Revision` response header.
     pub fn read<'a>(

@@ -58,9 +58,9 @@ pub(crate) enum Resource {
     /// are counted separately, so that priority requests still succeed when ordinary traffic has
     /// used up the quota.
     Priority,
-    /// In-flight bytes of health changes, acknowledgements and drains for which `Traffic` had no
-    /// room. It has the same limits as `Priority`. These requests can be large or wait for long, so
-    /// they must not compete with heartbeats.
+    /// In-flight bytes of health changes, acknowledgements, drains and watches for which `Traffic`
+    /// had no room. It has the same limits as `Priority`. These requests can be large or wait for
+    /// long, so they must not compete with heartbeats.
     Reserve,
 }
 
@@ -158,6 +158,12 @@ pub(crate) struct Claim {
     amount: u64,
 }
 
+impl Claim {
+    pub fn amount(&self) -> usize {
+        self.amount as usize
+    }
+}
+
 impl Drop for Claim {
     fn drop(&mut self) {
         for gauges in [&self.account.own, &self.account.of_node] {
@@ -248,7 +254,8 @@ impl Budget {
         Ok(())
     }
 
-    fn reached(&self, quota: Quota) -> ApiError {
+    /// Returns the error for a token that has reached `quota`.
+    pub(crate) fn reached(&self, quota: Quota) -> ApiError {
         sometimes!("a token reached a quota of a node");
         match self.token.as_ref().zip(self.quota(quota)) {
             Some(((token, _), limit)) => {
@@ -271,6 +278,16 @@ impl Budget {
             let has_room = self.used(Resource::Reserve) < PRIORITY_BYTES_MAX / PARTS / 2;
             if has_room { self.claim(Resource::Reserve, WATCH_BYTES) } else { Err(full) }
         })
+    }
+
+    /// Returns the resource that has room for `bytes` of a watch's changes. Watches carry health
+    /// changes to callers, so they may use the reserve, but only a quarter: they may never be read.
+    pub(crate) fn resource_for_watch(&self, bytes: usize) -> Option<Resource> {
+        if self.has_capacity(Resource::Traffic, bytes) {
+            return Some(Resource::Traffic);
+        }
+        let has_room = self.used(Resource::Reserve) < PRIORITY_BYTES_MAX / PARTS / 4;
+        (has_room && self.has_capacity(Resource::Reserve, bytes)).then_some(Resource::Reserve)
     }
 
     /// Claims `count` further watches for a watch that needs the memory of several. Fails if the

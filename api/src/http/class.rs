@@ -14,9 +14,9 @@ pub struct Class {
     /// applies to heartbeats, to requests that free resources (such as deregistrations and lock
     /// releases), and to requests needed for troubleshooting.
     pub is_priority: bool,
-    /// The request reports an instance's health, or lets a drain complete. If the token has used up
-    /// its quotas, the request is admitted from a reserve, which is separate from that of the
-    /// priority requests.
+    /// The request reports or delivers an instance's health, or lets a drain complete. If the token
+    /// has used up its quotas, the request is admitted from a reserve, which is separate from that
+    /// of the priority requests.
     pub has_reserve: bool,
     /// The route has a high request rate. Its request ids are logged only if debug logging is
     /// enabled.

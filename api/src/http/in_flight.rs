@@ -218,13 +218,11 @@ pub(crate) struct WatchClaims {
 }
 
 impl WatchClaims {
-    /// Charges a new watch to `budget`. Fails if the caller has too many watches, or too many bytes
-    /// in flight: a long poll must not hold on to the reserve from which its route was admitted.
+    /// Charges a new watch to `budget`. Fails if the caller has too many watches.
     ///
     /// [`EventFilter::names`] can change, so the owner of the feed charges them with
     /// [`claim_filter`].
     pub fn new(budget: &Budget, interest: &EventFilter) -> Result<Self, ApiError> {
-        budget.check_capacity(Resource::Traffic, 0)?;
         let apps = interest.apps.iter().flatten().map(AppName::as_str);
         let locks = interest.locks.iter().flatten().map(|lock| lock.name.as_str());
         Ok(Self {
@@ -249,8 +247,12 @@ pub(crate) fn claim_filter<'a>(
     budget: &Budget,
     names: impl Iterator<Item = &'a str>,
 ) -> Result<Claim, ApiError> {
-    let bytes: usize = names.map(|name| WATCHED_NAME_BYTES + name.len()).sum();
-    budget.claim_extra_watches(bytes / WATCH_BYTES)
+    budget.claim_extra_watches(extra_watches(names))
+}
+
+/// Returns how many further watches a watch with these names in its filter counts as.
+pub(crate) fn extra_watches<'a>(names: impl Iterator<Item = &'a str>) -> usize {
+    names.map(|name| WATCHED_NAME_BYTES + name.len()).sum::<usize>() / WATCH_BYTES
 }
 
 struct CountedFeed {
@@ -268,12 +270,11 @@ impl Feed for CountedFeed {
         if let FeedItem::Changes(changes) = &item
             && let total @ COUNTED_BYTES_MIN.. = changes.iter().map(bytes).sum()
         {
-            if budget.check_capacity(Resource::Traffic, total).is_err() {
+            let Some(resource) = budget.resource_for_watch(total) else {
                 return FeedItem::Lagging(Revision(changes[0].at.revision.0 - 1));
-            }
-            let claim = |change| {
-                budget.claim_shared(Resource::Traffic, Arc::as_ptr(change) as u64, bytes(change))
             };
+            let claim =
+                |change| budget.claim_shared(resource, Arc::as_ptr(change) as u64, bytes(change));
             *held = changes.iter().map(claim).collect();
         }
         item

@@ -18,6 +18,7 @@ use tokio::time::Instant;
 use crate::convert::scalar;
 use crate::error::{ApiError, Invalid};
 use crate::http::access::Subject;
+use crate::http::budget::Resource;
 use crate::reads::background::YieldTimer;
 use crate::reads::event_filter::matching;
 use crate::reads::filter::InstanceFilter;
@@ -255,6 +256,8 @@ impl Api {
             },
         };
         poll.unchanged_until(after);
+        // A long poll must not hold on to the reserve from which its route may have been admitted.
+        self.registry.budget.check_capacity(Resource::Traffic, 0)?;
         let left = |deadline: Instant| deadline.saturating_duration_since(Instant::now());
         let mut feed = match self.registry.watch(interest.clone(), after, poll.wait).await? {
             Ok(feed) => feed,

@@ -15,8 +15,8 @@ use tokio::sync::mpsc;
 use twox_hash::XxHash64;
 
 use crate::error::{ApiError, Invalid};
-use crate::http::budget::Claim;
-use crate::http::in_flight::claim_filter;
+use crate::http::budget::{Budget, Claim, Resource};
+use crate::http::in_flight::{claim_filter, extra_watches};
 use crate::reads::initial_state::InitialState;
 use crate::reads::watch_options::WatchOptions;
 use crate::registry::Encoding;
@@ -37,7 +37,9 @@ pub(crate) struct NameWatch {
     /// Receives the subscriber's changes. `None` for a stale watch, whose names cannot change.
     changes: Option<mpsc::Receiver<NameChangeBody>>,
     /// Counts the names against the caller's quota.
-    claim: Option<Claim>,
+    claim: Claim,
+    /// Why the last change has added no names.
+    rejected: Option<String>,
 }
 
 impl NameWatch {
@@ -49,9 +51,9 @@ impl NameWatch {
         subscription: Option<&Subscription>,
     ) -> Result<Self, ApiError> {
         let names = options.interest.names.clone().unwrap_or_default();
-        let claim = Some(claim_filter(&api.registry.budget, names.iter().map(AppName::as_str))?);
+        let claim = claim_filter(&api.registry.budget, names.iter().map(AppName::as_str))?;
         let changes = subscription.map(|it| it.receive_name_changes(sequence));
-        Ok(Self { names, sequence, changes, claim })
+        Ok(Self { names, sequence, changes, claim, rejected: None })
     }
 
     /// Waits for the subscriber's next change. Cancel safe.
@@ -64,26 +66,25 @@ impl NameWatch {
         pending().await
     }
 
-    /// Applies a change, and returns all names and the added ones. Fails if the watch would have
-    /// too many names, or exceed the caller's quota.
-    pub fn apply(
-        &mut self,
-        api: &Api,
-        change: NameChangeBody,
-    ) -> Result<(Arc<Names>, Names), ApiError> {
+    /// Applies a change, and returns all names and the added ones. Adds none if the watch would have
+    /// too many names, or exceed the caller's quota. The watch goes on with its other names.
+    pub fn apply(&mut self, budget: &Budget, change: NameChangeBody) -> (Arc<Names>, Names) {
         self.sequence = change.sequence.0;
-        let added = fold(&change.add);
-        if !added.is_empty() || !change.remove.is_empty() {
-            let names = Arc::make_mut(&mut self.names);
-            change.remove.iter().for_each(|name| _ = names.remove(&name.folded()));
-            names.extend(added.iter().cloned());
-            check_count("add", names.len())?;
-            // Release the previous claim first, so that the names are not counted twice.
-            self.claim = None;
-            self.claim =
-                Some(claim_filter(&api.registry.budget, names.iter().map(AppName::as_str))?);
+        self.rejected = None;
+        let mut added = fold(&change.add);
+        if added.is_empty() && change.remove.is_empty() {
+            return (self.names.clone(), added);
         }
-        Ok((self.names.clone(), added))
+        let names = Arc::make_mut(&mut self.names);
+        change.remove.iter().for_each(|name| _ = names.remove(&name.folded()));
+        if let Err(error) = check_growth(budget, &self.claim, names, &added) {
+            self.rejected = Some(error.detail().into());
+            added.clear();
+        }
+        names.extend(added.iter().cloned());
+        let count = extra_watches(names.iter().map(AppName::as_str));
+        self.claim = budget.claim_anyway(Resource::Watches, count);
+        (self.names.clone(), added)
     }
 
     /// Splits the watch's names into those in `resumed` and the others.
@@ -106,17 +107,18 @@ impl NameWatch {
         let mut denied = Vec::new();
         for name in added.unwrap_or(&self.names) {
             api.registry.budget.yield_to_others().await;
-            let mut variants = version.catalog.case_variants(name);
-            variants.retain(|app| readable.covers(app.as_str()));
-            if variants.is_empty() {
+            if !readable.covers_in_any_case(name.as_str()) {
                 denied.push(name.clone());
             }
-            apps.extend(variants.into_iter().filter(|app| version.catalog.app(app).is_some()));
+            let variants = version.catalog.case_variants(name).into_iter();
+            let existing = variants.filter(|app| version.catalog.app(app).is_some());
+            apps.extend(existing.filter(|app| readable.covers(app.as_str())));
         }
         let view = NamesView {
             sequence: self.sequence,
             reloaded: added.is_none(),
             denied,
+            rejected: self.rejected.clone(),
             fingerprint: fingerprint(readable, version),
             datacenter: api.options.datacenter.clone(),
         };
@@ -124,6 +126,18 @@ impl NameWatch {
         let options = Arc::new(WatchOptions { interest, ..options.clone() });
         InitialState::new(api, options, version, Some(view))
     }
+}
+
+/// Fails if a watch that has `names` and holds `claim` has no room for the `added` names.
+fn check_growth(
+    budget: &Budget,
+    claim: &Claim,
+    names: &Names,
+    added: &Names,
+) -> Result<(), ApiError> {
+    check_count("add", names.union(added).count())?;
+    let needed = extra_watches(names.union(added).map(AppName::as_str));
+    budget.claim_extra_watches(needed.saturating_sub(claim.amount())).map(drop)
 }
 
 /// Returns whether the changes after `resume.from` would bring the subscriber up to `version`, at a

@@ -24,7 +24,6 @@ use tokio::time::Instant;
 
 use crate::convert::event::{Format, Frames, Mark, MatchedEvent};
 use crate::error::ApiError;
-use crate::http::budget::Resource;
 use crate::http::in_flight::holding;
 use crate::http::response::ApiResponse;
 use crate::reads::background::{INLINE_ITEMS_MAX, YieldTimer};
@@ -105,6 +104,7 @@ impl WatchStream {
     pub async fn begin(api: Api, options: WatchOptions) -> Result<Self, ApiError> {
         let options = Arc::new(options);
         let subscription = subscribe(&api, &options);
+        api.check_connection()?;
         let mut frames = Frames::new(options.format);
         // An `EventSource` knows no other node and never reconnects after an error response, so
         // start the stream anyway and end it with `bye`.
@@ -131,6 +131,7 @@ impl WatchStream {
         // A drain cannot rely on a node without a lease, so it must not wait for a stale watch.
         let is_current = consistency == Consistency::Linearizable;
         let subscription = is_current.then(|| subscribe(&api, &options)).flatten();
+        api.check_connection()?;
         let names = NameWatch::new(&api, &options, sequence, subscription.as_ref())?;
         let start = start_for_names(&api, &options, &names, resume).boxed();
         let start = api.while_lease_held(consistency, start).await?;
@@ -209,7 +210,7 @@ impl WatchStream {
     }
 
     /// Takes the buffered events and markers as the next chunk of the response body. Returns `None`
-    /// if the chunk is very large and the caller is over its quota of in-flight bytes.
+    /// if the chunk is very large and the caller has no room for it.
     async fn take_chunk(&mut self) -> Option<Bytes> {
         if self.frames.len() < COSTLY_CHUNK_BYTES {
             return Some(self.frames.take());
@@ -217,7 +218,8 @@ impl WatchStream {
         let budget = &self.api.registry.budget;
         let mut chunk = replace(&mut self.frames, Frames::new(self.options.format)).take();
         if chunk.len() > 2 * CHUNK_BYTES {
-            let claim = budget.claim(Resource::Traffic, chunk.len()).ok()?;
+            let resource = budget.resource_for_watch(chunk.len())?;
+            let claim = budget.claim_anyway(resource, chunk.len());
             chunk = holding(chunk, claim);
         }
         budget.yield_to_others().await;
@@ -304,7 +306,7 @@ impl WatchStream {
     /// Applies a change to the names of a name watch, and prepares the added names' initial state.
     async fn change_names(&mut self, change: NameChangeBody) -> Result<(), ApiError> {
         let Some(watch) = &mut self.names else { return Ok(()) };
-        let (names, added) = watch.apply(&self.api, change)?;
+        let (names, added) = watch.apply(&self.api.registry.budget, change);
         // As at the start of a watch, subscribe before reading.
         self.subscription.iter().for_each(|it| it.set_names(names.clone()));
         self.changes.feed.set_names(names.clone());
@@ -343,7 +345,8 @@ fn step_within(api: &Api, span: Duration) -> Instant {
 }
 
 /// Registers the watcher as a subscriber. Call this before reading the initial state, so that a
-/// drain at a later revision cannot miss the watcher.
+/// drain at a later revision cannot miss the watcher. Call it before checking quotas too, so that a
+/// drain waits for a watcher that was rejected.
 fn subscribe(api: &Api, options: &WatchOptions) -> Option<Subscription> {
     let id = options.subscriber.clone();
     api.subscribe(Protocol::WATCH, &options.interest, id, options.subscriber_app.clone())

@@ -43,9 +43,9 @@ const LAST_EVENT_ID: &str = "last-event-id";
 
 pub(super) fn routes() -> Routes {
     routes! {
-        GET "/v1/watch" => watch;
-        POST "/v1/subscribers/{id}/watch" => watch_names [only_reads];
-        PATCH "/v1/subscribers/{id}/watch" => change_names [is_frequent];
+        GET "/v1/watch" => watch [has_reserve];
+        POST "/v1/subscribers/{id}/watch" => watch_names [has_reserve, only_reads];
+        PATCH "/v1/subscribers/{id}/watch" => change_names [has_reserve, is_frequent];
     }
 }
 

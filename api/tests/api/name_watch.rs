@@ -7,7 +7,7 @@ use http::Request;
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
-use crate::access::secured;
+use crate::access::{digest, secured};
 use crate::support::{Server, Stream};
 
 const WATCH: &str = "/v1/subscribers/s/watch";
@@ -81,6 +81,51 @@ async fn a_change_needs_an_open_watch_and_the_next_number_and_may_be_retried() {
     assert_eq!(change(&server, json!({"sequence": 7, "add": too_many})).await, 400);
     drop(stream);
     assert_eq!(change(&server, json!({"sequence": 7})).await, 404);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_change_beyond_the_limit_or_the_quota_adds_no_names_and_the_watch_goes_on() {
+    let names = |range: std::ops::Range<u32>| Vec::from_iter(range.map(|it| it.to_string()));
+    for (quota, more, why) in [(2, 200..400, "quota watches=2"), (999, 200..12_001, "12000")] {
+        let server = secured();
+        let token = server.token("host", "secret", &["read *"]).await;
+        let body =
+            json!({"grants": ["read *"], "quotas": {"watches": quota}, "sha256": digest(&token)});
+        server.as_admin("PUT /v1/tokens/host", body).await;
+        let mut stream = open(&server, &token, json!({"sequence": 1, "add": names(0..200)})).await;
+        until_loaded(&mut stream).await;
+        let mut change = async |body: Value| {
+            server.call_as(&token, &format!("PATCH {WATCH}"), &body.to_string()).await;
+            let (seen, end) = until_loaded(&mut stream).await;
+            (seen, end["names"]["rejected"].as_str().map(String::from))
+        };
+
+        register(&server, "200", "a").await;
+        let (seen, rejected) = change(json!({"sequence": 2, "add": names(more)})).await;
+        assert!(
+            seen == "|" && rejected.as_ref().is_some_and(|it| it.contains(why)),
+            "{rejected:?}"
+        );
+        register(&server, "0", "a").await;
+        register(&server, "200", "b").await;
+        let fitting = change(json!({"sequence": 3, "add": ["200"]})).await;
+        assert_eq!(fitting, ("0/a | 200/a 200/b".into(), None));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_name_finds_its_app_in_any_case_whatever_other_apps_exist() {
+    let server = secured();
+    register(&server, "PaymentService", "a").await;
+    for similar in ["PAYM", "PAYm", "PAyM", "PAym"] {
+        for end in ["ENT-other", "ENt-other", "Ent-other"] {
+            register(&server, &format!("{similar}{end}"), "a").await;
+        }
+    }
+    let token = server.token("host", "secret", &["read Payment*", "read NewApp"]).await;
+    let body = json!({"sequence": 1, "add": ["PaymentService", "newapp", "pay"]});
+    let (seen, end) = until_loaded(&mut open(&server, &token, body).await).await;
+    assert_eq!((seen.as_str(), &end["names"]["denied"]), ("| PaymentService/a", &json!(["pay"])));
 }
 
 #[tokio::test(start_paused = true)]

@@ -186,6 +186,33 @@ async fn an_idle_watch_of_many_apps_counts_as_several_watches_and_has_no_bytes_i
 }
 
 #[tokio::test(start_paused = true)]
+async fn unfinished_bodies_do_not_keep_changes_from_watches() {
+    let server = secured();
+    let a = server.team("a", json!({"bytes_in_flight": 100_000})).await;
+    let body = stream::iter([Ok(Bytes::from(vec![b' '; 200_000]))]).chain(stream::pending());
+    let body = Body::from_stream::<stream::BoxStream<Result<_, Infallible>>>(body.boxed());
+    let mut unfinished = server.send(request(&a, "POST /v1/instances:batch", body)).boxed_local();
+    assert!(is_waiting(&mut unfinished).await);
+    assert_over(&server.call_as(&a, "GET /v1/apps/a-pay", "").await, "bytes_in_flight");
+
+    let mut plain = request(&a, "GET /v1/watch?app=a-pay&subscriber=p", Body::empty());
+    plain.headers_mut().insert("accept", "application/x-ndjson".parse().expect("a header"));
+    let names = request(&a, "POST /v1/subscribers/n/watch", r#"{"sequence":1}"#.into());
+    let mut streams = [server.open(plain).await, server.open(names).await];
+    streams[1].some(2).await;
+    server.succeeds(&a, "PATCH /v1/subscribers/n/watch", r#"{"sequence":2,"add":["a-pay"]}"#).await;
+    for stream in &mut streams {
+        stream.some(2).await;
+    }
+    let large = json!({"payload": "QUFB".repeat(20_000)});
+    server.as_admin(&format!("PUT {INSTANCE}"), large).await;
+    for stream in &mut streams {
+        let lines = stream.some(2).await;
+        assert!(lines.contains(r#""id":"one""#), "{lines}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn unfinished_bodies_block_neither_heartbeats_nor_health_nor_other_tokens() {
     let server = secured();
     let a = server.team("a", json!({"bytes_in_flight": 100_000})).await;
@@ -477,6 +504,9 @@ async fn a_connection_counts_for_its_token_and_is_in_use_only_while_the_token_is
     assert_eq!(status(&first, read).await, 200);
     assert_eq!(status(&first, read).await, 200);
     assert_eq!(status(&second, read).await, 429);
+    assert_eq!(status(&second, "GET /v1/watch?app=a-pay&subscriber=s").await, 429);
+    let subscribers = server.as_admin("GET /v1/apps/a-pay/subscribers", Value::Null).await.json();
+    assert_eq!(subscribers["subscribers"][0]["id"], "s", "a drain waits for the rejected watch");
     assert_eq!(status(&second, &format!("GET {INSTANCE}")).await, 200);
     assert_eq!(status(&second, &format!("PUT {INSTANCE}/heartbeat")).await, 200);
     assert_eq!((first.is_set(), second.is_set()), (true, false));

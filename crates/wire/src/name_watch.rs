@@ -83,6 +83,10 @@ pub struct NamesView {
     /// The names, in lower case, for which the token may not find out whether an app exists.
     #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>))]
     pub denied: Vec<AppName>,
+    /// Present if the request has added none of its names, because the watch would exceed its limit
+    /// of names or the token's quota of watches. Says which. The other names are still watched.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rejected: Option<String>,
     /// An opaque value that identifies the cluster and the token's grants. A watch can resume only
     /// if both are unchanged.
     pub fingerprint: String,

@@ -149,6 +149,12 @@ impl CacheDriver {
             Effect::WatchTransition { from, to } => {
                 tracing::debug!(datacenter, from, to, "cache watch changed state");
             }
+            Effect::NoRoom(error) => tracing::error!(
+                datacenter,
+                error,
+                "the node rejects further names, so queries for apps that are not cached fail; \
+                 raise the limit. The cached apps still get updates"
+            ),
             Effect::Overflowed(evicted) => tracing::warn!(
                 datacenter,
                 evicted,

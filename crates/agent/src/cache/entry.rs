@@ -16,7 +16,7 @@ pub(super) enum State {
     /// The name has been queried, but not loaded yet.
     #[default]
     Requested,
-    /// The name could not be loaded, because of an outage.
+    /// The name could not be loaded, because of an outage or a limit of the node.
     Unavailable,
     /// During an outage, a stale read has found these apps. The name is not watched.
     Unconfirmed(Apps),

@@ -28,6 +28,8 @@ use tokio::time::Instant;
 use super::acks::{Acks, Report};
 use super::app::Change;
 use super::entry::{Entry, State};
+#[cfg(test)]
+pub(super) use reads::Found;
 pub(crate) use reads::Stats;
 pub(super) use reads::{Query, Read};
 
@@ -139,6 +141,8 @@ pub(super) enum Effect {
     },
     /// This many names with apps were evicted to stay within [`CACHED_MAX`].
     Overflowed(usize),
+    /// The node has begun to reject new names, for this reason.
+    NoRoom(String),
 }
 
 /// The state of the watch. `adding` holds the names that the request in flight adds.
@@ -214,6 +218,8 @@ pub(super) struct Machine {
     slow_loads: u32,
     /// Why the watch could not be opened, and the number of that request. Cleared once it works.
     failure: Option<(Unknown, u64)>,
+    /// Why the node has rejected the last names that were added.
+    no_room: Option<Unknown>,
     /// When a node last confirmed that the cache is up to date.
     confirmed_at: Option<Instant>,
     started_at: Instant,
@@ -274,6 +280,7 @@ impl Machine {
             connect_began_at: now,
             slow_loads: 0,
             failure: None,
+            no_room: None,
             confirmed_at: None,
             started_at: now,
             grace_ran_at: now,

@@ -7,7 +7,7 @@
 //! | `pin NAME`, `poll [NAME]`, `invalidate`, `datacenter` | the other things that readers do |
 //! | `load NAME…` | reads the names, and responds to each request with an app for each name |
 //! | `connected`, `disconnected`, `fail unreachable\|rejected` | events of the watch |
-//! | `state REVISION [reloaded] [restored=REVISION] [denied=NAME] OBJECT…` | an initial state |
+//! | `state REVISION [reloaded] [restored=REVISION] [denied=NAME] [rejected] OBJECT…` | an initial state |
 //! | `put REVISION OBJECT…`, `delete REVISION OBJECT…`, `expire REVISION OBJECT…` | changes |
 //! | `bookmark REVISION`, `ack-request REVISION` | markers |
 //! | `stale REVISION OBJECT…`, `stale none` | the result of a stale read |
@@ -220,10 +220,12 @@ impl World {
     fn initial_state(&mut self, words: &[&str]) -> InitialState {
         let mut reloaded = false;
         let mut denied = Vec::new();
+        let mut rejected = None;
         let mut changes = Vec::new();
         for word in words {
             match word.split_once('=') {
                 None if *word == "reloaded" => reloaded = true,
+                None if *word == "rejected" => rejected = Some("over quota".into()),
                 Some(("restored", revision)) => self.began_after = revision.parse().unwrap(),
                 Some(("denied", name)) => denied.push(app(name)),
                 _ => {
@@ -240,6 +242,7 @@ impl World {
             sequence: self.sequence,
             reloaded,
             denied,
+            rejected,
             fingerprint: format!("f{}", self.began_after),
             datacenter: "dc1".into(),
         };
@@ -326,6 +329,7 @@ impl World {
                 }
                 Effect::Disconnect => self.print("disconnect".into()),
                 Effect::ReadStale(names) => self.print(format!("stale read of {}", list(&names))),
+                Effect::NoRoom(why) => self.print(format!("no room: {why}")),
                 Effect::CollectCallers => wants_callers = true,
                 Effect::Acknowledge(ack) => self.print(describe_ack(&ack)),
                 Effect::Overflowed(count) => self.print(format!("overflowed by {count}")),

@@ -117,9 +117,12 @@ impl Machine {
         entry.queried_at = now;
         match entry.state {
             State::Unavailable if now < entry.updated_at + RETRY_AFTER => {
-                return wait_or_fail(failure);
+                return wait_or_fail(failure.or(self.no_room.as_ref()));
             }
             State::Requested | State::Unavailable => {
+                // The node had no room for the name, so try again.
+                self.has_new_names |=
+                    matches!((&entry.state, &self.watch), (State::Unavailable, Watch::Current));
                 self.wants_stale_read = true;
                 return wait_or_fail(rejection);
             }

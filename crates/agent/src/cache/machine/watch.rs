@@ -132,7 +132,8 @@ impl Machine {
             position: revision,
             fingerprint: names.fingerprint,
         };
-        let added = BTreeSet::from_iter(if is_response { self.take_adding() } else { Vec::new() });
+        let added =
+            if is_response { self.take_added(names.rejected, now) } else { BTreeSet::new() };
         let watched = self.entries.iter().filter(|(_, it)| names.reloaded && it.state.is_watched());
         let covered = Vec::from_iter(watched.map(|(name, _)| name).chain(&added).cloned());
         let denied = BTreeSet::from_iter(names.denied);
@@ -172,6 +173,25 @@ impl Machine {
             self.caught_up(now);
         }
         self.confirm(revision, now);
+    }
+
+    /// Takes the names of the request that the node has responded to, unless it has `rejected` them.
+    /// Readers then fail for a while, and the next one requests its name again.
+    fn take_added(&mut self, rejected: Option<String>, now: Instant) -> BTreeSet<AppName> {
+        let names = self.take_adding();
+        let Some(why) = rejected else {
+            self.no_room.take_if(|_| !names.is_empty());
+            return BTreeSet::from_iter(names);
+        };
+        let error = Unknown::Unreachable(format!("the watch has no room for more names: {why}"));
+        if self.no_room.replace(error).is_none() {
+            self.effects.push(Effect::NoRoom(why));
+        }
+        self.misses.charge(now, MISS_EVERY);
+        for name in names {
+            self.set_state(&name, State::Unavailable, Revision(0), now);
+        }
+        BTreeSet::new()
     }
 
     fn caught_up(&mut self, now: Instant) {
