@@ -109,13 +109,15 @@ impl Checker {
 
     /// Checks that a caller's cached instance list, `ids`, is recent enough (invariant L7). The
     /// `nodes` argument lists the nodes that the caller is configured with, and `gaps` the periods
-    /// of more than a lease in which no node confirmed its list.
+    /// of more than a lease in which no node confirmed its list. `compacts_early` says whether
+    /// the nodes retain so few changes that a watch can miss some without such a gap.
     pub fn chooses_from(
         &self,
         who: &str,
         ids: &BTreeSet<String>,
         nodes: &[Host],
         gaps: &[Range<Duration>],
+        compacts_early: bool,
     ) {
         let seen = self.0.lock();
         if !seen.callers.majority().is_some_and(|it| nodes.iter().any(|node| it.contains(node))) {
@@ -125,7 +127,9 @@ impl Checker {
         for (revision, step) in seen.log.iter().rev() {
             let served = BTreeSet::from_iter(serving(step).cloned());
             if served.difference(ids).all(|id| seen.may_hide(id, *revision, gaps))
-                && ids.difference(&served).all(|id| seen.may_retain(id, *revision, gaps))
+                && ids
+                    .difference(&served)
+                    .all(|id| seen.may_retain(id, *revision, gaps, compacts_early))
             {
                 return;
             }
@@ -169,7 +173,13 @@ impl Seen {
 
     /// Returns whether a caller with these gaps may still list the instance `id`, which is not in
     /// service at `revision`.
-    fn may_retain(&self, id: &str, revision: u64, gaps: &[Range<Duration>]) -> bool {
+    fn may_retain(
+        &self,
+        id: &str,
+        revision: u64,
+        gaps: &[Range<Duration>],
+        compacts_early: bool,
+    ) -> bool {
         let gaps = self.gaps_with_grace(gaps);
         if gaps.is_empty() {
             return false;
@@ -186,7 +196,11 @@ impl Seen {
             // The node that last confirmed the list may have lagged behind.
             gap.start <= left.time + LEASE && left.time <= gap.end
         };
-        matches!(left.write, Write::Evict { .. }) || gaps.iter().any(is_missed)
+        let is_deleted =
+            !self.log[&revision].records.contains_key(&Record::new("instance", CALLED, id));
+        matches!(left.write, Write::Evict { .. })
+            || gaps.iter().any(is_missed)
+            || (compacts_early && is_deleted)
     }
 }
 

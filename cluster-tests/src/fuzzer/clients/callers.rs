@@ -91,7 +91,8 @@ impl FuzzClient {
                 self.checker.called(&who, &chosen.id, chosen.incarnation.0);
             }
             let ids = cache.instances().into_iter().map(|it| it.id.to_string());
-            self.checker.chooses_from(&who, &ids.collect(), &nodes, &gaps);
+            let compacts_early = probe.has_shrunk("watch_cache_size");
+            self.checker.chooses_from(&who, &ids.collect(), &nodes, &gaps, compacts_early);
             self.progressed(Job::Call);
         }
     }
