@@ -27,7 +27,7 @@ API_PORT, PEER_PORT, FIRST_DNS_PORT = 17401, 17501, 18000
 NODES = [f"127.0.0.1:{API_PORT + number}" for number in range(3)]
 QUERIES = 20_000
 CHANGES = 200
-FOLLOWED_APPS, ADDED_APPS = 200, 40
+FOLLOWED_APPS, ADDED_APPS, ADDING_AGENTS = 200, 20, 20
 
 
 def cpu_ms(pids: list[int]) -> float:
@@ -155,16 +155,22 @@ def measure(roster: str, count: int, directory: Path, stack: ExitStack) -> dict[
         "Memory of a node": f"{resident_mib(nodes) / 3:.0f} MiB",
     }
 
+    # Several agents take turns, so that the result is large compared to the nodes' idle time.
+    ports = [FIRST_DNS_PORT + number for number in range(min(count, ADDING_AGENTS))]
+
     def add_apps(numbers: range, pause: float) -> None:
         for number in numbers:
-            resolve(FIRST_DNS_PORT, f"app-{number}")
-            time.sleep(pause)
+            for port in ports:
+                resolve(port, f"app-{number}")
+                time.sleep(pause / len(ports))
+        time.sleep(1)
 
     add_apps(range(FOLLOWED_APPS), 0)
     time.sleep(10)
     further = range(FOLLOWED_APPS, FOLLOWED_APPS + ADDED_APPS)
     added, _ = cost(nodes, lambda: add_apps(further, 0.25), idle(nodes, 30))
-    return results | {f"Adding an app to {FOLLOWED_APPS}: CPU time of the nodes": f"{added / ADDED_APPS:.2f} ms"}
+    per_app = added / ADDED_APPS / len(ports)
+    return results | {f"Adding an app to {FOLLOWED_APPS}: CPU time of the nodes": f"{per_app:.2f} ms"}
 
 
 def main() -> None:
