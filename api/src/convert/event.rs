@@ -2,8 +2,9 @@
 //! stream that report progress or the end of the stream.
 
 use std::borrow::Cow;
+use std::mem::take;
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{BufMut, Bytes};
 use roster_registry::catalog::State;
 use roster_registry::events::{
     Change, Event, InstanceState, Kind, Notification, NotificationPosition, Reason,
@@ -181,6 +182,11 @@ fn json(line: &impl Serialize) -> Bytes {
     serde_json::to_vec(line).unwrap_or_default().into()
 }
 
+/// Like [`json`], but appends to `bytes`.
+fn write_json(bytes: &mut Vec<u8>, line: &impl Serialize) {
+    drop(serde_json::to_writer(bytes, line));
+}
+
 /// Returns the reason from an event that ends or deletes an object, or `None` for other events.
 fn reason(event: &Event) -> Option<&Reason> {
     match event {
@@ -279,12 +285,12 @@ impl Format {
 /// next chunk of the response body.
 pub(crate) struct Frames {
     format: Format,
-    bytes: BytesMut,
+    bytes: Vec<u8>,
 }
 
 impl Frames {
     pub fn new(format: Format) -> Self {
-        Self { format, bytes: BytesMut::new() }
+        Self { format, bytes: Vec::new() }
     }
 
     pub fn len(&self) -> usize {
@@ -296,14 +302,14 @@ impl Frames {
     }
 
     pub fn take(&mut self) -> Bytes {
-        self.bytes.split().freeze()
+        take(&mut self.bytes).into()
     }
 
     /// Writes an event of a watch's initial state, with the revision of the object's last change.
     /// The event gets no SSE id, because clients cannot resume in the middle of the initial state.
     pub fn initial_event(&mut self, revision: Revision, kind: Kind, put: &Event) {
         if let Some(view) = event_view(revision, None, kind, put) {
-            self.frame(view.action.as_str(), Id::Keep, &json(&view));
+            self.frame(view.action.as_str(), Id::Keep, |bytes| write_json(bytes, &view));
         }
     }
 
@@ -318,24 +324,20 @@ impl Frames {
         if matched.matching == Matching::Now {
             let encode = || view().map_or_else(Bytes::new, |view| json(&view));
             let line = change.serialized(notification, last, encode);
-            self.frame(action(notification.event).as_str(), id, &line);
+            self.frame(action(notification.event).as_str(), id, |bytes| bytes.put_slice(&line));
         } else if let Some(view) = view() {
             let reason = Some("unmatched".into());
             let detail = Some("no longer matches the filter".into());
             let view = EventView { action: Action::Delete, value: None, reason, detail, ..view };
-            self.frame(view.action.as_str(), id, &json(&view));
+            self.frame(view.action.as_str(), id, |bytes| write_json(bytes, &view));
         }
     }
 
     pub fn mark(&mut self, mark: &Mark) {
-        self.frame(mark.kind().as_str(), mark.id(), &json(&mark.view()));
+        self.frame(mark.kind().as_str(), mark.id(), |bytes| write_json(bytes, &mark.view()));
     }
 
-    fn frame(&mut self, name: &str, id: Id, json: &[u8]) {
-        /// Upper bound on the bytes of SSE framing around the JSON: field names, newlines, and the
-        /// longest possible revision as the id.
-        const OVERHEAD: usize = 64;
-        self.bytes.reserve(json.len() + name.len() + OVERHEAD);
+    fn frame(&mut self, name: &str, id: Id, write_data: impl FnOnce(&mut Vec<u8>)) {
         if self.format == Format::Sse {
             self.bytes.put_slice(b"event: ");
             self.bytes.put_slice(name.as_bytes());
@@ -346,7 +348,7 @@ impl Frames {
             }
             self.bytes.put_slice(b"\ndata: ");
         }
-        self.bytes.put_slice(json);
+        write_data(&mut self.bytes);
         self.bytes.put_slice(if self.format == Format::Sse { b"\n\n" } else { b"\n" });
     }
 }

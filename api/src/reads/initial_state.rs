@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use roster_probes::limit;
-use roster_registry::catalog::{App, Catalog};
+use roster_registry::catalog::{App, Catalog, Instance};
 use roster_registry::events::{Address, Event, InstanceState, Kind, Kinds};
 use roster_registry::eviction::Scope;
 use roster_registry::names::{
@@ -31,6 +31,9 @@ pub(crate) const CHUNK_BYTES: usize = 32 * 1024;
 
 /// Maximum time to spend on one chunk of the initial state, even if the chunk is still small.
 const CHUNK_TIME: Duration = Duration::from_millis(50);
+
+/// Maximum number of instances to write between two checks of the time. They share one lookup.
+const INSTANCES_PER_STEP: usize = 32;
 
 /// An initial state that a watch has not finished sending.
 pub(crate) struct InitialState {
@@ -188,10 +191,10 @@ impl<'a> Writer<'a> {
         let mut timer = YieldTimer::within(Duration::MAX);
         // A selective filter may take long to fill a chunk. The time bound lets the token's other
         // work run between chunks.
-        while self.frames.len() < limit!(CHUNK_BYTES) && began.elapsed() < CHUNK_TIME {
+        while !self.is_full() && began.elapsed() < CHUNK_TIME {
             let _ = timer.maybe_yield().await;
             let written = self.write_next_ring()
-                || self.write_next_instance()
+                || self.write_next_instances()
                 || self.write_next_document()
                 || self.write_next_assignment()
                 || self.write_next_app()
@@ -203,6 +206,10 @@ impl<'a> Writer<'a> {
             }
         }
         false
+    }
+
+    fn is_full(&self) -> bool {
+        self.frames.len() >= limit!(CHUNK_BYTES)
     }
 
     fn wants(&self, kind: Kind) -> bool {
@@ -256,28 +263,37 @@ impl<'a> Writer<'a> {
         true
     }
 
-    /// Writes the app's next instance to the watch stream. If a shard represents that instance,
-    /// also writes the shard. Returns false if no instances are left.
-    fn write_next_instance(&mut self) -> bool {
+    /// Writes the app's next instances, at most [`INSTANCES_PER_STEP`]. Returns false if no
+    /// instances are left.
+    fn write_next_instances(&mut self) -> bool {
         if !self.wants(Kind::Instance) && !self.wants(Kind::Shard) {
             return false;
         }
         let Some((name, app)) = self.app() else { return false };
         let after = self.position.id.as_ref();
-        let next = match &self.options.interest.id {
-            None => {
-                let from = after.map_or(Unbounded, Excluded);
-                app.instances.range::<_, InstanceId>((from, Unbounded)).next()
+        if let Some(id) = &self.options.interest.id {
+            let only = app.instances.get_key_value(id.as_str()).filter(|_| after.is_none());
+            return only.map(|(id, instance)| self.write_instance(name, id, instance)).is_some();
+        }
+        let count = if self.options.wanted.is_costly() { 1 } else { INSTANCES_PER_STEP };
+        let from = after.map_or(Unbounded, Excluded);
+        let mut has_written = false;
+        for (id, instance) in app.instances.range::<_, InstanceId>((from, Unbounded)).take(count) {
+            self.write_instance(name, id, instance);
+            has_written = true;
+            if self.is_full() {
+                break;
             }
-            Some(id) => app.instances.get_key_value(id.as_str()).filter(|_| after.is_none()),
-        };
-        let Some((id, instance)) = next else { return false };
-        let revision = instance.revision;
-        let incarnation = Revision(instance.incarnation.0);
-        let key = InstanceKey::new(name.clone(), id.clone());
-        let state = self.catalog.state_of(&key);
+        }
+        has_written
+    }
+
+    /// Writes an instance, and the shard that represents it, as far as the watch selects them.
+    fn write_instance(&mut self, app: &AppName, id: &InstanceId, instance: &Arc<Instance>) {
+        let key = InstanceKey::new(app.clone(), id.clone());
+        let state = self.catalog.state_of_live(&key, instance);
         let wanted = &self.options.wanted;
-        let matches = wanted.is_all() || wanted.matches(name, id, instance, state.as_str());
+        let matches = wanted.is_all() || wanted.matches(app, id, instance, state.as_str());
         let ttl_ms = self.catalog.session(instance.session).map_or(0, |session| session.ttl_ms());
         let now = InstanceState { instance: instance.clone(), state };
         let put = Event::InstancePut {
@@ -288,13 +304,12 @@ impl<'a> Writer<'a> {
             override_reason: SmolStr::default(),
         };
         if self.wants(Kind::Instance) && matches {
-            self.frames.initial_event(revision, Kind::Instance, &put);
+            self.frames.initial_event(instance.revision, Kind::Instance, &put);
         }
         if self.wants(Kind::Shard) {
-            self.frames.initial_event(incarnation, Kind::Shard, &put);
+            self.frames.initial_event(Revision(instance.incarnation.0), Kind::Shard, &put);
         }
         self.position.id = Some(id.clone());
-        true
     }
 
     /// Writes the app's next document; returns false if there is none.

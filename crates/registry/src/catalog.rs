@@ -523,6 +523,11 @@ impl Catalog {
         }
     }
 
+    /// Like [`Self::state_of`], for a caller that already has the instance `live` of `key`.
+    pub fn state_of_live(&self, key: &InstanceKey, live: &Instance) -> State {
+        self.overrides.get(key).map_or_else(|| live.own_state(&self.suspects), |it| it.state.into())
+    }
+
     fn is_suspect(&self, key: &InstanceKey) -> bool {
         let session = |live: &Arc<Instance>| self.suspects.contains(&live.session);
         !self.suspects.is_empty() && self.instance(key).is_some_and(session)
