@@ -50,12 +50,4 @@ jobs:
         with:
           persist-credentials: false
           fetch-depth: 0
-      - name: Find the last release
-        id: last
-        run: |
-          tag=$(git tag --list 'v[0-9]*' --merged HEAD --sort -version:refname | head -n 1)
-          echo "tag=$tag" >>"$GITHUB_OUTPUT"
-      - if: steps.last.outputs.tag != ''
-        run: cargo xtask upgrade "$TAG"
-        env:
-          TAG: ${{ steps.last.outputs.tag }}
+      - run: cargo xtask upgrade

@@ -194,7 +194,7 @@ pub const CHORES: &[Task] = &[
     ),
     task(
         "upgrade",
-        "Test an upgrade under load from COMMIT, and the rollback",
+        "Test an upgrade under load from the last release or COMMIT, and the rollback",
         "crates/xtask/upgrade",
     ),
     task(
