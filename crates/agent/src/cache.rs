@@ -8,7 +8,7 @@
 //! driver     the task that performs the state machine's effects and feeds it events
 //! reader     the handle through which servers read, and wait for data
 //! machine    the state machine: the watch, and which names it needs. No I/O and no clock
-//!            (`reads`, `watch`, `outages` and `periodic` below it have its transitions)
+//!            (begin with `interface`, `state` and `step` below it)
 //! acks       its part that acknowledges changes, so that drains can complete (invariant S20)
 //! entry      the state of one name
 //! app        the instances of one app, and the grace period after an outage

@@ -20,15 +20,15 @@ use tokio::time::Instant;
 use super::listing::{Instances, Listed, Policy};
 
 /// The apps that match one name.
-pub(super) type Apps = BTreeMap<AppName, App>;
+pub(crate) type Apps = BTreeMap<AppName, App>;
 
 /// A change to an app, from a watch event.
-pub(super) struct Change {
+pub(crate) struct Change {
     pub app: AppName,
     pub kind: ChangeKind,
 }
 
-pub(super) enum ChangeKind {
+pub(crate) enum ChangeKind {
     /// The app was created, or its policy was set. `None` if the policy cannot be parsed.
     PutApp(Option<Policy>),
     DeleteApp(Cause),
@@ -38,7 +38,7 @@ pub(super) enum ChangeKind {
 
 /// The reason why an app or an instance was deleted.
 #[derive(Clone, Copy, PartialEq)]
-pub(super) enum Cause {
+pub(crate) enum Cause {
     /// A client or an operator requested it.
     Request,
     /// The cluster deleted it after a timeout, or with its token. It may still be healthy.
@@ -46,7 +46,7 @@ pub(super) enum Cause {
 }
 
 #[derive(Clone, Default, Serialize, Deserialize)]
-pub(super) struct App {
+pub(crate) struct App {
     pub policy: Policy,
     /// The instances as the cluster has them.
     instances: Instances,

@@ -12,7 +12,7 @@ use super::app::{App, Apps};
 use super::listing::{Listing, LocalOverlay, LocalServices};
 
 #[derive(Clone, Default, Serialize, Deserialize)]
-pub(super) enum State {
+pub(crate) enum State {
     /// The name has been queried, but not loaded yet.
     #[default]
     Requested,
@@ -78,7 +78,7 @@ impl State {
     }
 }
 
-pub(super) struct Entry {
+pub(crate) struct Entry {
     pub state: State,
     /// The revision at which `state` was last set.
     pub changed: Revision,

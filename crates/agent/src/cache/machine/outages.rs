@@ -7,7 +7,8 @@ use std::time::Duration;
 use roster_client::Revision;
 use tokio::time::Instant;
 
-use super::{Effect, InitialState, MISS_EVERY, Machine, RETRY_AFTER};
+use super::interface::{Effect, InitialState, RETRY_AFTER};
+use super::state::{MISS_EVERY, Machine};
 use crate::cache::app;
 use crate::cache::entry::State;
 

@@ -11,7 +11,8 @@ use roster_wire::scalar::Millis;
 use roster_wire::subscriber::{BOOKMARK_EVERY, CallerBody, LEASE};
 use tokio::time::Instant;
 
-use super::{CACHED_MAX, Effect, FIRST_WAIT, MISS_EVERY, Machine, size};
+use super::interface::{CACHED_MAX, Effect, FIRST_WAIT};
+use super::state::{MISS_EVERY, Machine, size};
 use crate::cache::acks::{Report, apps_of};
 use crate::cache::entry::{Entry, State};
 

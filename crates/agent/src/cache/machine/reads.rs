@@ -7,7 +7,8 @@ use roster_registry::names::AppName;
 use roster_wire::subscriber::LEASE;
 use tokio::time::Instant;
 
-use super::{Effect, FIRST_WAIT, Freshness, Machine, RETRY_AFTER, Unknown, Watch};
+use super::interface::{Effect, FIRST_WAIT, Freshness, RETRY_AFTER, Unknown};
+use super::state::{Machine, Watch};
 use crate::cache::entry::{Entry, State};
 
 /// Maximum time that a reader waits for a read barrier if the cache has data.
@@ -15,21 +16,21 @@ const REFRESH_WAIT: Duration = Duration::from_millis(500);
 
 /// A read that may have to wait.
 #[derive(Clone, Copy)]
-pub(in crate::cache) struct Query {
+pub(crate) struct Query {
     freshness: Freshness,
     /// The number of the request whose response makes the cache fresh enough.
     sequence: u64,
     began_at: Instant,
 }
 
-pub(in crate::cache) enum Read<'a> {
+pub(crate) enum Read<'a> {
     Ready(Found<'a>),
     Failed(Unknown),
     /// Try again after the next step, or at this time.
     Wait(Instant),
 }
 
-pub(in crate::cache) struct Found<'a> {
+pub(crate) struct Found<'a> {
     pub entry: &'a mut Entry,
     /// See [`Machine::stale_for`].
     pub stale_for: Option<Duration>,

@@ -11,9 +11,8 @@ use roster_wire::scalar::Integer;
 use roster_wire::subscriber::{LEASE, SILENCE_MAX};
 use tokio::time::Instant;
 
-use super::{
-    Cluster, Effect, InitialState, MISS_EVERY, Machine, RETRY_AFTER, Unknown, Watch, size,
-};
+use super::interface::{Effect, InitialState, RETRY_AFTER, Unknown};
+use super::state::{Cluster, MISS_EVERY, Machine, Watch, size};
 use crate::cache::acks::Report;
 use crate::cache::app::{self, Change};
 use crate::cache::entry::State;
