@@ -137,7 +137,7 @@ impl Identity {
                 }
                 Err(ApiError::unauthenticated(format!(
                     "this secret of token \"{name}\" has expired; use the token's newer secret, or \
-                     create one with `roster token rotate {name}`"
+                     create one with `roster token rotate {name} --expires 90d`"
                 )))
             }
         }
