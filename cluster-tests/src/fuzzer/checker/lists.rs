@@ -21,12 +21,18 @@ pub struct AgentList {
     name: String,
     app: &'static str,
     ttl: Duration,
-    /// For each listed instance, the number of confirmed responses that had it.
-    listed: BTreeMap<String, u32>,
+    listed: BTreeMap<String, Listed>,
     /// The time of the last response that a node had confirmed within a lease.
     confirmed_at: Duration,
     /// The periods in which the responses were stale instead.
     stale: Vec<Range<Duration>>,
+}
+
+/// An instance in an agent's list.
+struct Listed {
+    since: Duration,
+    /// The number of confirmed responses that had the instance.
+    responses: u32,
 }
 
 impl AgentList {
@@ -44,7 +50,7 @@ impl AgentList {
 
     /// Forgets the instances that a killed agent may not have persisted.
     pub fn killed(&mut self) {
-        self.listed.retain(|_, responses| *responses >= PERSISTED_AFTER);
+        self.listed.retain(|_, listed| listed.responses >= PERSISTED_AFTER);
     }
 
     /// Forgets all instances, because the agent's persisted cache is lost.
@@ -70,7 +76,10 @@ impl AgentList {
         match age {
             Some(age) if age < LEASE => {
                 self.confirmed_at = now();
-                ids.iter().for_each(|id| *self.listed.entry(id.clone()).or_default() += 1);
+                for id in ids {
+                    let new = Listed { since: now(), responses: 0 };
+                    self.listed.entry(id.clone()).or_insert(new).responses += 1;
+                }
             }
             Some(_) => match self.stale.last_mut().filter(|it| it.start >= self.confirmed_at) {
                 Some(period) => period.end = now(),
@@ -91,8 +100,9 @@ impl AgentList {
         let last_loss =
             steps.clone().zip(steps.clone().skip(1)).find(|(new, old)| serves(old) && !serves(new));
         let Some((loss, _)) = last_loss else { return false };
-        // Only a gap that began before the loss begins a grace period. Later ones just pause it.
-        let gap = self.stale.iter().rfind(|period| period.start <= loss.time + LEASE);
+        // Only a gap between the listing and the loss begins a grace period. Later ones just pause it.
+        let listed = self.listed[id].since..=loss.time + LEASE;
+        let gap = self.stale.iter().rfind(|period| listed.contains(&period.start));
         let mut gap_ended_at = gap.map_or(Duration::ZERO, |period| period.end);
         for (new, old) in steps.clone().zip(steps.skip(1)).take_while(|(it, _)| it.time >= oldest) {
             was_missing |= !serves(old);
