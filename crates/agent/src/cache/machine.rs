@@ -6,7 +6,7 @@
 //! watched names are at the same revision, the machine's `position`, and a response is also a read
 //! barrier for the names that were watched before.
 //!
-//! All names in this module are [`AppName::folded`].
+//! All names in this module are [folded](roster_registry::names::AppName::folded).
 
 mod interface;
 mod outages;

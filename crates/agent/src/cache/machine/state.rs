@@ -104,7 +104,7 @@ pub(crate) struct Machine {
     pub(super) first_sequence: u64,
     pub(super) sent: u64,
     pub(super) responded: u64,
-    /// The number of the request that reads with [`Freshness::Ordered`] wait for.
+    /// The number of the request that [ordered](super::interface::Freshness::Ordered) reads wait for.
     pub(super) ordered: u64,
     /// The highest request number that a reader needs a response to.
     pub(super) needed: u64,
