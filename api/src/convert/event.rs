@@ -288,6 +288,10 @@ pub(crate) struct Frames {
     bytes: Vec<u8>,
 }
 
+/// Upper bound on the bytes of SSE framing around the JSON: field names, newlines, and the longest
+/// possible revision as the id.
+const FRAMING_BYTES_MAX: usize = 64;
+
 impl Frames {
     pub fn new(format: Format) -> Self {
         Self { format, bytes: Vec::new() }
@@ -324,7 +328,10 @@ impl Frames {
         if matched.matching == Matching::Now {
             let encode = || view().map_or_else(Bytes::new, |view| json(&view));
             let line = change.serialized(notification, last, encode);
-            self.frame(action(notification.event).as_str(), id, |bytes| bytes.put_slice(&line));
+            let name = action(notification.event).as_str();
+            // Every watcher of the change gets here, so allocate only once.
+            self.bytes.reserve(line.len() + name.len() + FRAMING_BYTES_MAX);
+            self.frame(name, id, |bytes| bytes.put_slice(&line));
         } else if let Some(view) = view() {
             let reason = Some("unmatched".into());
             let detail = Some("no longer matches the filter".into());
