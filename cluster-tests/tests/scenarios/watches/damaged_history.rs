@@ -16,6 +16,9 @@ use crate::{newest_snapshot, three_nodes};
 /// (`--watch-cache-size`), so watches have to read the older ones from disk.
 const CHANGES: usize = 120;
 
+/// An offset in the history's file that lies within the first batch of changes.
+const WITHIN_FIRST_WRITE: usize = 150;
+
 fn little_in_memory() -> Plan {
     three_nodes().set("--watch-cache-size", 64).snapshot_every(40)
 }
@@ -67,7 +70,7 @@ async fn a_damaged_history_neither_stops_a_node_nor_hides_events() {
     let victim = followers[0];
     let reference = reference(&client, writer, &watch_history).await;
     let mut last = 0;
-    for damage in ["deleted", "flipped", "cut"] {
+    for damage in ["deleted", "first write flipped", "emptied", "flipped", "cut"] {
         let first = register(&client, writer, "pay", damage).await;
         for i in 0..CHANGES {
             last = register(&client, writer, "pay", &format!("i{}", i % 9)).await;
@@ -89,12 +92,9 @@ async fn a_damaged_history_neither_stops_a_node_nor_hides_events() {
         let log = cluster.last_log(victim);
         let warnings: Vec<_> = log.lines().filter(|line| warns_about_history(line)).collect();
         warnings.iter().for_each(|line| println!("  {line}"));
-        match damage {
-            "deleted" => assert!(
-                rejected > CHANGES / 4,
-                "only {rejected} requests for deleted events were rejected"
-            ),
-            _ => assert!(rejected == 0 || !warnings.is_empty(), "{damage}: no warning in the log"),
+        assert!(rejected == 0 || !warnings.is_empty(), "{damage}: no warning in the log");
+        if !matches!(damage, "flipped" | "cut") {
+            assert!(rejected > CHANGES / 4, "{damage}: only {rejected} requests were rejected");
         }
     }
     reference.ends_at(last).await;
@@ -111,13 +111,13 @@ fn do_damage(history: &Path, damage: &str, seed: &mut Seed) {
         let file = OpenOptions::new().write(true).open(&largest).expect("it can be opened");
         file.set_len(bytes).expect("it can be cut");
     };
-    // Damage the file only after its first quarter. A file that does not start with valid data
-    // counts as empty, and would not cause the expected warning.
-    let written = written(&largest);
-    let offset = written / 4 + seed.below(written * 3 / 4);
+    let anywhere = seed.below(written(&largest));
     match damage {
-        "flipped" => flip_a_bit(&largest, offset),
-        _ => cut_to(offset as u64),
+        // sled takes the damage for the end of its log, and opens without an error and without data.
+        "first write flipped" => flip_a_bit(&largest, WITHIN_FIRST_WRITE),
+        "emptied" => cut_to(0),
+        "flipped" => flip_a_bit(&largest, anywhere),
+        _ => cut_to(anywhere as u64),
     }
 }
 

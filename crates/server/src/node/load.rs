@@ -23,7 +23,6 @@ use tokio::time::Instant;
 use super::backup;
 use super::start_error::StartError;
 use super::startup_progress::StartupProgress;
-use crate::disk::identity::HISTORY_DIR;
 use crate::disk::space::DiskGuard;
 use crate::leader::Leader;
 use crate::leader::forward::Forward;
@@ -177,15 +176,8 @@ pub async fn open_disk(
     leases.begin(begins_at);
     watches.begin(begins_at);
     if let Some(limits) = node.config.history {
-        let dir = node.data.path().join(HISTORY_DIR);
-        if begins_at > state.catalog.clock().began_after && !dir.exists() {
-            tracing::warn!(
-                "no event history found in {}; starting a new one after revision {begins_at}. \
-                 `roster events` on this node shows no earlier changes; the state is not affected",
-                dir.display()
-            );
-        }
-        watches.keep_history(&volume, node.data.path(), limits, node.removal.clone());
+        let has_past = begins_at > state.catalog.clock().began_after;
+        watches.keep_history(&volume, node.data.path(), limits, has_past, node.removal.clone());
     }
     Ok(OpenedDisk { disk, leases, watches, volume })
 }

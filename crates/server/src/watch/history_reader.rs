@@ -157,7 +157,7 @@ mod tests {
             WatchLimits { watchers_max: 1, queue_changes_max: 1, queue_bytes_max: 1, cache };
         let watches = Watches::new(limits, Handle::current(), CancellationToken::new());
         let unlimited = HistoryLimits { bytes_max: u64::MAX, age_max_ms: u64::MAX };
-        watches.keep_history(&volume(), temp_dir.path(), unlimited, Arc::default());
+        watches.keep_history(&volume(), temp_dir.path(), unlimited, false, Arc::default());
         for (revision, minute) in (1..).zip(MINUTES) {
             watches.cache().lock().push(change(revision, minute));
             // The cache holds only four changes. `before_snapshot` waits until these are on disk,
@@ -185,6 +185,7 @@ mod tests {
             &volume(),
             data,
             HistoryLimits { bytes_max: 1, age_max_ms: u64::MAX },
+            false,
             Arc::default(),
         );
         watches
@@ -243,6 +244,7 @@ mod tests {
             volume(),
             data.path().join("history"),
             &[(&trail, unlimited)],
+            false,
             Arc::default(),
         );
         let writer = trail.writer().expect("it keeps a history");

@@ -72,10 +72,14 @@ pub type SharedWatchCache = Arc<Mutex<WatchCache>>;
 
 /// Spawns the history writer thread. The thread opens one history in `dir` for each of `sources`,
 /// and continuously copies new changes from each source's in-memory cache into its history.
+///
+/// If `has_past` is true, the histories should already contain changes, and an empty one causes a
+/// warning.
 pub fn start(
     volume: Arc<dyn Volume>,
     dir: PathBuf,
     sources: Vec<(SharedWatchCache, HistoryLimits)>,
+    has_past: bool,
     removal: Arc<Removal>,
 ) -> Vec<HistoryHandle> {
     let (caches, limits): (Vec<_>, Vec<_>) = sources.into_iter().unzip();
@@ -85,6 +89,15 @@ pub fn start(
         let is_stopping = || writers.iter().any(|it| it.shared.state.borrow().stopping);
         match open(&*volume, &dir, &limits, is_stopping).await {
             Ok(histories) => {
+                // The directory may exist all the same: sled silently discards everything after a
+                // damaged write, which may be the first one.
+                if has_past && histories.iter().any(|history| history.newest().is_none()) {
+                    tracing::warn!(
+                        "the event history in {} is missing or empty; starting a new one. `roster \
+                         events` on this node shows no earlier changes; the state is not affected",
+                        dir.display()
+                    );
+                }
                 join_all(writers.into_iter().zip(histories).map(|(it, of)| it.run(of))).await;
             }
             Err(HistoryError::OtherVersion(data)) => removal.report(Dismissal::OtherVersion(data)),
@@ -456,7 +469,7 @@ mod tests {
     const LIMITS: HistoryLimits = HistoryLimits { bytes_max: u64::MAX, age_max_ms: u64::MAX };
 
     fn start_one(dir: PathBuf, cache: SharedWatchCache) -> HistoryHandle {
-        start(Arc::new(FileSystem), dir, vec![(cache, LIMITS)], Arc::default()).remove(0)
+        start(Arc::new(FileSystem), dir, vec![(cache, LIMITS)], false, Arc::default()).remove(0)
     }
 
     fn new_cache(after: u64, changes_max: usize) -> SharedWatchCache {

@@ -327,18 +327,22 @@ impl Watches {
     /// Starts writing the event history to the node's data directory. If the existing history was
     /// written by an incompatible version, records a fatal error in `removal`. That error shuts the
     /// node down.
+    ///
+    /// `has_past` says whether the node starts from a snapshot that includes changes. If so, an empty
+    /// history has lost these changes, and a warning is logged.
     pub fn keep_history(
         &self,
         volume: &Arc<dyn Volume>,
         data: &Path,
         limits: HistoryLimits,
+        has_past: bool,
         removal: Arc<Removal>,
     ) {
         let small = HistoryLimits { bytes_max: ADMINISTRATIVE_DISK_BYTES, ..limits };
         let [tokens, audit] = &self.administrative;
         // The order is part of the format on disk.
         let trails = [(&self.all, limits), (tokens, small), (audit, small)];
-        Trail::keep_histories(volume.clone(), data.join(HISTORY_DIR), &trails, removal);
+        Trail::keep_histories(volume.clone(), data.join(HISTORY_DIR), &trails, has_past, removal);
     }
 
     /// Returns the [`Trail`] (cache and on-disk history) that holds past events of the given kinds.
