@@ -15,6 +15,7 @@ mod checker;
 mod clients;
 mod edge;
 mod faults;
+mod gray_failures;
 mod liveness;
 mod model;
 mod operator;

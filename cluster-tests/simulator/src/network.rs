@@ -48,6 +48,13 @@ pub enum Impairment {
     Jitter(Duration),
     /// New connections are refused, as a firewall would do.
     Rejection,
+    /// Packets are dropped on the connections that the first host has opened, as by a firewall at
+    /// the ports of the second host. Connections that the second host has opened work.
+    Filter,
+    /// Packets with more than this number of bytes are dropped, as with a wrong MTU.
+    Mtu(usize),
+    /// Each connection delivers at most this number of bytes per millisecond.
+    Bandwidth(usize),
 }
 
 /// A guard for an active [`Impairment`]. Dropping the guard removes the impairment.

@@ -123,6 +123,10 @@ impl Socket for Stream {
     fn limit_stalls(&self, limit: Duration) {
         network(|network| network.limit_stalls(self.0, limit));
     }
+
+    fn limit_unsent(&self, bytes: usize) {
+        network(|network| network.limit_unsent(self.0, bytes));
+    }
 }
 
 impl AsyncRead for Stream {

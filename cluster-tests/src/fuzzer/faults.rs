@@ -78,6 +78,8 @@ pub const KINDS: &[DrawFault] = &[
     || Fault::Link(any_impairment()),
     || Fault::Split(any_impairment()),
     || Fault::Split(any_impairment()),
+    || Fault::Isolate(any_gray_impairment()),
+    || Fault::Link(any_gray_impairment()),
     || Fault::Firewall,
     || Fault::Reset,
     || Fault::HoldRequests,
@@ -112,6 +114,16 @@ fn any_impairment() -> Impairment {
         Impairment::Loss(any([0.01, 0.1, 0.4])),
         Impairment::Delay(any_ms(5..=400)),
         Impairment::Jitter(any_ms(5..=1_000)),
+    ])
+}
+
+/// Returns an impairment that lets some traffic through. Use it only between nodes: the size of a
+/// response to a client can differ between two runs of a seed.
+fn any_gray_impairment() -> Impairment {
+    any([
+        Impairment::Filter,
+        Impairment::Mtu(any([600, 1_450])),
+        Impairment::Bandwidth(any([5, 50])),
     ])
 }
 

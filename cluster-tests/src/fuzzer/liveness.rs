@@ -60,11 +60,8 @@ impl Fuzzer {
         self.members.extend(arguments.map(|arguments| (lost, arguments)));
     }
 
-    /// Waits until all nodes are ready, then lets the clients work for a while.
-    ///
-    /// The checker treats this time as a fault-free period, unless the fuzzer has permanently
-    /// broken a node or has set a limit so low that the nodes reject many requests.
-    pub(super) async fn calm_down(&mut self) {
+    /// Ends the drains of all nodes, and waits until they are ready.
+    pub(super) async fn resume_all(&mut self) {
         self.settle().await;
         for id in Vec::from_iter(self.members.keys().copied()) {
             self.until("L5: a node has to be ready", async |it: &Self| {
@@ -76,6 +73,14 @@ impl Fuzzer {
             })
             .await;
         }
+    }
+
+    /// Waits until all nodes are ready, then lets the clients work for a while.
+    ///
+    /// The checker treats this time as a fault-free period, unless the fuzzer has permanently
+    /// broken a node or has set a limit so low that the nodes reject many requests.
+    pub(super) async fn calm_down(&mut self) {
+        self.resume_all().await;
         if self.probe.has_shrunk("watch_cache_size") {
             self.checker.let_readers_wait_for_history();
         }
@@ -93,6 +98,9 @@ impl Fuzzer {
         self.agents.end_faults();
         self.edge.iter().for_each(|edge| edge.end_faults());
         if self.broken.is_empty() {
+            if !self.probe.starves_clients() && self.probe.has("gray") {
+                self.check_gray_failure().await;
+            }
             self.check_full_disk().await;
         }
         self.pass(RETRANSMITTED_WITHIN.max(Duration::from_millis(STALL_MS_MAX))).await;

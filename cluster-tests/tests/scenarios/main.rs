@@ -16,6 +16,7 @@ mod failing_disks;
 mod first_start;
 mod full_disks;
 mod fuzzer;
+mod gray_failures;
 mod heartbeats;
 mod late_requests;
 mod leader_leases;

@@ -57,6 +57,10 @@ pub trait Socket: AsyncRead + AsyncWrite + Debug + Unpin + Send + Sync {
     /// Closes the connection if sent data is not acknowledged within `limit` (`TCP_USER_TIMEOUT`).
     /// Has no effect on systems that do not support this.
     fn limit_stalls(&self, limit: Duration);
+
+    /// Makes writes wait while more than `bytes` have not been sent yet (`TCP_NOTSENT_LOWAT`). Data
+    /// in flight does not count. Has no effect on systems that do not support this.
+    fn limit_unsent(&self, bytes: usize);
 }
 
 /// A listening TCP socket.

@@ -132,4 +132,12 @@ impl Socket for TcpStream {
     fn limit_stalls(&self, limit: Duration) {
         let _ = sockopt::set_tcp_user_timeout(self, limit.as_millis() as u32);
     }
+
+    #[cfg(target_os = "linux")]
+    fn limit_unsent(&self, bytes: usize) {
+        let _ = socket2::SockRef::from(self).set_tcp_notsent_lowat(bytes as u32);
+    }
+
+    #[cfg(not(target_os = "linux"))]
+    fn limit_unsent(&self, _: usize) {}
 }

@@ -15,6 +15,10 @@ use crate::{Host, Process, STEP, Trace};
 /// The maximum number of unread bytes in each direction of a connection.
 const WINDOW_BYTES: usize = 256 * 1024;
 
+/// The time that data spends in the queue of a route with limited bandwidth, in milliseconds. Its
+/// socket counts that data as sent.
+const QUEUED_MS: usize = 100;
+
 /// The initial retransmission timeout, the same as in Linux. It doubles with each loss.
 const RETRANSMIT_MIN: Duration = Duration::from_millis(200);
 
@@ -89,6 +93,7 @@ struct Socket {
     /// Keep-alive settings: the idle time before a probe is sent, and the probe's timeout.
     keep_alive: Option<(Duration, Duration)>,
     stall_limit: Duration,
+    unsent_bytes_max: usize,
     reader: Option<Waker>,
     writer: Option<Waker>,
 }
@@ -109,6 +114,7 @@ impl Socket {
             last_heard: Duration::ZERO,
             keep_alive: None,
             stall_limit: STALL_LIMIT,
+            unsent_bytes_max: WINDOW_BYTES,
             reader: None,
             writer: None,
         }
@@ -251,15 +257,17 @@ impl Network {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         let now = self.now;
-        let socket = self.own_socket(id)?;
-        socket.check()?;
+        self.own_socket(id)?.check()?;
+        let queued = self.bandwidth(id).map_or(WINDOW_BYTES, |per_ms| per_ms * QUEUED_MS);
+        let socket = self.socket(id);
+        let window = WINDOW_BYTES.min(socket.unsent_bytes_max + queued);
         if socket.is_shut_down {
             return Poll::Ready(Err(ErrorKind::BrokenPipe.into()));
         }
-        if socket.unread_bytes == WINDOW_BYTES {
+        if socket.unread_bytes >= window {
             return wait(&mut socket.writer, cx);
         }
-        let bytes = &bytes[..bytes.len().min(WINDOW_BYTES - socket.unread_bytes)];
+        let bytes = &bytes[..bytes.len().min(window - socket.unread_bytes)];
         socket.unread_bytes += bytes.len();
         match socket.sending.back_mut() {
             Some(Packet { payload: Payload::Data(data), sent, .. }) if *sent == now => {
@@ -303,6 +311,12 @@ impl Network {
     pub fn limit_stalls(&mut self, id: SocketId, limit: Duration) {
         if let Ok(socket) = self.own_socket(id) {
             socket.stall_limit = limit;
+        }
+    }
+
+    pub fn limit_unsent(&mut self, id: SocketId, bytes: usize) {
+        if let Ok(socket) = self.own_socket(id) {
+            socket.unsent_bytes_max = bytes;
         }
     }
 
@@ -399,11 +413,20 @@ impl Network {
         affecting.map(|(impairment, _)| *impairment)
     }
 
+    /// Returns the number of bytes that the socket delivers per millisecond, if that is limited.
+    fn bandwidth(&self, id: SocketId) -> Option<usize> {
+        let limits = self.impairments_of(id).filter_map(|impairment| match impairment {
+            Impairment::Bandwidth(per_ms) => Some(per_ms),
+            _ => None,
+        });
+        limits.min()
+    }
+
     fn send(&mut self, id: SocketId, payload: Payload) {
         let delays = self.impairments_of(id).map(|impairment| match impairment {
             Impairment::Delay(delay) => delay,
             Impairment::Jitter(delay) => delay.mul_f64(fastrand::f64()),
-            Impairment::Cut | Impairment::Loss(_) | Impairment::Rejection => Duration::ZERO,
+            _ => Duration::ZERO,
         });
         let sent = self.now;
         let due = self.now + STEP + delays.sum();
@@ -416,8 +439,7 @@ impl Network {
         let now = self.now;
         self.socket(id).sending.front().filter(|packet| packet.due <= now)?;
         if !self.is_lost(id) {
-            let passes = !self.is_held(id);
-            return self.socket(id).sending.pop_front_if(|_| passes).map(|packet| packet.payload);
+            return if self.is_held(id) { None } else { self.take_oldest(id) };
         }
         let socket = self.socket(id);
         let packet = socket.sending.front_mut()?;
@@ -433,12 +455,43 @@ impl Network {
         None
     }
 
+    /// Removes the socket's oldest packet, or as much of its data as the bandwidth allows in a step.
+    fn take_oldest(&mut self, id: SocketId) -> Option<Payload> {
+        let next_step = self.now + STEP;
+        let bandwidth = self.bandwidth(id);
+        let sending = &mut self.socket(id).sending;
+        let Some(per_ms) = bandwidth else { return Some(sending.pop_front()?.payload) };
+        let payload = match &mut sending.front_mut()?.payload {
+            Payload::Data(data) if data.len() > per_ms => {
+                Payload::Data(data.drain(..per_ms).collect())
+            }
+            _ => sending.pop_front()?.payload,
+        };
+        if let Some(next) = sending.front_mut() {
+            next.due = next.due.max(next_step);
+        }
+        Some(payload)
+    }
+
+    /// Returns the data in the socket's oldest packet, which is empty for a control packet.
+    fn oldest_data(&self, id: SocketId) -> &[u8] {
+        match self.sockets[&id].sending.front() {
+            Some(Packet { payload: Payload::Data(data), .. }) => data,
+            _ => &[],
+        }
+    }
+
     fn is_lost(&self, id: SocketId) -> bool {
         self.powerless.contains(&self.route(id).1)
             || self.impairments_of(id).any(|impairment| match impairment {
                 Impairment::Cut => true,
                 Impairment::Loss(share) => fastrand::f64() < share,
-                Impairment::Delay(_) | Impairment::Jitter(_) | Impairment::Rejection => false,
+                Impairment::Filter => id.is_caller(),
+                Impairment::Mtu(bytes) => self.oldest_data(id).len() > bytes,
+                Impairment::Delay(_)
+                | Impairment::Jitter(_)
+                | Impairment::Rejection
+                | Impairment::Bandwidth(_) => false,
             })
     }
 
@@ -449,10 +502,7 @@ impl Network {
             return false;
         }
         let route = self.route(id);
-        let data = match self.sockets[&id].sending.front() {
-            Some(Packet { payload: Payload::Data(data), .. }) => &data[..],
-            _ => &[],
-        };
+        let data = self.oldest_data(id);
         let catches = |trap: &Trap| {
             let pattern = trap.pattern.as_bytes();
             trap.caught.is_none()
@@ -460,9 +510,9 @@ impl Network {
                 && data.windows(pattern.len()).any(|it| it == pattern)
         };
         let is_caught = self.traps.values().any(|trap| trap.caught == Some(id));
-        let holds =
-            |trap: &&mut Trap| if is_caught { trap.caught == Some(id) } else { catches(trap) };
-        let Some(trap) = self.traps.values_mut().find(holds) else { return false };
+        let holds = |trap: &Trap| if is_caught { trap.caught == Some(id) } else { catches(trap) };
+        let holder = self.traps.iter().find(|(_, trap)| holds(trap)).map(|(key, _)| *key);
+        let Some(trap) = holder.and_then(|key| self.traps.get_mut(&key)) else { return false };
         trap.caught = Some(id);
         let is_held = trap.passes == 0;
         trap.passes = trap.passes.saturating_sub(1);

@@ -52,7 +52,7 @@ impl Leader {
     /// lease to serve watches and long polls. The leader confirms its own leadership, and then
     /// records the time of the request.
     pub async fn check_in(&self, node: NodeId) -> Result<CheckedIn, NotLeader> {
-        let revision = self.heartbeats(&[], node).await?.revision;
+        let revision = self.renew(&[], node).await?.revision;
         let before = self.check_ins().latest.insert(node, Instant::now());
         let last_ago = before.map_or(Duration::ZERO, |at| at.elapsed());
         Ok(CheckedIn { revision, last_ago, majority_full: self.disk.full().majority })

@@ -86,8 +86,9 @@ async fn maintain_leases(leader: &Arc<Leader>, term: u64, settings: SelfPreserva
         );
         // While full disks block writes, pause the session TTLs by not ticking `clock`. Nodes with
         // a full disk report that they are not ready, so clients may find no node for their
-        // heartbeats. The same goes for heartbeats that wait at a node with stalled client threads.
-        if !leader.may_propose() || leader.timing.is_any_node_stalled() {
+        // heartbeats. The same goes for heartbeats that wait at a node with stalled client threads,
+        // or that cannot reach this leader.
+        if !leader.may_propose() || leader.timing.is_any_node_stalled() || leader.is_impaired() {
             continue;
         }
         may_stall!("the expiry loop stalled after the leadership was confirmed");

@@ -159,8 +159,19 @@ impl Forward {
     /// Checks that the leader is reachable and has a quorum, and returns the leader's revision. The
     /// check sends an empty batch of heartbeats. That is cheaper than a read index, because the
     /// leader does not need to contact the other nodes while its leader lease is fresh.
-    pub async fn check_leader(&self) -> Result<Revision, Unavailable> {
-        self.router.renew(&[], self.router.deadline()).await.map(|response| response.revision)
+    ///
+    /// Gives up after `limit`, and then returns the reason why the last attempt failed.
+    pub async fn check_leader(&self, limit: Duration) -> Result<Revision, String> {
+        let router = &*self.router;
+        let mut attempts = router.attempts(router.deadline());
+        let ask = |leader, limit| router.renew_at(leader, &[], limit);
+        match (timeout(limit, attempts.run(ask)).await, known_leader(&router.raft)) {
+            (Ok(Some(renewals)), _) => Ok(renewals.revision),
+            (_, Some(leader)) if attempts.failed == 0 => {
+                Err(format!("the leader, node {leader}, did not respond within {limit:?}"))
+            }
+            _ => Err(attempts.why),
+        }
     }
 
     /// Checks in with the leader, which records that this node may be serving subscribers. The
@@ -247,6 +258,21 @@ impl Attempts {
                 return Some((leader, left));
             }
         }
+    }
+
+    /// Calls `ask` with the leader and a timeout until it succeeds. Returns `None` at the deadline.
+    async fn run<A, F>(&mut self, ask: impl Fn(NodeId, Duration) -> F) -> Option<A>
+    where
+        F: Future<Output = Result<Result<A, NotLeader>, CallError>>,
+    {
+        while let Some((leader, left)) = self.next().await {
+            match ask(leader, left / 2).await {
+                Ok(Ok(response)) => return Some(response),
+                Ok(Err(why)) => self.failed(why),
+                Err(e) => self.failed(e),
+            }
+        }
+        None
     }
 
     fn failed(&mut self, why: impl ToString) {
@@ -390,7 +416,9 @@ impl LeaderRouter {
         match self.forwarded.writes.count(call.await) {
             Ok(proposed) => Ok(proposed),
             Err(e @ (CallError::NotSent(_) | CallError::Rejected(_))) => Err(e),
-            Err(e @ CallError::NoResponse(_)) => Ok(vec![Proposed::Unknown(e.to_string()); count]),
+            Err(e @ (CallError::NoResponse(_) | CallError::Unfinished(_))) => {
+                Ok(vec![Proposed::Unknown(e.to_string()); count])
+            }
         }
     }
 
@@ -405,14 +433,7 @@ impl LeaderRouter {
         F: Future<Output = Result<Result<A, NotLeader>, CallError>>,
     {
         let mut attempts = self.attempts(deadline);
-        while let Some((leader, left)) = attempts.next().await {
-            match ask(leader, left / 2).await {
-                Ok(Ok(response)) => return Ok(response),
-                Ok(Err(why)) => attempts.failed(why),
-                Err(e) => attempts.failed(e),
-            }
-        }
-        Err(attempts.into_error())
+        attempts.run(ask).await.ok_or_else(|| attempts.into_error())
     }
 
     async fn read_index(&self, deadline: Instant) -> Result<u64, Unavailable> {
@@ -431,16 +452,22 @@ impl LeaderRouter {
         heartbeats: &[Heartbeat],
         deadline: Instant,
     ) -> Result<Renewals, Unavailable> {
-        let ask = |leader, limit| async move {
-            if leader == self.id {
-                return Ok(self.leader.heartbeats(heartbeats, self.id).await);
-            }
-            let link = self.frames(leader, Series::Heartbeats)?;
-            let request = encode(heartbeats);
-            let call = link.call_encoded(path::HEARTBEATS, &request, limit);
-            self.forwarded.heartbeats.count(self.while_leading(&link, Duration::ZERO, call).await)
-        };
-        self.ask_leader(deadline, ask).await
+        self.ask_leader(deadline, |leader, limit| self.renew_at(leader, heartbeats, limit)).await
+    }
+
+    async fn renew_at(
+        &self,
+        leader: NodeId,
+        heartbeats: &[Heartbeat],
+        limit: Duration,
+    ) -> Result<Result<Renewals, NotLeader>, CallError> {
+        if leader == self.id {
+            return Ok(self.leader.heartbeats(heartbeats, self.id).await);
+        }
+        let link = self.frames(leader, Series::Heartbeats)?;
+        let request = encode(heartbeats);
+        let call = link.call_encoded(path::HEARTBEATS, &request, limit);
+        self.forwarded.heartbeats.count(self.while_leading(&link, Duration::ZERO, call).await)
     }
 
     async fn last_heard(

@@ -82,6 +82,19 @@ pub struct Confirmed {
     pub revision: Revision,
 }
 
+/// How well the leader's links to a majority of the voters work.
+#[derive(Clone, Debug, Default)]
+pub enum Health {
+    #[default]
+    Good,
+    /// No majority both reaches the leader and stores its entries. Heartbeats may be getting lost,
+    /// so TTLs pause.
+    Impaired,
+    /// Like `Impaired`, and no majority has stored the leader's entries for some time. The nodes
+    /// report that they are not ready.
+    CannotCommit(NotLeader),
+}
+
 /// A subscription that is notified when the replicated state or the leader changes.
 pub struct Changes {
     applied: watch::Receiver<u64>,
@@ -124,6 +137,7 @@ pub struct Leader {
     pub transfers: Transfers,
     lease: Duration,
     check_ins: Mutex<check_ins::CheckIns>,
+    health: Mutex<Health>,
 }
 
 impl Leader {
@@ -165,7 +179,16 @@ impl Leader {
             lease_reads,
             lease,
             check_ins: Mutex::default(),
+            health: Mutex::default(),
         }
+    }
+
+    pub fn set_health(&self, health: Health) {
+        *self.health.lock() = health;
+    }
+
+    fn is_impaired(&self) -> bool {
+        !matches!(*self.health.lock(), Health::Good)
     }
 
     /// Returns the highest Raft term that this node has seen, whether or not it is the leader.
@@ -376,11 +399,23 @@ impl Leader {
     ///
     /// The order of the steps matters (invariant S4): the leader receives the heartbeats, confirms
     /// its leadership, renews the leases, and only then responds.
+    ///
+    /// An empty batch is a node's readiness check. It also fails if the leader cannot commit.
     pub async fn heartbeats(
         &self,
         heartbeats: &[Heartbeat],
         via: NodeId,
     ) -> Result<Renewals, NotLeader> {
+        let renewals = self.renew(heartbeats, via).await?;
+        if heartbeats.is_empty()
+            && let Health::CannotCommit(why) = &*self.health.lock()
+        {
+            return Err(why.clone());
+        }
+        Ok(renewals)
+    }
+
+    async fn renew(&self, heartbeats: &[Heartbeat], via: NodeId) -> Result<Renewals, NotLeader> {
         let confirmed = self.confirm_for_heartbeats().await?;
         may_stall!("heartbeats stalled after the leadership was confirmed");
         if !heartbeats.is_empty() {
@@ -760,7 +795,7 @@ mod tests {
         let disk = disk.expect("an empty directory");
         let published = disk.state_machine.published();
         let commit = ReportedCommit::default();
-        let network = Network::new(Peers::of_new_disk(), commit.clone());
+        let network = Network::new(Peers::of_new_disk(), commit.clone(), Arc::default());
         // A leader responds to heartbeats without consulting Raft only in the first half of its
         // leader lease. A single node has no followers to renew that lease, so it must outlast the
         // test.

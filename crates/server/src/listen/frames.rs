@@ -13,14 +13,16 @@ use std::future::pending;
 use std::io;
 use std::pin::pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
+use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use super::CALL_BYTES_MAX;
+use super::{CALL_BYTES_MAX, UNSENT_BYTES_MAX};
 
 /// Maximum number of bytes to preallocate for an incoming frame before its data has arrived.
 const RESERVED_BYTES_MAX: u32 = 1 << 20;
@@ -77,6 +79,18 @@ impl Frames {
     pub async fn write(&mut self, frame: &Frame) -> io::Result<()> {
         self.0.write_all(&frame.0).await?;
         self.0.flush().await
+    }
+
+    /// Writes a frame in pieces, and fails with `TimedOut` if one of them takes longer than `limit`.
+    pub async fn write_unless_stalled(&mut self, frame: &Frame, limit: Duration) -> io::Result<()> {
+        for piece in frame.0.chunks(UNSENT_BYTES_MAX) {
+            let write = async {
+                self.0.write_all(piece).await?;
+                self.0.flush().await
+            };
+            timeout(limit, write).await??;
+        }
+        Ok(())
     }
 
     /// Returns the next frame, without its length.

@@ -18,6 +18,10 @@ pub const KEEP_ALIVE_EVERY: Duration = Duration::from_secs(5);
 /// peer that lost power or network, and so could not close the connection itself.
 pub const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// Maximum number of bytes that wait in the kernel to be sent to another node. By default, the
+/// kernel takes megabytes at once, which would hide whether a transfer is making progress.
+pub const UNSENT_BYTES_MAX: usize = 16 << 10;
+
 /// The header in which a node sends its id with every call to a peer.
 pub const FROM: HeaderName = HeaderName::from_static("roster-from");
 

@@ -35,6 +35,7 @@ use crate::raft::local_node::LocalNode;
 use crate::raft::network::{Network, ReportedCommit};
 use crate::raft::peers::Peers;
 use crate::raft::removal::{Dismissal, Removal};
+use crate::raft::resignation::Resignation;
 use crate::raft::steering::candidacy::Candidacy;
 use crate::raft::steering::timing::raft_config;
 use crate::replica::Replica;
@@ -210,10 +211,10 @@ pub async fn start_raft(
         snapshots: disk.state_machine.snapshots(),
         apply_measures: disk.state_machine.applying(),
     };
-    let members = published.state().membership.membership().nodes().count();
-    let raft_config = raft_config(config, members.max(node.cluster_list().0.len()))?;
+    let raft_config = raft_config(config)?;
+    let resignation = Arc::new(Resignation::default());
     let reported_commit = ReportedCommit::default();
-    let network = Network::new(peers.clone(), reported_commit.clone());
+    let network = Network::new(peers.clone(), reported_commit.clone(), resignation.clone());
     let stopped = |e: &dyn std::fmt::Display| StartError::Raft(e.to_string());
     let raft =
         openraft::Raft::new(config.node_id, raft_config, network, disk.log, disk.state_machine);
@@ -248,8 +249,12 @@ pub async fn start_raft(
         HeartbeatQueue::start(&forward, node.timing.clone(), config.request_timeout, clients);
     let identity = node.identity();
     let forward = Arc::new(forward);
-    let candidacy =
-        Arc::new(Candidacy::new(raft.clone(), identity.disk_id.clone(), abstains_until));
+    let candidacy = Arc::new(Candidacy::new(
+        raft.clone(),
+        identity.disk_id.clone(),
+        abstains_until,
+        resignation,
+    ));
     let replica = Arc::new(Replica::new(
         raft,
         published,

@@ -27,7 +27,7 @@ use roster_storage::raft_types::{LogId, Vote};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::Semaphore;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::Node;
@@ -38,6 +38,7 @@ use crate::listen::frames::{self, Frame};
 use crate::observed::Observed;
 use crate::raft::Raft;
 use crate::raft::local_node::LocalNode;
+use crate::raft::network::STORE_TIMEOUT;
 use crate::raft::removal::Dismissal;
 use crate::raft::rpc::{
     Append, CallHead, CalledBy, CallerIdentity, LastHeard, LogEnd, Propose, SnapshotHead, Times,
@@ -118,8 +119,8 @@ pub(super) fn router(node: Arc<Node>) -> Router {
         .with_state(peer)
 }
 
-/// An error response that rejects a peer's call and guarantees that the call had no effect. The
-/// calling node logs the message.
+/// An error response to a peer's call. A status of 4xx, 503 or 507 guarantees that the call had no
+/// effect. The calling node logs the message.
 struct Rejected(StatusCode, String);
 
 impl IntoResponse for Rejected {
@@ -331,7 +332,12 @@ async fn append(node: &Node, running: &RaftNode, body: &[u8]) -> PeerResult {
             .map_err(|full| Rejected(StatusCode::INSUFFICIENT_STORAGE, full.why))?;
     }
     let vote = rpc.vote;
-    let response = running.replica.raft.append_entries(rpc).await.map_err(fatal)?;
+    let response = timeout(STORE_TIMEOUT, running.replica.raft.append_entries(rpc)).await;
+    let response = response.map_err(|_| {
+        let why = format!("its disk has not stored the entries within {STORE_TIMEOUT:?}");
+        Rejected(StatusCode::GATEWAY_TIMEOUT, why)
+    })?;
+    let response = response.map_err(fatal)?;
     let response = response.map_err(StreamAppendError::from);
     if let Ok(upto) = response {
         observe!(Observed::Acknowledges { vote, upto });
@@ -507,8 +513,11 @@ async fn add(State(peer): State<Peer>, body: Bytes) -> PeerResult {
     render(&added.map_err(|why| Rejected(StatusCode::CONFLICT, why.to_string()))?)
 }
 
-async fn status(State(peer): State<Peer>) -> PeerResult {
-    render(&peer.running()?.status.respond())
+async fn status(State(peer): State<Peer>, headers: HeaderMap) -> PeerResult {
+    let running = peer.running()?;
+    let from = CallerIdentity::of(&headers).node().map_err(not_serving)?;
+    running.status.links.lock().record_status_request(from, Instant::now());
+    render(&running.status.respond())
 }
 
 /// Reports this node's subscribers. The cost grows with their number, so this runs on the threads
@@ -523,7 +532,9 @@ async fn subscribers(State(peer): State<Peer>, body: Bytes) -> PeerResult {
 }
 
 async fn check_in(running: &RaftNode, caller: CallerIdentity<'_>) -> PeerResult {
-    render(&running.replica.leader.check_in(caller.node().map_err(not_serving)?).await)
+    let from = caller.node().map_err(not_serving)?;
+    running.status.links.lock().record_call(from, Instant::now());
+    render(&running.replica.leader.check_in(from).await)
 }
 
 async fn propose(
@@ -550,6 +561,7 @@ async fn read_index(State(peer): State<Peer>) -> PeerResult {
 
 async fn heartbeats(running: &RaftNode, caller: CallerIdentity<'_>, body: &[u8]) -> PeerResult {
     let via = caller.node().map_err(not_serving)?;
+    running.status.links.lock().record_call(via, Instant::now());
     let batch: Vec<Heartbeat> = parse(body)?;
     let response = running.replica.leader.heartbeats(&batch, via).await;
     rmp_serde::to_vec(&response).map(Bytes::from).map_err(fatal)

@@ -39,6 +39,7 @@ use crate::raft::removal::Dismissal;
 use crate::raft::steering::fast_election::watch_leader;
 use crate::raft::steering::heartbeats::send_heartbeats;
 use crate::replica::Replica;
+use crate::replica::leader_health::LeaderHealth;
 use crate::replica::maintenance::{Maintenance, check_leader};
 use crate::replica::raft_node::RaftNode;
 use crate::replica::subscribers::renew_node_lease;
@@ -339,6 +340,13 @@ fn spawn_tasks(
         snapshot_every: config.snapshot_every,
         snapshot_every_bytes: config.snapshot_every_bytes,
     };
+    let leader_health = LeaderHealth {
+        replica: replica.clone(),
+        status: status.clone(),
+        peers: peers.clone(),
+        resignation: candidacy.resignation.clone(),
+        election_timeout,
+    };
     let forward = running.forward.clone();
     let samples = running.samples.clone();
     let mut tasks = JoinSet::new();
@@ -351,6 +359,7 @@ fn spawn_tasks(
         candidacy.clone().control_election_timer(election_timeout).boxed(),
         watch_leader(raft.clone(), peers, candidacy.clone(), election_timeout).boxed(),
         maintenance.run().boxed(),
+        leader_health.run().boxed(),
         stored_access::keep(replica.published.clone(), node.data.clone()).boxed(),
         member_changes.clone().adjust_voters().boxed(),
         check_leader(replica.clone(), forward, status.clone(), samples, election_timeout).boxed(),

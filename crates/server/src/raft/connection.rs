@@ -15,7 +15,7 @@ use tokio::sync::watch;
 
 use super::dns::Lookups;
 use crate::listen::frames::{Frames, Stream};
-use crate::listen::{KEEP_ALIVE_EVERY, KEEP_ALIVE_TIMEOUT};
+use crate::listen::{KEEP_ALIVE_EVERY, KEEP_ALIVE_TIMEOUT, UNSENT_BYTES_MAX};
 use crate::tls::{self, Encryption};
 
 pub type Body = BoxBody<Bytes, io::Error>;
@@ -129,5 +129,6 @@ pub async fn open<C: Connection>(
 async fn connect(addresses: &[SocketAddr]) -> io::Result<Box<dyn Socket>> {
     let stream = roster_world::connect(addresses, CONNECT_TIMEOUT).await?;
     stream.keep_alive(KEEP_ALIVE_EVERY, KEEP_ALIVE_TIMEOUT)?;
+    stream.limit_unsent(UNSENT_BYTES_MAX);
     Ok(stream)
 }

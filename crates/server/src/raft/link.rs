@@ -44,6 +44,9 @@ pub enum CallError {
     /// The connection broke or the response was late; the request may have been executed.
     #[error("no response from {0}")]
     NoResponse(String),
+    /// The peer has received the request, but has not finished executing it in time.
+    #[error("{0}")]
+    Unfinished(String),
 }
 
 /// State shared by all of this node's links to its peers. The `rejections` field records when a
@@ -183,6 +186,8 @@ impl<C: Connection> Link<C> {
         }
         if is_rejection(status) {
             CallError::Rejected(format!("{self}: {why}"))
+        } else if status == StatusCode::GATEWAY_TIMEOUT {
+            CallError::Unfinished(format!("{self}: {why}"))
         } else {
             CallError::NoResponse(format!("{self} failed with HTTP status {status}: {why}"))
         }
@@ -315,6 +320,23 @@ impl Link<Frames> {
         self.decode(path, &self.read_response(&self.with_frames(limit, exchange).await?).await?)
     }
 
+    /// Like [`Self::call`], but for a request that may be large. The call fails only if it makes no
+    /// progress for `stall_limit`, however long it takes as a whole.
+    pub async fn transfer<Q: Serialize, A: DeserializeOwned>(
+        &self,
+        Path { route: path, .. }: Path<Q, A>,
+        request: &Q,
+        stall_limit: Duration,
+    ) -> Result<A, CallError> {
+        let call = self.frame(path, &encode(request)?);
+        let exchange = async |frames: &mut Frames| {
+            frames.write_unless_stalled(&call, stall_limit).await?;
+            timeout(stall_limit, frames.read()).await?
+        };
+        let response = self.with_frames(Duration::MAX, exchange).await?;
+        self.decode(path, &self.read_response(&response).await?)
+    }
+
     /// Sends a one-way frame, to which the peer does not respond.
     pub async fn notify<Q: Serialize>(
         &self,
@@ -339,7 +361,10 @@ impl Link<Frames> {
     ) -> Result<T, CallError> {
         let mut frames = self.take_within(limit).await?;
         let done = timeout(limit, work(&mut frames)).await.map_err(|_| self.late())?;
-        let done = done.map_err(|e| self.connection_lost(&e))?;
+        let done = done.map_err(|e| match e.kind() {
+            std::io::ErrorKind::TimedOut => self.late(),
+            _ => self.connection_lost(&e),
+        })?;
         self.connection.lock().await.open = Some(frames);
         Ok(done)
     }
@@ -458,11 +483,13 @@ mod tests {
                 let failed = failure(status, Arc::default(), protocol).await;
                 assert!(matches!(failed, CallError::Rejected(_)), "{status}: {failed:?}");
             }
-            for status in [500, 502, 504] {
+            for status in [500, 502] {
                 let status = StatusCode::from_u16(status).expect("a status");
                 let failed = failure(status, Arc::default(), protocol).await;
                 assert!(matches!(failed, CallError::NoResponse(_)), "{status}: {failed:?}");
             }
+            let failed = failure(StatusCode::GATEWAY_TIMEOUT, Arc::default(), protocol).await;
+            assert!(matches!(failed, CallError::Unfinished(_)), "{failed:?}");
         }
     }
 

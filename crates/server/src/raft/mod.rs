@@ -1,6 +1,6 @@
 //! Raft between nodes: calls ([`rpc`], [`link`], [`connection`], [`network`]) and DNS ([`dns`]),
 //! cluster creation ([`bootstrap`], [`local_node`]), heartbeats and elections ([`steering`],
-//! [`recent_elections`]), and the choice of voters ([`voters`]). [`peer_timing`] holds the timing
+//! [`recent_elections`], [`resignation`]), and the choice of voters ([`voters`]). [`peer_timing`] holds the timing
 //! information that nodes exchange.
 
 pub mod bootstrap;
@@ -13,6 +13,7 @@ pub mod peer_timing;
 pub mod peers;
 pub mod recent_elections;
 pub mod removal;
+pub mod resignation;
 pub mod rpc;
 pub mod steering;
 pub mod voters;

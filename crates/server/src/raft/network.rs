@@ -35,18 +35,24 @@ use roster_storage::disk::SnapshotFile;
 use roster_storage::raft_types::{LogId, PeerNode, TypeConfig, Vote, alias};
 use roster_util::log_limiter::LogLimiter;
 use tokio::sync::{Semaphore, SemaphorePermit, watch};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::link::{CallError, Link};
 use super::peers::{Peers, Purpose};
+use super::resignation::Resignation;
 use super::rpc::{Append, LogEnd, SnapshotHead, path};
 use crate::listen::frames::Frames;
 use crate::observed::Observed;
 
-/// Minimum timeout for a peer to append a batch of entries. openraft suggests its much shorter
-/// heartbeat interval, but timing out and sending the batch again does not help a peer with a slow
-/// disk. The long timeout does not delay heartbeats, since they have their own connection.
+/// Minimum time without progress after which sending entries to a peer fails. openraft suggests its
+/// much shorter heartbeat interval, but timing out and sending the batch again does not help a peer
+/// with a slow disk. The long timeout does not delay heartbeats, since they have their own
+/// connection.
 const APPEND_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Time after which a node responds that it has received entries, but not stored them yet. It is
+/// shorter than [`APPEND_TIMEOUT`], so that the leader can tell a slow disk from a failing link.
+pub const STORE_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 /// Interval between attempts to send log entries to an unreachable peer. The interval is short
 /// because, once the peer is back, its reads are blocked until the next attempt delivers the
@@ -110,15 +116,16 @@ pub struct Network {
     peers: Arc<Peers>,
     reported: ReportedCommit,
     acknowledged: Acknowledged,
+    resignation: Arc<Resignation>,
     /// Allows one snapshot to be sent at a time.
     sending: Arc<Semaphore>,
 }
 
 impl Network {
-    pub fn new(peers: Arc<Peers>, reported: ReportedCommit) -> Self {
+    pub fn new(peers: Arc<Peers>, reported: ReportedCommit, resignation: Arc<Resignation>) -> Self {
         let acknowledged = Acknowledged::default();
         let sending = Arc::new(Semaphore::new(1));
-        Self { peers, reported, acknowledged, sending }
+        Self { peers, reported, acknowledged, resignation, sending }
     }
 
     fn client(&self, target: NodeId, node: &PeerNode, lane: Lane) -> Client {
@@ -128,6 +135,8 @@ impl Network {
             elections: self.peers.link_to(target, node.clone(), Purpose::Elections),
             reported: self.reported.clone(),
             acknowledged: self.acknowledged.clone(),
+            peers: self.peers.clone(),
+            resignation: self.resignation.clone(),
             sending: self.sending.clone(),
             lane,
             is_retry: false,
@@ -171,6 +180,8 @@ pub struct Client {
     elections: Arc<Link>,
     reported: ReportedCommit,
     acknowledged: Acknowledged,
+    peers: Arc<Peers>,
+    resignation: Arc<Resignation>,
     sending: Arc<Semaphore>,
     lane: Lane,
     /// True if the last snapshot transfer failed. Used to avoid logging the start of the transfer
@@ -184,8 +195,17 @@ impl Client {
         tracing::debug!(peer = %self.link, ?action, "{e}");
         match e {
             CallError::NotSent(_) | CallError::Rejected(_) => Unreachable::new(e).into(),
-            CallError::NoResponse(_) => NetworkError::new(e).into(),
+            CallError::NoResponse(_) | CallError::Unfinished(_) => NetworkError::new(e).into(),
         }
+    }
+
+    /// Fails if this node has resigned as the leader that `vote` names.
+    fn ensure_in_office(&self, vote: Vote) -> Result<(), Unreachable<TypeConfig>> {
+        if self.resignation.is_silent(vote.leader_id.term) {
+            let why = format!("{} while this node is resigning", self.link);
+            return Err(Unreachable::new(&CallError::NotSent(why)));
+        }
+        Ok(())
     }
 }
 
@@ -197,14 +217,18 @@ impl RaftNetworkV2<TypeConfig> for Client {
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
     ) -> Rpc<AppendResult<TypeConfig>> {
-        let limit = match self.lane {
-            Lane::Log => APPEND_TIMEOUT.max(option.soft_ttl()),
-            Lane::Heartbeat | Lane::Snapshot => option.soft_ttl(),
-        };
         let vote = rpc.vote;
+        self.ensure_in_office(vote)?;
         let append =
             Append { request: rpc, acknowledged: self.acknowledged.by(self.link.node(), vote) };
-        let response = self.link.call(path::APPEND, &append, limit).await;
+        let limit = option.soft_ttl();
+        let response = match self.lane {
+            Lane::Log => {
+                let sent = self.link.transfer(path::APPEND, &append, limit.max(APPEND_TIMEOUT));
+                sent.await.inspect_err(|e| self.peers.record_append_failure(self.link.target, e))
+            }
+            Lane::Heartbeat | Lane::Snapshot => self.link.call(path::APPEND, &append, limit).await,
+        };
         let response: StreamAppendResult<TypeConfig> =
             response.map_err(|e| self.rpc_error(RPCTypes::AppendEntries, &e))?;
         if let Ok(last) = response {
@@ -229,11 +253,14 @@ impl RaftNetworkV2<TypeConfig> for Client {
     {
         let link = self.link.clone();
         let reported = self.reported.clone();
+        let resignation = self.resignation.clone();
         let needing_response = input.enumerate().filter_map(move |(number, request)| {
             reported.record(Revision(request.leader_commit.map_or(0, |id| id.index)));
             let link = link.clone();
+            // While this node is resigning, `append_entries` gets each request and rejects it.
+            let is_silent = resignation.is_silent(request.vote.leader_id.term);
             async move {
-                if number == 0 || !request.entries.is_empty() {
+                if number == 0 || !request.entries.is_empty() || is_silent {
                     return Some(request);
                 }
                 let commit = Append { request, acknowledged: None };
@@ -272,6 +299,7 @@ impl RaftNetworkV2<TypeConfig> for Client {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
+        self.ensure_in_office(vote)?;
         let transfer = Box::pin(self.send_snapshot(vote, snapshot.snapshot, option.hard_ttl()));
         match select(transfer, Box::pin(cancel)).await {
             Either::Left((done, _)) => done,
@@ -301,7 +329,7 @@ impl Client {
         &mut self,
         vote: Vote,
         snapshot: SnapshotFile,
-        limit: Duration,
+        install_limit: Duration,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         let unreachable = |e: &CallError| StreamingError::Unreachable(Unreachable::new(e));
         let Ok(one_at_a_time) = self.sending.acquire().await else {
@@ -330,24 +358,27 @@ impl Client {
         let body = snapshot_body(&head, snapshot, progress)
             .map_err(|e| unreachable(&CallError::NotSent(e.to_string())))?;
         let response = tokio::select! {
-            response = self.snapshots.send(path::SNAPSHOT.route, body, limit) => response,
-            () = stalls(taken, SNAPSHOT_STALL_TIMEOUT, one_at_a_time) => {
+            response = self.snapshots.send(path::SNAPSHOT.route, body, Duration::MAX) => response,
+            () = stalls(taken, SNAPSHOT_STALL_TIMEOUT, install_limit, one_at_a_time) => {
                 self.snapshots.disconnect().await;
-                let what = format!("{}, which stopped reading the snapshot", self.link);
+                let what = format!("{}, which makes no progress with the snapshot", self.link);
                 Err(CallError::NoResponse(what))
             }
         };
         self.is_retry = response.is_err();
         let response = response.map_err(|e| {
+            self.peers.record_append_failure(self.link.target, &e);
             self.warnings.warn(format!("cannot send a snapshot, trying again: {e}"));
             match e {
                 CallError::NotSent(_) | CallError::Rejected(_) => unreachable(&e),
-                CallError::NoResponse(_) => StreamingError::Timeout(Timeout {
-                    action: RPCTypes::InstallSnapshot,
-                    id: 0,
-                    target: self.link.target,
-                    timeout: limit,
-                }),
+                CallError::NoResponse(_) | CallError::Unfinished(_) => {
+                    StreamingError::Timeout(Timeout {
+                        action: RPCTypes::InstallSnapshot,
+                        id: 0,
+                        target: self.link.target,
+                        timeout: install_limit,
+                    })
+                }
             }
         })?;
         let response: SnapshotResponse<_> = rmp_serde::from_slice(&response)
@@ -363,13 +394,17 @@ impl Client {
 /// read nothing for the `limit` duration.
 ///
 /// If the peer reads the whole snapshot, this function releases the `permit` so that the next
-/// transfer can start, and then never completes. From that point on, only the overall call timeout
-/// applies.
-async fn stalls(mut taken: watch::Receiver<()>, limit: Duration, permit: SemaphorePermit<'_>) {
+/// transfer can start. The peer then has `install_limit` to install the snapshot.
+async fn stalls(
+    mut taken: watch::Receiver<()>,
+    limit: Duration,
+    install_limit: Duration,
+    permit: SemaphorePermit<'_>,
+) {
     while let Ok(changed) = timeout(limit, taken.changed()).await {
         if changed.is_err() {
             drop(permit);
-            return std::future::pending().await;
+            return sleep(install_limit).await;
         }
     }
 }
@@ -422,12 +457,12 @@ mod tests {
         let (progress, taken) = watch::channel(());
         let slow = async {
             for _ in 0..4 {
-                tokio::time::sleep(LIMIT / 2).await;
+                sleep(LIMIT / 2).await;
                 progress.send_replace(());
             }
         };
         let begun = tokio::time::Instant::now();
-        tokio::join!(slow, stalls(taken, LIMIT, permit));
+        tokio::join!(slow, stalls(taken, LIMIT, LIMIT * 4, permit));
         assert!(begun.elapsed() >= LIMIT * 3, "it was given up after {:?}", begun.elapsed());
     }
 
@@ -437,7 +472,7 @@ mod tests {
         let permit = sending.acquire().await.expect("it is open");
         let (progress, taken) = watch::channel(());
         drop(progress);
-        let installs = timeout(LIMIT * 2, stalls(taken, LIMIT, permit));
+        let installs = timeout(LIMIT * 2, stalls(taken, LIMIT, LIMIT * 4, permit));
         let (installs, next) = tokio::join!(installs, timeout(LIMIT, sending.acquire()));
         assert!(installs.is_err(), "it was given up while it installs");
         drop(next.expect("in time").expect("it is open"));
@@ -472,7 +507,7 @@ mod tests {
             stop,
         ));
         let node = PeerNode { peer, ..PeerNode::default() };
-        let mut network = Network::new(Peers::of_new_disk(), reported.clone());
+        let mut network = Network::new(Peers::of_new_disk(), reported.clone(), Arc::default());
         let mut client = network.new_client(2, &node).await;
         let leader = alias::CommittedLeaderIdOf::<TypeConfig>::new(1);
         let requests = [7, 9, 8].map(|committed| AppendEntriesRequest {

@@ -10,11 +10,12 @@ use parking_lot::Mutex;
 use roster_registry::names::NodeId;
 use roster_storage::raft_types::PeerNode;
 use tokio::runtime::Handle;
+use tokio::time::Instant;
 
 use crate::listen::frames::Frames;
 use crate::raft::Raft;
 use crate::raft::connection::Connection;
-use crate::raft::link::{Http2, Link, LinkContext};
+use crate::raft::link::{CallError, Http2, Link, LinkContext};
 
 /// The purpose of an HTTP/2 link, which carries concurrent calls. Each purpose has its own
 /// connection, so that one kind of traffic cannot delay another.
@@ -36,6 +37,13 @@ pub enum Series {
     CheckIns,
 }
 
+/// A failed attempt to send log entries or a snapshot to a member.
+#[derive(Clone, Debug)]
+pub struct AppendFailure {
+    pub at: Instant,
+    pub error: CallError,
+}
+
 type Links<P, C> = Mutex<BTreeMap<(NodeId, P), Arc<Link<C>>>>;
 
 #[derive(Debug)]
@@ -48,6 +56,7 @@ pub struct Peers {
     clients: Handle,
     http2: Links<Purpose, Http2>,
     frames: Links<Series, Frames>,
+    append_failures: Mutex<BTreeMap<NodeId, AppendFailure>>,
 }
 
 impl Peers {
@@ -61,6 +70,7 @@ impl Peers {
             clients,
             http2: Links::default(),
             frames: Links::default(),
+            append_failures: Mutex::default(),
         }
     }
 
@@ -92,6 +102,15 @@ impl Peers {
     /// connection.
     pub fn own_link<C: Connection>(&self, target: NodeId, node: PeerNode) -> Link<C> {
         Link::new(target, node, self.link_context.clone())
+    }
+
+    pub fn record_append_failure(&self, target: NodeId, error: &CallError) {
+        let failure = AppendFailure { at: Instant::now(), error: error.clone() };
+        self.append_failures.lock().insert(target, failure);
+    }
+
+    pub fn last_append_failure(&self, target: NodeId) -> Option<AppendFailure> {
+        self.append_failures.lock().get(&target).cloned()
     }
 
     fn get_or_create<P: Ord, C: Connection>(

@@ -12,7 +12,7 @@ use std::time::Duration;
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
 use parking_lot::RwLock;
-use roster_api::registry::{Alarm, Role, Unavailable};
+use roster_api::registry::{Alarm, Role};
 use roster_probes::observe;
 use roster_registry::names::{NodeId, Revision};
 use roster_world::wall_ms;
@@ -36,12 +36,8 @@ pub enum Leaderless {
     NoneKnown,
     #[error("no leader has responded yet")]
     NotYet,
-    #[error("could not confirm that the cluster has a leader within {0:?}")]
-    Silent(Duration),
     #[error("{0}")]
-    Unreachable(String),
-    #[error(transparent)]
-    Unavailable(Unavailable),
+    CheckFailed(String),
 }
 
 /// Leader changes and availability, as seen by this node.

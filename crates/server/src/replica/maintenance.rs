@@ -5,12 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver;
-use roster_api::registry::Unavailable;
 use roster_probes::limit;
 use roster_storage::raft_types::{LogId, TypeConfig};
 use roster_util::log_limiter::LogLimiter;
 use roster_world::wall_ms;
-use tokio::time::{MissedTickBehavior, interval, timeout};
+use tokio::time::{MissedTickBehavior, interval};
 
 use super::Replica;
 use super::leader_status::Leaderless;
@@ -266,7 +265,7 @@ pub async fn check_leader(
     loop {
         ticks.tick().await;
         status.check_heartbeat_rate();
-        let response = timeout(limit, forward.check_leader());
+        let response = forward.check_leader(limit);
         let check_disks = async {
             match known_leader(&replica.raft) {
                 None => replica.disk.set_majority(None),
@@ -284,22 +283,14 @@ pub async fn check_leader(
         } else {
             status.clock_skew.clear();
         }
-        let result = match result {
-            Ok(Ok(revision)) => {
-                replica.leader_status.record_revision(revision);
-                Ok(())
-            }
-            Ok(Err(Unavailable::NoLeader(why))) => Err(Leaderless::Unreachable(why)),
-            Ok(Err(why)) => Err(Leaderless::Unavailable(why)),
-            Err(_) => Err(Leaderless::Silent(limit)),
-        };
+        let result = result.map(|revision| replica.leader_status.record_revision(revision));
         if result.is_err() {
             // A slow network may be the reason why no leader responds. Querying all nodes measures
             // the round trips, which raises the `slow-network` alarm if they are too long.
             let status = status.clone();
             tokio::spawn(async move { status.ask_all().await });
         }
-        replica.leader_status.record_check(result);
+        replica.leader_status.record_check(result.map_err(Leaderless::CheckFailed));
     }
 }
 

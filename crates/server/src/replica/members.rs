@@ -377,7 +377,8 @@ impl MemberChanges {
             NodeChange::Lead if !can_lead || !view.members.voters().contains(&id) => {
                 Ok(Err(NodeRejection::CannotLead(format!(
                     "node {id} cannot lead: either its disk is full, or it is a standby, or it \
-                     is drained, stopping or still catching up"
+                     is drained, stopping or still catching up, or it has just resigned as the \
+                     leader"
                 ))))
             }
             NodeChange::Lead => Ok(self.hand_over(Some(id)).await.map_err(not_ready)),
@@ -483,6 +484,8 @@ impl MemberChanges {
     /// Drains this node, or ends its drain. A drained node hands over its leadership, stands for
     /// election only as a last resort, and reports that it is not ready. It still votes and stores
     /// all data. A restart also ends the drain.
+    ///
+    /// Ending a drain also makes the node forget that it has resigned as the leader.
     pub async fn set_drained(&self, is_drained: bool) -> Result<(), NodeRejection> {
         self.candidacy.set_drained(is_drained);
         let term = self.replica.term();
@@ -495,6 +498,7 @@ impl MemberChanges {
                  ready until you run `roster node resume` or restart it"
             );
         } else {
+            self.candidacy.resignation.clear();
             tracing::info!(term, revision = applied, "node no longer drained");
         }
         if !is_drained || self.replica.raft.leading_term().is_none() {

@@ -1,10 +1,12 @@
 //! This node as a running member of its cluster. [`Replica`] tracks the membership and this node's
 //! replication progress. Built on top of it are the status exchange between members ([`status`]),
-//! membership changes ([`members`]) and periodic work ([`maintenance`]). [`raft_node`] bundles all
-//! these components.
+//! membership changes ([`members`]), the leader's check of its links ([`leader_health`]) and
+//! periodic work ([`maintenance`]). [`raft_node`] bundles all these components.
 
 pub mod clock_skew;
+pub mod leader_health;
 pub mod leader_status;
+pub mod links;
 pub mod maintenance;
 pub mod members;
 pub mod raft_node;

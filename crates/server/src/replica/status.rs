@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures::future::join_all;
+use parking_lot::Mutex;
 use roster_api::registry::{Alarm, ClusterNodeResponse};
 use roster_api::subscribers::SubscriberQuery;
 use roster_api::traffic::Traffic;
@@ -17,6 +18,7 @@ use roster_world::wall_ms;
 use tokio::time::Instant;
 
 use super::clock_skew::ClockSkew;
+use super::links::Links;
 use super::members::{followers_up, voter_limits};
 use super::round_trips::RoundTrips;
 use super::{CAUGHT_UP_WITHIN, Replica};
@@ -29,6 +31,7 @@ use crate::raft::local_node::LocalNode;
 use crate::raft::peers::{Peers, Purpose};
 use crate::raft::rpc::{StatusResponse, SubscribersResponse, path};
 use crate::raft::steering::candidacy::Candidacy;
+use crate::raft::steering::timing::fault_lasts_after;
 use crate::raft::voters::VoterLimits;
 use crate::tls::Certificates;
 
@@ -52,6 +55,8 @@ pub struct Status {
     /// Counters of client requests.
     traffic: Traffic,
     round_trips: RoundTrips,
+    /// The state of the links to the other members. Empty unless this node is the leader.
+    pub links: Mutex<Links>,
     pub clock_skew: ClockSkew,
     voter_limits: VoterLimits,
     datacenter: (String, u64),
@@ -70,6 +75,7 @@ impl Status {
         candidacy: Arc<Candidacy>,
         leases: Arc<Leases>,
     ) -> Self {
+        let report_after = fault_lasts_after(node.config.election_timeout);
         Self {
             replica,
             peers,
@@ -79,6 +85,7 @@ impl Status {
             certificates: node.encryption.certificates().cloned(),
             traffic,
             round_trips: RoundTrips::new(node.config.node_id, node.config.election_timeout),
+            links: Mutex::new(Links::new(node.config.node_id, report_after)),
             clock_skew: ClockSkew::new(node.config.node_id),
             voter_limits: voter_limits(&node.config),
             datacenter: (node.config.datacenter.clone(), wall_ms()),
@@ -105,14 +112,17 @@ impl Status {
         // response to choose the next leader.
         self.replica.disk.measure();
         let disk_full = self.replica.disk.full().own;
+        let link_alarms = self.links.lock().alarms();
+        let mut followers_up = followers_up(&self.replica, self.voter_limits);
+        followers_up.retain(|id| !link_alarms.contains_key(id));
         StatusResponse {
             node: self.own_response(),
             can_lead: disk_full.is_none()
                 && self.replica.commit().saturating_sub(self.replica.applied()) <= CAUGHT_UP_WITHIN
-                && !self.candidacy.is_drained()
+                && !self.candidacy.is_last_resort()
                 && !self.stopping.load(Ordering::Relaxed),
             is_caught_up: disk_full.is_none() && self.replica.caught_up().is_ok(),
-            followers_up: followers_up(&self.replica, self.voter_limits),
+            followers_up,
             silent_since_ms: self.silent_voters().unwrap_or_default(),
             disk_full,
             heartbeats_per_second: self
@@ -120,7 +130,7 @@ impl Status {
                 .leader_status
                 .is_self()
                 .then(|| self.leases.heartbeats_per_second()),
-            alarms: self.own_alarms(),
+            alarms: link_alarms.into_values().chain(self.own_alarms()).collect(),
             elections: self.replica.leader_status.elections.ages(),
             datacenter: self.datacenter.clone(),
             wall_ms: wall_ms(),
@@ -134,7 +144,8 @@ impl Status {
 
     /// Returns the alarms that only this node can detect. A full disk is reported separately.
     fn own_alarms(&self) -> Vec<Alarm> {
-        let mut alarms = Vec::from_iter(self.round_trips.alarm());
+        let mut alarms = Vec::from_iter(self.candidacy.resignation.alarm());
+        alarms.extend(self.round_trips.alarm());
         alarms.extend(self.clock_skew.alarms());
         alarms.extend(self.heartbeat_alarm.alarm().into_iter().chain(self.healed_alarm()));
         for (since_ms, detail) in self.leases.shared_ids.describe(self.leases.clock.now()) {
@@ -161,11 +172,17 @@ impl Status {
         })
     }
 
+    /// Returns the members that did not respond to the leader's last status request, each with the
+    /// time at which it went silent, in milliseconds since 1970.
+    pub fn silent_members(&self) -> BTreeMap<NodeId, u64> {
+        self.round_trips.silent_since_ms()
+    }
+
     /// Returns the voters that are not responding, each with the time at which it went silent. If
     /// the cluster has too few voters, unresponsive non-voting members are included too. Returns
     /// `None` unless this node is the leader.
     pub fn silent_voters(&self) -> Option<BTreeMap<NodeId, u64>> {
-        let mut silent = self.round_trips.silent_since_ms();
+        let mut silent = self.silent_members();
         silent.retain(|id, _| self.replica.needs(*id));
         self.replica.leader_status.is_self().then_some(silent)
     }

@@ -15,6 +15,7 @@ use roster_storage::raft_types::{LogId, StoredMembership, TypeConfig, Vote};
 use tokio::time::{Instant, sleep};
 
 use crate::observed::Observed;
+use crate::raft::resignation::Resignation;
 use crate::raft::rpc::LogEnd;
 use crate::raft::{Raft, known_leader};
 
@@ -47,8 +48,9 @@ pub enum Abstention {
 /// The Raft membership must list the node as a voter, with the id of the node's current disk. The
 /// node must also pass the checks in [`Self::may_vote`], because a candidate votes for itself.
 ///
-/// A node that an operator has drained (taken out of service) stands only as a last resort. It is
-/// not excluded entirely, because it may be the only node whose log is recent enough to win.
+/// A node that an operator has drained (taken out of service), or that has just resigned as the
+/// leader, stands only as a last resort. It is not excluded entirely, because it may be the only
+/// node whose log is recent enough to win.
 ///
 /// The disk id matters because a node with a new disk can reuse an earlier node's id. While
 /// catching up, the new node receives old membership entries that list this node id as a voter,
@@ -67,6 +69,7 @@ pub struct Candidacy {
     /// than this node's log. See [`Self::notice_candidate`].
     outdone: Mutex<Option<Vote>>,
     is_drained: AtomicBool,
+    pub resignation: Arc<Resignation>,
     /// True while the election timer must stay disabled. That is the case while this node is the
     /// leader, has recently heard from a leader, or is backing off after a failed election. Set by
     /// [`Self::control_election_timer`].
@@ -76,7 +79,12 @@ pub struct Candidacy {
 }
 
 impl Candidacy {
-    pub fn new(raft: Raft, disk_id: String, abstains_until: Instant) -> Self {
+    pub fn new(
+        raft: Raft,
+        disk_id: String,
+        abstains_until: Instant,
+        resignation: Arc<Resignation>,
+    ) -> Self {
         observe!(Observed::UsesDisk(disk_id.clone()));
         Self {
             raft,
@@ -85,6 +93,7 @@ impl Candidacy {
             required_log: OnceLock::new(),
             outdone: Mutex::default(),
             is_drained: AtomicBool::new(false),
+            resignation,
             is_timer_paused: AtomicBool::new(false),
             failed_transfer: AtomicU64::new(0),
         }
@@ -157,6 +166,11 @@ impl Candidacy {
 
     pub fn is_drained(&self) -> bool {
         self.is_drained.load(Ordering::Relaxed)
+    }
+
+    /// Returns whether this node should lead only if no other node can.
+    pub fn is_last_resort(&self) -> bool {
+        self.is_drained() || self.resignation.yields()
     }
 
     pub fn set_drained(&self, is_drained: bool) {
@@ -235,8 +249,8 @@ impl Candidacy {
                 }
                 failed => 1 << failed.min(DOUBLINGS_MAX),
             };
-            // A drained node gives the others time to win first.
-            let timeouts = timeouts + if self.is_drained() { SILENT_TIMEOUTS } else { 0 };
+            // Give the other nodes time to win first, if they should.
+            let timeouts = timeouts + if self.is_last_resort() { SILENT_TIMEOUTS } else { 0 };
             // The delay is staggered by node, since nodes that wait equally long would split the
             // vote.
             let delay = election_timeout * timeouts + election_timeout * self.position() / 4;
@@ -329,8 +343,8 @@ mod tests {
         let first = Disk::create(dir, state, None).expect("an empty directory");
         let disk = Disk::open(&FileSystem, dir, LogOptions::default(), Arc::new(()), Some(first));
         let disk = disk.expect("it opens");
-        let network = Network::new(Peers::of_new_disk(), ReportedCommit::default());
-        let timing = raft_config(&config, 1).expect("valid");
+        let network = Network::new(Peers::of_new_disk(), ReportedCommit::default(), Arc::default());
+        let timing = raft_config(&config).expect("valid");
         let raft = openraft::Raft::new(1, timing, network, disk.log, disk.state_machine).await;
         let raft = Raft::new(raft.expect("it starts"));
         let term_after_a_while = async || {
@@ -339,7 +353,8 @@ mod tests {
         };
         assert_eq!(term_after_a_while().await, 0, "it stood before it was allowed to");
 
-        let candidacy = Arc::new(Candidacy::new(raft.clone(), disk_id.into(), Instant::now()));
+        let candidacy =
+            Arc::new(Candidacy::new(raft.clone(), disk_id.into(), Instant::now(), Arc::default()));
         tokio::spawn(candidacy.clone().follow_membership());
         tokio::spawn(candidacy.control_election_timer(config.election_timeout));
         let term = term_after_a_while().await;

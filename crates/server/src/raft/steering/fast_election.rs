@@ -108,10 +108,10 @@ async fn is_lost(raft: &Raft, link: &Link, round_trip: &mut Duration) -> bool {
     true
 }
 
-/// Returns whether this node is allowed to start a fast election. A node that an operator has
-/// drained never starts one.
+/// Returns whether this node is allowed to start a fast election. A node that should lead only as
+/// a last resort never starts one.
 fn may_elect(candidacy: &Candidacy) -> bool {
-    candidacy.is_allowed() && !candidacy.is_drained()
+    candidacy.is_allowed() && !candidacy.is_last_resort()
 }
 
 async fn elect_if_down(raft: &Raft, link: &Link, candidacy: &Candidacy, round_trip: Duration) {

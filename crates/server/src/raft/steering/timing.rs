@@ -9,13 +9,25 @@ use roster_probes::limit;
 use super::candidacy::SILENT_TIMEOUTS;
 use crate::config::{Config, ConfigError};
 
-/// Timeout for sending a whole snapshot to a slow node.
-const SNAPSHOT_TRANSFER: Duration = Duration::from_secs(600);
+/// Timeout for a node to install a snapshot that it has received.
+const SNAPSHOT_INSTALL: Duration = Duration::from_secs(600);
 
-/// Returns the openraft configuration for a cluster with the given number of members. All timings
-/// are derived from the election timeout. That timeout is also the duration of the leader lease:
-/// after hearing from a leader, a node does not vote for another candidate for that long.
-pub fn raft_config(config: &Config, members: usize) -> Result<Arc<RaftConfig>, ConfigError> {
+/// Returns how long a leader that resigns sends nothing. This covers the followers' wait of
+/// [`SILENT_TIMEOUTS`] election timeouts, and two attempts at an election.
+pub fn resignation_silence(election_timeout: Duration) -> Duration {
+    election_timeout * (SILENT_TIMEOUTS + 4)
+}
+
+/// Returns the time after which a fault of the leader's links counts as lasting. Only then is it
+/// reported, or does the leader resign. Waiting for a shorter fault to end costs less than that.
+pub fn fault_lasts_after(election_timeout: Duration) -> Duration {
+    resignation_silence(election_timeout).max(Duration::from_secs(2))
+}
+
+/// Returns the openraft configuration. All timings are derived from the election timeout. That
+/// timeout is also the duration of the leader lease: after hearing from a leader, a node does not
+/// vote for another candidate for that long.
+pub fn raft_config(config: &Config) -> Result<Arc<RaftConfig>, ConfigError> {
     let ms = |d: Duration| d.as_millis() as u64;
     let election = config.election_timeout;
     let raft = RaftConfig {
@@ -27,12 +39,10 @@ pub fn raft_config(config: &Config, members: usize) -> Result<Arc<RaftConfig>, C
         enable_heartbeat: false,
         election_timeout_min: ms(election * 4 / 5),
         election_timeout_max: ms(election),
-        // A leader that has lost its majority pauses its heartbeats for this long, so that the
-        // followers that it still reaches can vote for a new leader. The pause covers their wait of
-        // `SILENT_TIMEOUTS` election timeouts plus two election attempts. With up to three nodes no
-        // pause is needed: a leader that reaches any follower has a majority.
-        quorum_loss_probe_interval: (members > 3).then(|| ms(election * (SILENT_TIMEOUTS + 4))),
-        install_snapshot_timeout: ms(SNAPSHOT_TRANSFER),
+        // This setting would silence a leader that has lost its majority, but cannot change with the
+        // membership. A `Resignation` does that instead.
+        quorum_loss_probe_interval: None,
+        install_snapshot_timeout: ms(SNAPSHOT_INSTALL),
         // The maintenance loop triggers the snapshots, staggered by node, and all purges.
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX,

@@ -1,0 +1,257 @@
+//! Links and disks that half work, so that Raft's heartbeats still get through.
+
+use std::time::Duration;
+
+use cluster_tests::client::{Client, instance};
+use cluster_tests::cluster::{Cluster, READY_WITHIN};
+use cluster_tests::simulation::CLIENTS;
+use cluster_tests::wait::{holds_throughout, until};
+use cluster_tests::{apply, simulated};
+use roster_wire::cluster::ClusterView;
+use serde_json::json;
+use simulator::network::{Impaired, Impairment, impair};
+use tokio::time::sleep;
+
+use crate::{operate, three_nodes, wait_for_reason, wait_until_voter};
+
+/// Time after a fault within which writes have to succeed again.
+const WRITES_WITHIN: Duration = Duration::from_secs(10);
+
+/// Timeout for a request that may never get a response.
+const PATIENCE: Duration = Duration::from_millis(500);
+
+/// A bandwidth of 3 Mbit/s.
+const SLOW_LINK: Impairment = Impairment::Bandwidth(375);
+
+#[apply(simulated)]
+async fn a_leader_behind_a_firewall_evicts_nobody_and_is_replaced() {
+    let cluster = three_nodes().start().await;
+    let client = cluster.client();
+    let (leader, followers) = cluster.leader_and_followers().await;
+    client.at(leader).register("pay", "a", "2s").await.expect("registered");
+
+    let _firewall = impair(Impairment::Filter, move |_, to| to == leader);
+
+    wait_for_writes(&client, followers[0]).await;
+    let (_, instances) = client.at(followers[0]).list("pay").await.expect("listed");
+    assert_eq!(instances.len(), 1, "its heartbeats could not have reached the leader");
+    let detail = wait_for_alarm(&client, followers[0], "link-failing").await;
+    let link = format!("cannot reach node {leader} at {}", cluster.peer(leader));
+    assert!(detail.contains(&link), "{detail}");
+}
+
+#[apply(simulated)]
+async fn a_leader_whose_large_packets_are_lost_is_replaced_and_does_not_come_back() {
+    let mut cluster = three_nodes().start().await;
+    let client = cluster.client();
+    let (leader, followers) = cluster.leader_and_followers().await;
+
+    let _mtu = lose_large_packets(move |from| from == leader);
+    send_large_write(&client, leader).await;
+
+    wait_for_writes(&client, followers[0]).await;
+    let detail = wait_for_alarm(&client, followers[0], "leader-resigned").await;
+    let reason = format!("its log entries did not reach node {}", followers[0]);
+    assert!(detail.contains(&reason), "{detail}");
+
+    // The node has the lowest id, so it would usually be the first to stand for election.
+    assert_eq!(leader, 1);
+    cluster.converged().await;
+    cluster.kill(cluster.leader().await);
+    assert_ne!(cluster.leader().await, leader);
+
+    operate(&client, leader, "resume").await;
+    assert!(alarm(&client, leader, "leader-resigned").await.is_err());
+}
+
+#[apply(simulated)]
+async fn a_leader_that_reaches_one_of_five_voters_is_replaced_in_a_cluster_that_has_grown() {
+    let mut cluster = three_nodes().start().await;
+    let client = cluster.client();
+    let leader = cluster.leader().await;
+    let added = [cluster.join(leader), cluster.join(leader)];
+    cluster.ready().await;
+    client.at(leader).put("/v1/cluster/voters", &json!({"count": 5})).await.expect("changed");
+    for id in added {
+        wait_until_voter(&client, leader, id).await;
+    }
+    cluster.converged().await;
+    let (_, followers) = cluster.leader_and_followers().await;
+
+    cluster.kill(followers[0]);
+    cluster.network().cut([(leader, followers[1]), (leader, followers[2])]);
+
+    wait_for_writes(&client, followers[1]).await;
+}
+
+#[apply(simulated)]
+async fn a_leader_that_cannot_commit_and_cannot_be_replaced_says_so_and_evicts_nobody() {
+    let mut cluster = three_nodes().start().await;
+    let client = cluster.client();
+    let (leader, followers) = cluster.leader_and_followers().await;
+    cluster.kill(followers[0]);
+    client.at(leader).register("pay", "a", "5s").await.expect("registered");
+
+    let mtu = lose_large_packets(move |from| from == leader);
+    send_large_write(&client, leader).await;
+
+    let detail = wait_for_alarm(&client, leader, "link-failing").await;
+    let link = format!("do not reach node {} at {}", followers[1], cluster.peer(followers[1]));
+    assert!(detail.contains(&link), "{detail}");
+    // The leader's resignations become rare, so it has a quorum for most of the following time.
+    sleep(Duration::from_secs(45)).await;
+    for node in [leader, followers[1]] {
+        wait_for_reason(&client, node, &["only 1 of 3 nodes"]).await;
+    }
+    holds_throughout("it serves reads, but is not ready", WRITES_WITHIN, async || {
+        assert!(client.at(leader).ready().await.is_err());
+        client.at(leader).list("pay").await.map(drop)
+    })
+    .await;
+
+    drop(mtu);
+    wait_for_writes(&client, followers[1]).await;
+    let (_, instances) = client.at(leader).list("pay").await.expect("listed");
+    assert_eq!(instances.len(), 1, "its TTL was paused");
+    until("the alarms end", READY_WITHIN, async || {
+        let codes =
+            Vec::from_iter(view(&client, leader).await.alarms.into_iter().map(|it| it.code));
+        if codes == ["quorum-at-risk"] { Ok(()) } else { Err(format!("{codes:?}")) }
+    })
+    .await;
+}
+
+#[apply(simulated)]
+async fn the_leader_stays_if_all_disks_are_equally_slow() {
+    let cluster = three_nodes().start().await;
+    let client = cluster.client();
+    let leader = cluster.leader().await;
+    let term = view(&client, leader).await.term;
+
+    cluster.ids().into_iter().for_each(|id| cluster.disk(id).slow_down(Duration::from_secs(8)));
+
+    for _ in 0..3 {
+        send_large_write(&client, leader).await;
+        let detail = wait_for_alarm(&client, leader, "follower-behind").await;
+        assert!(detail.contains("Check its disk"), "{detail}");
+        sleep(WRITES_WITHIN).await;
+    }
+    assert_eq!(view(&client, leader).await.term, term);
+}
+
+#[apply(simulated)]
+async fn the_leader_stays_if_all_links_are_equally_slow() {
+    let cluster = three_nodes().start().await;
+    let client = cluster.client();
+    let leader = cluster.leader().await;
+    let term = view(&client, leader).await.term;
+
+    let _slow = impair(Impairment::Bandwidth(100), |from, to| from != CLIENTS && to != CLIENTS);
+
+    // Sending this batch takes 7 s, which is longer than the request timeout.
+    drop(client.at(leader).post_once("/v1/instances:batch", "once", &batch(12)).await);
+    wait_for_instances(&cluster, leader, 12).await;
+    assert_eq!(view(&client, leader).await.term, term);
+}
+
+#[apply(simulated)]
+async fn the_leadership_does_not_go_round_if_all_nodes_lose_large_packets() {
+    let cluster = three_nodes().start().await;
+    let client = cluster.client();
+    let term = view(&client, 1).await.term;
+
+    let _mtu = lose_large_packets(|_| true);
+
+    for node in [1, 2, 3].repeat(30) {
+        send_large_write(&client, node).await;
+    }
+    let elections = view(&client, 1).await.term - term;
+    assert_eq!(elections, 2, "each node leads once, and the last one stays");
+}
+
+#[apply(simulated)]
+async fn a_follower_catches_up_over_a_slow_link() {
+    let cluster = three_nodes().start().await;
+    let client = cluster.client();
+    let (leader, followers) = cluster.leader_and_followers().await;
+    let follower = followers[0];
+
+    let _slow = impair(SLOW_LINK, move |from, to| from == leader && to == follower);
+    client.at(leader).post_once("/v1/instances:batch", "once", &batch(22)).await.expect("sent");
+
+    wait_for_instances(&cluster, follower, 22).await;
+}
+
+#[apply(simulated)]
+async fn a_follower_whose_link_is_too_slow_for_the_writes_raises_an_alarm() {
+    let cluster = three_nodes().start().await;
+    let client = cluster.client();
+    let (leader, followers) = cluster.leader_and_followers().await;
+    let follower = followers[0];
+
+    let _slow = impair(SLOW_LINK, move |from, to| from == leader && to == follower);
+    for round in 0..6 {
+        let key = format!("round-{round}");
+        client.at(leader).post_once("/v1/instances:batch", &key, &batch(22)).await.expect("sent");
+    }
+
+    let detail = wait_for_alarm(&client, leader, "follower-behind").await;
+    assert!(detail.starts_with(&format!("node {follower} at")), "{detail}");
+    assert!(cluster.last_log(leader).contains(&detail));
+    until("the alarm ends", READY_WITHIN, async || {
+        alarm(&client, leader, "follower-behind").await.map_or(Ok(()), Err)
+    })
+    .await;
+}
+
+/// Drops the packets above 1,450 bytes that the chosen nodes send to other nodes.
+fn lose_large_packets(is_sender: impl Fn(u64) -> bool + 'static) -> Impaired {
+    impair(Impairment::Mtu(1_450), move |from, to| {
+        from != CLIENTS && to != CLIENTS && is_sender(from)
+    })
+}
+
+/// Sends a registration of 2 kB, which cannot be committed in time.
+async fn send_large_write(client: &Client, node: u64) {
+    let body = json!({"ip": "192.0.2.1", "ttl": "10m", "payload": "x".repeat(2_000)});
+    let client = client.with_timeout(PATIENCE);
+    client.at(node).put(&instance("large", "a"), &body).await.expect_err("it is not committed");
+}
+
+/// Returns a batch that registers `count` instances of 60 kB each.
+fn batch(count: usize) -> serde_json::Value {
+    let payload = "x".repeat(60_000);
+    let register = |id: usize| json!({"op": "register", "app": "large", "id": id.to_string(), "ip": "::1", "ttl": "10m", "payload": payload});
+    json!({"items": Vec::from_iter((0..count).map(register))})
+}
+
+async fn wait_for_instances(cluster: &Cluster, node: u64, count: usize) {
+    let client = cluster.client();
+    until("the node has the last instance", WRITES_WITHIN, async || {
+        let last = instance("large", &(count - 1).to_string());
+        client.at(node).get(&format!("{last}?consistency=stale")).await
+    })
+    .await;
+}
+
+async fn wait_for_writes(client: &Client, node: u64) {
+    let client = client.with_timeout(PATIENCE);
+    let write = async || client.at(node).register("mail", "a", "10m").await;
+    until("a write succeeds", WRITES_WITHIN, write).await;
+}
+
+async fn view(client: &Client, node: u64) -> ClusterView {
+    client.at(node).get("/v1/cluster").await.expect("the node reports its status").parse()
+}
+
+/// Returns the detail of the alarm with this code.
+async fn alarm(client: &Client, node: u64, code: &str) -> Result<String, String> {
+    let alarms = view(client, node).await.alarms;
+    let found = alarms.iter().find(|alarm| alarm.code == code);
+    found.map(|alarm| alarm.detail.clone()).ok_or_else(|| format!("{alarms:?}"))
+}
+
+async fn wait_for_alarm(client: &Client, node: u64, code: &str) -> String {
+    let what = format!("node {node} reports {code}");
+    until(&what, READY_WITHIN, async || alarm(client, node, code).await).await
+}

@@ -1,0 +1,172 @@
+//! Checks that the leader is of use to the cluster, and makes it resign if it is not (rules 11 and
+//! 12 in ARCHITECTURE.md).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use openraft::Instant as _;
+use openraft::async_runtime::WatchReceiver;
+use roster_api::registry::Alarm;
+use roster_probes::sometimes;
+use roster_registry::names::NodeId;
+use roster_world::wall_ms;
+use tokio::time::{Instant, sleep};
+
+use super::Replica;
+use super::links::{Fault, Observation};
+use super::status::Status;
+use crate::leader::Health;
+use crate::raft::peers::Peers;
+use crate::raft::resignation::Resignation;
+use crate::raft::rpc::NotLeader;
+use crate::raft::steering::candidacy::SILENT_TIMEOUTS;
+use crate::raft::steering::timing::{fault_lasts_after, resignation_silence};
+
+const CHECK_EVERY: Duration = Duration::from_millis(250);
+
+/// Maximum time between two resignations of a leader that nobody has replaced.
+const BACKOFF_MAX: Duration = Duration::from_secs(60);
+
+/// The task that watches this node's links while it is the leader.
+pub struct LeaderHealth {
+    pub replica: Arc<Replica>,
+    pub status: Arc<Status>,
+    pub peers: Arc<Peers>,
+    pub resignation: Arc<Resignation>,
+    pub election_timeout: Duration,
+}
+
+/// What the leader's links allow. Each field needs a majority of the voters.
+struct Verdict {
+    /// `Err` if no majority stores the leader's entries.
+    commits: Result<(), NotLeader>,
+    /// Whether the links work in both directions, also for log entries.
+    is_connected: bool,
+    /// Whether any other voter responds. While it hears from this leader, it votes for nobody else.
+    has_followers: bool,
+}
+
+impl LeaderHealth {
+    /// Runs until Raft stops.
+    pub async fn run(self) {
+        self.replica.raft.in_each_term(|term| self.lead(term)).await;
+    }
+
+    async fn lead(&self, term: u64) {
+        let lasts_after = fault_lasts_after(self.election_timeout);
+        let mut committed_at = Instant::now();
+        let mut connected_at = Instant::now();
+        let mut checked_at = Instant::now();
+        let mut resignations = 0;
+        while self.replica.raft.leading_term() == Some(term) {
+            let Verdict { commits, is_connected, has_followers } = self.check();
+            let now = Instant::now();
+            // If this node has stalled, what it has missed meanwhile is no fault of the links.
+            let has_stalled = now - checked_at > CHECK_EVERY * 2;
+            checked_at = now;
+            if commits.is_ok() || has_stalled {
+                committed_at = now;
+            }
+            if is_connected || !has_followers || has_stalled {
+                connected_at = connected_at.max(now);
+            }
+            self.replica.leader.set_health(match commits {
+                Err(why) if now - committed_at >= lasts_after => Health::CannotCommit(why),
+                Ok(()) if is_connected => Health::Good,
+                Ok(()) | Err(_) => Health::Impaired,
+            });
+            if is_connected && resignations > 0 && !self.resignation.is_silent(term) {
+                tracing::info!(term, "the links of the leader work again, so it stays in office");
+                self.resignation.clear();
+                resignations = 0;
+            }
+            // A leader with a quorum still serves its own clients, and each resignation interrupts
+            // that. So it waits longer after each one that has led to no election.
+            let has_quorum = self.replica.leader.has_quorum();
+            let factor = if has_quorum { 2_u32.saturating_pow(resignations) } else { 1 };
+            let backoff = lasts_after.saturating_mul(factor).min(BACKOFF_MAX.max(lasts_after));
+            if now >= connected_at + backoff && (!has_quorum || self.has_successor().await) {
+                connected_at = self.resign(term, has_quorum, resignations == 0);
+                resignations += 1;
+            }
+            sleep(CHECK_EVERY).await;
+        }
+        self.status.links.lock().clear();
+        self.replica.leader.set_health(Health::Good);
+    }
+
+    fn check(&self) -> Verdict {
+        let (members, last) = self.observe();
+        let mut links = self.status.links.lock();
+        links.observe(members, last, Instant::now());
+        let membership = self.replica.membership();
+        let membership = membership.membership();
+        let is_majority = |nodes: &BTreeSet<NodeId>| {
+            let mut configs = membership.get_joint_config().iter();
+            configs.all(|voters| voters.intersection(nodes).count() * 2 > voters.len())
+        };
+        let node = self.replica.id();
+        let voters = BTreeSet::from_iter(membership.voter_ids());
+        let storing = &links.without(Fault::blocks_commits) & &voters;
+        let responding = links.without(|fault| matches!(fault, Fault::Down | Fault::Unreachable));
+        Verdict {
+            commits: is_majority(&storing).then_some(()).ok_or(NotLeader::NoMajority {
+                node,
+                acked: storing.len(),
+                voters: voters.len(),
+            }),
+            is_connected: is_majority(&links.without(Fault::is_disconnection)),
+            has_followers: responding.intersection(&voters).any(|id| *id != node),
+        }
+    }
+
+    /// Returns what is known about the other members, and the index of this node's last entry.
+    fn observe(&self) -> (BTreeMap<NodeId, Observation>, u64) {
+        let silent = self.status.silent_members();
+        let metrics = self.replica.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let mut members = BTreeMap::new();
+        for (id, member) in metrics.membership_config.nodes().filter(|(id, _)| **id != metrics.id) {
+            let acked = metrics.heartbeat.as_ref().and_then(|all| *all.get(id)?);
+            let stored = metrics.replication.as_ref().and_then(|all| *all.get(id)?);
+            let acks =
+                acked.is_some_and(|at| at.elapsed() < self.election_timeout * SILENT_TIMEOUTS);
+            let seen = Observation {
+                address: member.peer.clone(),
+                responds: acks || !silent.contains_key(id),
+                stored: stored.map_or(0, |entry| entry.index),
+                last_failure: self.peers.last_append_failure(*id),
+            };
+            members.insert(*id, seen);
+        }
+        (members, metrics.last_log_index.unwrap_or(0))
+    }
+
+    /// Returns whether another voter is willing to lead. A node that has just resigned is not, so
+    /// the leadership does not go round in circles if all nodes have the same fault.
+    async fn has_successor(&self) -> bool {
+        let voters = self.replica.other_voters();
+        self.status.ask_all().await.iter().any(|(id, _, response)| {
+            voters.contains(id) && response.as_ref().is_some_and(|response| response.can_lead)
+        })
+    }
+
+    /// Resigns, and returns the time at which this node will resume if nobody replaces it.
+    fn resign(&self, term: u64, has_quorum: bool, is_first: bool) -> Instant {
+        sometimes!("a leader resigned because of its links");
+        let id = self.replica.id();
+        let why = self.status.links.lock().disconnections();
+        if is_first {
+            tracing::warn!(term, "the leader is resigning, because {why}");
+        }
+        let detail = format!(
+            "node {id} resigned as the leader, because {why}. Check its firewall and MTU, then \
+             clear this alarm with `roster node resume {id}`"
+        );
+        let alarm = has_quorum.then(|| Alarm::new("leader-resigned", wall_ms(), detail));
+        let silence = resignation_silence(self.election_timeout);
+        self.resignation.resign(term, silence, alarm);
+        Instant::now() + silence
+    }
+}
