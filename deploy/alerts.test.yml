@@ -407,6 +407,33 @@ tests:
                 gives wrong dates to events and new tokens. Synchronize the clocks of all nodes with NTP.
       - { eval_time: 8m, alertname: RosterClockSkew, exp_alerts: [] }
 
+  # Node a resigns because of a firewall, and the new leader cannot reach it until an operator repairs that.
+  - interval: 1m
+    input_series:
+      - { series: 'roster_raft_resigned{job="roster", cluster="c", instance="a"}', values: "0 1x4 0x4" }
+      - { series: 'roster_raft_link_alarms{job="roster", cluster="c", instance="b", alarm="link-failing"}', values: "0 1x4 0x4" }
+    alert_rule_test:
+      - eval_time: 3m
+        alertname: RosterLinkFailing
+        exp_alerts:
+          - exp_labels: { severity: warning, job: roster, cluster: c, alarm: link-failing }
+            exp_annotations:
+              summary: Roster cluster c has the alarm link-failing
+              description: >-
+                A node is running, but does not work properly with the leader. `roster cluster show` names the node and says
+                what to check.
+      - eval_time: 3m
+        alertname: RosterLeaderResigned
+        exp_alerts:
+          - exp_labels: { severity: warning, job: roster, cluster: c, instance: a }
+            exp_annotations:
+              summary: Roster node a has resigned as the leader because of its links
+              description: >-
+                `roster cluster show` says which links failed. Check the node's firewall and MTU, then clear the alarm with
+                `roster node resume`.
+      - { eval_time: 8m, alertname: RosterLinkFailing, exp_alerts: [] }
+      - { eval_time: 8m, alertname: RosterLeaderResigned, exp_alerts: [] }
+
   # A node heals itself, and an operator deletes its old files five minutes later.
   - interval: 1m
     input_series:

@@ -40,6 +40,25 @@ groups:
             They still count towards the majority. `roster cluster show` lists them. Restart them, or remove any that
             are permanently gone with `roster node remove`.
 
+      - alert: RosterLinkFailing
+        expr: max by (cluster, job, alarm) (roster_raft_link_alarms) > 0
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "Roster cluster {{ $labels.cluster }} has the alarm {{ $labels.alarm }}"
+          description: >-
+            A node is running, but does not work properly with the leader. `roster cluster show` names the node and says
+            what to check.
+
+      - alert: RosterLeaderResigned
+        expr: roster_raft_resigned > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "Roster node {{ $labels.instance }} has resigned as the leader because of its links"
+          description: >-
+            `roster cluster show` says which links failed. Check the node's firewall and MTU, then clear the alarm with
+            `roster node resume`.
+
       - alert: RosterDiskHealed
         expr: roster_disk_healed > 0
         labels: { severity: warning }

@@ -11,6 +11,7 @@ use roster_world::wall_ms;
 use super::encoder::{Families, NANOSECONDS, family};
 use super::{MetricsSource, flag};
 use crate::VERSION;
+use crate::replica::links::{FOLLOWER_BEHIND, LINK_FAILING};
 use crate::runtime::process;
 
 /// Writes the metrics that are available even while the node is still starting.
@@ -64,6 +65,16 @@ fn service(source: &MetricsSource, to: &mut Families<'_>) -> Result<(), Error> {
     to.gauge(
         family("disk_healed", "1 while the disk-healed alarm is active, after this node rebuilt its data from the other nodes, else 0."),
         status.map(|status| flag(status.healed_alarm().is_some())),
+    )?;
+    let link_alarms = status.map(|status| status.links.lock().alarms()).unwrap_or_default();
+    let raised = |code| link_alarms.values().filter(|alarm| alarm.code == code).count() as f64;
+    to.gauges(
+        family("raft_link_alarms", "On the leader: nodes for which the link-failing or the follower-behind alarm is active."),
+        [LINK_FAILING, FOLLOWER_BEHIND].map(|code| (vec![("alarm", code)], raised(code))),
+    )?;
+    to.gauge(
+        family("raft_resigned", "1 while the leader-resigned alarm is active, after this node resigned as the leader because of its links, else 0."),
+        source.running.as_ref().map(|running| flag(running.candidacy.resignation.alarm().is_some())),
     )?;
     let skews_ms = status.map(|status| status.clock_skew.skews_ms()).unwrap_or_default();
     let skews = Vec::from_iter(skews_ms.iter().map(|(id, ms)| (id.to_string(), *ms as f64 / 1e3)));

@@ -15,6 +15,12 @@ use tokio::time::Instant;
 use crate::raft::link::CallError;
 use crate::raft::peers::AppendFailure;
 
+/// Code of the alarm for a link that fails in one direction, or for large messages.
+pub const LINK_FAILING: &str = "link-failing";
+
+/// Code of the alarm for a member that is connected, but does not keep up.
+pub const FOLLOWER_BEHIND: &str = "follower-behind";
+
 /// Maximum time between a member's calls to the leader. A member checks in twice a second.
 const CALLS_WITHIN: Duration = Duration::from_millis(750);
 
@@ -240,7 +246,7 @@ impl Link {
                  does not catch up, check its disk and the bandwidth between them"
             ),
         };
-        let code = if fault.is_disconnection() { "link-failing" } else { "follower-behind" };
+        let code = if fault.is_disconnection() { LINK_FAILING } else { FOLLOWER_BEHIND };
         Some(Alarm::new(code, since_ms, detail))
     }
 }
