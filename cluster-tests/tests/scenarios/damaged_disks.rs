@@ -11,8 +11,10 @@ use cluster_tests::faults::{copy_dir, files_in, newest_log_file, zero_a_sector};
 use cluster_tests::history::{History, Sent};
 use cluster_tests::wait::{holds_throughout, until};
 use cluster_tests::{apply, simulated};
+use roster_server::config::ClusterList;
 use roster_wire::cluster::ClusterView;
 use serde_json::json;
+use simulator::network::address;
 use tokio::time::{sleep, timeout};
 
 use crate::{newest_snapshot_file, three_nodes, wait_for_reason, wait_until_voter};
@@ -107,6 +109,41 @@ async fn a_node_that_began_alone_heals_itself_through_those_that_joined_it() {
     cluster.ready().await;
     wait_until_voter(&client, 1, 1).await;
     history.check(&cluster).await;
+}
+
+#[apply(simulated)]
+async fn a_node_heals_itself_through_the_current_addresses_of_the_members() {
+    let mut cluster = three_nodes().start().await;
+    cluster.stop(1).await;
+    // The node has recorded the members when they had other addresses.
+    let former = [1, 2, 3].map(|id| (id, address(10 + id, 7500).to_string()));
+    cluster.change_identity(1, |it| it.later_members = Some(ClusterList(former.into()))).await;
+    cluster.start(1, &[]);
+    cluster.ready().await;
+
+    damage(&mut cluster, 1);
+
+    cluster.ready().await;
+    wait_until_voter(&cluster.client(), 1, 1).await;
+}
+
+#[tokio::test]
+async fn a_node_heals_itself_after_its_binary_was_replaced() {
+    let mut cluster = three_nodes().start().await;
+    let installed = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a directory");
+    let binary = installed.path().join("roster");
+    fs::hard_link(env!("CARGO_BIN_EXE_roster-under-test"), &binary).expect("it is installed");
+    cluster.use_binary(&binary);
+
+    damage(&mut cluster, 2);
+    until("the node has started", READY_WITHIN, async || {
+        let log = cluster.last_log(2);
+        if log.contains("starting node") { Ok(()) } else { Err(log) }
+    })
+    .await;
+    drop(installed);
+
+    heals(&mut cluster, 2, "snapshot").await;
 }
 
 #[tokio::test]

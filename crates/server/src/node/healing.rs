@@ -202,8 +202,8 @@ pub async fn verify_log(
 /// Runs the periodic disk and membership checks until the node stops.
 ///
 /// After a crash, the Raft log may be missing entries. Once the node has caught up again, this task
-/// records that the log is complete. The task also saves new members to disk, where [`heal`] can
-/// find them.
+/// records that the log is complete. The task also saves new members and addresses to disk,
+/// where [`heal`] can find them.
 ///
 /// While there is no leader, the task also probes the other members. The responses reveal whether
 /// this node was removed or its disk was replaced. If another member has lost its data, the probes
@@ -227,7 +227,9 @@ pub async fn watch_disk(
         }
         let members = replica.members();
         let listed = listed_members(&node);
-        if members.keys().any(|id| !listed.contains_key(id))
+        let is_listed =
+            |(id, member): (_, &PeerNode)| listed.get(id).is_some_and(|it| it.peer == member.peer);
+        if !members.iter().all(is_listed)
             && let Err(error) = node.record_members(addresses(&members))
         {
             warnings

@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::os::unix::process::CommandExt;
+use std::path::PathBuf;
 use std::process::Command;
 
 use rustix::fs::Mode;
@@ -107,13 +108,15 @@ pub fn raise_file_limit() {
 /// Returns only if that fails.
 pub fn restart() -> std::io::Error {
     roster_logging::flush();
-    let mut arguments = std::env::args_os();
-    match std::env::current_exe() {
-        Ok(binary) => {
-            let name = arguments.next().unwrap_or_default();
-            Command::new(binary).arg0(name).args(arguments).exec()
-        }
-        Err(e) => e,
+    let exec = |binary: PathBuf| {
+        let mut arguments = std::env::args_os();
+        Command::new(binary).arg0(arguments.next().unwrap_or_default()).args(arguments).exec()
+    };
+    match std::env::current_exe().map(exec) {
+        // The file was replaced, for example by a new package. This link still leads to the old one.
+        // It is not the first choice, because it changes the name of the process to `exe`.
+        Ok(e) if e.kind() == std::io::ErrorKind::NotFound => exec("/proc/self/exe".into()),
+        Ok(e) | Err(e) => e,
     }
 }
 
