@@ -222,6 +222,19 @@ async fn a_drain_waits_for_the_callers_of_a_node_that_the_leader_cannot_call() {
 }
 
 #[apply(simulated)]
+async fn a_drain_asks_through_the_leader_for_the_callers_of_a_node_that_it_cannot_reach() {
+    let cluster = cluster_with(&["a", "b"]).await;
+    let (_, [node, other]) = leader_and_followers(&cluster).await;
+    let cache = subscribe(&cluster, &[node]).await;
+    cluster.network().cut([(node, other)]);
+
+    let (drain, took) = drain(&cluster, other, "a").await;
+
+    assert!(drain.complete && took < 2 * AT_ONCE, "{drain:?} after {took:?}");
+    assert_eq!((ids(&cache), drain.unresponsive_nodes), (vec!["b".into()], vec![]));
+}
+
+#[apply(simulated)]
 async fn a_drain_waits_for_the_callers_of_a_node_that_is_frozen() {
     caller_moves_when(async |cluster, node, _| cluster.pause(node)).await;
 }

@@ -51,8 +51,7 @@ async fn a_leader_whose_large_packets_are_lost_is_replaced_and_does_not_come_bac
 
     wait_for_writes(&client, followers[0]).await;
     let detail = wait_for_alarm(&client, followers[0], "leader-resigned").await;
-    let reason = format!("its log entries did not reach node {}", followers[0]);
-    assert!(detail.contains(&reason), "{detail}");
+    assert!(detail.contains("its log entries did not reach nodes 2 and 3"), "{detail}");
 
     // The node has the lowest id, so it would usually be the first to stand for election.
     assert_eq!(leader, 1);
@@ -176,10 +175,16 @@ async fn a_follower_catches_up_over_a_slow_link() {
     let (leader, followers) = cluster.leader_and_followers().await;
     let follower = followers[0];
 
-    let _slow = impair(SLOW_LINK, move |from, to| from == leader && to == follower);
+    cluster.network().cut([(leader, follower)]);
     client.at(leader).post_once("/v1/instances:batch", "once", &batch(22)).await.expect("sent");
+    sleep(Duration::from_secs(5)).await;
+
+    let _slow = impair(SLOW_LINK, move |from, to| from == leader && to == follower);
+    cluster.network().cut([]);
 
     wait_for_instances(&cluster, follower, 22).await;
+    let log = cluster.last_log(leader);
+    assert!(!log.contains("do not reach"), "the earlier failures are held against the link: {log}");
 }
 
 #[apply(simulated)]

@@ -38,7 +38,7 @@ use crate::shards::scaling::ScalingPolicy;
 ///
 /// A cluster never uses a format newer than its current cluster version. An operator raises that
 /// version once all nodes are upgraded, so no node receives anything that it cannot read.
-pub const CLUSTER_VERSION: u32 = 1;
+pub const CLUSTER_VERSION: u32 = 2;
 
 /// The lowest possible cluster version.
 pub const FIRST_CLUSTER_VERSION: u32 = 1;

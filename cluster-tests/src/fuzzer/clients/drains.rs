@@ -2,7 +2,6 @@
 //! jobs drain instances. Others watch the instances as subscribers, and acknowledge each drain
 //! after a delay.
 
-use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use reqwest::Method;
@@ -63,7 +62,7 @@ impl FuzzClient {
 
     /// Checks the response to a request that drains an instance (takes it out of service). Returns
     /// `Some` if the drain completed. Also returns `Some` if the drain may never complete, because
-    /// this run has so many clients or because of a partial partition.
+    /// this run has so many clients.
     pub(super) fn has_drained(&self, drain: &Value) -> Option<()> {
         // With many clients, some subscriber has always just reconnected. If nodes forget the
         // revisions that disconnected subscribers acknowledged, drains keep waiting for such
@@ -71,8 +70,7 @@ impl FuzzClient {
         let is_forgetful = self.shared.probe.has_shrunk("ABSENT_BYTES_MAX");
         let is_crowded_out =
             self.shared.is_crowd && (is_forgetful || waits_only_for_rejected_watches(drain));
-        let is_partitioned = may_wait_across_partition(drain, &self.shared.avoided.lock());
-        (drain["complete"] == true || is_crowded_out || is_partitioned).then_some(())
+        (drain["complete"] == true || is_crowded_out).then_some(())
     }
 
     pub(super) async fn subscribe(self: &Rc<Self>) -> Option<()> {
@@ -134,13 +132,4 @@ fn waits_only_for_rejected_watches(drain: &Value) -> bool {
         && drain["lagging"]
             .as_array()
             .is_some_and(|all| !all.is_empty() && all.iter().all(is_rejected))
-}
-
-/// Returns whether a drain is blocked only by one of two broken nodes, while the other responds.
-///
-/// The one that responds may be the leader, and the only node that reaches the silent one. The
-/// silent one then keeps its node lease, so a drain through any other node must wait for it.
-fn may_wait_across_partition(drain: &Value, broken: &BTreeSet<u64>) -> bool {
-    let is_silent = |node: &u64| drain["unresponsive_nodes"] == json!([node.to_string()]);
-    drain["lagging"] == json!([]) && broken.len() > 1 && broken.iter().any(is_silent)
 }

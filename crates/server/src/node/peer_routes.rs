@@ -41,8 +41,8 @@ use crate::raft::local_node::LocalNode;
 use crate::raft::network::STORE_TIMEOUT;
 use crate::raft::removal::Dismissal;
 use crate::raft::rpc::{
-    Append, CallHead, CalledBy, CallerIdentity, LastHeard, LogEnd, Propose, SnapshotHead, Times,
-    path,
+    Append, CallHead, CalledBy, CallerIdentity, LastHeard, LogEnd, Propose, RelayQuery,
+    SnapshotHead, Times, path,
 };
 use crate::replica::raft_node::RaftNode;
 use crate::replica::subscribers::respond_about_subscribers;
@@ -103,6 +103,7 @@ pub(super) fn router(node: Arc<Node>) -> Router {
         .route(path::TRANSFER.route, post(transfer))
         .route(path::STATUS.route, post(status))
         .route(path::SUBSCRIBERS.route, post(subscribers))
+        .route(path::RELAY.route, post(relay))
         .route(path::READ_INDEX.route, post(read_index))
         .route(path::LAST_HEARD.route, post(last_heard))
         .route(path::CHANGE_NODE.route, post(change_node))
@@ -527,6 +528,16 @@ async fn subscribers(State(peer): State<Peer>, body: Bytes) -> PeerResult {
     let subscribers = peer.node.subscribers.clone();
     let response = async move {
         render(&respond_about_subscribers(&running.replica, &subscribers, &parse(&body)?).await)
+    };
+    AbortOnDropHandle::new(peer.node.clients.spawn(response)).await.map_err(not_serving)?
+}
+
+/// Passes a query about subscribers on to another node. Runs on the same threads as [`subscribers`].
+async fn relay(State(peer): State<Peer>, body: Bytes) -> PeerResult {
+    let running = peer.running()?;
+    let response = async move {
+        let RelayQuery { node, query } = parse(&body)?;
+        render(&running.status.ask_subscribers_directly(node, &query).await)
     };
     AbortOnDropHandle::new(peer.node.clients.spawn(response)).await.map_err(not_serving)?
 }

@@ -35,7 +35,7 @@ use roster_storage::disk::SnapshotFile;
 use roster_storage::raft_types::{LogId, PeerNode, TypeConfig, Vote, alias};
 use roster_util::log_limiter::LogLimiter;
 use tokio::sync::{Semaphore, SemaphorePermit, watch};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::link::{CallError, Link};
 use super::peers::{Peers, Purpose};
@@ -224,8 +224,10 @@ impl RaftNetworkV2<TypeConfig> for Client {
         let limit = option.soft_ttl();
         let response = match self.lane {
             Lane::Log => {
+                let began = Instant::now();
+                let record = |e: &_| self.peers.record_append_failure(self.link.target, began, e);
                 let sent = self.link.transfer(path::APPEND, &append, limit.max(APPEND_TIMEOUT));
-                sent.await.inspect_err(|e| self.peers.record_append_failure(self.link.target, e))
+                sent.await.inspect_err(record)
             }
             Lane::Heartbeat | Lane::Snapshot => self.link.call(path::APPEND, &append, limit).await,
         };
@@ -354,6 +356,7 @@ impl Client {
             bytes: snapshot.bytes,
             checksum: snapshot.checksum,
         };
+        let began = Instant::now();
         let (progress, taken) = watch::channel(());
         let body = snapshot_body(&head, snapshot, progress)
             .map_err(|e| unreachable(&CallError::NotSent(e.to_string())))?;
@@ -367,7 +370,7 @@ impl Client {
         };
         self.is_retry = response.is_err();
         let response = response.map_err(|e| {
-            self.peers.record_append_failure(self.link.target, &e);
+            self.peers.record_append_failure(self.link.target, began, &e);
             self.warnings.warn(format!("cannot send a snapshot, trying again: {e}"));
             match e {
                 CallError::NotSent(_) | CallError::Rejected(_) => unreachable(&e),
@@ -461,7 +464,7 @@ mod tests {
                 progress.send_replace(());
             }
         };
-        let begun = tokio::time::Instant::now();
+        let begun = Instant::now();
         tokio::join!(slow, stalls(taken, LIMIT, LIMIT * 4, permit));
         assert!(begun.elapsed() >= LIMIT * 3, "it was given up after {:?}", begun.elapsed());
     }

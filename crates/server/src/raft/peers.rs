@@ -24,6 +24,8 @@ pub enum Purpose {
     Reads,
     Status,
     Subscribers,
+    /// Queries about the subscribers of a third node. Their failures say nothing about this link.
+    Relays,
     Elections,
 }
 
@@ -40,7 +42,8 @@ pub enum Series {
 /// A failed attempt to send log entries or a snapshot to a member.
 #[derive(Clone, Debug)]
 pub struct AppendFailure {
-    pub at: Instant,
+    pub began: Instant,
+    pub ended: Instant,
     pub error: CallError,
 }
 
@@ -87,7 +90,10 @@ impl Peers {
     }
 
     pub fn link_to(&self, target: NodeId, node: PeerNode, purpose: Purpose) -> Arc<Link> {
-        let runtime = if purpose == Purpose::Subscribers { &self.clients } else { &self.runtime };
+        let runtime = match purpose {
+            Purpose::Subscribers | Purpose::Relays => &self.clients,
+            Purpose::Reads | Purpose::Status | Purpose::Elections => &self.runtime,
+        };
         self.get_or_create(&self.http2, (target, purpose), node, runtime)
     }
 
@@ -104,8 +110,8 @@ impl Peers {
         Link::new(target, node, self.link_context.clone())
     }
 
-    pub fn record_append_failure(&self, target: NodeId, error: &CallError) {
-        let failure = AppendFailure { at: Instant::now(), error: error.clone() };
+    pub fn record_append_failure(&self, target: NodeId, began: Instant, error: &CallError) {
+        let failure = AppendFailure { began, ended: Instant::now(), error: error.clone() };
         self.append_failures.lock().insert(target, failure);
     }
 

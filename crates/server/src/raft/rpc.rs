@@ -52,6 +52,9 @@ impl<Q: ?Sized, A> Path<Q, A> {
 /// A response that only the leader can give.
 type Led<T> = Result<T, NotLeader>;
 
+/// The cluster version that has introduced [`path::RELAY`].
+pub const RELAYS_SINCE: u32 = 2;
+
 /// Request paths for the RPCs between nodes.
 pub mod path {
     use super::*;
@@ -76,6 +79,8 @@ pub mod path {
     pub const STATUS: Path<(), StatusResponse> = Path::new("/peer/status");
     pub const SUBSCRIBERS: Path<SubscriberQuery, SubscribersResponse> =
         Path::new("/peer/subscribers");
+    /// Asks the leader to send `SUBSCRIBERS` to another node. Needs [`RELAYS_SINCE`].
+    pub const RELAY: Path<RelayQuery, Option<SubscribersResponse>> = Path::new("/leader/relay");
     pub const PROPOSE: Path<Propose, Vec<Proposed>> = Path::new("/leader/propose");
     pub const READ_INDEX: Path<(), Led<LogId>> = Path::new("/leader/read-index");
     pub const HEARTBEATS: Path<[Heartbeat], Led<Renewals>> = Path::new("/leader/heartbeats");
@@ -200,6 +205,13 @@ pub struct CheckedIn {
     pub last_ago: Duration,
     /// Set if the cluster cannot commit writes because too many nodes have full disks.
     pub majority_full: Option<Full>,
+}
+
+/// A query for the subscribers of a node that the caller cannot reach.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct RelayQuery {
+    pub node: NodeId,
+    pub query: SubscriberQuery,
 }
 
 /// The response to a query for a node's subscribers, which are the clients that watch apps through

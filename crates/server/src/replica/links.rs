@@ -12,6 +12,7 @@ use roster_registry::names::NodeId;
 use roster_world::wall_ms;
 use tokio::time::Instant;
 
+use crate::leader::named;
 use crate::raft::link::CallError;
 use crate::raft::peers::AppendFailure;
 
@@ -29,6 +30,10 @@ const ASKS_WITHIN: Duration = Duration::from_secs(5);
 
 /// Maximum time that a member may take to store the entries that the leader has.
 const STORES_WITHIN: Duration = Duration::from_secs(10);
+
+/// A transfer that makes no progress fails within this time. So if the last failure is older, the
+/// current transfer is making progress.
+const FAILS_AGAIN_WITHIN: Duration = Duration::from_secs(15);
 
 /// What the leader knows about another member at one moment.
 #[derive(Clone, Debug)]
@@ -88,8 +93,9 @@ struct Link {
     called_at: Instant,
     /// When the member last asked for this node's status, if it has since it last responded.
     asked_at: Option<Instant>,
-    /// When the member last stored an entry, had none left to store, or did not respond. Failures
-    /// before that time say nothing about the link as it is now.
+    /// When the member last did not respond. A transfer that began earlier was bound to fail.
+    silent_at: Instant,
+    /// When the member last stored an entry, or had none left to store.
     progressed_at: Instant,
     /// The leader's last index at some time, which the member has yet to store, and that time.
     target: (u64, Instant),
@@ -166,13 +172,19 @@ impl Links {
 
     /// Says in a few words which members are cut off from the leader, and how.
     pub fn disconnections(&self) -> String {
-        let describe = |(id, link): (&NodeId, &Link)| match link.fault?.fault {
-            Fault::Down | Fault::Unreachable => Some(format!("node {id} did not respond to it")),
-            Fault::CannotCall => Some(format!("node {id} could not call it")),
-            Fault::LosesEntries => Some(format!("its log entries did not reach node {id}")),
-            Fault::SlowDisk | Fault::Lagging => None,
+        let with = |faults: &[Fault]| {
+            let has_one = |link: &Link| link.fault.is_some_and(|it| faults.contains(&it.fault));
+            let ids = self.links.iter().filter(|(_, link)| has_one(link)).map(|(id, _)| *id);
+            Some(BTreeSet::from_iter(ids)).filter(|ids| !ids.is_empty()).map(|ids| named(&ids))
         };
-        Vec::from_iter(self.links.iter().filter_map(describe)).join(", and ")
+        let parts = [
+            with(&[Fault::Down, Fault::Unreachable])
+                .map(|nodes| format!("{nodes} did not respond")),
+            with(&[Fault::CannotCall]).map(|nodes| format!("{nodes} could not reach it")),
+            with(&[Fault::LosesEntries])
+                .map(|nodes| format!("its log entries did not reach {nodes}")),
+        ];
+        Vec::from_iter(parts.into_iter().flatten()).join(", and ")
     }
 }
 
@@ -182,6 +194,7 @@ impl Link {
             seen,
             called_at: now,
             asked_at: None,
+            silent_at: now,
             progressed_at: now,
             target: (last, now),
             fault: None,
@@ -190,34 +203,35 @@ impl Link {
 
     /// Takes in an observation, and returns the current fault.
     fn observe(&mut self, seen: Observation, last: u64, now: Instant) -> Option<Fault> {
-        let is_rejecting = matches!(self.failure(), Some(CallError::Rejected(_)));
-        if !seen.responds || seen.stored >= last || seen.stored != self.seen.stored {
+        if seen.stored >= last || seen.stored != self.seen.stored {
             self.progressed_at = now;
-        }
-        // A member that rejects entries, as it does with a full disk, raises its own alarm.
-        if !seen.responds || seen.stored >= self.target.0 || is_rejecting {
-            self.target = (last, now);
         }
         self.seen = seen;
         let calls = now - self.called_at <= CALLS_WITHIN;
         if !self.seen.responds {
+            self.silent_at = now;
+            self.target = (last, now);
             let asks = self.asked_at.is_some_and(|at| now - at <= ASKS_WITHIN);
             return Some(if calls || asks { Fault::Unreachable } else { Fault::Down });
         }
         self.asked_at = None;
-        match self.failure() {
+        let failure = self.seen.last_failure.as_ref().filter(|it| {
+            it.began > self.silent_at
+                && it.ended > self.progressed_at
+                && now - it.ended < FAILS_AGAIN_WITHIN
+        });
+        let error = failure.map(|it| &it.error);
+        // A member that rejects entries, as it does with a full disk, raises its own alarm.
+        if self.seen.stored >= self.target.0 || matches!(error, Some(CallError::Rejected(_))) {
+            self.target = (last, now);
+        }
+        match error {
             Some(CallError::NotSent(_) | CallError::NoResponse(_)) => Some(Fault::LosesEntries),
             _ if !calls => Some(Fault::CannotCall),
             Some(CallError::Unfinished(_)) => Some(Fault::SlowDisk),
             _ if now - self.target.1 > STORES_WITHIN => Some(Fault::Lagging),
             Some(CallError::Rejected(_)) | None => None,
         }
-    }
-
-    /// Returns why sending entries has failed, if it has since the member last made progress.
-    fn failure(&self) -> Option<&CallError> {
-        let failure = self.seen.last_failure.as_ref();
-        failure.filter(|it| it.at > self.progressed_at).map(|it| &it.error)
     }
 
     fn alarm(&self, leader: NodeId, id: NodeId) -> Option<Alarm> {

@@ -27,9 +27,10 @@ use crate::disk::identity::{FormerCluster, SET_ASIDE_DIR};
 use crate::disk::space::Full;
 use crate::leader::heartbeat_alarm::HeartbeatAlarm;
 use crate::leases::Leases;
+use crate::raft::known_leader;
 use crate::raft::local_node::LocalNode;
 use crate::raft::peers::{Peers, Purpose};
-use crate::raft::rpc::{StatusResponse, SubscribersResponse, path};
+use crate::raft::rpc::{RELAYS_SINCE, RelayQuery, StatusResponse, SubscribersResponse, path};
 use crate::raft::steering::candidacy::Candidacy;
 use crate::raft::steering::timing::fault_lasts_after;
 use crate::raft::voters::VoterLimits;
@@ -37,6 +38,9 @@ use crate::tls::Certificates;
 
 /// Timeout for a status request to another node.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// How long queries for a node's subscribers go through the leader after a direct one has failed.
+const RELAYED_FOR: Duration = Duration::from_secs(10);
 
 /// How long the `disk-healed` alarm lasts before it clears automatically. An operator can clear the
 /// alarm earlier by deleting the damaged files that the node moved aside, but that may be
@@ -57,6 +61,8 @@ pub struct Status {
     round_trips: RoundTrips,
     /// The state of the links to the other members. Empty unless this node is the leader.
     pub links: Mutex<Links>,
+    /// When a direct query for the subscribers of each node last failed.
+    unreached: Mutex<BTreeMap<NodeId, Instant>>,
     pub clock_skew: ClockSkew,
     voter_limits: VoterLimits,
     datacenter: (String, u64),
@@ -86,6 +92,7 @@ impl Status {
             traffic,
             round_trips: RoundTrips::new(node.config.node_id, node.config.election_timeout),
             links: Mutex::new(Links::new(node.config.node_id, report_after)),
+            unreached: Mutex::default(),
             clock_skew: ClockSkew::new(node.config.node_id),
             voter_limits: voter_limits(&node.config),
             datacenter: (node.config.datacenter.clone(), wall_ms()),
@@ -228,13 +235,45 @@ impl Status {
     }
 
     /// Queries another member about its subscribers. Returns `None` if the member does not respond.
+    ///
+    /// A member keeps serving subscribers as long as it is in contact with the leader, even if this
+    /// node cannot reach it. So after a direct query has failed, the next ones go through the leader.
     pub async fn ask_subscribers(
+        &self,
+        id: NodeId,
+        query: &SubscriberQuery,
+    ) -> Option<SubscribersResponse> {
+        let Some(leader) = self.relay_for(id) else {
+            let response = self.ask_subscribers_directly(id, query).await;
+            if response.is_none() {
+                self.unreached.lock().insert(id, Instant::now());
+            }
+            return response;
+        };
+        let link = self.peers.link(&self.replica.raft, leader, Purpose::Relays)?;
+        let request = RelayQuery { node: id, query: query.clone() };
+        let response = link.call(path::RELAY, &request, STATUS_TIMEOUT).await.ok().flatten();
+        if response.is_none() {
+            self.unreached.lock().remove(&id);
+        }
+        response
+    }
+
+    pub async fn ask_subscribers_directly(
         &self,
         id: NodeId,
         query: &SubscriberQuery,
     ) -> Option<SubscribersResponse> {
         let link = self.peers.link(&self.replica.raft, id, Purpose::Subscribers)?;
         link.call(path::SUBSCRIBERS, query, STATUS_TIMEOUT).await.ok()
+    }
+
+    /// Returns the leader, if queries for the subscribers of node `id` should go through it.
+    fn relay_for(&self, id: NodeId) -> Option<NodeId> {
+        self.unreached.lock().get(&id).filter(|at| at.elapsed() < RELAYED_FOR)?;
+        let cluster_version = self.replica.published.load().catalog.clock().cluster_version;
+        let leader = known_leader(&self.replica.raft).filter(|_| cluster_version >= RELAYS_SINCE);
+        leader.filter(|leader| ![id, self.replica.id()].contains(leader))
     }
 
     /// Checks whether so many nodes have full disks that no majority can store new log entries. If
