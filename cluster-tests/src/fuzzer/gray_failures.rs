@@ -17,7 +17,7 @@ const WRITES_WITHIN: Duration = Duration::from_secs(10);
 const DEFAULT_ELECTION_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// A bandwidth at which an entry of [`LARGE_BYTES`] takes longer than an append's timeout.
-const SLOW_LINK: Impairment = Impairment::Bandwidth(20);
+const SLOW_LINK: Impairment = Impairment::Bandwidth(15);
 const LARGE_BYTES: usize = 60_000;
 
 #[derive(Clone, Copy, Debug)]
@@ -102,7 +102,8 @@ impl Fuzzer {
     }
 
     async fn write_large(&self, node: u64, bytes: usize) -> CallResult {
-        let body = json!({"ip": "192.0.2.1", "ttl": "1s", "payload": "x".repeat(bytes)});
+        // A payload is in Base64.
+        let body = json!({"ip": "192.0.2.1", "ttl": "1s", "payload": "AAAA".repeat(bytes / 3)});
         self.client().at(node).put(&instance("brief", "large"), &body).await
     }
 }

@@ -7,6 +7,7 @@ use cluster_tests::cluster::{Cluster, READY_WITHIN};
 use cluster_tests::simulation::CLIENTS;
 use cluster_tests::wait::{holds_throughout, until};
 use cluster_tests::{apply, simulated};
+use reqwest::Method;
 use roster_wire::cluster::ClusterView;
 use serde_json::json;
 use simulator::network::{Impaired, Impairment, impair};
@@ -52,15 +53,75 @@ async fn a_leader_whose_large_packets_are_lost_is_replaced_and_does_not_come_bac
     wait_for_writes(&client, followers[0]).await;
     let detail = wait_for_alarm(&client, followers[0], "leader-resigned").await;
     assert!(detail.contains("its log entries did not reach nodes 2 and 3"), "{detail}");
+    wait_for_reason(&client, leader, &["leader"]).await;
 
     // The node has the lowest id, so it would usually be the first to stand for election.
     assert_eq!(leader, 1);
     cluster.converged().await;
-    cluster.kill(cluster.leader().await);
-    assert_ne!(cluster.leader().await, leader);
+    cluster.kill(cluster.leader_except(&[leader]).await);
+    assert_ne!(cluster.leader_except(&[leader]).await, leader);
 
     operate(&client, leader, "resume").await;
     assert!(alarm(&client, leader, "leader-resigned").await.is_err());
+}
+
+#[apply(simulated)]
+async fn a_leader_that_receives_no_large_packets_is_replaced_before_a_write_fails() {
+    let cluster = three_nodes().start().await;
+    let (leader, followers) = cluster.leader_and_followers().await;
+
+    let _mtu = impair(Impairment::Mtu(1_450), move |from, to| from != CLIENTS && to == leader);
+
+    sleep(WRITES_WITHIN).await;
+    let body = json!({"ip": "192.0.2.1", "payload": payload(2_100)});
+    cluster.client().at(followers[0]).put(&instance("large", "a"), &body).await.expect("written");
+}
+
+#[apply(simulated)]
+async fn a_leader_that_accepts_no_new_connections_is_replaced() {
+    let cluster = three_nodes().start().await;
+    let client = cluster.client();
+    let (leader, followers) = cluster.leader_and_followers().await;
+    sleep(WRITES_WITHIN).await;
+
+    // The followers have open connections to the leader, but none for writes yet.
+    let _firewall = impair(Impairment::Rejection, move |from, to| from != CLIENTS && to == leader);
+
+    tokio::join!(wait_for_writes(&client, followers[0]), wait_for_writes(&client, followers[1]));
+    wait_for_alarm(&client, followers[0], "link-failing").await;
+    operate(&client, leader, "resume").await;
+    let at = client.at(followers[0]);
+    let lead = at.request(Method::POST, &format!("/v1/cluster/nodes/{leader}/lead"));
+    let rejected = at.send(lead).await.expect_err("the node would be of no use");
+    assert!(rejected.problem().detail.contains("is failing"), "{rejected}");
+}
+
+#[apply(simulated)]
+async fn three_leaders_in_turn_are_replaced_if_each_is_repaired_before_the_next_fails() {
+    let cluster = three_nodes().start().await;
+    let client = cluster.client();
+    for leader in cluster.ids() {
+        operate(&client, leader, "lead").await;
+        let follower = leader % 3 + 1;
+        let firewall = impair(Impairment::Filter, move |from, to| from != CLIENTS && to == leader);
+        wait_for_writes(&client, follower).await;
+        drop(firewall);
+        cluster.converged().await;
+        sleep(2 * PATIENCE).await;
+    }
+}
+
+#[apply(simulated)]
+async fn a_leader_behind_a_firewall_is_replaced_as_soon_as_a_missing_voter_is_back() {
+    let mut cluster = three_nodes().start().await;
+    let (leader, followers) = cluster.leader_and_followers().await;
+    cluster.kill(followers[0]);
+    let _firewall = impair(Impairment::Filter, move |from, to| from != CLIENTS && to == leader);
+    sleep(Duration::from_secs(45)).await;
+
+    cluster.start(followers[0], &[]);
+
+    wait_for_writes(&cluster.client(), followers[1]).await;
 }
 
 #[apply(simulated)]
@@ -218,14 +279,19 @@ fn lose_large_packets(is_sender: impl Fn(u64) -> bool + 'static) -> Impaired {
 
 /// Sends a registration of 2 kB, which cannot be committed in time.
 async fn send_large_write(client: &Client, node: u64) {
-    let body = json!({"ip": "192.0.2.1", "ttl": "10m", "payload": "x".repeat(2_000)});
+    let body = json!({"ip": "192.0.2.1", "ttl": "10m", "payload": payload(2_100)});
     let client = client.with_timeout(PATIENCE);
     client.at(node).put(&instance("large", "a"), &body).await.expect_err("it is not committed");
 }
 
+/// Returns a payload of this number of bytes, in Base64.
+fn payload(bytes: usize) -> String {
+    "AAAA".repeat(bytes / 3)
+}
+
 /// Returns a batch that registers `count` instances of 60 kB each.
 fn batch(count: usize) -> serde_json::Value {
-    let payload = "x".repeat(60_000);
+    let payload = payload(60_000);
     let register = |id: usize| json!({"op": "register", "app": "large", "id": id.to_string(), "ip": "::1", "ttl": "10m", "payload": payload});
     json!({"items": Vec::from_iter((0..count).map(register))})
 }

@@ -6,7 +6,7 @@
 //! Heartbeats are batched separately, in [`super::heartbeat_queue`].
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use roster_api::registry::{Heartbeat, LastHeartbeat, Unavailable};
@@ -66,6 +66,10 @@ const ATTEMPT_MIN: Duration = Duration::from_millis(250);
 /// The response may still arrive, but a former leader that hangs must not block later writes.
 const FORMER_LEADER_GRACE: Duration = Duration::from_millis(500);
 
+/// Size of the periodic check of the leader. It exceeds the usual MTU, so that the check fails on a
+/// route that loses full-sized packets, as writes and batches of heartbeats would.
+const CHECK_BYTES: usize = 2_048;
+
 /// A write command that is queued for forwarding to the leader.
 struct Write {
     command: EncodedCommand,
@@ -95,6 +99,8 @@ pub(super) struct LeaderRouter {
     peers: Arc<Peers>,
     timeout: Duration,
     forwarded: Forwarded,
+    /// True if a connection to the leader could not be opened since the last periodic check.
+    has_failed_to_connect: AtomicBool,
 }
 
 impl Forward {
@@ -113,6 +119,7 @@ impl Forward {
             peers,
             timeout,
             forwarded: Forwarded::default(),
+            has_failed_to_connect: AtomicBool::new(false),
         });
         let for_writes = router.clone();
         let for_reads = router.clone();
@@ -164,7 +171,7 @@ impl Forward {
     pub async fn check_leader(&self, limit: Duration) -> Result<Revision, String> {
         let router = &*self.router;
         let mut attempts = router.attempts(router.deadline());
-        let ask = |leader, limit| router.renew_at(leader, &[], limit);
+        let ask = |leader, limit| router.check(leader, limit);
         match (timeout(limit, attempts.run(ask)).await, known_leader(&router.raft)) {
             (Ok(Some(renewals)), _) => Ok(renewals.revision),
             (_, Some(leader)) if attempts.failed == 0 => {
@@ -342,7 +349,12 @@ impl LeaderRouter {
             sleep(grace).await;
         };
         tokio::select! {
-            response = call => response,
+            response = call => {
+                if matches!(response, Err(CallError::NotSent(_))) {
+                    self.has_failed_to_connect.store(true, Ordering::Relaxed);
+                }
+                response
+            }
             () = no_longer_leads => {
                 sometimes!("a call was given up because the leader had changed");
                 Err(CallError::NoResponse(format!("{link}, which is no longer the leader")))
@@ -452,20 +464,34 @@ impl LeaderRouter {
         heartbeats: &[Heartbeat],
         deadline: Instant,
     ) -> Result<Renewals, Unavailable> {
-        self.ask_leader(deadline, |leader, limit| self.renew_at(leader, heartbeats, limit)).await
+        let ask = |leader, limit| async move {
+            if leader == self.id {
+                return Ok(self.leader.heartbeats(heartbeats, self.id).await);
+            }
+            let link = self.frames(leader, Series::Heartbeats)?;
+            let request = encode(heartbeats);
+            let call = link.call_encoded(path::HEARTBEATS, &request, limit);
+            self.forwarded.heartbeats.count(self.while_leading(&link, Duration::ZERO, call).await)
+        };
+        self.ask_leader(deadline, ask).await
     }
 
-    async fn renew_at(
+    /// Makes one attempt of [`Forward::check_leader`].
+    async fn check(
         &self,
         leader: NodeId,
-        heartbeats: &[Heartbeat],
         limit: Duration,
     ) -> Result<Result<Renewals, NotLeader>, CallError> {
         if leader == self.id {
-            return Ok(self.leader.heartbeats(heartbeats, self.id).await);
+            return Ok(self.leader.heartbeats(&[], self.id).await);
         }
-        let link = self.frames(leader, Series::Heartbeats)?;
-        let request = encode(heartbeats);
+        let link = self.frames(leader, Series::LeaderChecks)?;
+        // A firewall may block only new connections. An old one must not hide that.
+        if self.has_failed_to_connect.swap(false, Ordering::Relaxed) {
+            link.disconnect().await;
+        }
+        let mut request = encode(&[]);
+        request.resize(CHECK_BYTES, 0);
         let call = link.call_encoded(path::HEARTBEATS, &request, limit);
         self.forwarded.heartbeats.count(self.while_leading(&link, Duration::ZERO, call).await)
     }

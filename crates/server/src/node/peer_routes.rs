@@ -543,9 +543,7 @@ async fn relay(State(peer): State<Peer>, body: Bytes) -> PeerResult {
 }
 
 async fn check_in(running: &RaftNode, caller: CallerIdentity<'_>) -> PeerResult {
-    let from = caller.node().map_err(not_serving)?;
-    running.status.links.lock().record_call(from, Instant::now());
-    render(&running.replica.leader.check_in(from).await)
+    render(&running.replica.leader.check_in(caller.node().map_err(not_serving)?).await)
 }
 
 async fn propose(
@@ -572,8 +570,10 @@ async fn read_index(State(peer): State<Peer>) -> PeerResult {
 
 async fn heartbeats(running: &RaftNode, caller: CallerIdentity<'_>, body: &[u8]) -> PeerResult {
     let via = caller.node().map_err(not_serving)?;
-    running.status.links.lock().record_call(via, Instant::now());
     let batch: Vec<Heartbeat> = parse(body)?;
+    if batch.is_empty() {
+        running.status.links.lock().record_call(via, Instant::now());
+    }
     let response = running.replica.leader.heartbeats(&batch, via).await;
     rmp_serde::to_vec(&response).map(Bytes::from).map_err(fatal)
 }

@@ -349,6 +349,7 @@ fn spawn_tasks(
     };
     let forward = running.forward.clone();
     let samples = running.samples.clone();
+    let resignation = candidacy.resignation.clone();
     let mut tasks = JoinSet::new();
     tasks.spawn_on(dispatch(watches.clone()).boxed(), &runtimes.clients);
     for task in [
@@ -362,7 +363,15 @@ fn spawn_tasks(
         leader_health.run().boxed(),
         stored_access::keep(replica.published.clone(), node.data.clone()).boxed(),
         member_changes.clone().adjust_voters().boxed(),
-        check_leader(replica.clone(), forward, status.clone(), samples, election_timeout).boxed(),
+        check_leader(
+            replica.clone(),
+            forward,
+            status.clone(),
+            samples,
+            resignation,
+            election_timeout,
+        )
+        .boxed(),
         healing::watch_disk(node.clone(), replica.clone(), candidacy.clone(), log.clone()).boxed(),
         replica.leader_status.clone().track_changes().boxed(),
         slow_writes::report(log.clone(), config.data_dir.clone(), election_min).boxed(),

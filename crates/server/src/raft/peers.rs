@@ -37,6 +37,7 @@ pub enum Series {
     Writes,
     Heartbeats,
     CheckIns,
+    LeaderChecks,
 }
 
 /// A failed attempt to send log entries or a snapshot to a member.

@@ -11,7 +11,8 @@ use parking_lot::Mutex;
 use roster_api::registry::Alarm;
 use tokio::time::Instant;
 
-/// How long a node that has resigned because of its own links lets the other nodes win elections.
+/// Maximum time for which a node that has resigned because of its links lets the other nodes win
+/// elections.
 const YIELDS_FOR: Duration = Duration::from_secs(60);
 
 /// How long the `leader-resigned` alarm lasts. The fault may be invisible while the node is a
@@ -28,6 +29,7 @@ struct Resigned {
     at: Instant,
     silence: Duration,
     alarm: Option<Alarm>,
+    yields: bool,
 }
 
 impl Resignation {
@@ -36,7 +38,8 @@ impl Resignation {
     /// `alarm` describes the fault if the node could otherwise be elected again despite that fault.
     /// A node that has lost its majority cannot, and passes `None`.
     pub fn resign(&self, term: u64, silence: Duration, alarm: Option<Alarm>) {
-        *self.0.lock() = Some(Resigned { term, at: Instant::now(), silence, alarm });
+        let yields = alarm.is_some();
+        *self.0.lock() = Some(Resigned { term, at: Instant::now(), silence, alarm, yields });
     }
 
     /// Returns whether this node must not send Raft messages of `term` now.
@@ -46,7 +49,12 @@ impl Resignation {
 
     /// Returns whether this node should let the other nodes win elections.
     pub fn yields(&self) -> bool {
-        self.0.lock().as_ref().is_some_and(|it| it.alarm.is_some() && it.at.elapsed() < YIELDS_FOR)
+        self.0.lock().as_ref().is_some_and(|it| it.yields && it.at.elapsed() < YIELDS_FOR)
+    }
+
+    /// Records that this node works well with another leader, so it need not yield any more.
+    pub fn stop_yielding(&self) {
+        self.0.lock().iter_mut().for_each(|it| it.yields = false);
     }
 
     /// Returns the `leader-resigned` alarm while it lasts.

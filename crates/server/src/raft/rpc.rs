@@ -83,6 +83,7 @@ pub mod path {
     pub const RELAY: Path<RelayQuery, Option<SubscribersResponse>> = Path::new("/leader/relay");
     pub const PROPOSE: Path<Propose, Vec<Proposed>> = Path::new("/leader/propose");
     pub const READ_INDEX: Path<(), Led<LogId>> = Path::new("/leader/read-index");
+    /// An empty batch is a periodic check of the leader. The padding that follows it is ignored.
     pub const HEARTBEATS: Path<[Heartbeat], Led<Renewals>> = Path::new("/leader/heartbeats");
     pub const CHECK_IN: Path<(), Led<CheckedIn>> = Path::new("/leader/check-in");
     pub const LAST_HEARD: Path<LastHeard, Led<Vec<Option<LastHeartbeat>>>> =

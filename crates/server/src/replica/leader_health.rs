@@ -19,7 +19,7 @@ use super::status::Status;
 use crate::leader::Health;
 use crate::raft::peers::Peers;
 use crate::raft::resignation::Resignation;
-use crate::raft::rpc::NotLeader;
+use crate::raft::rpc::{NotLeader, StatusResponse};
 use crate::raft::steering::candidacy::SILENT_TIMEOUTS;
 use crate::raft::steering::timing::{fault_lasts_after, resignation_silence};
 
@@ -37,14 +37,15 @@ pub struct LeaderHealth {
     pub election_timeout: Duration,
 }
 
-/// What the leader's links allow. Each field needs a majority of the voters.
+/// What the leader's links allow.
 struct Verdict {
     /// `Err` if no majority stores the leader's entries.
     commits: Result<(), NotLeader>,
-    /// Whether the links work in both directions, also for log entries.
+    /// Whether the links to a majority work in both directions, also for log entries.
     is_connected: bool,
-    /// Whether any other voter responds. While it hears from this leader, it votes for nobody else.
-    has_followers: bool,
+    /// The number of other voters that respond. While they hear from this leader, they vote for
+    /// nobody else.
+    followers: usize,
 }
 
 impl LeaderHealth {
@@ -58,9 +59,12 @@ impl LeaderHealth {
         let mut committed_at = Instant::now();
         let mut connected_at = Instant::now();
         let mut checked_at = Instant::now();
-        let mut resignations = 0;
+        let mut last_followers = 0;
+        let mut has_resigned = false;
+        // The resignations that have led to no election since a voter last returned.
+        let mut in_vain = 0;
         while self.replica.raft.leading_term() == Some(term) {
-            let Verdict { commits, is_connected, has_followers } = self.check();
+            let Verdict { commits, is_connected, followers } = self.check();
             let now = Instant::now();
             // If this node has stalled, what it has missed meanwhile is no fault of the links.
             let has_stalled = now - checked_at > CHECK_EVERY * 2;
@@ -68,7 +72,7 @@ impl LeaderHealth {
             if commits.is_ok() || has_stalled {
                 committed_at = now;
             }
-            if is_connected || !has_followers || has_stalled {
+            if is_connected || followers == 0 || has_stalled {
                 connected_at = connected_at.max(now);
             }
             self.replica.leader.set_health(match commits {
@@ -76,19 +80,24 @@ impl LeaderHealth {
                 Ok(()) if is_connected => Health::Good,
                 Ok(()) | Err(_) => Health::Impaired,
             });
-            if is_connected && resignations > 0 && !self.resignation.is_silent(term) {
+            if is_connected && has_resigned && !self.resignation.is_silent(term) {
                 tracing::info!(term, "the links of the leader work again, so it stays in office");
                 self.resignation.clear();
-                resignations = 0;
+                has_resigned = false;
             }
+            if !has_resigned || followers > last_followers {
+                in_vain = 0;
+            }
+            last_followers = followers;
             // A leader with a quorum still serves its own clients, and each resignation interrupts
             // that. So it waits longer after each one that has led to no election.
             let has_quorum = self.replica.leader.has_quorum();
-            let factor = if has_quorum { 2_u32.saturating_pow(resignations) } else { 1 };
+            let factor = if has_quorum { 2_u32.saturating_pow(in_vain) } else { 1 };
             let backoff = lasts_after.saturating_mul(factor).min(BACKOFF_MAX.max(lasts_after));
             if now >= connected_at + backoff && (!has_quorum || self.has_successor().await) {
-                connected_at = self.resign(term, has_quorum, resignations == 0);
-                resignations += 1;
+                connected_at = self.resign(term, has_quorum, !has_resigned);
+                has_resigned = true;
+                in_vain += 1;
             }
             sleep(CHECK_EVERY).await;
         }
@@ -117,7 +126,7 @@ impl LeaderHealth {
                 voters: voters.len(),
             }),
             is_connected: is_majority(&links.without(Fault::is_disconnection)),
-            has_followers: responding.intersection(&voters).any(|id| *id != node),
+            followers: responding.intersection(&voters).filter(|id| **id != node).count(),
         }
     }
 
@@ -143,13 +152,15 @@ impl LeaderHealth {
         (members, metrics.last_log_index.unwrap_or(0))
     }
 
-    /// Returns whether another voter is willing to lead. A node that has just resigned is not, so
-    /// the leadership does not go round in circles if all nodes have the same fault.
+    /// Returns whether another voter could lead, if only as a drained node. One that has just
+    /// resigned could not, so the leadership does not go round if all nodes have the same fault.
     async fn has_successor(&self) -> bool {
         let voters = self.replica.other_voters();
-        self.status.ask_all().await.iter().any(|(id, _, response)| {
-            voters.contains(id) && response.as_ref().is_some_and(|response| response.can_lead)
-        })
+        let could_lead = |it: &StatusResponse| it.can_lead || it.node.is_drained;
+        let responses = self.status.ask_all().await;
+        responses
+            .iter()
+            .any(|(id, _, it)| voters.contains(id) && it.as_ref().is_some_and(could_lead))
     }
 
     /// Resigns, and returns the time at which this node will resume if nobody replaces it.

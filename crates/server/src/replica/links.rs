@@ -22,7 +22,7 @@ pub const LINK_FAILING: &str = "link-failing";
 /// Code of the alarm for a member that is connected, but does not keep up.
 pub const FOLLOWER_BEHIND: &str = "follower-behind";
 
-/// Maximum time between a member's calls to the leader. A member checks in twice a second.
+/// Maximum time between a member's periodic checks of the leader, which it makes twice a second.
 const CALLS_WITHIN: Duration = Duration::from_millis(750);
 
 /// Maximum time between the status requests of a member that has no leader.
@@ -89,7 +89,7 @@ pub struct Links {
 #[derive(Debug)]
 struct Link {
     seen: Observation,
-    /// When the member last called this node as its leader.
+    /// When the member's periodic check last reached this node.
     called_at: Instant,
     /// When the member last asked for this node's status, if it has since it last responded.
     asked_at: Option<Instant>,
@@ -120,7 +120,7 @@ impl Links {
         self.links.clear();
     }
 
-    /// Records that a member has checked in, or has forwarded heartbeats.
+    /// Records that a member's periodic check of the leader has arrived.
     pub fn record_call(&mut self, from: NodeId, now: Instant) {
         self.links.entry(from).and_modify(|link| link.called_at = now);
     }
@@ -168,6 +168,11 @@ impl Links {
     pub fn alarms(&self) -> BTreeMap<NodeId, Alarm> {
         let links = self.links.iter();
         links.filter_map(|(id, link)| Some((*id, link.alarm(self.leader, *id)?))).collect()
+    }
+
+    /// Returns whether the `link-failing` alarm is raised for a member.
+    pub fn is_failing(&self, id: NodeId) -> bool {
+        self.alarms().get(&id).is_some_and(|alarm| alarm.code == LINK_FAILING)
     }
 
     /// Says in a few words which members are cut off from the leader, and how.
@@ -242,15 +247,16 @@ impl Link {
             Fault::Down => return None,
             Fault::Unreachable => format!(
                 "the leader, node {leader}, cannot reach {member}, although node {id} reaches the \
-                 leader. Check the firewall and the address of node {id}"
+                 leader. Check that address, and the firewalls between them"
             ),
             Fault::CannotCall => format!(
                 "node {id} cannot reach the leader, node {leader}, although the leader reaches it. \
-                 Check the firewall and the address of node {leader}"
+                 Check the firewalls and the MTU between them"
             ),
             Fault::LosesEntries => format!(
                 "log entries from the leader, node {leader}, do not reach {member}, although small \
-                 messages do. Check the MTU, the firewall and the bandwidth between them"
+                 messages on open connections do. Check the MTU, the firewalls and the bandwidth \
+                 between them"
             ),
             Fault::SlowDisk => {
                 format!("{member} receives log entries, but does not store them. Check its disk")

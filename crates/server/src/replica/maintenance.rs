@@ -19,6 +19,7 @@ use super::samples::Samples;
 use super::status::Status;
 use crate::disk::space::{CHECK_EVERY, VOTES_BYTES};
 use crate::leader::forward::Forward;
+use crate::raft::resignation::Resignation;
 use crate::raft::steering::candidacy::Candidacy;
 use crate::raft::{Raft, known_leader};
 use crate::watch::Watches;
@@ -257,6 +258,7 @@ pub async fn check_leader(
     forward: Arc<Forward>,
     status: Arc<Status>,
     samples: Arc<Samples>,
+    resignation: Arc<Resignation>,
     election_timeout: Duration,
 ) {
     let mut ticks = interval(LEADER_CHECK_EVERY);
@@ -282,6 +284,12 @@ pub async fn check_leader(
             status.clock_skew.check();
         } else {
             status.clock_skew.clear();
+        }
+        // The check has reached another leader, and that leader's entries have reached this node.
+        if replica.raft.leading_term().is_none()
+            && result.as_ref().is_ok_and(|revision| replica.applied() >= revision.0)
+        {
+            resignation.stop_yielding();
         }
         let result = result.map(|revision| replica.leader_status.record_revision(revision));
         if result.is_err() {

@@ -523,6 +523,10 @@ impl MemberChanges {
         candidates.sort_unstable();
         let mut why = only.map_or(NoSuccessor::NoVoter, NoSuccessor::Standby);
         for (lag, target) in candidates {
+            if self.status.links.lock().is_failing(target) {
+                why = NoSuccessor::LinkFailing(target);
+                continue;
+            }
             let Some(response) = self.status.ask(target).await.filter(|response| response.can_lead)
             else {
                 why = NoSuccessor::Unable(target);

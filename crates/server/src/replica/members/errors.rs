@@ -61,6 +61,8 @@ pub enum NoSuccessor {
     Standby(NodeId),
     #[error("node {0} is not responding, or cannot lead right now")]
     Unable(NodeId),
+    #[error("the link between the leader and node {0} is failing; see `roster cluster show`")]
+    LinkFailing(NodeId),
     #[error("node {0} has not caught up")]
     Behind(NodeId),
     #[error("node {0} did not take over within {TAKES_OVER_WITHIN:?}")]
