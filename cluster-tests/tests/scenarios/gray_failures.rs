@@ -88,6 +88,8 @@ async fn a_leader_that_accepts_no_new_connections_is_replaced() {
     let _firewall = impair(Impairment::Rejection, move |from, to| from != CLIENTS && to == leader);
 
     tokio::join!(wait_for_writes(&client, followers[0]), wait_for_writes(&client, followers[1]));
+    // Wait until the alarms of the old leader have ended, and the new one has raised its own.
+    sleep(WRITES_WITHIN).await;
     wait_for_alarm(&client, followers[0], "link-failing").await;
     operate(&client, leader, "resume").await;
     let at = client.at(followers[0]);
