@@ -114,7 +114,7 @@ async fn three_leaders_in_turn_are_replaced_if_each_is_repaired_before_the_next_
 }
 
 #[apply(simulated)]
-async fn a_leader_behind_a_firewall_is_replaced_as_soon_as_a_missing_voter_is_back() {
+async fn a_leader_behind_a_firewall_is_replaced_once_a_missing_voter_is_back() {
     let mut cluster = three_nodes().start().await;
     let (leader, followers) = cluster.leader_and_followers().await;
     cluster.kill(followers[0]);
@@ -160,8 +160,6 @@ async fn a_leader_that_cannot_commit_and_cannot_be_replaced_says_so_and_evicts_n
     let detail = wait_for_alarm(&client, leader, "link-failing").await;
     let link = format!("do not reach node {} at {}", followers[1], cluster.peer(followers[1]));
     assert!(detail.contains(&link), "{detail}");
-    // The leader's resignations become rare, so it has a quorum for most of the following time.
-    sleep(Duration::from_secs(45)).await;
     for node in [leader, followers[1]] {
         wait_for_reason(&client, node, &["only 1 of 3 nodes"]).await;
     }

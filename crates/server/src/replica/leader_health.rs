@@ -25,8 +25,11 @@ use crate::raft::steering::timing::{fault_lasts_after, resignation_silence};
 
 const CHECK_EVERY: Duration = Duration::from_millis(250);
 
-/// Maximum time between two resignations of a leader that nobody has replaced.
-const BACKOFF_MAX: Duration = Duration::from_secs(60);
+/// How much longer a leader with a quorum waits before it resigns again, if nobody has replaced it.
+///
+/// Each attempt interrupts the service to its own clients. But it must keep trying, because it may
+/// be unable to see that a missing voter has returned.
+const RETRY_FACTOR: u32 = 3;
 
 /// The task that watches this node's links while it is the leader.
 pub struct LeaderHealth {
@@ -43,9 +46,8 @@ struct Verdict {
     commits: Result<(), NotLeader>,
     /// Whether the links to a majority work in both directions, also for log entries.
     is_connected: bool,
-    /// The number of other voters that respond. While they hear from this leader, they vote for
-    /// nobody else.
-    followers: usize,
+    /// Whether any other voter responds. While it hears from this leader, it votes for nobody else.
+    has_followers: bool,
 }
 
 impl LeaderHealth {
@@ -59,12 +61,9 @@ impl LeaderHealth {
         let mut committed_at = Instant::now();
         let mut connected_at = Instant::now();
         let mut checked_at = Instant::now();
-        let mut last_followers = 0;
         let mut has_resigned = false;
-        // The resignations that have led to no election since a voter last returned.
-        let mut in_vain = 0;
         while self.replica.raft.leading_term() == Some(term) {
-            let Verdict { commits, is_connected, followers } = self.check();
+            let Verdict { commits, is_connected, has_followers } = self.check();
             let now = Instant::now();
             // If this node has stalled, what it has missed meanwhile is no fault of the links.
             let has_stalled = now - checked_at > CHECK_EVERY * 2;
@@ -72,7 +71,7 @@ impl LeaderHealth {
             if commits.is_ok() || has_stalled {
                 committed_at = now;
             }
-            if is_connected || followers == 0 || has_stalled {
+            if is_connected || !has_followers || has_stalled {
                 connected_at = connected_at.max(now);
             }
             self.replica.leader.set_health(match commits {
@@ -85,19 +84,11 @@ impl LeaderHealth {
                 self.resignation.clear();
                 has_resigned = false;
             }
-            if !has_resigned || followers > last_followers {
-                in_vain = 0;
-            }
-            last_followers = followers;
-            // A leader with a quorum still serves its own clients, and each resignation interrupts
-            // that. So it waits longer after each one that has led to no election.
             let has_quorum = self.replica.leader.has_quorum();
-            let factor = if has_quorum { 2_u32.saturating_pow(in_vain) } else { 1 };
-            let backoff = lasts_after.saturating_mul(factor).min(BACKOFF_MAX.max(lasts_after));
-            if now >= connected_at + backoff && (!has_quorum || self.has_successor().await) {
+            let patience = lasts_after * if has_quorum && has_resigned { RETRY_FACTOR } else { 1 };
+            if now >= connected_at + patience && (!has_quorum || self.has_successor().await) {
                 connected_at = self.resign(term, has_quorum, !has_resigned);
                 has_resigned = true;
-                in_vain += 1;
             }
             sleep(CHECK_EVERY).await;
         }
@@ -126,7 +117,7 @@ impl LeaderHealth {
                 voters: voters.len(),
             }),
             is_connected: is_majority(&links.without(Fault::is_disconnection)),
-            followers: responding.intersection(&voters).filter(|id| **id != node).count(),
+            has_followers: responding.intersection(&voters).any(|id| *id != node),
         }
     }
 
