@@ -58,16 +58,16 @@ impl LeaderHealth {
 
     async fn lead(&self, term: u64) {
         let lasts_after = fault_lasts_after(self.election_timeout);
+        // The times from which a failure to commit, and a lack of connections, are counted.
         let mut committed_at = Instant::now();
         let mut connected_at = Instant::now();
-        let mut checked_at = Instant::now();
+        let mut slept_at = Instant::now();
         let mut has_resigned = false;
         while self.replica.raft.leading_term() == Some(term) {
             let Verdict { commits, is_connected, has_followers } = self.check();
             let now = Instant::now();
             // If this node has stalled, what it has missed meanwhile is no fault of the links.
-            let has_stalled = now - checked_at > CHECK_EVERY * 2;
-            checked_at = now;
+            let has_stalled = now - slept_at > CHECK_EVERY * 2;
             if commits.is_ok() || has_stalled {
                 committed_at = now;
             }
@@ -90,6 +90,7 @@ impl LeaderHealth {
                 connected_at = self.resign(term, has_quorum, !has_resigned);
                 has_resigned = true;
             }
+            slept_at = Instant::now();
             sleep(CHECK_EVERY).await;
         }
         self.status.links.lock().clear();
