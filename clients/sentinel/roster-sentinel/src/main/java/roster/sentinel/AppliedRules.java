@@ -18,6 +18,7 @@ import java.util.List;
 import java.util.Map;
 import java.util.Set;
 import java.util.stream.Collectors;
+import java.util.stream.Stream;
 
 /**
  * Compares the rules that are active in a service with a rule document in Roster. The two JSON strings can differ even
@@ -50,9 +51,13 @@ public final class AppliedRules {
             // A field with a default is missing only if the service's Sentinel is too old to know it.
             complete(kind, rule).keySet().stream().filter(field -> !rule.containsKey(field)).forEach(ignored::add);
         }
-        if (kind == RuleKind.PARAM_FLOW && wanted.stream().anyMatch(rule -> rule.getIntValue("paramIdx") < 0)) {
+        if (kind == RuleKind.PARAM_FLOW) {
             // On the first call, Sentinel converts a negative index, which counts from the end, to a positive one.
-            ignored.add("paramIdx");
+            Set<String> converted = wanted.stream().filter(rule -> rule.getIntValue("paramIdx") < 0)
+                .map(rule -> rule.getString("resource")).collect(Collectors.toSet());
+            Stream.concat(wanted.stream(), applied.stream())
+                .filter(rule -> converted.contains(rule.getString("resource")))
+                .forEach(rule -> rule.remove("paramIdx"));
         }
         return comparable(kind, wanted, ignored).equals(comparable(kind, applied, ignored));
     }
@@ -91,6 +96,9 @@ public final class AppliedRules {
             : ParamFlowRule.class, rule);
         if (StringUtil.isBlank(complete.getString("limitApp"))) {
             complete.put("limitApp", RuleConstant.LIMIT_APP_DEFAULT);
+        }
+        if (complete.containsKey("paramFlowItemList")) {
+            complete.put("paramFlowItemList", new HashSet<>(complete.getJSONArray("paramFlowItemList")));
         }
         return complete;
     }

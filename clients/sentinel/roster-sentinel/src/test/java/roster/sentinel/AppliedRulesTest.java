@@ -44,6 +44,22 @@ class AppliedRulesTest {
             "[{'resource':'a','count':3,'paramIdx':-1}]", "[{'resource':'a','count':3,'paramIdx':2}]"));
     }
 
+    @Test
+    void an_index_from_the_end_does_not_hide_another_index_of_another_resource() {
+        String document = "[{'resource':'a','count':3,'paramIdx':-1},{'resource':'b','count':3,'paramIdx':0}]";
+        String reported = load(RuleKind.PARAM_FLOW, document.replace("'paramIdx':0", "'paramIdx':1"));
+        assertFalse(AppliedRules.match(RuleKind.PARAM_FLOW, document, reported));
+    }
+
+    @Test
+    void the_order_of_the_exceptions_of_a_parameter_rule_does_not_count() {
+        String rules = "[{'resource':'a','count':3,'paramIdx':0,'paramFlowItemList':[%s,%s]}]";
+        String x = "{'object':'x','count':1}";
+        String y = "{'object':'y','count':2}";
+        String reported = load(RuleKind.PARAM_FLOW, String.format(rules, y, x));
+        assertTrue(AppliedRules.match(RuleKind.PARAM_FLOW, String.format(rules, x, y), reported));
+    }
+
     /** Loads rules into this process's Sentinel, and returns the rules that it then reports. */
     private static String load(RuleKind kind, String rules) {
         CommandRequest request = new CommandRequest().addParam("type", kind.document).addParam("data", rules);
