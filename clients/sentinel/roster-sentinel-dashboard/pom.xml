@@ -64,6 +64,7 @@
                   <includes>
                     <include>roster/sentinel/AppliedRules.class</include>
                     <include>roster/sentinel/RuleKind.class</include>
+                    <include>roster/sentinel/RuleVariant.class</include>
                   </includes>
                 </filter>
                 <filter>

@@ -1,5 +1,5 @@
 // Adds two things to the pages of Sentinel's dashboard: a link to the history of the rules, and an error bar. The bar
-// appears if Roster does not respond, or if rules cannot be read, and says why.
+// appears if Roster does not respond, if rules cannot be read, or if the app's rules wait for a choice, and says why.
 (() => {
   const link = document.createElement("a");
   link.textContent = "Rule history";
@@ -41,12 +41,24 @@
     return open.call(this, method, url, ...more);
   };
 
+  async function showConflicts(app) {
+    const page = location.hash;
+    const response = await fetch("roster/conflicts");
+    if (!response.ok) return;
+    const kinds = (await response.json()).data.filter((conflict) => conflict.app === app).map(({ kind }) => kind);
+    if (!kinds.length || page !== location.hash) return;
+    problems.set("roster/conflicts", `Machines of ${app} have ${kinds.join(" and ")} rules that are not adopted. `
+      + 'They keep them until you decide: open "Rule history".');
+    show();
+  }
+
   function changePage() {
     const app = decodeURIComponent(location.hash.split("/").pop()).replaceAll("~2F", "/");
     link.href = `roster.html?${new URLSearchParams({ app })}`;
     link.hidden = location.hash.startsWith("#/login");
     problems.clear();
     show();
+    if (!link.hidden) showConflicts(app);
   }
   addEventListener("hashchange", changePage);
   changePage();

@@ -168,11 +168,14 @@ class DashboardTest {
         assertTrue(first.send("GET", "/index.htm", null).body().contains("<script src=\"./roster.js\">"));
         assertEquals(3, JSON.parseArray(services.get(0).command("getRules?type=authority")).size());
 
-        JSONObject last = first.call("GET", "/roster/history?app=shop", null).getJSONArray("data").stream()
+        List<String> revisions = first.call("GET", "/roster/history?app=shop", null).getJSONArray("data").stream()
             .map(JSONObject.class::cast).filter(change -> change.getString("kind").equals("authority"))
-            .skip(1).findFirst().get();
-        String restore = "/roster/restore?app=shop&kind=authority&revision=" + last.getString("revision");
-        assertEquals(0, first.call("POST", restore, null).getIntValue("code"));
+            .map(change -> change.getString("revision")).toList();
+        String restore = "/roster/restore?app=shop&kind=authority&revision=" + revisions.get(1) + "&replaces=";
+        // A page that was loaded before the last change has not shown what the restore would replace.
+        JSONObject rejection = first.call("POST", restore + revisions.get(1), null);
+        assertTrue(rejection.getString("msg").startsWith("Roster: nothing was restored"), rejection.toString());
+        assertEquals(0, first.call("POST", restore + revisions.get(0), null).getIntValue("code"));
         assertEquals(3, second.authorityRules(services.get(0)).size());
     }
 

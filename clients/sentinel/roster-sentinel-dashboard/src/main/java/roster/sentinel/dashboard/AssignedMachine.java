@@ -22,7 +22,7 @@ final class AssignedMachine {
     /** Timestamp in ms at which the machine was assigned to this dashboard. */
     final long assignedAt;
 
-    /** For each kind of rule, the revision of the rules that were last sent to the machine. */
+    /** For each kind of rule, the revision of the rules that were last sent, or withheld because of a conflict. */
     final Map<RuleKind, Long> applied = new EnumMap<>(RuleKind.class);
     /**
      * The kinds of rules that are currently being sent to the machine. Newer rules of the same kind are held back until
@@ -41,8 +41,11 @@ final class AssignedMachine {
     long heartbeat;
     /** Time at which {@code heartbeat} was last fetched from Roster. */
     long heartbeatAskedAt;
-    /** True once the machine's pre-existing rules have been passed to {@link Rules#adopt}. */
-    boolean isAdopted;
+    /**
+     * For each kind of rule, the last rules on this machine that Roster is known to have, usually a version of the rule
+     * document. Replacing them loses nothing.
+     */
+    final Map<RuleKind, String> replaceable = new EnumMap<>(RuleKind.class);
 
     AssignedMachine(String key, JSONObject record, MetricLog log, long now) {
         this.key = key;

@@ -16,9 +16,11 @@ import roster.sentinel.RuleKind;
 @RestController
 class HistoryController {
     private final Rules rules;
+    private final Adoption adoption;
 
-    HistoryController(Rules rules) {
+    HistoryController(Rules rules, Adoption adoption) {
         this.rules = rules;
+        this.adoption = adoption;
     }
 
     /**
@@ -49,22 +51,25 @@ class HistoryController {
         return success(versions);
     }
 
-    /** Restores an earlier version of an app's rules. */
+    /** Restores an earlier version of an app's rules; see {@link Rules#restore}. */
     @AuthAction(PrivilegeType.WRITE_RULE)
     @PostMapping(path = "/roster/restore", produces = MediaType.APPLICATION_JSON_VALUE)
-    String restore(@RequestParam String app, @RequestParam String kind, @RequestParam long revision) {
+    String restore(@RequestParam String app, @RequestParam String kind, @RequestParam long revision,
+                   @RequestParam long replaces) {
         RuleKind of = RuleKind.of(kind);
         for (Object item : rules.changesAt(app, revision)) {
             JSONObject event = (JSONObject) item;
             if (of != null && event.getString("id").equals(kind) && event.getString("event").equals("put")) {
-                rules.restore(of, app, new Rules.Document(of, event.getJSONObject("value")), RuleInterceptor.user());
+                String user = RuleInterceptor.user();
+                adoption.prepareChange(of, app, user);
+                rules.restore(of, app, new Rules.Document(of, event.getJSONObject("value")), replaces, user);
                 return success(null);
             }
         }
         throw new NotSaved("nothing was restored: this version is no longer in the history.");
     }
 
-    private static String success(Object data) {
+    static String success(Object data) {
         return JSON.toJSONString(new JSONObject().fluentPut("success", true).fluentPut("code", 0)
             .fluentPut("data", data));
     }

@@ -1,9 +1,11 @@
 package roster.sentinel.dashboard;
 
+import com.alibaba.csp.sentinel.command.CommandConstants;
 import java.io.IOException;
 import java.nio.charset.StandardCharsets;
 import java.util.Collections;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.CompletionException;
 import org.apache.http.HttpHeaders;
 import org.apache.http.HttpResponse;
 import org.apache.http.client.config.RequestConfig;
@@ -55,6 +57,21 @@ class MachineClient {
     /** Returns the rules that a machine applies, as a JSON array. */
     CompletableFuture<String> rules(String address, RuleKind kind) {
         return send(new HttpGet("http://" + address + "/" + kind.getCommand + "?type=" + kind.document));
+    }
+
+    /** Like {@link #rules}, but returns an empty array if the machine has no Sentinel module for this kind of rule. */
+    CompletableFuture<String> rulesOrNone(String address, RuleKind kind) {
+        return rules(address, kind).exceptionally(failure -> {
+            if (isUnknownCommand(failure)) {
+                return "[]";
+            }
+            throw new CompletionException(failure);
+        });
+    }
+
+    /** Returns whether a request failed because the machine has no Sentinel module for it. */
+    static boolean isUnknownCommand(Throwable failure) {
+        return String.valueOf(failure.getMessage()).contains(CommandConstants.MSG_UNKNOWN_COMMAND_PREFIX);
     }
 
     /** Replaces the rules that a machine applies. */

@@ -56,6 +56,28 @@ class Machines extends SimpleMachineDiscovery {
     }
 
     /**
+     * Finds the Sentinel client that registered most recently at each address. Returns a map from the address to that
+     * client's key in {@code records}.
+     */
+    static Map<String, String> owners(Map<String, JSONObject> records) {
+        Map<String, String> owners = new HashMap<>();
+        records.forEach((key, record) -> owners.merge(record.getString("id"), key, (one, other) ->
+            records.get(one).getLong("incarnation") > records.get(other).getLong("incarnation") ? one : other));
+        return owners;
+    }
+
+    /** Returns the addresses of an app's machines, except for those at which another app has registered since. */
+    List<String> addresses(String app) {
+        List<String> addresses = new ArrayList<>();
+        owners(new HashMap<>(records())).forEach((address, key) -> {
+            if (key.equals(Mirror.key(app, address))) {
+                addresses.add(address);
+            }
+        });
+        return addresses;
+    }
+
+    /**
      * Returns the time of the last heartbeat that the machine sent, in ms since 1970. A registration counts as a
      * heartbeat. Heartbeats sent on the machine's behalf do not count.
      */

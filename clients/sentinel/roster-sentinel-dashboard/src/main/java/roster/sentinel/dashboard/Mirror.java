@@ -3,9 +3,11 @@ package roster.sentinel.dashboard;
 import com.alibaba.fastjson.JSON;
 import com.alibaba.fastjson.JSONObject;
 import com.alibaba.fastjson.parser.Feature;
+import java.util.Collection;
 import java.util.List;
 import java.util.Map;
-import java.util.concurrent.ConcurrentHashMap;
+import java.util.NavigableMap;
+import java.util.concurrent.ConcurrentSkipListMap;
 import roster.client.Nodes;
 import roster.client.Roster;
 
@@ -14,7 +16,7 @@ import roster.client.Roster;
  * known state.
  */
 final class Mirror {
-    private volatile Map<String, JSONObject> values = new ConcurrentHashMap<>();
+    private volatile NavigableMap<String, JSONObject> values = new ConcurrentSkipListMap<>();
 
     /**
      * @param query   parameters of {@code GET /v1/watch}
@@ -22,7 +24,7 @@ final class Mirror {
      */
     Mirror(Nodes nodes, String query, Runnable changed) {
         new Roster(nodes, null).watch(query, (events, isInitial) -> {
-            apply(events, isInitial ? new ConcurrentHashMap<>() : values);
+            apply(events, isInitial ? new ConcurrentSkipListMap<>() : values);
             changed.run();
         });
     }
@@ -32,12 +34,17 @@ final class Mirror {
         return values;
     }
 
+    /** Returns the app's objects whose id or name begins with {@code prefix}. */
+    Collection<JSONObject> withPrefix(String app, String prefix) {
+        return values.subMap(key(app, prefix), key(app, prefix) + Character.MAX_VALUE).values();
+    }
+
     /** Returns the map key of an instance or a document, from its app and its id or name. */
     static String key(String app, String id) {
         return app + '\0' + id;
     }
 
-    private void apply(List<String> events, Map<String, JSONObject> target) {
+    private void apply(List<String> events, NavigableMap<String, JSONObject> target) {
         for (String text : events) {
             JSONObject event = JSON.parseObject(text, Feature.OrderedField);
             String key = key(event.getString("app"), event.getString("id"));

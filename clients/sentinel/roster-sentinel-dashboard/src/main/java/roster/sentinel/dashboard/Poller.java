@@ -86,20 +86,20 @@ final class Poller {
     private final ScheduledExecutorService background = daemon("roster-background");
 
     Poller(Nodes nodes, MachineClient client, Worker worker, Machines machines, Rules rules, Metrics metrics,
-           PeerDashboards others, boolean adoptRules) {
+           PeerDashboards others, Adoption adoption) {
         this.heartbeats = new ObservedHeartbeats(nodes);
         this.client = client;
         this.worker = worker;
         this.machines = machines;
         this.metrics = metrics;
         this.others = others;
-        this.delivery = new RuleDelivery(client, machines, rules, thread, adoptRules);
+        this.delivery = new RuleDelivery(client, machines, rules, adoption, thread);
         thread.scheduleWithFixedDelay(guarded(this::tick), 0, TICK_MS, TimeUnit.MILLISECONDS);
         background.scheduleWithFixedDelay(
             guarded(this::refresh), 0, REFRESH_EVERY_MS, TimeUnit.MILLISECONDS);
     }
 
-    private static ScheduledExecutorService daemon(String name) {
+    static ScheduledExecutorService daemon(String name) {
         return Executors.newSingleThreadScheduledExecutor(task -> {
             Thread thread = new Thread(task, name);
             thread.setDaemon(true);
@@ -240,7 +240,7 @@ final class Poller {
 
     private void updateAssignments(long now) {
         Map<String, JSONObject> records = machines.records();
-        Map<String, String> owners = owners(records);
+        Map<String, String> owners = Machines.owners(records);
         List<String> added = new ArrayList<>();
         Set<String> assignments = worker.assignments();
         assigned.values().removeIf(machine -> !machine.isBusy
@@ -268,17 +268,6 @@ final class Poller {
             }
         }
         worker.releaseAllBut(assigned.keySet());
-    }
-
-    /**
-     * Finds the Sentinel client that registered most recently at each address. Returns a map from the address to that
-     * client's key in {@code records}.
-     */
-    private static Map<String, String> owners(Map<String, JSONObject> records) {
-        Map<String, String> owners = new HashMap<>();
-        records.forEach((key, record) -> owners.merge(record.getString("id"), key, (one, other) ->
-            records.get(one).getLong("incarnation") > records.get(other).getLong("incarnation") ? one : other));
-        return owners;
     }
 
     /**

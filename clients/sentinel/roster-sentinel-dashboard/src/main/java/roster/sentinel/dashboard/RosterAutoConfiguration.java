@@ -24,6 +24,7 @@ public class RosterAutoConfiguration implements ApplicationListener<WebServerIni
     private final MachineClient client = new MachineClient();
     private final Machines machines;
     private final Rules rules;
+    private final Adoption adoption;
     private final Metrics metrics;
     private final PeerDashboards others = new PeerDashboards(() -> this.worker, this::metrics, () -> this.poller);
     private volatile Worker worker;
@@ -34,6 +35,7 @@ public class RosterAutoConfiguration implements ApplicationListener<WebServerIni
         this.nodes = new Nodes(settings.getNodes(), settings.getTokenFile(), settings.getCaFile());
         this.machines = new Machines(nodes, this::wake);
         this.rules = new Rules(nodes, client, this::wake);
+        this.adoption = new Adoption(client, machines, rules, settings.isAdoptRules());
         this.metrics = new Metrics(others::metrics);
         // By default, the dashboard marks a machine as unhealthy after 60 s of silence, which is also Roster's default
         // --sentinel-ttl. Use 30 s, so that a silent machine shows as unhealthy before it is evicted.
@@ -60,8 +62,9 @@ public class RosterAutoConfiguration implements ApplicationListener<WebServerIni
     }
 
     @Bean
-    static RuleInterceptor rosterRuleInterceptor(ObjectProvider<Rules> rules, ObjectProvider<Machines> machines) {
-        return new RuleInterceptor(rules::getObject, machines::getObject);
+    static RuleInterceptor rosterRuleInterceptor(ObjectProvider<Rules> rules, ObjectProvider<Machines> machines,
+                                                 ObjectProvider<Adoption> adoption) {
+        return new RuleInterceptor(rules::getObject, machines::getObject, adoption::getObject);
     }
 
     @Bean
@@ -75,13 +78,23 @@ public class RosterAutoConfiguration implements ApplicationListener<WebServerIni
     }
 
     @Bean
+    Adoption rosterAdoption() {
+        return adoption;
+    }
+
+    @Bean
     Metrics rosterMetrics() {
         return metrics;
     }
 
     @Bean
     HistoryController rosterHistoryController() {
-        return new HistoryController(rules);
+        return new HistoryController(rules, adoption);
+    }
+
+    @Bean
+    VariantController rosterVariantController() {
+        return new VariantController(rules, adoption);
     }
 
     @Bean
@@ -114,7 +127,7 @@ public class RosterAutoConfiguration implements ApplicationListener<WebServerIni
         String address = settings.getAddress() == null ? HostNameUtil.getIp() : settings.getAddress();
         String path = event.getApplicationContext().getEnvironment().getProperty("server.servlet.context-path", "");
         worker = new Worker(nodes, settings, address, event.getWebServer().getPort(), path.replaceAll("/+$", ""));
-        poller = new Poller(nodes, client, worker, machines, rules, metrics, others, settings.isAdoptRules());
+        poller = new Poller(nodes, client, worker, machines, rules, metrics, others, adoption);
     }
 
     private Metrics metrics() {

@@ -31,7 +31,7 @@ public class RosterProperties {
     /** Time without heartbeats after which the other dashboards take over this one's machines. */
     private Duration ttl = Duration.ofSeconds(10);
 
-    /** If true, rules found on a machine but not in Roster are saved in Roster immediately. Intended for migrations. */
+    /** If true, rules that exist only on machines are saved in Roster, and never replaced unasked. For migrations. */
     private boolean adoptRules;
 
     public String getNodes() {

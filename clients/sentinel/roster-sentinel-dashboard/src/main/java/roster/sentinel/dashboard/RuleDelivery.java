@@ -1,16 +1,17 @@
 package roster.sentinel.dashboard;
 
-import com.alibaba.csp.sentinel.command.CommandConstants;
 import java.util.Collection;
 import java.util.EnumMap;
 import java.util.Map;
 import java.util.Set;
+import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.Executor;
 import java.util.stream.Collectors;
 import org.slf4j.Logger;
 import org.slf4j.LoggerFactory;
 import roster.sentinel.AppliedRules;
 import roster.sentinel.RuleKind;
+import roster.sentinel.RuleVariant;
 
 /**
  * Delivers each app's rules to the machines that are assigned to this dashboard.
@@ -41,16 +42,16 @@ final class RuleDelivery {
     private final MachineClient client;
     private final Machines machines;
     private final Rules rules;
+    private final Adoption adoption;
     /** The thread of the {@link Poller}. Only this thread may use the {@link AssignedMachine} objects. */
     private final Executor thread;
-    private final boolean adoptRules;
 
-    RuleDelivery(MachineClient client, Machines machines, Rules rules, Executor thread, boolean adoptRules) {
+    RuleDelivery(MachineClient client, Machines machines, Rules rules, Adoption adoption, Executor thread) {
         this.client = client;
         this.machines = machines;
         this.rules = rules;
+        this.adoption = adoption;
         this.thread = thread;
-        this.adoptRules = adoptRules;
     }
 
     /** Sends the machine all rules that have changed since it last got them. */
@@ -109,14 +110,12 @@ final class RuleDelivery {
 
     /**
      * Checks whether a Sentinel client has restarted and lost its Sentinel rules. Called after the client's metrics
-     * have been fetched successfully. If {@code roster.adopt-rules} is set, also copies the client's existing rules
-     * into Roster.
+     * have been fetched successfully. Also starts the adoption of the client's own rules, if that is due.
      */
     void check(AssignedMachine machine) {
         machine.isRecognized |= machine.log.provesIdentity();
         compare(machine);
-        if (adoptRules && !machine.isAdopted && machines.lastHeartbeat(machine) > machine.assignedAt) {
-            machine.isAdopted = true;
+        if (machines.lastHeartbeat(machine) > machine.assignedAt) {
             adopt(machine);
         }
     }
@@ -140,12 +139,16 @@ final class RuleDelivery {
             return;
         }
         machine.applied.put(kind, document.revision);
-        client.setRules(machine.address(), kind, document.text).whenCompleteAsync((done, failure) -> {
+        CompletableFuture<Void> request = adoption.protects(kind, machine.app())
+            ? client.rules(machine.address(), kind)
+                .thenComposeAsync(reported -> replaceWithoutLoss(machine, document, reported), thread)
+            : replace(machine, document);
+        request.whenCompleteAsync((done, failure) -> {
             machine.sending.remove(kind);
             if (failure == null) {
                 return;
             }
-            if (failure.getMessage().contains(CommandConstants.MSG_UNKNOWN_COMMAND_PREFIX)) {
+            if (MachineClient.isUnknownCommand(failure)) {
                 LOG.info("{} of {} has no Sentinel module for {} rules", machine.address(), machine.app(),
                     kind.document);
                 return;
@@ -155,6 +158,31 @@ final class RuleDelivery {
             machine.applied.remove(kind);
             machine.rulesPendingSince = System.currentTimeMillis() + NEW_MS;
             machine.isRecognized = false;
+        }, thread);
+    }
+
+    private CompletableFuture<Void> replace(AssignedMachine machine, Rules.Document document) {
+        return client.setRules(machine.address(), document.kind, document.text)
+            .thenRunAsync(() -> machine.replaceable.put(document.kind, document.text), thread);
+    }
+
+    /**
+     * Replaces the rules that the machine has just reported, if nothing is lost by that. Otherwise leaves the machine
+     * alone. {@link #compare} then finds the difference after each poll, which leads here again.
+     */
+    private CompletableFuture<Void> replaceWithoutLoss(AssignedMachine machine, Rules.Document document,
+                                                       String reported) {
+        RuleKind kind = document.kind;
+        if (RuleVariant.mayReplace(
+            kind, reported, rules.knownVariants(kind, machine.app()), document.text, machine.replaceable.get(kind))) {
+            return replace(machine, document);
+        }
+        // Do not send the rules right after this step. It can take so long that the machine must be read again.
+        return adoption.examine(kind, machine.app(), machine.address(), reported).thenAcceptAsync(isReplaceable -> {
+            if (isReplaceable) {
+                machine.replaceable.put(kind, reported);
+                machine.applied.remove(kind, document.revision);
+            }
         }, thread);
     }
 
@@ -177,14 +205,17 @@ final class RuleDelivery {
         });
     }
 
-    /**
-     * Imports the machine's rules into Roster. Each kind of rule, such as flow rules, is imported only if Roster has no
-     * rules of that kind for the app yet.
-     */
+    /** Starts the adoption of each kind of rule that the machine has, and for which the app has no document yet. */
     private void adopt(AssignedMachine machine) {
         for (RuleKind kind : RuleKind.values()) {
-            client.rules(machine.address(), kind).thenAcceptAsync(
-                text -> rules.adopt(kind, machine.app(), text, machine.address()));
+            if (!adoption.isDue(kind, machine.app())) {
+                continue;
+            }
+            client.rules(machine.address(), kind).thenAcceptAsync(reported -> {
+                if (!Entities.ofMachine(kind, reported).isEmpty()) {
+                    adoption.adopt(kind, machine.app());
+                }
+            }, thread);
         }
     }
 }

@@ -64,10 +64,12 @@ final class RuleInterceptor implements BeanPostProcessor {
 
     private final Supplier<Rules> rules;
     private final Supplier<Machines> machines;
+    private final Supplier<Adoption> adoption;
 
-    RuleInterceptor(Supplier<Rules> rules, Supplier<Machines> machines) {
+    RuleInterceptor(Supplier<Rules> rules, Supplier<Machines> machines, Supplier<Adoption> adoption) {
         this.rules = rules;
         this.machines = machines;
+        this.adoption = adoption;
     }
 
     @Override
@@ -118,7 +120,8 @@ final class RuleInterceptor implements BeanPostProcessor {
         Object argument = call.getArguments().length == 0 ? null : call.getArguments()[0];
         switch (call.getMethod().getName()) {
             case "save":
-                rules.get().save(kind, (RuleEntity) argument, user());
+                RuleEntity saved = (RuleEntity) argument;
+                rules.get().save(kind, saved, adoption.get().prepareChange(kind, saved.getApp(), user()), user());
                 return argument;
             case "saveAll":
                 return argument == null ? null : rules.get().identify(kind, (List<?>) argument);
@@ -126,7 +129,8 @@ final class RuleInterceptor implements BeanPostProcessor {
                 return rules.get().find(kind, (Long) argument, machines.get());
             case "delete":
                 RuleEntity deleted = rules.get().find(kind, (Long) argument, machines.get());
-                rules.get().delete(kind, deleted.getApp(), deleted.getId(), user());
+                String initial = adoption.get().prepareChange(kind, deleted.getApp(), user());
+                rules.get().delete(kind, deleted.getApp(), deleted.getId(), initial, user());
                 return deleted;
             case "findAllByMachine":
                 String app = ((MachineInfo) argument).getApp();

@@ -10,15 +10,17 @@ import java.util.ArrayList;
 import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
+import java.util.Set;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ConcurrentHashMap;
-import java.util.concurrent.ExecutionException;
 import java.util.concurrent.TimeUnit;
 import java.util.function.Predicate;
+import java.util.stream.Collectors;
 import org.slf4j.Logger;
 import org.slf4j.LoggerFactory;
 import roster.client.Nodes;
 import roster.sentinel.RuleKind;
+import roster.sentinel.RuleVariant;
 
 /**
  * The Sentinel rules of all apps. Roster stores an app's rules of one kind (flow, degrade and so on) as one document.
@@ -45,7 +47,7 @@ class Rules {
     private final Mirror watch;
     /**
      * Rules that are not saved in Roster yet. If an app has no saved rules of some kind, the dashboard displays the
-     * rules that it reads from one of the app's machines. These rules are the starting point for a user's first edit.
+     * rules that it reads from one of the app's machines. A user's first edit refers to these rules by their ids.
      */
     private final Map<String, Document> unsaved = new ConcurrentHashMap<>();
     private final Map<String, Document> parsed = new ConcurrentHashMap<>();
@@ -84,6 +86,12 @@ class Rules {
         Document(RuleKind kind, String app, JSONArray rules) {
             this(kind, new JSONObject().fluentPut("app", app).fluentPut("value", rules));
         }
+
+        /** Creates a document from the JSON of rules that are not saved as the rule document. */
+        Document(RuleKind kind, String app, String rules) {
+            this(kind, new JSONObject().fluentPut("app", app)
+                .fluentPut("value", JSON.parse(rules, Feature.OrderedField)));
+        }
     }
 
     Rules(Nodes nodes, MachineClient client, Runnable changed) {
@@ -104,6 +112,36 @@ class Rules {
             old != null && old.revision == revision ? old : new Document(kind, document));
     }
 
+    /** Returns the variants of an app's rules as the watch last delivered them. */
+    List<RuleVariant> knownVariants(RuleKind kind, String app) {
+        return RuleVariant.among(kind, watch.withPrefix(app, kind.document));
+    }
+
+    /** Returns the apps that have documents, as the watch last delivered them. */
+    Set<String> knownApps() {
+        return watch.values().values().stream().map(document -> document.getString("app")).collect(Collectors.toSet());
+    }
+
+    /** Reads the rule document and its variants from Roster. */
+    SavedRules saved(RuleKind kind, String app) throws IOException {
+        return new SavedRules(kind, app, documents(app));
+    }
+
+    /** Reads all documents of an app from Roster. */
+    List<JSONObject> documents(String app) throws IOException {
+        // An app cannot have more documents than this limit, so one page has all of them.
+        Nodes.Response response =
+            nodes.send("GET", "/v1/apps/" + Nodes.encode(app) + "/documents?limit=10000", TIMEOUT_MS);
+        if (response.status == 404) {
+            return new ArrayList<>();
+        }
+        if (response.status != 200) {
+            throw new IOException(response.toString());
+        }
+        return JSON.parseObject(response.body, Feature.OrderedField).getJSONArray("documents").stream()
+            .map(JSONObject.class::cast).collect(Collectors.toList());
+    }
+
     /**
      * Reads the rule document from Roster, or returns the last known version if no node responds. Returns null if there
      * is no document.
@@ -118,7 +156,7 @@ class Rules {
     }
 
     private Document read(RuleKind kind, String app, int timeoutMs) throws IOException {
-        Nodes.Response response = nodes.send("GET", path(kind, app), timeoutMs);
+        Nodes.Response response = nodes.send("GET", path(app, kind.document), timeoutMs);
         if (response.status == 404) {
             return null;
         }
@@ -128,8 +166,8 @@ class Rules {
         return new Document(kind, JSON.parseObject(response.body, Feature.OrderedField));
     }
 
-    static String path(RuleKind kind, String app) {
-        return "/v1/apps/" + Nodes.encode(app) + "/documents/" + kind.document;
+    private static String path(String app, String name) {
+        return "/v1/apps/" + Nodes.encode(app) + "/documents/" + name;
     }
 
     /** Returns the app's rules of the given kind for the UI, or null if Roster does not store that kind for the app. */
@@ -218,14 +256,15 @@ class Rules {
         throw changed(null);
     }
 
-    /** Saves a rule: adds it if it has no id yet, and otherwise changes the rule with that id. */
-    void save(RuleKind kind, RuleEntity entity, String by) {
+    /**
+     * Saves a rule: adds it if it has no id yet, and otherwise changes the rule with that id.
+     *
+     * @param initial the result of {@link Adoption#prepareChange}
+     */
+    void save(RuleKind kind, RuleEntity entity, String initial, String by) {
         JSONObject rule = Entities.write(kind, entity);
         Entities.number(rule);
-        if (!unsaved.containsKey(Mirror.key(entity.getApp(), kind.document)) && current(kind, entity.getApp()) == null) {
-            rememberMachine(kind, entity);
-        }
-        change(kind, entity.getApp(), by, rules -> {
+        change(kind, entity.getApp(), initial, by, rules -> {
             if (entity.getId() == null) {
                 return rules.add(rule);
             }
@@ -235,23 +274,9 @@ class Rules {
         entity.setId(Entities.id(entity.getApp(), kind, Entities.normal(kind, rule), 1));
     }
 
-    /**
-     * Fetches the current rules from the machine that {@code entity} refers to. These rules are included when the app's
-     * rules are first saved in Roster. The dashboard page may not have loaded the machine's existing rules, so without
-     * this step, saving a rule could discard them.
-     */
-    private void rememberMachine(RuleKind kind, RuleEntity entity) {
-        String address = Nodes.address(entity.getIp(), entity.getPort());
-        try {
-            remember(kind, entity.getApp(), address).get();
-        } catch (InterruptedException | ExecutionException e) {
-            throw new NotSaved("nothing was saved, because the current rules on " + address + " cannot be read: "
-                + e.getMessage());
-        }
-    }
-
-    void delete(RuleKind kind, String app, long id, String by) {
-        change(kind, app, by, rules -> {
+    /** @param initial the result of {@link Adoption#prepareChange} */
+    void delete(RuleKind kind, String app, long id, String initial, String by) {
+        change(kind, app, initial, by, rules -> {
             int index = ids(kind, app, rules).indexOf(id);
             return index >= 0 && rules.remove(index) != null;
         });
@@ -260,9 +285,10 @@ class Rules {
     /**
      * Applies {@code edit} to the current rules. Retries if someone else changes them concurrently.
      *
-     * @param edit returns false if the rule to change does not exist
+     * @param initial the rules to start from if there is no rule document, or null if the document must exist
+     * @param edit    returns false if the rule to change does not exist
      */
-    private void change(RuleKind kind, String app, String by, Predicate<JSONArray> edit) {
+    private void change(RuleKind kind, String app, String initial, String by, Predicate<JSONArray> edit) {
         String written = null;
         try {
             for (int i = 0; i < ATTEMPTS_MAX; i++) {
@@ -270,12 +296,15 @@ class Rules {
                 if (current != null && current.text.equals(written)) {
                     return; // The write succeeded, although its response was lost.
                 }
-                Document base = current == null ? unsaved.get(Mirror.key(app, kind.document)) : current;
-                if (base != null && base.problem != null) {
+                if (current == null && initial == null) {
+                    throw changed(null);
+                }
+                Document base = current == null ? new Document(kind, app, initial) : current;
+                if (base.problem != null) {
                     throw new NotSaved("nothing was saved, because the current rules are invalid: " + base.problem
                         + ". Restore an earlier version: /roster.html");
                 }
-                JSONArray rules = base == null ? new JSONArray() : kind.parse(base.text);
+                JSONArray rules = kind.parse(base.text);
                 if (!edit.test(rules)) {
                     throw changed(current);
                 }
@@ -284,7 +313,7 @@ class Rules {
                     throw new NotSaved("nothing was saved: " + problem);
                 }
                 written = rules.toJSONString();
-                if (put(kind, app, written, current == null ? 0 : current.revision, by)) {
+                if (put(app, kind.document, written, current == null ? 0 : current.revision, by)) {
                     unsaved.remove(Mirror.key(app, kind.document));
                     return;
                 }
@@ -311,8 +340,8 @@ class Rules {
      *
      * @return false if somebody else has changed it
      */
-    boolean put(RuleKind kind, String app, String text, long revision, String by) throws IOException {
-        Nodes.Response response = nodes.send("PUT", path(kind, app) + "?by=" + Nodes.encode(by), TIMEOUT_MS,
+    boolean put(String app, String name, String text, long revision, String by) throws IOException {
+        Nodes.Response response = nodes.send("PUT", path(app, name) + "?by=" + Nodes.encode(by), TIMEOUT_MS,
             "application/json", text,
             revision == 0 ? "If-None-Match" : "If-Match", revision == 0 ? "*" : "\"r" + revision + "\"");
         if (response.status == 412) {
@@ -324,30 +353,22 @@ class Rules {
         return true;
     }
 
-    /** Replaces the current rules with an earlier version. */
-    void restore(RuleKind kind, String app, Document earlier, String by) {
+    /**
+     * Replaces the current rules with an earlier version.
+     *
+     * @param replaces revision of the rules that the user agreed to replace, or 0 if the document was deleted
+     */
+    void restore(RuleKind kind, String app, Document earlier, long replaces, String by) {
         if (earlier.problem != null) {
             throw new NotSaved("nothing was restored: " + earlier.problem);
         }
         try {
-            Document current = read(kind, app, TIMEOUT_MS);
-            if (!put(kind, app, earlier.text, current == null ? 0 : current.revision, by)) {
-                throw new NotSaved("nothing was restored: somebody changed these rules at the same moment. Try again.");
+            if (!put(app, kind.document, earlier.text, replaces, by)) {
+                throw new NotSaved("nothing was restored, because these rules have changed since the page was loaded. "
+                    + "Look at the current version, then try again.");
             }
         } catch (IOException e) {
             throw new NotSaved("the version may not have been restored; reload the page to check. Cause: " + e.getMessage());
-        }
-    }
-
-    /** Imports a Sentinel client's rules into Roster, unless Roster already stores this kind of rules for the app. */
-    void adopt(RuleKind kind, String app, String text, String address) {
-        try {
-            JSONArray rules = kind.parse(Entities.ofMachine(kind, text).toJSONString());
-            if (!rules.isEmpty() && put(kind, app, rules.toJSONString(), 0, "adopted from " + address)) {
-                LOG.info("Adopted {} {} rules of {} from {}", rules.size(), kind.document, app, address);
-            }
-        } catch (IOException | RuntimeException e) {
-            LOG.warn("{} rules of {} not adopted: {}", kind.document, app, e.getMessage());
         }
     }
 

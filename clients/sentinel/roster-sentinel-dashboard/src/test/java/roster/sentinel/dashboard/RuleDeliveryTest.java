@@ -31,8 +31,10 @@ class RuleDeliveryTest {
             return new CompletableFuture<>();
         }
     };
+    private final Machines machines = new Machines(NO_NODES, () -> { });
+    private final Rules rules = new OneRule(client);
     private final RuleDelivery delivery =
-        new RuleDelivery(client, new Machines(NO_NODES, () -> { }), new OneRule(client), Runnable::run, false);
+        new RuleDelivery(client, machines, rules, new Adoption(client, machines, rules, false), Runnable::run);
     private final AssignedMachine machine = new AssignedMachine("shop",
         new JSONObject(Map.of("app", "shop", "id", "127.0.0.1:1", "registered_at", "1970-01-01T00:00:00Z")),
         new MetricLog(), 0);

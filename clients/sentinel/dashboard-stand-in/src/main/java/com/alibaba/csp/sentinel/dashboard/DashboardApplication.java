@@ -41,6 +41,11 @@ public class DashboardApplication {
         SpringApplication.run(DashboardApplication.class, args);
     }
 
+    @GetMapping("/app/names.json")
+    Result<?> apps() {
+        return Result.ofSuccess(machines.getAppNames());
+    }
+
     @GetMapping("/app/{app}/machines.json")
     Result<?> machines(@PathVariable String app) {
         return Result.ofSuccess(machines.getDetailApp(app) == null ? null : machines.getDetailApp(app).getMachines());
