@@ -163,7 +163,7 @@ async def sessions(table: Table) -> None:
     host = {"name": "h", "address": "127.0.0.1", "version": "1"}
     session = (await table.row("OpenSession", call("POST /v1/sessions", {"ttl": "1h", "host": host})))["session"]
     await register("hosted", ATTACHMENTS, session=session)
-    await table.row("DrainHost: 10,000 instances", call("PUT /v1/hosts/h/drain", {"reason": "r" * 1_024}))
+    await table.row("DrainHost: 10,000 instances", call("PUT /v1/hosts/h/drain?force=true", {"reason": "r" * 1_024}))
     await table.row("ResumeHost", call("DELETE /v1/hosts/h/drain"))
     await table.row("CloseSession", call(f"DELETE /v1/sessions/{session}"))
 

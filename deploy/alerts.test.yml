@@ -434,6 +434,23 @@ tests:
       - { eval_time: 8m, alertname: RosterLinkFailing, exp_alerts: [] }
       - { eval_time: 8m, alertname: RosterLeaderResigned, exp_alerts: [] }
 
+  # Two apps lose their last instances for five minutes. Only one of them has subscribers on node b.
+  - interval: 1m
+    input_series:
+      - { series: 'roster_apps_unavailable{job="roster", cluster="c", instance="a"}', values: "0 2x4 0x4" }
+      - { series: 'roster_apps_unavailable{job="roster", cluster="c", instance="b"}', values: "0 1x4 0x4" }
+    alert_rule_test:
+      - { eval_time: 1m, alertname: RosterAppsUnavailable, exp_alerts: [] }
+      - eval_time: 3m
+        alertname: RosterAppsUnavailable
+        exp_alerts:
+          - exp_labels: { severity: critical, job: roster, cluster: c }
+            exp_annotations:
+              summary: At least 2 apps of Roster cluster c have subscribers, but no healthy instance
+              description: >-
+                `roster cluster show` names the apps, and `roster instance list APP` shows the states of their instances.
+      - { eval_time: 8m, alertname: RosterAppsUnavailable, exp_alerts: [] }
+
   # A node heals itself, and an operator deletes its old files five minutes later.
   - interval: 1m
     input_series:

@@ -132,6 +132,16 @@ groups:
             evict them at the normal rate with `roster cluster evictions allow --app APP`. If the network is at fault, keep
             them until it is repaired with `roster cluster evictions suspend --expires 2h`.
 
+      - alert: RosterAppsUnavailable
+        # An app with a single instance is unavailable whenever that restarts, so this alert waits for a minute.
+        expr: max by (cluster, job) (roster_apps_unavailable) > 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "At least {{ $value }} apps of Roster cluster {{ $labels.cluster }} have subscribers, but no healthy instance"
+          description: >-
+            `roster cluster show` names the apps, and `roster instance list APP` shows the states of their instances.
+
       - alert: RosterShardsUnassigned
         # Shards are also unassigned for a moment after the loss of a worker, so this alert waits for a minute.
         expr: max by (cluster, job) (roster_shards{state="unassigned"}) > 0

@@ -59,7 +59,7 @@ struct Create {
     #[arg(value_name = "DIR", required = true)]
     dir: Option<PathBuf>,
     /// Number of this cluster's backups to keep in the directory, including the new one; older
-    /// backups are deleted. A recreated or restored cluster counts as a different cluster [default:
+    /// backups, and files of abandoned attempts, are deleted. A recreated or restored cluster counts as a different cluster [default:
     /// all]
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
     keep: Option<u32>,
@@ -235,7 +235,11 @@ fn delete_older(
         }
         backups.sort_unstable();
         let older = backups.len().saturating_sub(keep);
-        backups[..older].iter().try_for_each(|name| fs::remove_file(dir.join(name)))
+        for name in &backups[..older] {
+            fs::remove_file(dir.join(name))?;
+            note(&format!("deleted the older backup {name}"));
+        }
+        Ok(())
     };
     let deleted: std::io::Result<()> = delete();
     let problem = |e| format!("cannot delete older backups in {}: {e}", dir.display());

@@ -89,8 +89,8 @@ impl Serve {
 }
 
 /// Parses the command line and runs the command. Exit codes: 0 success, 1 failure, 2 invalid
-/// setting or argument, 3 not found, 4 conflict, 5 no leader or timeout. Commands that run a child
-/// process exit with its exit code.
+/// setting or argument, 3 not found, 4 conflict, 5 no leader or timeout, 6 too few healthy instances
+/// for a drain. Commands that run a child process exit with its exit code.
 pub fn main() -> ExitCode {
     let code = run();
     roster_logging::flush();

@@ -561,6 +561,8 @@ impl From<Rejection> for ApiError {
             Rejection::SessionFull { .. } | Rejection::TooManyKeys => Code::RateLimited,
             Rejection::QuotaReached { .. } => Code::RateLimited,
             Rejection::SessionOfOtherToken { .. } => Code::Forbidden,
+            Rejection::BelowMinAvailable(it) if it.has_too_few_instances() => Code::TooFewInstances,
+            Rejection::BelowMinAvailable(_) => Code::BelowMinAvailable,
             Rejection::KeyReused => Code::KeyReused,
             Rejection::NoRing(_) => Code::NoRing,
             Rejection::UnknownShardSet(_) => Code::UnknownShardSet,

@@ -11,7 +11,7 @@ use http::request::Parts;
 use http::{Extensions, HeaderMap, StatusCode};
 use parking_lot::Mutex;
 use roster_probes::sometimes;
-use roster_registry::command::Operation;
+use roster_registry::command::{Command, Operation};
 use roster_registry::names::Revision;
 use roster_registry::quota::Quota;
 use roster_registry::version::Version;
@@ -200,6 +200,17 @@ impl Api {
         command: C,
     ) -> Result<(Revision, C::Reply), ApiError> {
         decided(self.registry.propose(command).await?)
+    }
+
+    /// Checks that the caller may propose `command`, and returns the current state, from which a
+    /// dry run can tell what the command would do.
+    pub(crate) async fn read_for_dry_run(
+        &self,
+        command: impl Into<Command>,
+    ) -> Result<Arc<Version>, ApiError> {
+        let command = command.into();
+        self.registry.check_grants(|grants| command.authorize(grants))?;
+        self.read(Subject::Node, LINEARIZABLE_READ).await
     }
 
     /// Runs `work`, a future that waits for changes.

@@ -25,7 +25,7 @@ use callers::{Callers, confirmed_by_all};
 use parking_lot::{Mutex, MutexGuard};
 use roster_probes::limit;
 use roster_registry::access::Readable;
-use roster_registry::catalog::Catalog;
+use roster_registry::catalog::{Catalog, State};
 use roster_registry::names::{AppName, InstanceId, NodeId, Revision, TokenName};
 use roster_util::weak_map::WeakMap;
 use roster_wire::name_watch::NameChangeBody;
@@ -402,7 +402,7 @@ impl Subscribers {
         self.holds_lease.send_if_modified(|was| replace(was, holds_lease) != holds_lease);
     }
 
-    pub(crate) fn holds_lease(&self) -> bool {
+    pub fn holds_lease(&self) -> bool {
         *self.holds_lease.borrow()
     }
 
@@ -428,6 +428,37 @@ impl Subscribers {
     pub fn stalled(&self) -> usize {
         let now = Instant::now();
         self.table().entries.values().filter(|entry| entry.is_stalled(now)).count()
+    }
+
+    /// Returns the apps that a subscriber watches by name, and that have no instance in service.
+    /// Subscribers of all apps do not count, because they do not show that anyone needs the app.
+    pub async fn unavailable_apps(&self, catalog: &Catalog) -> BTreeSet<AppName> {
+        let is_available = |app: &AppName| {
+            let counts = catalog.counts(app);
+            State::ALL.into_iter().any(|state| state.is_in_service() && counts[state] > 0)
+        };
+        let mut unavailable = BTreeSet::new();
+        let mut topic = Topic::All;
+        let mut visited = 0;
+        while let Some(next) = self.topic_after(topic) {
+            topic = next;
+            // A name stands for all apps that differ only in case, and any of them serves it.
+            let apps = apps_of(&topic, catalog, &Readable::default()).into_iter().flatten();
+            let apps = Vec::from_iter(apps.filter(|app| catalog.app(app).is_some()));
+            if !apps.iter().any(is_available) {
+                unavailable.extend(apps);
+            }
+            visited += 1;
+            if visited % limit!(VISITS_PER_YIELD) == 0 {
+                yield_now().await;
+            }
+        }
+        unavailable
+    }
+
+    fn topic_after(&self, topic: Topic) -> Option<Topic> {
+        let later = (Excluded((topic, u64::MAX)), Bound::Unbounded);
+        self.table().by_topic.range(later).next().map(|(topic, _)| topic.clone())
     }
 
     /// Adds an entry for a subscriber (a client that watches apps). The entry remains for a while

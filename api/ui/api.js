@@ -301,6 +301,11 @@ export function put(to, body, headers) {
   return call('PUT', to, { body, headers });
 }
 
+/** Sends a PUT request with query parameters. */
+export function putWith(to, parameters, body) {
+  return call('PUT', to, { parameters, body });
+}
+
 export function remove(to, parameters, headers) {
   return call('DELETE', to, { parameters, headers });
 }

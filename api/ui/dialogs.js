@@ -1,7 +1,7 @@
 // Confirmation dialogs for operator actions. A dialog previews which keys and shards would move, asks for a reason, and
 // reports errors. The dialogs use the same API calls as the command line.
 
-import { caller, dryRun, get, getFile, may, path, post, put, remove, signIn } from './api.js';
+import { caller, dryRun, get, getFile, may, path, post, put, putWith, remove, signIn } from './api.js';
 import { button, el, escaped, fill, name, number, percent, plural } from './dom.js';
 
 /** Shows a dialog, and resolves to whether the change was made. Each entry of `fields` describes a form field (see
@@ -14,7 +14,7 @@ export function confirm({ title, subject, text, preview, fields, verb, danger, r
     const closed = new AbortController();
     const previewBox = el('div', { class: 'preview', role: 'status' }, 'Computing the effects …');
     const problem = el('p', { class: 'problem', role: 'alert', hidden: true });
-    const inputs = fields.map((field) => input(field));
+    const inputs = fields.map((field) => (field.type === 'checkbox' ? checkbox(field) : input(field)));
     const isMissing = grant && !may(...grant);
     const submit = el('button', { type: 'submit', class: danger ? 'danger' : 'primary', disabled: isMissing, title: isMissing && onlyWith(...grant) }, verb);
     const form = el('form', { on: { submit: (event) => { event.preventDefault(); onSubmit(); } } },
@@ -41,7 +41,7 @@ export function confirm({ title, subject, text, preview, fields, verb, danger, r
         dialog.close();
       } catch (error) {
         const unknown = error.outcome === 'unknown' ? ' The change may still have taken effect.' : '';
-        fill(problem, `Failed: ${error.message}.${unknown}`);
+        fill(problem, `Failed: ${error.message.replace('use ?force=true', 'force it')}.${unknown}`);
         problem.hidden = false;
         submit.disabled = false;
       }
@@ -56,6 +56,12 @@ export function confirm({ title, subject, text, preview, fields, verb, danger, r
       );
     }
   });
+}
+
+/** Creates a checkbox, whose value is `true` or `undefined`. */
+function checkbox({ id, label }) {
+  const box = el('input', { id: `field-${id}`, type: 'checkbox' });
+  return { id, node: el('label', { class: 'field checkbox' }, box, label), value: () => box.checked || undefined };
 }
 
 /** Creates a labelled form field. If `options` is given, the field is a `select` with the value `chosen` preselected.
@@ -98,6 +104,7 @@ export function changeButton([level, covered], text, onClick, props) {
 }
 
 export const REASON = { id: 'reason', label: 'Reason', required: true, hint: 'Stored with the change, for other operators.' };
+export const FORCE = { id: 'force', type: 'checkbox', label: 'Force: proceed even if too few healthy instances are left' };
 const EXPIRES = { id: 'expires', label: 'Expires after', hint: 'A duration such as 30m, 2h or 1d. Without it, the override stays until it is removed.' };
 
 /** Maximum number of instances named in a dialog. */
@@ -117,6 +124,21 @@ function instancePath(instance) {
 }
 
 const isInService = ({ state }) => state === 'up' || state === 'suspect';
+
+/** Describes how many healthy instances an app would have left. `allowed` is false if the cluster would reject that. */
+export function healthyLeft({ app, left, min_available: needed, allowed }) {
+  const text = left === 0 ? 'no healthy instance would be left' : `${plural(left, 'healthy instance')} would be left`;
+  const budget = needed > 0 ? `; it needs ${number(needed)}` : '';
+  return ['App ', name(app), ': ', left === 0 || !allowed ? el('b', null, text, budget) : [text, budget], allowed ? '.' : '. This is rejected unless you force it.'];
+}
+
+/** Describes what would be left of an app without these instances. The API's dry run takes only a single instance. */
+async function leftWithout(instances, { isChecked }) {
+  const app = await get(path`v1/apps/${instances[0].app}`);
+  const left = Math.max(0, app.counts.up - instances.filter(({ state }) => state === 'up').length);
+  const allowed = !isChecked || !instances.some(isInService) || left >= (app.min_available ?? 0);
+  return healthyLeft({ ...app, left, allowed });
+}
 
 /** Describes which keys and shards would move if instances of one app went out of service. */
 async function movesWithout(instances) {
@@ -162,11 +184,11 @@ async function nullOn(codes, request) {
   }
 }
 
-function list(lines, emptyText) {
+export function list(lines, emptyText) {
   return lines.length > 0 ? el('ul', null, lines.map((line) => el('li', null, line))) : emptyText;
 }
 
-const NO_MOVES = 'No keys and no shards are affected, so nothing moves.';
+const NO_MOVES = 'No keys and no shards move.';
 
 /** Applies `change` to the instances one at a time, until `signal` is aborted. If a change fails, the error message
  *  says how many instances were already changed. */
@@ -192,13 +214,18 @@ function putOverrides(instances, { state, ...dialogOptions }) {
   return confirm({
     ...dialogOptions,
     subject: subjectOf(instances),
-    preview: async () => list(await movesWithout(instances), NO_MOVES),
-    fields: [REASON, EXPIRES],
-    run: ({ reason, expires }, signal) => changeEach(instances, signal, (instance) => put(`${instancePath(instance)}/override`, { state, reason, ...(expires && { expires }) })),
+    preview: async () => {
+      const moves = await movesWithout(instances);
+      return list([await leftWithout(instances, { isChecked: true }), ...(moves.length > 0 ? moves : [NO_MOVES])]);
+    },
+    fields: [REASON, EXPIRES, FORCE],
+    run: ({ reason, expires, force }, signal) => changeEach(instances, signal, (instance) => putWith(`${instancePath(instance)}/override`, { force }, { state, reason, ...(expires && { expires }) })),
   });
 }
 
-function drain(instances) {
+function drain(selected) {
+  // A drain would replace maintenance, and then end with the instance's next restart.
+  const instances = selected.filter(({ state }) => state !== 'maintenance');
   return putOverrides(instances, {
     state: 'draining',
     title: `Drain ${these(instances)}`,
@@ -233,7 +260,12 @@ function removeInstances(instances) {
     title: `Remove ${these(instances)}`,
     subject: subjectOf(instances),
     text: 'An instance and its shard are deleted in one revision. If the process is still running, its next heartbeat fails and it may register again. To keep it out of service, use drain or maintenance instead.',
-    preview: async () => list([...await movesWithout(instances), ...await sharedSession(instances)], 'Only the registrations and their shards are deleted.'),
+    preview: async () => list([
+      await leftWithout(instances, { isChecked: false }),
+      instances.some(({ persistent }) => persistent) && el('b', null, 'A persistent instance does not register again by itself.'),
+      ...await movesWithout(instances),
+      ...await sharedSession(instances),
+    ].filter(Boolean)),
     fields: [REASON],
     verb: 'Remove',
     danger: true,
@@ -319,6 +351,13 @@ export function overrideEvictions(app) {
     title: app === null ? 'Override self-preservation for all apps' : 'Override self-preservation for this app',
     subject: app === null ? null : [name(app)],
     text: 'Self-preservation slows evictions down when many instances expire at once. While an override is in effect, it determines the eviction rate instead.',
+    preview: async () => {
+      const { overrides } = await get('v1/cluster/evictions');
+      const current = overrides.find((each) => (each.app ?? null) === app);
+      return current
+        ? el('b', null, `This replaces the override "${EVICTIONS[current.mode]}"`, current.reason ? [': ', name(current.reason, { class: 'sentence' })] : '', '.')
+        : 'No other override is replaced.';
+    },
     fields: [
       { id: 'mode', label: 'Expired instances', options: Object.entries(EVICTIONS) },
       REASON,

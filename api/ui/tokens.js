@@ -2,7 +2,7 @@
 
 import { caller, get, path, put, remove } from './api.js';
 import { confirm } from './dialogs.js';
-import { button, el, escaped, name, time } from './dom.js';
+import { button, el, escaped, name, plural, time } from './dom.js';
 import { rowTable } from './table.js';
 
 /** Returns one line for each of a token's secrets; a rotated token can have several. */
@@ -30,27 +30,41 @@ export function tokenTable(onChange) {
   });
 }
 
+/** Maximum number of objects of one kind that the dialog for revoking a token names. */
+const NAMED_MAX = 5;
+
+/** Describes what happens to a token's objects of one kind. Returns null if it has none. */
+function effect(what, { count, names }, noun) {
+  const named = names.slice(0, NAMED_MAX).map((each, index) => [index > 0 ? ', ' : '', name(each)]);
+  return count > 0 ? el('li', null, `${what}: ${plural(count, noun)} (`, named, count > NAMED_MAX ? ', …)' : ')') : null;
+}
+
 function revokeToken(token) {
   return confirm({
     title: 'Revoke this token',
     subject: name(token.name),
-    text: 'Its requests are rejected and its watches end immediately. Instances that it has registered expire unless they get another token.',
+    text: 'Its requests are rejected, and its watches and sessions end immediately.',
     preview: async () => {
       const { tokens } = await get('v1/tokens');
+      const { dry_run: effects } = await remove(path`v1/tokens/${token.name}`, { dry_run: true });
       // Find the usable admin tokens: those with an unexpired secret, and the token `anonymous`, which applies to
       // requests without a token.
       const admins = tokens.filter((each) => each.grants.includes('admin *') && (each.secrets.length > 0 || each.name === 'anonymous'));
       return el('ul', null,
         el('li', null, 'Lost grants: ', token.grants.map(escaped).join(', ') || 'none'),
+        effect('Removed', effects.removed_instances, 'instance'),
+        effect('Withdrawn', effects.locks, 'lock request'),
+        effect('Kept, unless you remove them below', effects.kept_instances, 'persistent instance'),
+        effect('Released to the next token that runs an agent there', effects.hosts, 'host'),
         token.name === caller.name ? el('li', null, el('b', null, 'This page uses the token, and will ask for another one.')) : null,
         admins.length === 1 && admins[0].name === token.name
           ? el('li', null, el('b', null, 'No other token may manage tokens. Afterwards, tokens can only be managed through the admin socket of a node.'))
           : null);
     },
-    fields: [],
+    fields: [{ id: 'delete_persistent', type: 'checkbox', label: 'Also remove its persistent instances' }],
     verb: 'Revoke',
     danger: true,
-    run: () => remove(path`v1/tokens/${token.name}`),
+    run: (parameters) => remove(path`v1/tokens/${token.name}`, parameters),
   });
 }
 

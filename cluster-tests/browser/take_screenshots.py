@@ -141,7 +141,7 @@ def start_hosts(cluster: Cluster, directory: str) -> None:
     Path(directory, "broken").touch()
     # An agent updates the health detail of an unhealthy instance only once a minute.
     wait_until("both checks fail", lambda: "; " in cluster.get(postgres).get("health", {}).get("detail", ""), timeout=120)
-    cluster.call("PUT", to("hosts", "web-04", "drain"), {"reason": "a new kernel"})
+    cluster.call("PUT", to("hosts", "web-04", "drain") + "?force=true", {"reason": "a new kernel"})
     wait_until("the host is lost", lambda: all(each["host"] != "web-07" for each in cluster.get("/v1/hosts")["hosts"]))
 
 

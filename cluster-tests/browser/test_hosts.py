@@ -76,7 +76,13 @@ def test_a_host_is_drained_and_resumed_on_its_page(cluster: Cluster, browser: Br
     browser.find("main a[href='#/hosts/web-2']").click()
     browser.until("the host is shown", lambda: browser.row("Instances on web-2", "pay"))
     browser.find("[aria-label='Drain this host']").click()
+    browser.until("the preview is complete", lambda: "App cart: 1 healthy instance would be left" in browser.text("dialog .preview"))
+    assert "App pay: no healthy instance would be left; it needs 1. This is rejected" in browser.text("dialog .preview")
+    browser.allow(r"/v1/hosts/web-2/drain .* status of 409")
     browser.press("new kernel", Keys.ENTER)
+    browser.until("it is rejected", lambda: 'app "pay" needs 1' in browser.text("dialog .problem"))
+    browser.find("#field-force").click()
+    browser.find("dialog [type=submit]").click()
     browser.until("the drain is shown", lambda: "Drained by an operator: new kernel" in browser.text())
     assert [row[2] for row in browser.rows("Instances on web-2")] == ["draining"] * 2
     browser.open(cluster.base("1"))

@@ -87,7 +87,7 @@ def sample_data(cluster: Cluster) -> None:
     cluster.call("PUT", to("apps", "pay", "documents", "flow"), {"rules": [{"resource": "POST /pay", "count": 200}]})
     for address in ("10.0.0.1", "10.0.0.2"):
         cluster.add_host("web-1", [f"shop-{address}"], address=address)
-    cluster.call("PUT", to("hosts", "web-1", "drain"), {"reason": "a new kernel"})
+    cluster.call("PUT", to("hosts", "web-1", "drain") + "?force=true", {"reason": "a new kernel"})
     follower = next(node for node in NODES if node != cluster.leader())
     cluster.call("POST", to("cluster", "nodes", follower, "drain"))
     # The workers are only registrations without a process, so nobody releases their shards, which stay "being revoked".

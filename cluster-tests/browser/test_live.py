@@ -60,7 +60,7 @@ def test_an_instance_can_be_drained_by_keyboard_with_a_reason(cluster: Cluster, 
     browser.open(cluster.base("1"), "apps", "drained")
     press_tab_until(browser, "Actions for drained-1")
     browser.press(Keys.ENTER, Keys.ENTER)
-    browser.until("the preview is complete", lambda: "nothing moves" in browser.text("dialog .preview"))
+    browser.until("the preview is complete", lambda: "no healthy instance would be left" in browser.text("dialog .preview"))
     assert browser.focused() == "field-reason"
     # The dialog requires a reason.
     browser.press(Keys.ENTER)

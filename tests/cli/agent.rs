@@ -90,7 +90,7 @@ async fn an_agent_reloads_its_file_and_keeps_the_old_config_if_the_new_one_is_in
     let host = out(&["host", "show", "h"], &endpoints).await;
     assert_eq!(host.matches("agent on h").count(), 1, "both instances share one session: {host}");
     assert!(out(&["host", "list"], &endpoints).await.contains("2 up"));
-    let drained = out(&["host", "drain", "h", "--wait"], &endpoints).await;
+    let drained = out(&["host", "drain", "h", "--wait", "--force"], &endpoints).await;
     assert!(drained.contains("all subscribers have seen the change"), "{drained}");
     out(&["host", "resume", "h"], &endpoints).await;
 

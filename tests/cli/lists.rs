@@ -134,14 +134,17 @@ async fn omitted_self_preservation_scopes_are_counted() {
 async fn deleting_an_app_with_instances_needs_yes_without_a_terminal() {
     let counts = json!({"up": 3, "suspect": 0, "starting": 0, "unhealthy": 0, "draining": 2, "maintenance": 0});
     let app = json!({"app": "pay", "kind": 0, "metrics": false, "counts": counts, "revision": 5});
-    let node = Scripted::start([Action::ApiResponse(200, app)]).await;
+    let empty = |list: &str| Action::ApiResponse(200, json!({list: [], "revision": 5}));
+    let no_ring = scripted_node::problem(404, "no-ring", "none");
+    let responses = [Action::ApiResponse(200, app), empty("documents"), empty("overrides"), no_ring];
+    let node = Scripted::start(responses).await;
     let rejected = ended(&["app", "delete", "pay", "--cascade"], &endpoints(&[&node])).await;
     assert_eq!(rejected.code, Some(2), "{rejected:?}");
     assert!(
         rejected.error.contains("5 instances") && rejected.error.contains("--yes"),
         "{rejected:?}"
     );
-    assert_eq!(node.lines(), ["GET /v1/apps/pay"], "nothing was deleted");
+    assert!(node.lines().iter().all(|line| line.starts_with("GET ")), "something was deleted");
     let deleted = json!({"app": "pay", "instances": 5, "revision": 6});
     let node = Scripted::start([Action::ApiResponse(200, deleted)]).await;
     out(&["app", "delete", "pay", "--cascade", "--yes"], &endpoints(&[&node])).await;

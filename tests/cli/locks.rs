@@ -397,7 +397,7 @@ async fn a_release_is_retried_and_a_stale_fencing_token_is_a_conflict() {
 #[tokio::test]
 async fn breaking_a_lock_without_a_fencing_token_is_never_retried() {
     let node = Scripted::start([Action::Broken]).await;
-    let (code, _, error) = output(&["lock", "break", "db"], &[&node]).await;
+    let (code, _, error) = output(&["lock", "break", "db", "--yes"], &[&node]).await;
     assert_eq!(code, Some(5), "{error}");
     assert_eq!(node.lines(), ["DELETE /v1/locks/db"], "the next holder would lose it");
 }

@@ -19,6 +19,7 @@ mod registering;
 mod responses;
 mod rings_and_shards;
 mod run;
+mod safeguards;
 mod secured;
 mod sessions;
 mod settings;

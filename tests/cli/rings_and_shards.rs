@@ -284,12 +284,12 @@ async fn shard_sets_are_created_shown_and_deleted() {
     ];
     let changed = json!({"set": "polling", "revision": 7});
     let (_, out, error, received) =
-        run(&create, vec![Action::ApiResponse(201, changed.clone())]).await;
+        run(&create, vec![problem(404, "unknown-shard-set", "none"), Action::ApiResponse(201, changed.clone())]).await;
     assert_eq!(out, "shard set polling was created at revision 7\n", "{error}");
     let scaling = json!({"shards_per_worker": 50, "max": 9, "cooldown": "1m30s"});
     let body = json!({"workers": "fetchers", "apps": ["pay", "cart"], "copies": 2,
         "metadata": {"app_type": null, "tier": "gold"}, "scaling": scaling});
-    assert_eq!(received[0], ("PUT /v1/shard-sets/polling".into(), body));
+    assert_eq!(received[1], ("PUT /v1/shard-sets/polling".into(), body));
 
     let counts = json!({"shards": 0, "assigned": 0, "pending": 0, "unassigned": 0, "suspect": 0,
         "deleted": 0, "workers": 0, "available_workers": 0, "suspect_workers": 0});
@@ -318,7 +318,7 @@ async fn shard_sets_are_created_shown_and_deleted() {
     let (_, out, _, _) = run(&["shards", "plan", "polling", "--leave", "f1"], respond(plan)).await;
     assert!(out.contains("\nthese shards would be unassigned"), "{out}");
 
-    let (_, out, _, _) = run(&["shards", "delete", "polling"], respond(changed)).await;
+    let (_, out, _, _) = run(&["shards", "delete", "polling", "--yes"], respond(changed)).await;
     assert_eq!(out, "shard set polling was deleted at revision 7\n");
 }
 

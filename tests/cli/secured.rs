@@ -82,6 +82,37 @@ fn assert_exit(ended: &Ended, code: i32, text: &str) {
 }
 
 #[tokio::test]
+async fn a_token_says_what_goes_with_its_grants_and_leaves_its_persistent_instances() {
+    let cluster = Secured::start().await;
+    let run = async |line: &str| end(&mut cluster.command(&Vec::from_iter(line.split(' ')))).await;
+    let mut tokens = Vec::new();
+    for name in ["ci", "leaked"] {
+        let token =
+            end(&mut cluster.command(&["token", "create", name, "--grant", "join *"])).await;
+        for (app, lifetime) in [("db", "--persistent"), ("pay", "--ttl=1h")] {
+            let mut register = cluster.command(&["instance", "register", app, name, lifetime]);
+            register.env("ROSTER_TOKEN_FILE", "").env("ROSTER_TOKEN", token.out.trim());
+            assert_exit(&end(&mut register).await, 0, "registered");
+        }
+        tokens.push(token.out);
+    }
+    let narrow = ["token", "update", "ci", "--grant", "read *"];
+    assert_exit(&end(&mut cluster.command(&narrow)).await, 2, "and remove 1 instance (pay/ci)");
+    assert_exit(&run("token revoke ci").await, 2, "and remove 1 instance (pay/ci)");
+
+    let file = cluster.dir.path().join("leaked.token");
+    std::fs::write(&file, &tokens[1]).expect("it is written");
+    let onto_other = run(&format!("token rotate ci --out {}", file.display())).await;
+    assert_exit(&onto_other, 1, "contains something other than token ci");
+
+    assert_exit(&run("token revoke ci --yes").await, 0, "kept: 1 persistent instance (db/ci)");
+    let purged = run("token revoke leaked --delete-persistent --yes").await;
+    assert_exit(&purged, 0, "removed: 2 instances");
+    assert_eq!(run("instance list -o name").await.out, "db/ci\n");
+    cluster.stop().await;
+}
+
+#[tokio::test]
 async fn a_token_can_do_what_it_was_granted_until_it_is_revoked() {
     let cluster = Secured::start().await;
     let whoami = end(&mut cluster.command(&["whoami"])).await;
@@ -132,7 +163,7 @@ async fn a_token_can_do_what_it_was_granted_until_it_is_revoked() {
     };
     within("the instance", first).await;
     assert_exit(
-        &end(&mut cluster.command(&["token", "revoke", "ci"])).await,
+        &end(&mut cluster.command(&["token", "revoke", "ci", "--yes"])).await,
         0,
         "token ci is revoked",
     );
@@ -267,7 +298,7 @@ async fn the_socket_and_the_data_directory_of_another_user_are_rejected() {
 async fn neither_the_new_nor_the_last_token_is_lost_if_the_outcome_is_unknown() {
     let dir = tempfile::tempdir().expect("a directory");
     let file = dir.path().join("token");
-    std::fs::write(&file, "the last one").expect("written");
+    std::fs::write(&file, "rst_ci_last").expect("written");
     let rotate = ["token", "rotate", "ci"];
     let to_file = [&rotate[..], &["--out", file.to_str().expect("text")]].concat();
     let valid = || token(json!([{"created_at": "2026-11-21T20:36:17.350Z", "expires_at": null}]));
@@ -280,7 +311,7 @@ async fn neither_the_new_nor_the_last_token_is_lost_if_the_outcome_is_unknown() 
     }
     let read = |name: &str| std::fs::read_to_string(dir.path().join(name)).expect("a file");
     assert!(read("token").starts_with("rst_ci_"));
-    assert_eq!(read("token.old"), "the last one");
+    assert_eq!(read("token.old"), "rst_ci_last");
 }
 
 #[tokio::test]

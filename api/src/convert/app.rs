@@ -20,6 +20,7 @@ pub(crate) fn policy(body: PolicyBody) -> Result<AppPolicy, Invalid> {
         settle_ms: body.settle.map(|ms| ms.0),
         own_zone_first: body.own_zone_first.map(|count| count.0).filter(|count| *count > 0),
         failover: body.failover.unwrap_or_default(),
+        min_available: body.min_available.map(|count| count.0),
     };
     if policy.settle_ms > Some(SETTLE_MS_MAX) {
         return Err(Invalid::new("settle", "must not exceed 10m"));

@@ -169,12 +169,17 @@ pub(crate) fn registered_view(
     }
 }
 
-pub(crate) fn put_override(body: OverrideBody, key: InstanceKey) -> Result<PutOverride, Invalid> {
+pub(crate) fn put_override(
+    body: OverrideBody,
+    key: InstanceKey,
+    force: bool,
+) -> Result<PutOverride, Invalid> {
     Ok(PutOverride {
         key,
         state: body.state.into(),
         reason: reason(body.reason.unwrap_or_default())?,
         expires_in_ms: body.expires.as_deref().map(expires_in).transpose()?,
+        force,
     })
 }
 

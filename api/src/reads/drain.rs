@@ -36,7 +36,7 @@ const NAMED_MAX: usize = 100;
 /// A pending wait for an app's subscribers to receive a change. It counts as one watch against the
 /// token's quota.
 pub(crate) struct Drain {
-    deadline: Instant,
+    pub deadline: Instant,
     _watch: Claim,
 }
 

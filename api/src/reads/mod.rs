@@ -1,6 +1,7 @@
 //! Reads that involve more than a simple lookup: lists, filters, long polls and watches.
 
 pub mod background;
+pub(crate) mod disruption;
 pub(crate) mod drain;
 pub(crate) mod event_filter;
 pub mod filter;

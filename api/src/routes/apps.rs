@@ -24,8 +24,8 @@ use crate::state::Api;
 #[cfg(feature = "openapi")]
 use {
     crate::openapi::rejections::{
-        APP_EXISTS, APP_IN_USE, APP_NOT_EMPTY, BODY, LIST, PRECONDITION_FAILED, READ, Rejected,
-        UNKNOWN_APP, WRITE,
+        APP_EXISTS, APP_IN_USE, APP_NOT_EMPTY, BODY, LIST, NEEDS_UPGRADE, PRECONDITION_FAILED,
+        READ, Rejected, UNKNOWN_APP, WRITE,
     },
     roster_wire::schemas::Tag,
 };
@@ -160,7 +160,7 @@ async fn read(
             headers(("ETag" = Tag)),
         ),
         (status = 201, description = "The app was created.", body = AppView, headers(("ETag" = Tag))),
-        Rejected::<{ WRITE | BODY | APP_EXISTS | PRECONDITION_FAILED }>,
+        Rejected::<{ WRITE | BODY | APP_EXISTS | PRECONDITION_FAILED | NEEDS_UPGRADE }>,
     ),
 ))]
 async fn put(

@@ -5,11 +5,11 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use roster_registry::access::{Level, Missing};
-use roster_registry::command::{DrainHost, ResumeHost};
-use roster_registry::names::HostName;
-use roster_wire::host::{HostChanged, HostDrainBody, HostLine, HostView};
+use roster_registry::command::{DrainHost, ResumeHost, TransferHost};
+use roster_registry::names::{HostName, Revision};
+use roster_wire::host::{HostChanged, HostDrainBody, HostLine, HostOwnerBody, HostView};
 use roster_wire::list::HostList;
-use roster_wire::query::{DrainWaitParams, PageParams, ReadParams};
+use roster_wire::query::{DrainWaitParams, DryRunParams, ForceParams, PageParams, ReadParams};
 
 use crate::convert::scalar::reason;
 use crate::error::Invalid;
@@ -24,7 +24,9 @@ use crate::route::{Routes, routes};
 use crate::state::Api;
 
 #[cfg(feature = "openapi")]
-use crate::openapi::rejections::{BODY, LIST, READ, Rejected, UNKNOWN_HOST, WRITE};
+use crate::openapi::rejections::{
+    BODY, DISRUPTION, LIST, NEEDS_UPGRADE, READ, Rejected, UNKNOWN_HOST, UNKNOWN_TOKEN, WRITE,
+};
 
 pub(super) fn routes() -> Routes {
     routes! {
@@ -32,6 +34,7 @@ pub(super) fn routes() -> Routes {
         GET "/v1/hosts/{host}" => read;
         PUT "/v1/hosts/{host}/drain" => drain [has_reserve];
         DELETE "/v1/hosts/{host}/drain" => resume [has_reserve];
+        PUT "/v1/hosts/{host}/owner" => transfer;
     }
 }
 
@@ -86,6 +89,7 @@ async fn list(
 ))]
 async fn read(api: Api, Host(host): Host, Query(reading): Query<ReadParams>) -> HandlerResult {
     let version = api.read(Subject::Everything, reading).await?;
+    let host = version.catalog.stored_host_name(&host);
     version.catalog.known_host(&host)?;
     let response = async move { ApiResponse::json(&HostView::new(&version.catalog, &host)) };
     api.run_in_background(response).await
@@ -94,35 +98,48 @@ async fn read(api: Api, Host(host): Host, Query(reading): Query<ReadParams>) -> 
 /// Drains all instances on a host, including any that register there later, until the host is
 /// resumed.
 ///
-/// The drain persists when the host's agents stop, so it survives a reboot. With `wait`, the
-/// response is delayed until every subscriber of the host's apps has received the change.
+/// The drain persists when the host's agents stop, so it survives a reboot. It includes instances
+/// without an agent that give the host's name or address. It is rejected if it would leave an app
+/// with fewer healthy instances than its `min_available`, or with none. With `wait`, the response is
+/// delayed until the drain is allowed, and every subscriber of the host's apps has received it.
 #[cfg_attr(feature = "openapi", utoipa::path(
     put,
     path = "/v1/hosts/{host}/drain",
     operation_id = "drainHost",
     tag = "hosts",
-    params(Host, DrainWaitParams),
+    params(Host, DrainWaitParams, ForceParams, DryRunParams),
     request_body = Option<HostDrainBody>,
     responses(
         (status = 200, description = "The host is draining.", body = HostChanged),
-        Rejected::<{ WRITE | BODY | UNKNOWN_HOST }>,
+        Rejected::<{ WRITE | BODY | UNKNOWN_HOST | DISRUPTION }>,
     ),
 ))]
 async fn drain(
     api: Api,
     Host(host): Host,
     _: Unconditional,
-    Query(params): Query<DrainWaitParams>,
+    Query((waiting, ForceParams { force }, DryRunParams { dry_run })): Query<(
+        DrainWaitParams,
+        ForceParams,
+        DryRunParams,
+    )>,
     content: Content,
 ) -> HandlerResult {
     let reason = reason(content.json_or_default::<HostDrainBody>()?.reason.unwrap_or_default())?;
-    let drain = Drain::from_params(&api, params)?;
-    let (revision, ()) = api.propose(DrainHost { host: host.clone(), reason }).await?;
-    let mut view = HostChanged { host: host.to_string(), revision, drain: None };
+    let host = api.registry.newest().catalog.stored_host_name(&host);
+    let command = DrainHost { host: host.clone(), reason, force };
+    if dry_run {
+        let (revision, preview) = api.preview(command).await?;
+        let view = HostChanged { dry_run: Some(preview), ..changed(&host, revision) };
+        return Ok(ApiResponse::json(&view));
+    }
+    let drain = Drain::from_params(&api, waiting)?;
+    let revision = api.propose_when_allowed(command, drain.as_ref()).await?;
+    let mut view = changed(&host, revision);
     if let Some(drain) = drain {
         let version = api.read(Subject::Everything, Drain::reading(revision)).await?;
-        let apps = BTreeSet::from_iter(version.catalog.instances_on(&host).map(|key| key.app));
-        drop(version);
+        let instances = api.run_when_free(async move { version.catalog.instances_to_drain(&host) });
+        let apps = BTreeSet::from_iter(instances.await?.into_iter().map(|key| key.app));
         view.drain = Some(drain.wait_for_all(&api, apps, revision).await);
     }
     Ok(ApiResponse::json(&view).at(revision))
@@ -141,7 +158,38 @@ async fn drain(
     ),
 ))]
 async fn resume(api: Api, Host(host): Host, _: Unconditional, _: Query<()>) -> HandlerResult {
+    let host = api.registry.newest().catalog.stored_host_name(&host);
     let (revision, ()) = api.propose(ResumeHost { host: host.clone() }).await?;
-    Ok(ApiResponse::json(&HostChanged { host: host.to_string(), revision, drain: None })
-        .at(revision))
+    Ok(ApiResponse::json(&changed(&host, revision)).at(revision))
+}
+
+/// Makes a token the owner of a host. Only the owner's agents determine the host's address.
+///
+/// The host need not exist yet. It has no address until an agent of the new owner runs there.
+#[cfg_attr(feature = "openapi", utoipa::path(
+    put,
+    path = "/v1/hosts/{host}/owner",
+    operation_id = "transferHost",
+    tag = "hosts",
+    params(Host),
+    request_body = HostOwnerBody,
+    responses(
+        (status = 200, description = "The token owns the host.", body = HostChanged),
+        Rejected::<{ WRITE | BODY | UNKNOWN_TOKEN | NEEDS_UPGRADE }>,
+    ),
+))]
+async fn transfer(
+    api: Api,
+    Host(host): Host,
+    _: Unconditional,
+    _: Query<()>,
+    content: Content,
+) -> HandlerResult {
+    let owner = content.json::<HostOwnerBody>()?.token;
+    let (revision, ()) = api.propose(TransferHost { host: host.clone(), owner }).await?;
+    Ok(ApiResponse::json(&changed(&host, revision)).at(revision))
+}
+
+fn changed(host: &HostName, revision: Revision) -> HostChanged {
+    HostChanged { host: host.to_string(), revision, drain: None, dry_run: None }
 }

@@ -1,9 +1,12 @@
 //! Handlers for `/v1/overrides` and `/v1/apps/{app}/instances/{id}/override`.
 
 use roster_registry::command::{ClearOverride, Rejection};
+use roster_registry::names::{InstanceKey, Revision};
 use roster_wire::instance::{OverrideBody, OverrideChanged, OverrideView};
 use roster_wire::list::OverrideList;
-use roster_wire::query::{ClearOverrideParams, DrainWaitParams, PageParams, ReadParams};
+use roster_wire::query::{
+    ClearOverrideParams, DrainWaitParams, DryRunParams, ForceParams, PageParams, ReadParams,
+};
 
 use crate::convert::instance::put_override;
 use crate::convert::scalar::reason;
@@ -19,7 +22,8 @@ use crate::state::Api;
 #[cfg(feature = "openapi")]
 use {
     crate::openapi::rejections::{
-        BODY, LIST, READ, Rejected, UNKNOWN_APP, UNKNOWN_INSTANCE, UNKNOWN_OVERRIDE, WRITE,
+        BODY, DISRUPTION, LIST, READ, Rejected, UNKNOWN_APP, UNKNOWN_INSTANCE, UNKNOWN_OVERRIDE,
+        WRITE,
     },
     roster_wire::schemas::Tag,
 };
@@ -86,14 +90,16 @@ async fn read(api: Api, Key(key): Key, Query(reading): Query<ReadParams>) -> Han
 /// Overrides the state of an instance, for example to drain it.
 ///
 /// A `draining` override requires a registered instance, and ends when that registration ends. A
-/// `maintenance` override persists when the instance registers again. With the `wait` parameter,
-/// the response is delayed until every subscriber of the app has received the change.
+/// `maintenance` override persists when the instance registers again. Either is rejected if it
+/// would leave the app with fewer healthy instances than its `min_available`. With the `wait`
+/// parameter, the response is delayed until the change is allowed, and every subscriber of the app
+/// has received it.
 #[cfg_attr(feature = "openapi", utoipa::path(
     put,
     path = "/v1/apps/{app}/instances/{id}/override",
     operation_id = "putOverride",
     tag = "instances",
-    params(Key, DrainWaitParams),
+    params(Key, DrainWaitParams, ForceParams, DryRunParams),
     request_body = OverrideBody,
     responses(
         (
@@ -102,23 +108,30 @@ async fn read(api: Api, Key(key): Key, Query(reading): Query<ReadParams>) -> Han
             body = OverrideChanged,
             headers(("ETag" = Tag)),
         ),
-        Rejected::<{ WRITE | BODY | UNKNOWN_APP | UNKNOWN_INSTANCE }>,
+        Rejected::<{ WRITE | BODY | UNKNOWN_APP | UNKNOWN_INSTANCE | DISRUPTION }>,
     ),
 ))]
 async fn put(
     api: Api,
     Key(key): Key,
     _: Unconditional,
-    Query(params): Query<DrainWaitParams>,
+    Query((waiting, ForceParams { force }, DryRunParams { dry_run })): Query<(
+        DrainWaitParams,
+        ForceParams,
+        DryRunParams,
+    )>,
     content: Content,
 ) -> HandlerResult {
-    let command = put_override(content.json::<OverrideBody>()?, key.clone())?;
-    let state = command.state.into();
-    let drain = Drain::from_params(&api, params)?;
-    let (revision, ()) = api.propose(command).await?;
-    let app = key.app.to_string();
-    let id = key.id.to_string();
-    let mut view = OverrideChanged { app, id, state: Some(state), revision, drain: None };
+    let command = put_override(content.json::<OverrideBody>()?, key.clone(), force)?;
+    let state = Some(command.state.into());
+    if dry_run {
+        let (revision, preview) = api.preview(command).await?;
+        let view = OverrideChanged { state, dry_run: Some(preview), ..changed(&key, revision) };
+        return Ok(ApiResponse::json(&view).etag(revision));
+    }
+    let drain = Drain::from_params(&api, waiting)?;
+    let revision = api.propose_when_allowed(command, drain.as_ref()).await?;
+    let mut view = OverrideChanged { state, ..changed(&key, revision) };
     if let Some(drain) = drain {
         view.drain = Some(drain.wait(&api, &key.app, revision).await);
     }
@@ -147,8 +160,11 @@ async fn clear(
     let reason = given_reason.unwrap_or_default();
     let command = ClearOverride { key: key.clone(), reason };
     let (revision, ()) = api.propose(command).await?;
+    Ok(ApiResponse::json(&changed(&key, revision)).at(revision))
+}
+
+fn changed(key: &InstanceKey, revision: Revision) -> OverrideChanged {
     let app = key.app.to_string();
     let id = key.id.to_string();
-    let view = OverrideChanged { app, id, state: None, revision, drain: None };
-    Ok(ApiResponse::json(&view).at(revision))
+    OverrideChanged { app, id, state: None, revision, drain: None, dry_run: None }
 }

@@ -3,10 +3,11 @@
 use std::sync::Arc;
 
 use roster_registry::access;
-use roster_registry::catalog::Catalog;
+use roster_registry::catalog::{Catalog, Revocation};
 use roster_registry::command::{DeleteToken, Put, Rejection};
 use roster_registry::names::TokenName;
-use roster_wire::query::ReadParams;
+use roster_registry::version::Version;
+use roster_wire::query::{DeleteTokenParams, DryRunParams, ReadParams};
 use roster_wire::token::{TokenBody, TokenChanged, TokenList, TokenView, WhoamiView};
 
 use crate::convert::token::{put_token, usage};
@@ -78,12 +79,15 @@ async fn read(api: Api, Token(name): Token, Query(reading): Query<ReadParams>) -
 
 /// Creates a token, changes its grants, or gives it a new secret. The request is idempotent, so
 /// configuration tools can safely send it on every run.
+///
+/// The token's instances and lock requests that the new grants do not permit are removed, except
+/// persistent instances.
 #[cfg_attr(feature = "openapi", utoipa::path(
     put,
     path = "/v1/tokens/{name}",
     operation_id = "putToken",
     tag = "tokens",
-    params(Token, Precondition),
+    params(Token, Precondition, DryRunParams),
     request_body = TokenBody,
     responses(
         (status = 200, description = "The token was changed.", body = TokenChanged, headers(("ETag" = Tag))),
@@ -97,23 +101,33 @@ async fn put(
     api: Api,
     Token(name): Token,
     Precondition(condition): Precondition,
-    _: Query<()>,
+    Query(DryRunParams { dry_run }): Query<DryRunParams>,
     content: Content,
 ) -> HandlerResult {
     let command = put_token(content.json::<TokenBody>()?, name.clone(), condition)?;
+    if dry_run {
+        let version = api.read_for_dry_run(command.clone()).await?;
+        let revision = version.revision();
+        let find =
+            move |catalog: &Catalog| catalog.revocation_of_grants(&command.name, &command.grants);
+        return Ok(preview(&api, name, version, find).await?.etag(revision));
+    }
     let (revision, Put { created }) = api.propose(command).await?;
     let view = TokenChanged::new(&name, revision);
     Ok(ApiResponse::json(&view).created(created).at(revision).etag(revision))
 }
 
-/// Revokes a token and ends its sessions. Each node rejects the token's requests and closes its
-/// watches as soon as the node has applied the change.
+/// Revokes a token and ends its sessions, with their instances and lock requests. Its persistent
+/// instances stay by default.
+///
+/// Each node rejects the token's requests and closes its watches as soon as the node has applied
+/// the change.
 #[cfg_attr(feature = "openapi", utoipa::path(
     delete,
     path = "/v1/tokens/{name}",
     operation_id = "deleteToken",
     tag = "tokens",
-    params(Token, Precondition),
+    params(Token, Precondition, DeleteTokenParams, DryRunParams),
     responses(
         (status = 200, description = "The token is revoked.", body = TokenChanged),
         Rejected::<{ WRITE | UNKNOWN_TOKEN | TOKEN_EXISTS | PRECONDITION_FAILED | NEEDS_UPGRADE }>,
@@ -123,11 +137,34 @@ async fn delete(
     api: Api,
     Token(name): Token,
     Precondition(condition): Precondition,
-    _: Query<()>,
+    Query((params, DryRunParams { dry_run })): Query<(DeleteTokenParams, DryRunParams)>,
 ) -> HandlerResult {
-    let command = DeleteToken { name: name.clone(), condition };
+    let DeleteTokenParams { delete_persistent } = params;
+    let command = DeleteToken { name: name.clone(), condition, delete_persistent };
+    if dry_run {
+        let version = api.read_for_dry_run(command.clone()).await?;
+        if !version.catalog.access().tokens.contains_key(&name) {
+            return Err(Rejection::UnknownToken(name).into());
+        }
+        return preview(&api, name, version, move |catalog| catalog.revocation_of_token(&command))
+            .await;
+    }
     let (revision, ()) = api.propose(command).await?;
     Ok(ApiResponse::json(&TokenChanged::new(&name, revision)).at(revision))
+}
+
+/// Returns the response to a dry run. `find` computes what the token would lose.
+async fn preview(
+    api: &Api,
+    name: TokenName,
+    version: Arc<Version>,
+    find: impl FnOnce(&Catalog) -> Revocation + Send + 'static,
+) -> HandlerResult {
+    let response = async move {
+        let dry_run = Some(find(&version.catalog).into());
+        ApiResponse::json(&TokenChanged { dry_run, ..TokenChanged::new(&name, version.revision()) })
+    };
+    api.run_when_free(response).await
 }
 
 /// Returns the caller's name, grants and quotas.

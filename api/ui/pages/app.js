@@ -199,6 +199,7 @@ function appStats(app) {
     stat('TTL', app.ttl ?? 'default', app.ttl_min || app.ttl_max ? `${app.ttl_min ?? 'any'} to ${app.ttl_max ?? 'any'}` : null),
     stat('Deleted when empty', app.remove_when_empty_after ? `after ${app.remove_when_empty_after}` : 'never'),
     app.self_preservation === null ? null : stat('Self-preservation', app.self_preservation ? 'on' : 'off'),
+    app.min_available === undefined ? null : stat('Min available', number(app.min_available), 'healthy instances that a drain must leave'),
     app.warm_up ? stat('Warm-up', app.warm_up) : null,
     app.settle ? stat('Settling time', app.settle) : null,
     app.own_zone_first ? stat('Own zone first', `from ${number(app.own_zone_first)} up`) : null,

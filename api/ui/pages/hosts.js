@@ -1,7 +1,7 @@
 // Hosts: the machines on which agents run, each with its agents and instances.
 
-import { get, may, path, put, remove } from '../api.js';
-import { REASON, actionMenu, changeButton, confirm, onlyWith } from '../dialogs.js';
+import { get, may, path, putWith, remove } from '../api.js';
+import { FORCE, REASON, actionMenu, changeButton, confirm, healthyLeft, list, onlyWith } from '../dialogs.js';
 import { addressOf, card, el, empty, failingChecks, fillIfChanged, link, name, number, plural, route, stat, state, stateCounts, time } from '../dom.js';
 import { removalText } from '../events.js';
 import { cacheTtl, readHosts } from '../hosts.js';
@@ -130,10 +130,12 @@ async function openHost({ parts: [host], root, signal }) {
   let wasKnown = true;
 
   async function read() {
-    const view = await get(path`v1/hosts/${host}`, null, signal).catch((error) => {
+    const found = await get(path`v1/hosts/${host}`, null, signal).catch((error) => {
       if (error.code !== 'unknown-host') throw error;
       return null;
     });
+    // The cluster remembers the owner of a host after its last agent has left.
+    const view = found && (found.agent_count > 0 || found.drained) ? found : null;
     if (view) {
       const more = total(view.counts) - view.instances.length;
       instances.show(view.instances.toSorted((one, other) => ORDER.indexOf(one.state) - ORDER.indexOf(other.state)));
@@ -170,20 +172,27 @@ function showHost(host, onChange) {
     host.is_ambiguous ? el('p', { class: 'warning' }, el('b', null, 'Several machines use this name'), ': its agents have different addresses. Give each machine its own ', el('code', null, '--hostname'), '.') : null,
     el('dl', { class: 'stats' },
       stat('Address', name(host.address || '–')),
+      host.owner ? stat('Owner', name(host.owner), 'the token that sets the address') : null,
       stat('Zone', name(host.zone || '–')),
       stat('Version', name(host.version || '–')),
       stat('Instances', stateCounts(counts))),
   ];
 }
 
-function drain({ host, counts }) {
+function drain({ host }) {
+  const to = path`v1/hosts/${host}/drain`;
   return confirm({
     title: 'Drain this host',
     subject: name(host),
-    text: `All instances on it (${number(total(counts))} now) stay registered, but are out of service until the host is resumed. The drain also covers instances that register later, and outlasts a reboot.`,
-    fields: [REASON],
+    text: 'All instances on it stay registered, but are out of service until the host is resumed. The drain also covers instances that register later, and outlasts a reboot.',
+    preview: async () => {
+      const { apps, self_registered: selfRegistered } = (await putWith(to, { dry_run: true }, {})).dry_run;
+      const withoutAgent = selfRegistered.length > 0 ? [`This includes ${plural(selfRegistered.length, 'instance')} without an agent, found by the host's name or address.`] : [];
+      return list([...apps.map(healthyLeft), ...withoutAgent], 'The host has no instances now.');
+    },
+    fields: [REASON, FORCE],
     verb: 'Drain',
-    run: ({ reason }) => put(path`v1/hosts/${host}/drain`, { reason }),
+    run: ({ reason, force }) => putWith(to, { force }, { reason }),
   });
 }
 

@@ -676,7 +676,8 @@ impl Machine {
         let client = self.node_client(node, self.token.clone());
         let at = client.at(node);
         let path = format!("/v1/hosts/{}/drain", self.name());
-        drop(at.send(at.request(Method::PUT, &path)).await);
+        let forced = format!("{path}?force={}", fastrand::bool());
+        drop(at.send(at.request(Method::PUT, &forced)).await);
         sleep(span).await;
         if fastrand::u8(..4) > 0 {
             drop(at.delete(&path).await);

@@ -137,7 +137,11 @@ impl Fuzzer {
             self.put("/v1/cluster/evictions", json!({"scope": "all", "mode": "allow"})).await;
         } else {
             for app in BTreeSet::from_iter(model.suspects().map(|key| &key.app)) {
-                let write = Write::PutApp { app: app.clone(), condition: Condition::Any };
+                let write = Write::PutApp {
+                    app: app.clone(),
+                    min_available: None,
+                    condition: Condition::Any,
+                };
                 let path = format!("/v1/apps/{app}");
                 let body = json!({"self_preservation": false});
                 self.until("L5: a policy has to be changed", async |it: &Self| {

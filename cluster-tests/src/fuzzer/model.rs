@@ -6,12 +6,14 @@
 //! no indexes, and scans all records whenever that is simpler. Rings and shards are not modelled:
 //! the checker has separate rules for them.
 
+mod availability;
 mod hosts;
 mod locks;
 mod records;
 mod writes;
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 
 use imbl::OrdMap;
 use roster_wire::error::Code;
@@ -51,6 +53,8 @@ pub struct Model {
     pub tokens: OrdMap<String, Token>,
     shard_sets: OrdMap<String, ShardSet>,
     host_drains: OrdMap<String, Payer>,
+    /// The owner and the last address of each remembered host. A run ends before any would expire.
+    host_owners: OrdMap<String, (Payer, String)>,
     /// The first response for each idempotency key. The model never expires these entries, because
     /// a fuzzer run ends before any key would expire.
     responses: OrdMap<String, (IdempotentRequest, u64, ModelResult)>,
@@ -72,6 +76,10 @@ pub struct Limits {
 pub struct App {
     pub revision: u64,
     payer: Payer,
+    min_available: Option<u64>,
+    /// The most instances that the app had at an operator's drain. A run ends before this would be
+    /// forgotten.
+    size_at_drains: u64,
 }
 
 #[derive(Clone, Debug)]
@@ -82,6 +90,7 @@ struct ShardSet {
 
 #[derive(Clone, Debug)]
 pub struct Instance {
+    ip: Option<IpAddr>,
     pub session: u64,
     pub incarnation: u64,
     pub revision: u64,
@@ -112,6 +121,8 @@ pub struct Override {
     state: &'static str,
     until_ms: Option<u64>,
     payer: Payer,
+    /// The host, if this is the drain of the instance's host.
+    host: Option<String>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -164,7 +175,8 @@ impl Model {
         let grace_until_ms = Some(time_ms + grace_ms.unwrap_or(self.default_grace_ms()));
         let shard_sets = self.shard_sets.clone();
         let host_drains = self.host_drains.clone();
-        Self { time_ms, overrides, shard_sets, host_drains, grace_until_ms, ..new }
+        let host_owners = self.host_owners.clone();
+        Self { time_ms, overrides, shard_sets, host_drains, host_owners, grace_until_ms, ..new }
     }
 
     /// Returns the default grace period in milliseconds, during which no locks or shards are
@@ -189,10 +201,12 @@ impl Model {
         // Expired overrides are only removed by entries that have no author, so that the removal is
         // not attributed to a token.
         if entry.author.is_none() {
-            let now = self.time_ms;
-            retain(&mut self.overrides, |key, it| {
-                it.until_ms.is_none_or(|until| until > now) || entry.postponed.contains(key)
-            });
+            for (key, it) in self.overrides.clone() {
+                let is_due = it.until_ms.is_some_and(|until| until <= self.time_ms);
+                if is_due && !entry.postponed.contains(&key) {
+                    self.end_override(&key);
+                }
+            }
         }
         let response = self.respond_once(entry);
         self.grant_locks();
@@ -237,10 +251,12 @@ impl Model {
         let revision = self.revision;
         let payer = author.clone();
         match write {
-            Write::PutApp { app, condition } => {
+            Write::PutApp { app, min_available, condition } => {
                 let current = self.apps.get(app).map(|it| it.revision);
                 condition.check(current, Code::AppExists)?;
-                self.ensure_app(app, author).revision = revision;
+                let app = self.ensure_app(app, author);
+                app.revision = revision;
+                app.min_available = *min_available;
                 return Ok(Reply::Put { created: current.is_none() });
             }
             Write::DeleteApp { app, cascade, condition } => {
@@ -263,17 +279,19 @@ impl Model {
                 });
                 return Ok(Reply::Each(each.collect()));
             }
-            Write::PutOverride { key, state, expires_in_ms } => {
+            Write::PutOverride { key, state, expires_in_ms, force } => {
                 self.app(&key.app)?;
                 if *state == "draining" && !self.instances.contains_key(key) {
                     return Err(Code::UnknownInstance);
                 }
+                self.take_out_of_service(std::slice::from_ref(key), 0, *force)?;
                 let until_ms = expires_in_ms.map(|ms| self.time_ms + ms);
-                self.overrides.insert(key.clone(), Override { state, until_ms, payer });
+                let value = Override { state, until_ms, payer, host: None };
+                self.overrides.insert(key.clone(), value);
             }
             Write::ClearOverride(key) => {
                 self.app(&key.app)?;
-                self.overrides.remove(key);
+                self.end_override(key);
             }
             Write::PutDocument { key, value, creates_app, condition } => {
                 self.may_write_to(&key.app, *creates_app)?;
@@ -300,8 +318,9 @@ impl Model {
                 session.host = host.clone();
                 return Ok(Reply::Opened(number));
             }
-            Write::DrainHost(host) => self.set_host_drain(host, Some(payer))?,
-            Write::ResumeHost(host) => self.set_host_drain(host, None)?,
+            Write::DrainHost { host, force } => self.drain_host(host, payer, *force)?,
+            Write::ResumeHost(host) => self.resume_host(host)?,
+            Write::TransferHost { host, owner } => self.transfer_host(host, owner)?,
             Write::CloseSession(session) => {
                 self.session(*session)?;
                 self.end_session(*session);
@@ -339,12 +358,13 @@ impl Model {
                 let token = Token { granted, changed: revision, has_grants, quotas };
                 self.tokens.insert(name.clone(), token);
                 if !has_grants {
-                    self.sessions_of(name).into_iter().for_each(|it| self.empty_session(it));
+                    self.sessions_of(name, false).into_iter().for_each(|it| self.empty_session(it));
                 }
             }
-            Write::DeleteToken(name) => {
+            Write::DeleteToken { name, delete_persistent } => {
                 self.tokens.remove(name).ok_or(Code::UnknownToken)?;
-                self.sessions_of(name).into_iter().for_each(|it| self.end_session(it));
+                let sessions = self.sessions_of(name, *delete_persistent);
+                sessions.into_iter().for_each(|it| self.end_session(it));
             }
             Write::PutShardSet { set, workers } => {
                 self.app(workers)?;
@@ -392,9 +412,12 @@ impl Model {
     }
 
     fn ensure_app(&mut self, name: &str, author: &Payer) -> &mut App {
-        self.apps
-            .entry(name.into())
-            .or_insert(App { revision: self.revision, payer: author.clone() })
+        self.apps.entry(name.into()).or_insert(App {
+            revision: self.revision,
+            payer: author.clone(),
+            min_available: None,
+            size_at_drains: 0,
+        })
     }
 
     fn delete_app(&mut self, app: &str, cascade: bool, condition: Condition) -> Result<(), Code> {
@@ -440,8 +463,17 @@ impl Model {
     }
 
     fn register(&mut self, register: &Register, author: &Payer) -> ModelResult {
-        let Register { key, session, ttl_ms, takeover, creates_app, condition, health, metadata } =
-            register;
+        let Register {
+            key,
+            ip,
+            session,
+            ttl_ms,
+            takeover,
+            creates_app,
+            condition,
+            health,
+            metadata,
+        } = register;
         self.may_write_to(&key.app, *creates_app)?;
         let live = self.instances.get(key).cloned();
         let is_absent =
@@ -452,7 +484,7 @@ impl Model {
         let staying = live.as_ref().filter(|live| {
             let keeps_kind =
                 is_persistent(Some(self.sessions[&live.session].ttl_ms)) == is_persistent(*ttl_ms);
-            keeps_kind
+            (keeps_kind || ttl_ms.is_none())
                 && !takeover
                 && !self.is_restored(live)
                 && session.is_none_or(|it| it == live.session)
@@ -477,8 +509,10 @@ impl Model {
         }
         let revision = self.revision;
         let metadata = metadata.clone();
-        self.instances
-            .insert(key.clone(), Instance { session, incarnation, revision, health, metadata });
+        self.instances.insert(
+            key.clone(),
+            Instance { ip: *ip, session, incarnation, revision, health, metadata },
+        );
         if staying.is_none() {
             self.inherit_drain(key);
         }
@@ -561,12 +595,14 @@ impl Model {
         }
     }
 
-    fn sessions_of(&self, token: &str) -> Vec<u64> {
+    fn sessions_of(&self, token: &str, with_persistent: bool) -> Vec<u64> {
         let owned = self.sessions.iter().filter(|(_, it)| it.payer.as_deref() == Some(token));
+        let owned = owned.filter(|(_, it)| with_persistent || it.ttl_ms != TTL_MS_PERSISTENT);
         owned.map(|(number, _)| *number).collect()
     }
 
     fn end_session(&mut self, session: u64) {
+        self.remember_host_of(session);
         self.empty_session(session);
         self.sessions.remove(&session);
     }
@@ -624,6 +660,7 @@ impl Model {
             }
             Write::PutDocument { key, .. } => is_new(self.documents.get(key).map(|it| &it.payer)),
             Write::PutOverride { key, .. } => is_new(self.overrides.get(key).map(|it| &it.payer)),
+            Write::DrainHost { host, .. } => is_new(self.host_drains.get(host)),
             Write::Acquire { lock, by, .. } => {
                 self.request(lock, by).is_none().then(|| self.payer_of(by.session))
             }

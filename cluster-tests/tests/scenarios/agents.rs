@@ -1,11 +1,13 @@
 //! Agents with a cluster: what they write, and how they reconcile after outages.
 
+mod budgets;
 mod cache;
 mod datacenter;
 mod disks;
 mod dns;
 mod duplicates;
 mod fail_static;
+mod host_owners;
 mod hosts;
 mod outages;
 mod outside;

@@ -47,7 +47,7 @@ async fn subscribe(cluster: &Cluster, nodes: &[u64]) -> InstanceCache {
 }
 
 /// Opens a watch that promises to acknowledge changes, but is then no longer read.
-async fn hanging(cluster: &Cluster, node: u64) -> Watch {
+pub(crate) async fn hanging(cluster: &Cluster, node: u64) -> Watch {
     let apps = vec!["pay".into()];
     let subscriber = Some("hangs".into());
     let mut watch =

@@ -306,7 +306,9 @@ impl Command {
                 Some(app) => grants.require(Operate, app.as_str()),
                 None => grants.require_for_all(Operate),
             },
-            Self::DrainHost(_) | Self::ResumeHost(_) => grants.require_for_all(Operate),
+            Self::DrainHost(_) | Self::ResumeHost(_) | Self::TransferHost(_) => {
+                grants.require_for_all(Operate)
+            }
             Self::PutToken(_)
             | Self::DeleteToken(_)
             | Self::RaiseClusterVersion(_)

@@ -8,9 +8,11 @@
 
 mod apps;
 mod audit;
+mod availability;
 mod builder;
 mod documents;
 mod evictions;
+mod host_owners;
 mod hosts;
 mod instances;
 mod locks;
@@ -34,11 +36,12 @@ use imbl::{OrdMap, OrdSet, Vector};
 pub use builder::{CatalogBuilder, HashedRecords};
 pub use restore::{Restore, Restorer};
 pub use store::Inconsistent;
+pub use tokens::Revocation;
 
 use roster_probes::limit;
 
 use crate::access::{Access, Author, LOCAL, SessionKey};
-use crate::command::{Command, Outcome, Rejection, ReleasedBy, Reply};
+use crate::command::{Command, Outcome, Rejection, ReleasedBy, Reply, SAFEGUARDS_SINCE};
 use crate::events::{Address, Event};
 use crate::eviction::{EvictionMode, Scope, SelfPreservation};
 use crate::limits::{
@@ -50,8 +53,8 @@ use crate::names::{
     ShardSetName, TokenName,
 };
 pub use crate::records::{
-    App, AppRecord, At, CachedResponse, Clock, Counts, Document, Host, Instance, Override, Record,
-    Session, ShardSet, ShardSetRecord, State, StateHash, recomputed_hash,
+    App, AppRecord, At, CachedResponse, Clock, Counts, Document, Host, HostRecord, Instance,
+    Override, Record, Session, ShardSet, ShardSetRecord, State, StateHash, recomputed_hash,
 };
 
 /// The replicated state. Cloning is cheap and gives an independent version.
@@ -67,6 +70,7 @@ pub struct Catalog {
     preserved_scopes: OrdMap<Scope, SelfPreservation>,
     eviction_overrides: OrdMap<Scope, Override<EvictionMode>>,
     host_drains: OrdMap<HostName, Override>,
+    host_records: host_owners::HostRecords,
     /// The clients' tokens, and the key that signs session ids. Every change replaces the whole
     /// value, so readers notice a change by comparing pointers.
     access: Arc<Access>,
@@ -84,6 +88,8 @@ pub struct Catalog {
     held: OrdSet<(SessionId, InstanceKey)>,
     /// The agents' sessions, indexed by host name.
     agents: OrdSet<(HostName, SessionId)>,
+    /// The sessions of agents and of external services, indexed by [`HostName::folded`] name.
+    host_users: OrdSet<(HostName, SessionId)>,
     /// Sessions that are suspect: their TTL has passed without a heartbeat, but they are not
     /// evicted yet.
     suspects: OrdSet<SessionId>,
@@ -144,6 +150,8 @@ enum Timer {
     EvictionOverride(Scope),
     /// Removes the expired secrets of an access token.
     Token(TokenName),
+    /// Removes or extends the record of a host, given by its [`HostName::folded`] name.
+    Host(HostName),
 }
 
 impl Timer {
@@ -266,6 +274,7 @@ impl Catalog {
             }
             Command::DrainHost(c) => self.drain_host(at, &c, events).map(Reply::DrainHost),
             Command::ResumeHost(c) => self.resume_host(at, &c, events).map(Reply::ResumeHost),
+            Command::TransferHost(c) => self.transfer_host(c).map(Reply::TransferHost),
             Command::SetVoters(c) => {
                 self.set_voters(c.count);
                 Ok(Reply::SetVoters(()))
@@ -311,6 +320,7 @@ impl Catalog {
                 Timer::Scaling(set) => self.touch_shard_set(&set),
                 Timer::EvictionOverride(scope) => drop(self.remove_eviction_override(&scope)),
                 Timer::Token(name) => self.end_secrets(&name),
+                Timer::Host(name) => self.expire_host(&name),
             }
         }
     }
@@ -320,6 +330,11 @@ impl Catalog {
     /// Returns the cluster's timestamps, counters and settings as of the last applied command.
     pub fn clock(&self) -> Clock {
         self.clock
+    }
+
+    /// Returns whether the cluster version is at least [`SAFEGUARDS_SINCE`].
+    pub fn has_safeguards(&self) -> bool {
+        self.clock.cluster_version >= SAFEGUARDS_SINCE
     }
 
     /// Returns the hash of all replicated records. Nodes that have applied the same log index have

@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
 use crate::access::{Author, Digest, Grants};
+use crate::availability::Shortfall;
 use crate::binary::ensure_cluster_version;
 use crate::eviction::{EvictionMode, Scope};
 use crate::health::Health;
@@ -42,6 +43,11 @@ pub const CLUSTER_VERSION: u32 = 2;
 
 /// The lowest possible cluster version.
 pub const FIRST_CLUSTER_VERSION: u32 = 1;
+
+/// The cluster version from which the state machine guards against operators' mistakes: it enforces
+/// [`AppPolicy::min_available`], remembers the owners of hosts, and keeps persistent instances
+/// unless their removal is requested.
+pub const SAFEGUARDS_SINCE: u32 = 2;
 
 /// A command together with the type of its reply.
 pub trait Operation: Into<Command> {
@@ -157,7 +163,8 @@ commands! {
     ClearEvictionOverride -> Effect,
     /// Creates an access token, changes its permissions (grants), or gives it a new secret.
     PutToken -> Put,
-    /// Revokes a token, and ends the sessions that were opened with it.
+    /// Revokes a token, and ends the sessions that were opened with it. Its persistent instances
+    /// stay by default.
     DeleteToken -> (),
     /// Raises the [cluster version](CLUSTER_VERSION). Proposed only if the binaries of all nodes
     /// support the new version.
@@ -168,6 +175,8 @@ commands! {
     /// resumes the host.
     DrainHost -> (),
     ResumeHost -> (),
+    /// Makes a token the owner of a host. Only the owner's agents determine the host's address.
+    TransferHost -> (),
 }
 
 /// Lets callers that choose their command at run time receive an untyped [`Reply`].
@@ -184,6 +193,11 @@ impl Command {
     /// All nodes of a cluster at that version can read the command.
     pub fn cluster_version(&self) -> u32 {
         match self {
+            Self::PutApp(PutApp { policy: AppPolicy { min_available: Some(_), .. }, .. })
+            | Self::PutOverride(PutOverride { force: true, .. })
+            | Self::DrainHost(DrainHost { force: true, .. })
+            | Self::DeleteToken(DeleteToken { delete_persistent: true, .. })
+            | Self::TransferHost(_) => SAFEGUARDS_SINCE,
             Self::PutApp(_)
             | Self::DeleteApp(_)
             | Self::Register(_)
@@ -294,6 +308,10 @@ pub struct AppPolicy {
     /// Whether agents fail over to other datacenters while none of the app's instances is up.
     #[serde(default)]
     pub failover: bool,
+    /// The disruption budget: the number of healthy instances that an operator's drain or
+    /// maintenance must leave. If `None`, a host drain must leave one, and the others none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub min_available: Option<u32>,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -323,9 +341,9 @@ pub struct Register {
     /// and a new instance gets a private session of its own.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub session: Option<SessionId>,
-    /// The TTL in milliseconds, or `None` for the app's default. Applies only if the instance was
-    /// registered without an explicit session. If the TTL is `TTL_MS_PERSISTENT`, the instance
-    /// never expires.
+    /// The TTL in milliseconds. If `None`, an instance that is updated keeps its TTL, and a new one
+    /// gets the app's default. Applies only if the instance was registered without an explicit
+    /// session. If the TTL is `TTL_MS_PERSISTENT`, the instance never expires.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ttl_ms: Option<u64>,
     /// True if the process has restarted. The registration then creates a new incarnation instead
@@ -402,6 +420,9 @@ pub struct PutOverride {
     /// How long the override lasts, in milliseconds, or `None` if it does not expire. Time during
     /// which the cluster has no leader does not count.
     pub expires_in_ms: Option<u64>,
+    /// Skips the check of [`AppPolicy::min_available`].
+    #[serde(default, skip_serializing_if = "is_false")]
+    pub force: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -626,6 +647,17 @@ pub struct OpenSession {
 pub struct DrainHost {
     pub host: HostName,
     pub reason: SmolStr,
+    /// Skips the check of [`AppPolicy::min_available`].
+    #[serde(default, skip_serializing_if = "is_false")]
+    pub force: bool,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct TransferHost {
+    /// The host, which need not exist yet.
+    pub host: HostName,
+    pub owner: TokenName,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -859,6 +891,9 @@ pub struct PutToken {
 pub struct DeleteToken {
     pub name: TokenName,
     pub condition: Condition,
+    /// Also removes the persistent instances that the token registered.
+    #[serde(default, skip_serializing_if = "is_false")]
+    pub delete_persistent: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -1132,6 +1167,8 @@ pub enum Rejection {
          aliases and locks to it; open a session with your own token"
     )]
     SessionOfOtherToken { session: SessionId, token: TokenName },
+    #[error("{0}")]
+    BelowMinAvailable(Shortfall),
 }
 
 fn failed_precondition(current: Revision) -> String {

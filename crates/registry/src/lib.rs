@@ -7,6 +7,7 @@
 //! lists the invariants by number).
 
 pub mod access;
+pub mod availability;
 pub mod binary;
 pub mod catalog;
 pub mod command;

@@ -92,11 +92,23 @@ pub struct AppRecord {
     /// The token whose quotas the app counts against.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub token: Option<TokenName>,
+    /// The app's size when an operator last took one of its instances out of service.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub recent_size: Option<RecentSize>,
+}
+
+/// The number of instances that an app had at a recent drain.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RecentSize {
+    pub instances: u64,
+    /// The time after which this record is ignored, in cluster time ([`Clock::cluster_ms`]).
+    pub until_ms: u64,
 }
 
 impl AppRecord {
-    /// Returns all fields except `members_changed` and `token`, which are hashed separately. This
-    /// avoids rehashing the other fields whenever a registration updates `members_changed`.
+    /// Returns all fields except `members_changed`, `token` and `recent_size`, which are hashed
+    /// separately. This avoids rehashing the other fields whenever a registration updates
+    /// `members_changed`.
     pub(crate) fn rarely_changed(&self) -> impl PartialEq + Serialize + '_ {
         let Self {
             policy,
@@ -105,6 +117,7 @@ impl AppRecord {
             empty_since_ms,
             documents_changed,
             token: _,
+            recent_size: _,
         } = self;
         (policy, revision, empty_since_ms, documents_changed)
     }
@@ -171,6 +184,21 @@ pub struct Host {
     /// The version of the agent.
     pub version: SmolStr,
     pub zone: SmolStr,
+}
+
+/// The owner and the last known address of a host. Unlike the agents' sessions, this record outlasts
+/// a reboot.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HostRecord {
+    /// The name, in the case in which it was first used.
+    pub name: HostName,
+    /// The token whose agents determine the address; `None` if they use no token.
+    pub owner: Option<TokenName>,
+    /// The address that the owner's agent last reported; empty if it has not run yet.
+    pub address: SmolStr,
+    /// The time at which the record is removed unless the host is in use or drained, in cluster
+    /// time ([`Clock::cluster_ms`]).
+    pub expires_at_ms: u64,
 }
 
 /// The two kinds of session.
@@ -570,6 +598,8 @@ pub enum Record {
         host: HostName,
         value: Override,
     },
+    /// The owner and the address of a host.
+    Host(HostRecord),
 }
 
 /// The replicated record of the current time, along with cluster-wide counters and settings. Every
@@ -664,6 +694,8 @@ impl StateHash {
         self.change(kind::MEMBERS, app, before.map(members), now.map(members));
         let token = |record: Option<&AppRecord>| record?.token.clone();
         self.change(kind::APP_TOKEN, app, token(before), token(now));
+        let size = |record: Option<&AppRecord>| record?.recent_size;
+        self.change(kind::RECENT_SIZE, app, size(before), size(now));
     }
 
     /// Updates the hash after a shard set's record has changed. The configuration is hashed
@@ -733,6 +765,8 @@ pub(crate) mod kind {
     pub const APP_TOKEN: u8 = 18;
     pub const SHARD_SET_TOKEN: u8 = 19;
     pub const HOST_DRAIN: u8 = 20;
+    pub const HOST: u8 = 21;
+    pub const RECENT_SIZE: u8 = 22;
 }
 
 fn hash_of<K: Serialize, V: Serialize>(kind: u8, key: &K, value: &V) -> u64 {
@@ -850,6 +884,7 @@ impl StateHash {
                 self.add(kind::EVICTION_OVERRIDE, scope, value);
             }
             Record::HostDrain { host, value } => self.add(kind::HOST_DRAIN, host, value),
+            Record::Host(value) => self.add(kind::HOST, &(), value),
             Record::CachedResponse { key, part, value } => {
                 self.add(kind::CACHED_RESPONSE, &(key, part), value);
             }

@@ -181,6 +181,26 @@ pub const WARM_UP_MS_MAX: u64 = 60 * 60 * 1000;
 /// how long the drain waits for those clients to stop using the instance.
 pub const SETTLE_MS_MAX: u64 = 10 * 60 * 1000;
 
+/// How long an app's size at an operator's drain is remembered, in milliseconds. Within this time,
+/// instances that have left are expected to register again.
+pub const RECENT_SIZE_MS: u64 = 60 * 60 * 1000;
+
+/// Maximum number of apps that the rejection of a drain names. Further apps are only counted.
+pub const REJECTION_APPS_MAX: usize = 20;
+
+// Limits of hosts.
+
+/// How long a token owns a host after its last agent there has stopped, in milliseconds.
+pub const HOST_OWNED_MS: u64 = 72 * 60 * 60 * 1000;
+
+/// Maximum number of hosts that are remembered for one token. Beyond it, the host that would expire
+/// first is forgotten. Containers often have a new host name at every start.
+pub const HOST_RECORDS_PER_TOKEN_MAX: usize = 10_000;
+
+/// Maximum number of hosts with the same address that are searched for a drain when an instance
+/// registers itself with that address.
+pub const HOSTS_PER_ADDRESS_MAX: usize = 16;
+
 // Limits of shard sets.
 
 /// Maximum number of static shards in a set. Error if exceeded: `invalid-shards`.

@@ -234,6 +234,26 @@ name! {
     HostName
 }
 
+impl HostName {
+    /// Returns the name in lower case. DNS ignores the case of host names.
+    #[must_use]
+    pub fn folded(&self) -> Self {
+        Self(self.0.to_ascii_lowercase_smolstr())
+    }
+}
+
+/// Returns the instance id for a service that an agent registers. Service ids are unique only
+/// within one agent, so the agent's name (`hostname`) is appended to make the id unique.
+pub fn id_on_host(service_id: &str, hostname: &str) -> String {
+    format!("{service_id}@{hostname}")
+}
+
+/// Extracts the service id from an instance id built by [`id_on_host`]. Returns `None` if the
+/// instance was not registered by an agent.
+pub fn service_id<'a>(id: &'a str, hostname: &str) -> Option<&'a str> {
+    id.strip_suffix(hostname).filter(|_| !hostname.is_empty())?.strip_suffix('@')
+}
+
 name! {
     /// The name of a shard set.
     ShardSetName

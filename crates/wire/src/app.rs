@@ -62,6 +62,31 @@ pub struct PolicyBody {
     /// instances is up in the local datacenter.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub failover: Option<bool>,
+    /// The number of healthy instances that an operator's drain or maintenance must leave. If
+    /// omitted, only a host drain is checked, and must leave one. Use 0 to switch that off.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<u32>, maximum = 4294967295_u32))]
+    pub min_available: Option<Integer<u32>>,
+}
+
+impl From<&AppView> for PolicyBody {
+    /// Returns the body that leaves an app's policy as it is.
+    fn from(app: &AppView) -> Self {
+        Self {
+            kind: Some(Integer(app.kind)),
+            ttl: app.ttl,
+            ttl_min: app.ttl_min,
+            ttl_max: app.ttl_max,
+            remove_when_empty_after: app.remove_when_empty_after,
+            metrics: Some(app.metrics),
+            self_preservation: app.self_preservation,
+            warm_up: app.warm_up,
+            settle: app.settle,
+            own_zone_first: app.own_zone_first.map(Integer),
+            failover: Some(app.failover),
+            min_available: app.min_available.map(Integer),
+        }
+    }
 }
 
 /// An app with its policy and the number of its instances.
@@ -98,10 +123,31 @@ pub struct AppView {
     /// Whether agents fail over to other datacenters. Absent if false.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub failover: bool,
+    /// The number of healthy instances that an operator's drain or maintenance must leave. Absent
+    /// if it is not set.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub min_available: Option<u32>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub counts: Option<CountsView>,
     #[cfg_attr(feature = "openapi", schema(value_type = u64))]
     pub revision: Revision,
+}
+
+/// The effect that a drain or maintenance would have on one app.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct DisruptionView {
+    pub app: String,
+    /// The number of instances that are in service now, and would no longer be.
+    pub taken: u64,
+    /// The number of healthy instances that would be left.
+    pub left: u64,
+    /// The number of healthy instances that must be left.
+    pub min_available: u64,
+    /// False if the request would be rejected because of this app, unless it has `force=true`.
+    pub allowed: bool,
+    /// True if the app has too few instances ever to allow the request, so waiting does not help.
+    pub too_few_instances: bool,
 }
 
 /// Number of live instances by state.

@@ -105,8 +105,8 @@ codes! {
     /// The session does not exist. Also returned for a private session, which is created
     /// automatically for a single instance and cannot be accessed directly.
     UnknownSession UNKNOWN_SESSION = "unknown-session", NOT_FOUND;
-    /// The host is unknown. A host is known only while an agent runs on it or while it is drained
-    /// (taken out of service).
+    /// The host is unknown. A host is known while an agent runs on it, for 3 days after that, and
+    /// while it is drained (taken out of service).
     UnknownHost UNKNOWN_HOST = "unknown-host", NOT_FOUND;
     /// No operator has overridden the instance's state with `draining` or `maintenance`.
     UnknownOverride UNKNOWN_OVERRIDE = "unknown-override", NOT_FOUND;
@@ -136,6 +136,10 @@ codes! {
     AppNotEmpty APP_NOT_EMPTY = "app-not-empty", CONFLICT;
     /// The app cannot be deleted: it provides the workers for the shard set named in `detail`.
     AppInUse APP_IN_USE = "app-in-use", CONFLICT;
+    /// The apps named in `detail` have too few healthy instances now for this drain or maintenance.
+    BelowMinAvailable BELOW_MIN_AVAILABLE = "below-min-available", CONFLICT;
+    /// An app named in `detail` has too few instances ever to allow this drain or maintenance.
+    TooFewInstances TOO_FEW_INSTANCES = "too-few-instances", CONFLICT;
     /// The instance was replaced by a newer incarnation, given in `incarnation`.
     StaleIncarnation STALE_INCARNATION = "stale-incarnation", CONFLICT;
     /// Another app uses this instance's address, so the instance must send its own heartbeats.

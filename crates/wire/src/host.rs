@@ -1,16 +1,16 @@
 //! Hosts: the machines on which agents run.
 
-use roster_types::names::{Revision, SessionId};
+use roster_types::names::{Revision, SessionId, TokenName};
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
-use crate::app::CountsView;
+use crate::app::{CountsView, DisruptionView};
 use crate::instance::{InstanceView, SetOverrideView};
 use crate::scalar::{Millis, Text};
 use crate::subscriber::DrainView;
 
 #[cfg(feature = "openapi")]
-use crate::schemas::{Name, ReasonText, SessionText, ShortText};
+use crate::schemas::{Name, ReasonText, SessionText, ShortText, TokenText};
 
 /// Maximum number of agents, and of instances, that a [`HostView`] lists.
 pub const SHOWN_MAX: usize = 1_000;
@@ -34,22 +34,25 @@ pub struct HostBody {
     pub zone: Option<SmolStr>,
 }
 
-/// The summary of a host. The address, version and zone are those reported by the host's oldest
-/// agent. They are empty if the host has no agent.
+/// The summary of a host. The address, version and zone are those reported by the oldest agent of
+/// the host's owner. Without such an agent, only the last address is known.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct HostLine {
     pub host: String,
-    /// The host's state, which is the first of these that applies: `absent` (drained and without an
+    /// The host's state, which is the first of these that applies: `absent` (without an
     /// agent), `suspect` (all of its agents have stopped sending heartbeats), `draining`, `up`.
     pub state: String,
+    /// The token whose agents determine the address. Absent if the agents use no token.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub owner: Option<String>,
     pub address: String,
     pub version: String,
     pub zone: String,
     /// Number of agents on the host. Each `roster run` process counts as one agent.
     pub agent_count: usize,
-    /// True if the host's agents report different addresses, which suggests that several machines
-    /// use the same name.
+    /// True if an agent reports another address than `address`, which suggests that several
+    /// machines use the same name.
     pub is_ambiguous: bool,
     pub counts: CountsView,
     /// Details of the drain, if an operator has drained the host.
@@ -77,8 +80,8 @@ pub struct AgentView {
     pub session: Text<SessionId>,
     /// The name of the agent's session.
     pub name: String,
-    /// The token that opened the agent's session. It shows who claimed the host name, which matters
-    /// because any token that may register instances can claim any host name.
+    /// The token that opened the agent's session. Any token that may register instances can run
+    /// an agent under any host name.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub token: Option<String>,
     pub address: String,
@@ -100,7 +103,28 @@ pub struct HostDrainBody {
     pub reason: Option<SmolStr>,
 }
 
-/// The response to draining or resuming a host.
+/// A request to give a host to another token.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct HostOwnerBody {
+    /// The name of the token.
+    #[cfg_attr(feature = "openapi", schema(value_type = TokenText))]
+    pub token: TokenName,
+}
+
+/// What a drain or maintenance would do.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct DrainPreview {
+    /// The effect on each app, beginning with the apps that do not allow it; at most 1,000.
+    pub apps: Vec<DisruptionView>,
+    /// The instances that have no agent, but are drained with the host because they give its name
+    /// or its address. Each is written as `APP/ID`; at most 1,000.
+    pub self_registered: Vec<String>,
+}
+
+/// The response to draining, resuming or transferring a host.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct HostChanged {
@@ -111,4 +135,7 @@ pub struct HostChanged {
     /// Only present if the request had the `wait` parameter.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub drain: Option<DrainView>,
+    /// Only present if the request had the `dry_run` parameter.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub dry_run: Option<DrainPreview>,
 }

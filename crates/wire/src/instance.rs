@@ -7,9 +7,11 @@ use roster_types::limits::{
     HEARTBEATS_PER_TTL, TAGS_BYTES_MAX, TAGS_MAX, TTL_MS_MAX, TTL_MS_PERSISTENT,
 };
 use roster_types::names::{Incarnation, InstanceKey, Revision, SessionId};
+pub use roster_types::names::{id_on_host, service_id};
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
+use crate::host::DrainPreview;
 use crate::metadata::Metadata;
 use crate::scalar::{Base64, Integer, Millis, Moment, Text, present};
 use crate::subscriber::DrainView;
@@ -332,16 +334,7 @@ pub struct OverrideChanged {
     /// request had the `wait` parameter.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub drain: Option<DrainView>,
-}
-
-/// Returns the instance id for a service that an agent registers. Service ids are unique only
-/// within one agent, so the agent's name (`hostname`) is appended to make the id unique.
-pub fn id_on_host(service_id: &str, hostname: &str) -> String {
-    format!("{service_id}@{hostname}")
-}
-
-/// Extracts the service id from an instance id built by [`id_on_host`]. Returns `None` if the
-/// instance was not registered by an agent.
-pub fn service_id<'a>(id: &'a str, hostname: &str) -> Option<&'a str> {
-    id.strip_suffix(hostname).filter(|_| !hostname.is_empty())?.strip_suffix('@')
+    /// Only present if the request had the `dry_run` parameter.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub dry_run: Option<DrainPreview>,
 }

@@ -116,8 +116,42 @@ pub struct SubscriberParams {
 #[cfg_attr(feature = "openapi", into_params(parameter_in = Query))]
 pub struct DrainWaitParams {
     /// Delays the response until every subscriber of the app has received the change, or until this
-    /// timeout expires (at most 10m). The response's `drain` field reports which happened.
+    /// timeout expires (at most 10m). The response's `drain` field reports which happened. An
+    /// operator's drain or maintenance first waits until the apps' `min_available` allows it.
     pub wait: Option<Millis>,
+}
+
+/// The `force` parameter of a drain or maintenance.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
+#[serde(default)]
+#[cfg_attr(feature = "openapi", into_params(parameter_in = Query))]
+pub struct ForceParams {
+    /// Proceeds even if an app is left with fewer healthy instances than its `min_available`.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub force: bool,
+}
+
+/// The `dry_run` parameter of a write.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
+#[serde(default)]
+#[cfg_attr(feature = "openapi", into_params(parameter_in = Query))]
+pub struct DryRunParams {
+    /// Changes nothing, and reports in the response's field `dry_run` what the request would do.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub dry_run: bool,
+}
+
+/// The parameters for revoking a token.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
+#[serde(default)]
+#[cfg_attr(feature = "openapi", into_params(parameter_in = Query))]
+pub struct DeleteTokenParams {
+    /// Also removes the persistent instances that the token registered.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub delete_persistent: bool,
 }
 
 /// Selects a page of a list.

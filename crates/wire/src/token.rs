@@ -125,11 +125,45 @@ pub struct TokenChanged {
     pub name: String,
     #[cfg_attr(feature = "openapi", schema(value_type = u64))]
     pub revision: Revision,
+    /// Only present if the request had the `dry_run` parameter.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub dry_run: Option<RevocationView>,
+}
+
+/// What a token would lose by being revoked, or by getting other grants.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct RevocationView {
+    /// The instances that would be removed, each written as `APP/ID`.
+    pub removed_instances: NameList,
+    /// The persistent instances that would stay, although the token may no longer change them.
+    pub kept_instances: NameList,
+    /// The locks and elections that the token's sessions would no longer hold or wait for.
+    pub locks: NameList,
+    /// The hosts that would pass to the next token that uses their names.
+    pub hosts: NameList,
+}
+
+/// A number of objects, with the names of the first 100.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct NameList {
+    pub count: usize,
+    pub names: Vec<String>,
+}
+
+impl NameList {
+    const NAMES_MAX: usize = 100;
+
+    pub fn new(names: impl ExactSizeIterator<Item = impl ToString>) -> Self {
+        let count = names.len();
+        Self { count, names: names.take(Self::NAMES_MAX).map(|it| it.to_string()).collect() }
+    }
 }
 
 impl TokenChanged {
     pub fn new(name: &TokenName, revision: Revision) -> Self {
-        Self { name: name.as_str().into(), revision }
+        Self { name: name.as_str().into(), revision, dry_run: None }
     }
 }
 

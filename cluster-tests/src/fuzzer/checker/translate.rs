@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use roster_api::error::ApiError;
 use roster_registry::access::Level;
-use roster_registry::catalog::{Catalog, State};
+use roster_registry::catalog::{Catalog, Host, State};
 use roster_registry::command::{
     self, Acquisition, BatchItem, Command, Proposal, QueueExit, Rejection,
 };
@@ -38,9 +38,11 @@ pub fn entry(id: LogId, proposal: &Proposal, command: &Command) -> Entry {
 
 pub fn write(command: &Command) -> Write {
     match command {
-        Command::PutApp(c) => {
-            Write::PutApp { app: c.app.to_string(), condition: condition(c.condition) }
-        }
+        Command::PutApp(c) => Write::PutApp {
+            app: c.app.to_string(),
+            min_available: c.policy.min_available.map(u64::from),
+            condition: condition(c.condition),
+        },
         Command::DeleteApp(c) => Write::DeleteApp {
             app: c.app.to_string(),
             cascade: c.cascade,
@@ -74,6 +76,7 @@ pub fn write(command: &Command) -> Write {
             key: key(&c.key),
             state: State::from(c.state).as_str(),
             expires_in_ms: c.expires_in_ms,
+            force: c.force,
         },
         Command::ClearOverride(c) => Write::ClearOverride(key(&c.key)),
         Command::PutDocument(c) => Write::PutDocument {
@@ -94,7 +97,10 @@ pub fn write(command: &Command) -> Write {
             });
             Write::OpenSession { name: c.name.to_string(), ttl_ms: c.ttl_ms, host }
         }
-        Command::DrainHost(c) => Write::DrainHost(c.host.to_string()),
+        Command::DrainHost(c) => Write::DrainHost { host: c.host.to_string(), force: c.force },
+        Command::TransferHost(c) => {
+            Write::TransferHost { host: c.host.to_string(), owner: c.owner.to_string() }
+        }
         Command::ResumeHost(c) => Write::ResumeHost(c.host.to_string()),
         Command::CloseSession(c) => Write::CloseSession(c.session.0),
         Command::AcquireLock(c) => Write::Acquire {
@@ -139,7 +145,9 @@ pub fn write(command: &Command) -> Write {
                 has_few_bytes: c.quotas.contains_key(&Quota::Bytes),
             },
         },
-        Command::DeleteToken(c) => Write::DeleteToken(c.name.to_string()),
+        Command::DeleteToken(c) => {
+            Write::DeleteToken { name: c.name.to_string(), delete_persistent: c.delete_persistent }
+        }
         Command::PutShardSet(c) => {
             Write::PutShardSet { set: c.set.to_string(), workers: c.config.workers.to_string() }
         }
@@ -180,6 +188,7 @@ pub fn overridden(catalog: &Catalog) -> BTreeSet<Key> {
 fn register(c: &command::Register) -> Write {
     Write::Register(Register {
         key: key(&c.key),
+        ip: c.profile.ip().parse().ok(),
         session: c.session.map(|it| it.0),
         ttl_ms: c.ttl_ms,
         takeover: c.takeover,
@@ -278,6 +287,11 @@ pub fn records(catalog: &Catalog) -> Records {
         let payer = it.token.as_ref().map(|name| name.as_str());
         let value = format!("{:?}", (it.ttl_ms(), it.touched.0, it.suspect, payer));
         records.insert(Record::new("session", "", id.0), value);
+        if let Some(Host { name, .. }) = it.host() {
+            let owner = catalog.host_owner(name).map(|owner| owner.as_str());
+            let value = format!("{:?}", (owner, catalog.host_address(name)));
+            records.insert(Record::new("host", "", name), value);
+        }
     }
     records
 }

@@ -15,14 +15,17 @@ use super::FuzzClient;
 use super::plain::Request;
 use crate::client::{self, CallError, CallResult};
 use crate::fuzzer::model::{
-    Condition, Key, Lock, Model, ModelResult, Owner, Patch, Register, Reply, TTL_MS_PERSISTENT,
-    Write,
+    Condition, Key, Lock, Model, ModelResult, OnHost, Owner, Patch, Register, Reply,
+    TTL_MS_PERSISTENT, Write,
 };
 use crate::fuzzer::{any, any_ms, one_in, setup};
 
 /// The name given to every session that is opened by a random write. The fuzzer's clients share
 /// these sessions.
 const SESSION_NAME: &str = "plain";
+
+/// The hosts that the sessions of random writes claim to be on.
+const HOSTS: [&str; 2] = ["rack-1", "rack-2"];
 
 pub fn any_key() -> Key {
     Key::new(any(["a", "a", "a", "b"]), fastrand::u8(..4))
@@ -72,13 +75,18 @@ impl Draw {
         Write::OpenSession {
             name: SESSION_NAME.into(),
             ttl_ms: Some(any([1_000, 2_000, 4_000])),
-            host: None,
+            host: one_in(2).then(|| OnHost {
+                name: any(HOSTS).into(),
+                address: any(["198.51.100.1", "198.51.100.2"]).into(),
+                resumes: None,
+            }),
         }
     }
 
     pub fn registration(&self, key: Key) -> Register {
         Register {
             key,
+            ip: None,
             session: None,
             ttl_ms: Some(any([1_000, 1_000, 3_000])),
             takeover: false,
@@ -109,7 +117,7 @@ impl Draw {
             clears: false,
             metadata: [].into(),
         };
-        match fastrand::u8(..24) {
+        match fastrand::u8(..28) {
             0..=7 => {
                 let plain = self.registration(key);
                 let session = self.session().filter(|_| one_in(3));
@@ -154,7 +162,8 @@ impl Draw {
             }
             16 => {
                 let expires_in_ms = mostly(any([1_000, 2_000]));
-                Write::PutOverride { key, state: any(["draining", "maintenance"]), expires_in_ms }
+                let state = any(["draining", "maintenance"]);
+                Write::PutOverride { key, state, expires_in_ms, force: one_in(4) }
             }
             17 => Write::ClearOverride(key),
             18 | 19 => {
@@ -163,11 +172,21 @@ impl Draw {
                 Write::PutDocument { key, value, creates_app: !one_in(3), condition }
             }
             20 => Write::DeleteDocument { key, condition: self.unchanged(document) },
-            21 => Write::PutApp { app, condition: self.condition(app_revision) },
+            21 => Write::PutApp {
+                app,
+                min_available: mostly(fastrand::u64(..4)),
+                condition: self.condition(app_revision),
+            },
             22 => Write::DeleteApp {
                 app,
                 cascade: one_in(3),
                 condition: self.unchanged(app_revision),
+            },
+            23 | 24 => Write::DrainHost { host: any(HOSTS).into(), force: one_in(4) },
+            25 => Write::ResumeHost(any(HOSTS).into()),
+            26 => Write::TransferHost {
+                host: any(HOSTS).into(),
+                owner: any([setup::PLAIN, setup::SMALL]).into(),
             },
             _ => self.open_session(),
         }
@@ -306,9 +325,9 @@ impl FuzzClient {
             }
         };
         match write {
-            Write::PutApp { app, condition } => {
+            Write::PutApp { app, min_available, condition } => {
                 on(Method::PUT, format!("/v1/apps/{app}"), *condition)
-                    .json(json!({"self_preservation": true}))
+                    .json(json!({"self_preservation": true, "min_available": min_available}))
             }
             Write::DeleteApp { app, cascade, condition } => {
                 on(Method::DELETE, format!("/v1/apps/{app}"), *condition)
@@ -331,12 +350,24 @@ impl FuzzClient {
             Write::Batch(items) => self
                 .request(Method::POST, "/v1/instances:batch")
                 .json(json!({"items": Vec::from_iter(items.iter().map(item))})),
-            Write::PutOverride { key, state, expires_in_ms } => self
+            Write::PutOverride { key, state, expires_in_ms, force } => self
                 .request(Method::PUT, format!("{}/override", instance(key)))
+                .query("force", Some(force))
                 .json(json!({"state": state, "expires": millis(*expires_in_ms)})),
             Write::ClearOverride(key) => {
                 self.request(Method::DELETE, format!("{}/override", instance(key)))
             }
+            // The reason tells this drain from that of a single instance at the same time.
+            Write::DrainHost { host, force } => self
+                .request(Method::PUT, format!("/v1/hosts/{host}/drain"))
+                .query("force", Some(force))
+                .json(json!({"reason": host})),
+            Write::ResumeHost(host) => {
+                self.request(Method::DELETE, format!("/v1/hosts/{host}/drain"))
+            }
+            Write::TransferHost { host, owner } => self
+                .request(Method::PUT, format!("/v1/hosts/{host}/owner"))
+                .json(json!({"token": owner})),
             Write::PutDocument { key, value, creates_app, condition } => {
                 on(Method::PUT, document(key), *condition)
                     .query("create_app", Some(creates_app))
@@ -345,9 +376,11 @@ impl FuzzClient {
             Write::DeleteDocument { key, condition } => {
                 on(Method::DELETE, document(key), *condition)
             }
-            Write::OpenSession { name, ttl_ms, .. } => self
-                .request(Method::POST, "/v1/sessions")
-                .json(json!({"name": name, "ttl": millis(*ttl_ms)})),
+            Write::OpenSession { name, ttl_ms, host } => {
+                let host = host.as_ref().map(|it| json!({"name": it.name, "address": it.address}));
+                self.request(Method::POST, "/v1/sessions")
+                    .json(json!({"name": name, "ttl": millis(*ttl_ms), "host": host}))
+            }
             Write::CloseSession(session) => {
                 self.request(Method::DELETE, format!("/v1/sessions/{session}"))
             }
@@ -513,7 +546,7 @@ impl FuzzClient {
         let mut useless = setup::token_body(name);
         useless["grants"] = json!(["read nothing"]);
         let ending = if name == setup::SMALL {
-            request(Method::DELETE)
+            request(Method::DELETE).query("delete_persistent", Some(fastrand::bool()))
         } else {
             request(Method::PUT).json(useless)
         };

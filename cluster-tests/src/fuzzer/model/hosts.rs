@@ -1,8 +1,10 @@
-//! Models agent sessions and host drains.
+//! Models agent sessions, host drains and the owners of hosts (invariant S27). In the fuzzer, all host
+//! names are in lower case, and instances without an agent may have the address of a host, but not
+//! its name.
 
 use roster_wire::error::Code;
 
-use super::{Key, Model, Override, Payer, retain};
+use super::{Instance, Key, Model, Override, Payer, Session};
 
 /// The host information in a request to open a session.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -34,35 +36,129 @@ impl Model {
         self.sessions[&session].host.as_ref().map(|host| &host.name)
     }
 
-    /// Drains a host (takes its instances out of service). The stored drain record counts against
-    /// the quota of the access token `payer`. If `payer` is `None`, returns the host to service
-    /// instead.
-    ///
-    /// Assumes that no operator has set the state of the host's instances individually. The fuzzer
-    /// never does that.
-    pub(super) fn set_host_drain(
-        &mut self,
-        host: &String,
-        payer: Option<Payer>,
-    ) -> Result<(), Code> {
-        let has_agent = self.sessions.keys().any(|it| self.host_of(*it) == Some(host));
-        if !has_agent && !self.host_drains.contains_key(host) {
-            return Err(Code::UnknownHost);
+    /// Returns the sessions of a host's agents, oldest first.
+    fn agents_on(&self, host: &str) -> impl Iterator<Item = (&Session, &OnHost)> {
+        let agents = self.sessions.values().filter_map(|it| Some((it, it.host.as_ref()?)));
+        agents.filter(move |(_, on)| on.name == host)
+    }
+
+    pub(super) fn owner_of(&self, host: &str) -> Payer {
+        let recorded = self.host_owners.get(host).and_then(|(owner, _)| owner.clone());
+        let recorded = recorded.filter(|owner| self.tokens.contains_key(owner));
+        recorded.or_else(|| self.agents_on(host).next()?.0.payer.clone())
+    }
+
+    /// Returns the address that the owner's oldest agent reports.
+    fn reported_address(&self, host: &str) -> Option<String> {
+        let owner = self.owner_of(host);
+        self.agents_on(host).find(|(it, _)| it.payer == owner).map(|(_, on)| on.address.clone())
+    }
+
+    pub(super) fn address_of(&self, host: &str) -> String {
+        let recorded = || self.host_owners.get(host).map(|(_, address)| address.clone());
+        self.reported_address(host).or_else(recorded).unwrap_or_default()
+    }
+
+    fn remember_host(&mut self, host: &str) {
+        if let Some(address) = self.reported_address(host) {
+            self.host_owners.insert(host.into(), (self.owner_of(host), address));
         }
-        let on_it = self.instances.iter().filter(|(_, it)| self.host_of(it.session) == Some(host));
-        let on_it = Vec::from_iter(on_it.map(|(key, _)| key.clone()));
-        retain(&mut self.overrides, |key, _| !on_it.contains(key));
-        self.host_drains.remove(host);
-        self.host_drains.extend(payer.map(|payer| (host.clone(), payer)));
-        on_it.iter().for_each(|key| self.inherit_drain(key));
+    }
+
+    /// Remembers the host of a session that is about to end, if the session is its owner's.
+    pub(super) fn remember_host_of(&mut self, session: u64) {
+        if let Some(host) = self.host_of(session).cloned()
+            && self.owner_of(&host) == self.sessions[&session].payer
+        {
+            self.remember_host(&host);
+        }
+    }
+
+    pub(super) fn transfer_host(&mut self, host: &str, owner: &str) -> Result<(), Code> {
+        self.tokens.get(owner).ok_or(Code::UnknownToken)?;
+        let owner = Some(owner.to_owned());
+        let address = if self.owner_of(host) == owner { self.address_of(host) } else { "".into() };
+        self.host_owners.insert(host.into(), (owner, address));
+        self.remember_host(host);
         Ok(())
     }
 
+    fn runs_on(&self, instance: &Instance, host: &String) -> bool {
+        match self.host_of(instance.session) {
+            Some(of_agent) => of_agent == host,
+            None => instance.ip.is_some_and(|ip| ip.to_string() == self.address_of(host)),
+        }
+    }
+
+    fn instances_on(&self, host: &String) -> Result<Vec<Key>, Code> {
+        let is_known = self.agents_on(host).next().is_some()
+            || self.host_drains.contains_key(host)
+            || self.host_owners.contains_key(host);
+        let on_it = self.instances.iter().filter(|(_, it)| self.runs_on(it, host));
+        if is_known {
+            Ok(on_it.map(|(key, _)| key.clone()).collect())
+        } else {
+            Err(Code::UnknownHost)
+        }
+    }
+
+    /// Drains a host. The drain counts against the quota of the token `payer`.
+    pub(super) fn drain_host(
+        &mut self,
+        host: &String,
+        payer: Payer,
+        force: bool,
+    ) -> Result<(), Code> {
+        let on_it = self.instances_on(host)?;
+        self.take_out_of_service(&on_it, 1, force)?;
+        self.remember_host(host);
+        self.host_drains.insert(host.clone(), payer);
+        let drain = self.drain_of(host);
+        for (key, it) in self.overrides.clone() {
+            if it.host == drain.host {
+                self.overrides.insert(key, drain.clone());
+            }
+        }
+        for key in on_it {
+            self.overrides.entry(key).or_insert(drain.clone());
+        }
+        Ok(())
+    }
+
+    fn drain_of(&self, host: &String) -> Override {
+        let payer = self.host_drains[host].clone();
+        Override { state: "draining", until_ms: None, payer, host: Some(host.clone()) }
+    }
+
+    pub(super) fn resume_host(&mut self, host: &String) -> Result<(), Code> {
+        self.instances_on(host)?;
+        self.host_drains.remove(host);
+        for (key, it) in self.overrides.clone() {
+            if it.host.as_ref() == Some(host) {
+                self.overrides.remove(&key);
+                self.inherit_drain(&key);
+            }
+        }
+        Ok(())
+    }
+
+    /// Removes an instance's override. Unless that was its host's drain, the latter applies now.
+    pub(super) fn end_override(&mut self, key: &Key) {
+        if self.overrides.remove(key).is_some_and(|it| it.host.is_none()) {
+            self.inherit_drain(key);
+        }
+    }
+
     pub(super) fn inherit_drain(&mut self, key: &Key) {
-        let host = self.host_of(self.instances[key].session);
-        if let Some(payer) = host.and_then(|host| self.host_drains.get(host)).cloned() {
-            self.overrides
-                .insert(key.clone(), Override { state: "draining", until_ms: None, payer });
+        let Some(live) = self.instances.get(key) else { return };
+        // An instance without an agent is matched with the address that was last remembered.
+        let is_found = |host: &String| {
+            self.host_of(live.session).is_some()
+                || self.host_owners.get(host).is_some_and(|(_, it)| *it == self.address_of(host))
+        };
+        let host = self.host_drains.keys().find(|host| self.runs_on(live, host) && is_found(host));
+        if let Some(drain) = host.map(|host| self.drain_of(host)) {
+            self.overrides.entry(key.clone()).or_insert(drain);
         }
     }
 }

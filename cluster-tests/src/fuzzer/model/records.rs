@@ -132,6 +132,15 @@ impl Model {
                 format!("{:?}", (it.ttl_ms, it.touched, it.is_suspect, it.payer.as_deref()));
             (Record::new("session", "", number), value)
         });
-        apps.chain(instances).chain(documents).chain(requests).chain(sessions).collect()
+        let hosts = self.sessions.values().filter_map(|it| it.host.as_ref()).map(|host| {
+            let value = format!("{:?}", (self.owner_of(&host.name), self.address_of(&host.name)));
+            (Record::new("host", "", &host.name), value)
+        });
+        apps.chain(instances)
+            .chain(documents)
+            .chain(requests)
+            .chain(sessions)
+            .chain(hosts)
+            .collect()
     }
 }

@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::net::IpAddr;
 
 use roster_wire::error::Code;
 
@@ -84,6 +85,7 @@ impl Condition {
 pub enum Write {
     PutApp {
         app: String,
+        min_available: Option<u64>,
         condition: Condition,
     },
     DeleteApp {
@@ -103,6 +105,7 @@ pub enum Write {
         key: Key,
         state: &'static str,
         expires_in_ms: Option<u64>,
+        force: bool,
     },
     ClearOverride(Key),
     PutDocument {
@@ -121,8 +124,15 @@ pub enum Write {
         host: Option<super::OnHost>,
     },
     CloseSession(u64),
-    DrainHost(String),
+    DrainHost {
+        host: String,
+        force: bool,
+    },
     ResumeHost(String),
+    TransferHost {
+        host: String,
+        owner: String,
+    },
     Acquire {
         lock: Lock,
         by: Owner,
@@ -162,7 +172,10 @@ pub enum Write {
         has_grants: bool,
         quotas: Quotas,
     },
-    DeleteToken(String),
+    DeleteToken {
+        name: String,
+        delete_persistent: bool,
+    },
     PutShardSet {
         set: String,
         workers: String,
@@ -193,6 +206,8 @@ pub struct Quotas {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Register {
     pub key: Key,
+    /// The instance's address, unless that is a name.
+    pub ip: Option<IpAddr>,
     pub session: Option<u64>,
     pub ttl_ms: Option<u64>,
     pub takeover: bool,
@@ -235,6 +250,7 @@ impl Write {
                 | Self::Register(_)
                 | Self::Patch(_)
                 | Self::PutOverride { .. }
+                | Self::DrainHost { .. }
                 | Self::PutDocument { .. }
                 | Self::OpenSession { .. }
                 | Self::Acquire { .. }

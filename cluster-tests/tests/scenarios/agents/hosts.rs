@@ -45,12 +45,14 @@ async fn a_drain_of_a_host_waits_for_all_its_apps_and_outlasts_a_reboot() {
     };
     assert_eq!(hosts().await, ["host-1 up 10.0.0.1 a", "host-2 up 10.0.0.2 "]);
 
-    let drained =
-        client.at(3).put("/v1/hosts/host-1/drain?wait=15s", &json!({"reason": "disk"})).await;
+    let drained = client
+        .at(3)
+        .put("/v1/hosts/host-1/drain?wait=15s&force=true", &json!({"reason": "disk"}))
+        .await;
     assert_eq!(drained.expect("drained").json()["drain"]["complete"], true);
     assert_eq!([caller.resolve("pay").await, caller.resolve("cart").await], ["NXDOMAIN"; 2]);
     host.agent.stop().await;
-    assert_eq!(hosts().await[0], "host-1 absent  ");
+    assert_eq!(hosts().await[0], "host-1 absent 10.0.0.1 ");
     let _host = boot();
     until_listed(&cluster, LEASE, &["pay@host-1 draining"]).await;
 

@@ -74,7 +74,12 @@ async fn a_caller_has_the_grants_of_its_token_and_none_of_the_agent() {
     at.put("/v1/agent/service/deregister/cart", &()).await.expect("it has none");
     assert_eq!(services(&host.port).await, Ok(vec!["cart".into()]));
 
-    cluster.client().at(1).put("/v1/hosts/host-1/drain", &json!({})).await.expect("drained");
+    cluster
+        .client()
+        .at(1)
+        .put("/v1/hosts/host-1/drain?force=true", &json!({}))
+        .await
+        .expect("drained");
     until_listed(&cluster, Duration::ZERO, &["pay@host-1 draining"]).await;
     host.agent.stop().await;
     until_listed(&cluster, Duration::ZERO, &[]).await;

@@ -3,20 +3,24 @@
 use std::io::{self, IsTerminal, Read};
 use std::path::{Path, PathBuf};
 
-use roster_client::{Call, Error, Revision, WatchRequest, path};
+use roster_client::{ApiResponse, Call, Client, Code, Error, Revision, WatchRequest, path};
 use roster_registry::duration::Span;
 use roster_wire::app::{AppDeleted, AppLine, AppView, CountsView, PolicyBody, dns_label};
 use roster_wire::document::{DocumentChanged, DocumentView};
-use roster_wire::list::{AppList, DocumentList};
+use roster_wire::instance::{OutOfServiceState, OverrideView};
+use roster_wire::list::{AppList, DocumentList, OverrideList};
 use roster_wire::query::{AuthorParams, DeleteAppParams, ListAppsParams};
 use roster_wire::scalar::Integer;
+use serde::de::IgnoredAny;
 use serde_json::value::RawValue;
 
-use crate::commands::lists::{Paging, Source, WatchOption, changes_of};
+use crate::commands::lists::{Paging, Source, WatchOption, changes_of, each_page};
 use crate::commands::subscribers::Subscribers;
-use crate::commands::target::Target;
+use crate::commands::target::{Target, read_optional};
 use crate::show::escape::{escaped, escaped_json};
-use crate::show::output::{CommandError, confirm, print_response};
+use crate::show::output::{
+    CommandError, confirm, counted, counted_names, print_response, qualified, with_flag,
+};
 use crate::show::table::{Table, or_dash};
 
 #[derive(Debug, clap::Args)]
@@ -33,15 +37,16 @@ enum AppCommand {
     /// Show an app's policy (settings such as TTLs) and how many of its instances are in each state
     #[command(visible_alias = "get", after_help = "Example: roster app show pay -o wide")]
     Show(Show),
-    /// Create an app or replace its policy (its settings); omitted options are reset to their
-    /// defaults
+    /// Create an app or change its policy (its settings); omitted options keep their values
     #[command(
         visible_alias = "create",
         after_help = "Example: roster app put pay --ttl 30s --remove-when-empty-after 1h"
     )]
     Put(Put),
-    /// Delete an app and its hash ring. Without --cascade, this fails if the app has instances or
-    /// documents
+    /// Delete an app. Without --cascade, this fails if the app has instances or documents
+    ///
+    /// The command asks before it deletes anything but the app itself: instances, documents, a hash
+    /// ring, or the maintenance of instances that are not registered.
     ///
     /// An app whose instances are the workers of a shard set cannot be deleted.
     #[command(after_help = "Example: roster app delete pay --cascade --yes")]
@@ -90,9 +95,9 @@ struct Put {
     /// Name of the app
     app: String,
     /// App type number that Alibaba Sentinel clients report, such as 1 for a gateway. Used only
-    /// with Sentinel
-    #[arg(long, default_value_t = 0, value_name = "NUMBER", allow_negative_numbers = true)]
-    kind: i32,
+    /// with Sentinel [default: 0]
+    #[arg(long, value_name = "NUMBER", allow_negative_numbers = true)]
+    kind: Option<i32>,
     /// Default TTL (time to live) for the app's instances. An instance is removed if it sends no
     /// heartbeat for this long [default: 15s]
     #[arg(long, value_name = "DURATION")]
@@ -131,6 +136,16 @@ struct Put {
     /// datacenters that the agent is configured with
     #[arg(long)]
     failover: bool,
+    /// Reject a drain or maintenance that would leave fewer healthy instances than this. With 0,
+    /// even the last instance can be drained with its host [default: 1 for host drains, else 0]
+    #[arg(long, value_name = "COUNT")]
+    min_available: Option<u32>,
+    /// Reset these options to their defaults
+    #[arg(long, value_name = "OPTION,…", value_delimiter = ',')]
+    reset: Vec<PolicyOption>,
+    /// Reset all options that are not given to their defaults
+    #[arg(long, conflicts_with = "reset")]
+    replace: bool,
     /// Fail if the app already exists
     #[arg(long, conflicts_with = "if_revision")]
     create_only: bool,
@@ -142,6 +157,42 @@ struct Put {
     target: Target,
 }
 
+/// The options of `roster app put` that `--reset` accepts.
+#[derive(Clone, Copy, Debug, clap::ValueEnum)]
+enum PolicyOption {
+    Kind,
+    Ttl,
+    TtlMin,
+    TtlMax,
+    RemoveWhenEmptyAfter,
+    Metrics,
+    SelfPreservation,
+    WarmUp,
+    Settle,
+    OwnZoneFirst,
+    Failover,
+    MinAvailable,
+}
+
+impl PolicyOption {
+    fn reset(self, policy: &mut PolicyBody) {
+        match self {
+            Self::Kind => policy.kind = None,
+            Self::Ttl => policy.ttl = None,
+            Self::TtlMin => policy.ttl_min = None,
+            Self::TtlMax => policy.ttl_max = None,
+            Self::RemoveWhenEmptyAfter => policy.remove_when_empty_after = None,
+            Self::Metrics => policy.metrics = None,
+            Self::SelfPreservation => policy.self_preservation = None,
+            Self::WarmUp => policy.warm_up = None,
+            Self::Settle => policy.settle = None,
+            Self::OwnZoneFirst => policy.own_zone_first = None,
+            Self::Failover => policy.failover = None,
+            Self::MinAvailable => policy.min_available = None,
+        }
+    }
+}
+
 #[derive(Debug, clap::Args)]
 struct Delete {
     /// Name of the app
@@ -149,7 +200,7 @@ struct Delete {
     /// Also delete the app's instances and documents
     #[arg(long)]
     cascade: bool,
-    /// With --cascade, do not ask for confirmation
+    /// Do not ask for confirmation
     #[arg(short, long)]
     yes: bool,
     #[command(flatten)]
@@ -241,7 +292,7 @@ impl App {
     }
 }
 
-const COLUMNS: [&str; 21] = [
+const COLUMNS: [&str; 22] = [
     "APP",
     ">INSTANCES",
     ">UP",
@@ -262,6 +313,7 @@ const COLUMNS: [&str; 21] = [
     "+SETTLE",
     "+>OWN ZONE FIRST",
     "+FAILOVER",
+    "+>MIN AVAILABLE",
     "+>REVISION",
 ];
 
@@ -327,6 +379,7 @@ fn row(table: &mut Table, app: &AppView) {
         &or_dash(app.settle),
         &or_dash(app.own_zone_first),
         &app.failover,
+        &or_dash(app.min_available),
         &app.revision,
     ]);
 }
@@ -373,59 +426,111 @@ fn conditional(call: Call, create_only: bool, if_revision: Option<Revision>) -> 
 
 impl Put {
     async fn run(self) -> Result<(), CommandError> {
-        let millis = |span: Option<Span>| span.map(|Span(span)| span.into());
-        let policy = PolicyBody {
-            kind: Some(Integer(self.kind)),
-            ttl: millis(self.ttl),
-            ttl_min: millis(self.ttl_min),
-            ttl_max: millis(self.ttl_max),
-            remove_when_empty_after: millis(self.remove_when_empty_after),
-            metrics: Some(self.metrics),
-            self_preservation: self.self_preservation,
-            warm_up: millis(self.warm_up),
-            settle: millis(self.settle),
-            own_zone_first: self.own_zone_first.map(Integer),
-            failover: Some(self.failover),
-        };
-        let call = Call::put(app_path(&self.app, &[])?).json(&policy)?;
-        let call = conditional(call, self.create_only, self.if_revision);
-        let response = self.target.client()?.send(call).await?;
+        let response = self.put(&self.target.client()?).await?;
         print_response(self.target.output, &response, &self.app, || {
             let was = if response.status == 201 { "created" } else { "updated" };
             let AppView { revision, .. } = response.json()?;
             Ok(format!("app {} was {was} at revision {revision}", escaped(&self.app)))
         })
     }
+
+    /// Stores the policy. The API resets omitted fields, so the current policy is read first, and
+    /// the write is repeated if another client has changed the policy in between.
+    async fn put(&self, client: &Client) -> Result<ApiResponse, Error> {
+        let path = app_path(&self.app, &[])?;
+        let put = |current| Call::put(path.clone()).json(&self.applied_to(current));
+        if self.replace || self.create_only {
+            let call = put(PolicyBody::default())?;
+            return client.send(conditional(call, self.create_only, self.if_revision)).await;
+        }
+        loop {
+            let current: Option<AppView> = read_optional(client, Call::get(path.clone())).await?;
+            let call = put(current.as_ref().map(PolicyBody::from).unwrap_or_default())?;
+            if let Some(revision) = self.if_revision {
+                return client.send(call.if_unchanged_since(revision)).await;
+            }
+            let call = conditional(call, current.is_none(), current.map(|app| app.revision));
+            match client.send(call.idempotent()).await {
+                Err(error) if error.is(Code::AppExists) || error.is(Code::PreconditionFailed) => {}
+                result => return result,
+            }
+        }
+    }
+
+    /// Returns the `current` policy with the changes that the options ask for.
+    fn applied_to(&self, mut current: PolicyBody) -> PolicyBody {
+        self.reset.iter().for_each(|option| option.reset(&mut current));
+        let millis = |span: Option<Span>| span.map(|Span(span)| span.into());
+        PolicyBody {
+            kind: self.kind.map(Integer).or(current.kind),
+            ttl: millis(self.ttl).or(current.ttl),
+            ttl_min: millis(self.ttl_min).or(current.ttl_min),
+            ttl_max: millis(self.ttl_max).or(current.ttl_max),
+            remove_when_empty_after: millis(self.remove_when_empty_after)
+                .or(current.remove_when_empty_after),
+            metrics: self.metrics.then_some(true).or(current.metrics),
+            self_preservation: self.self_preservation.or(current.self_preservation),
+            warm_up: millis(self.warm_up).or(current.warm_up),
+            settle: millis(self.settle).or(current.settle),
+            own_zone_first: self.own_zone_first.map(Integer).or(current.own_zone_first),
+            failover: self.failover.then_some(true).or(current.failover),
+            min_available: self.min_available.map(Integer).or(current.min_available),
+        }
+    }
 }
 
 impl Delete {
     async fn run(self) -> Result<(), CommandError> {
         let client = self.target.client()?;
+        let app = escaped(&self.app);
+        if !self.yes {
+            let contents = self.contents(&client).await?;
+            if !contents.is_empty() {
+                confirm(false, &format!("delete app {app} with {}", contents.join(", ")))?;
+            }
+        }
         let params = DeleteAppParams { cascade: self.cascade };
         let call = Call::delete(app_path(&self.app, &[])?).params(&params)?;
-        if self.cascade && !self.yes {
-            let app_view: AppView =
-                client.send(Call::get(app_path(&self.app, &[])?)).await?.json()?;
-            let instances = app_view.counts.unwrap_or_default().total();
-            let app = escaped(&self.app);
-            confirm(self.yes, &format!("delete app {app} and its {instances} instances"))?;
-        }
-        let response = client.send(call).await.map_err(with_cli_flag)?;
+        let response = client.send(call).await.map_err(|error| with_flag(error, "cascade"))?;
         print_response(self.target.output, &response, &self.app, || {
             let AppDeleted { instances, revision, .. } = response.json()?;
-            let app = escaped(&self.app);
             Ok(format!("app {app} and {instances} instances were deleted at revision {revision}"))
         })
     }
-}
 
-/// Rewrites `?cascade=true` in the API's error message to `--cascade`, which is what the user has
-/// to type.
-fn with_cli_flag(mut error: Error) -> Error {
-    if let Error::Rejected(problem) = &mut error {
-        problem.detail = problem.detail.replace("?cascade=true", "--cascade");
+    /// Describes what would be deleted with the app. Returns nothing if the deletion is going to be
+    /// rejected for the lack of `--cascade`.
+    async fn contents(&self, client: &Client) -> Result<Vec<String>, CommandError> {
+        let get = |more: &[&str]| app_path(&self.app, more).map(Call::get);
+        let app: AppView = client.send(get(&[])?).await?.json()?;
+        let instances = app.counts.unwrap_or_default().total() as usize;
+        let mut documents = Vec::new();
+        let name = |document: &DocumentView| document.name.clone();
+        each_page::<DocumentList>(client, &get(&["documents"])?, name, None, |_, page| {
+            documents.extend(page.iter().map(name));
+        })
+        .await?;
+        if !self.cascade && instances + documents.len() > 0 {
+            return Ok(Vec::new());
+        }
+        let mut in_maintenance = Vec::new();
+        let overrides = Call::get("/v1/overrides".into());
+        let name = |it: &OverrideView| qualified(&it.app, &it.id);
+        each_page::<OverrideList>(client, &overrides, name, None, |_, page| {
+            let of_app = page.into_iter().filter(|it| it.app == self.app);
+            let kept = of_app.filter(|it| it.state == OutOfServiceState::Maintenance);
+            in_maintenance.extend(kept.map(|it| it.id));
+        })
+        .await?;
+        let ring: Option<IgnoredAny> = read_optional(client, get(&["ring"])?).await?;
+        let parts = [
+            (instances > 0).then(|| counted(instances, "instance")),
+            counted_names(documents.len(), "document", &documents),
+            ring.map(|_| "its hash ring".into()),
+            counted_names(in_maintenance.len(), "maintenance override", &in_maintenance),
+        ];
+        Ok(parts.into_iter().flatten().collect())
     }
-    error
 }
 
 impl Documents {

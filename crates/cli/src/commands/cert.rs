@@ -2,7 +2,7 @@
 
 mod show;
 
-use std::fs::File;
+use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -256,12 +256,34 @@ impl Ca {
         let node_dir = dir.join(node.id.to_string());
         create_dir(&node_dir)?;
         let what = if node_dir.join("tls.crt").exists() { "replaced" } else { "new" };
-        write(&node_dir.join("ca.crt"), PUBLIC, &self.pem, true)?;
+        let mut dropped = names_in(&node_dir.join("tls.crt"));
+        // During the rotation of a CA, the node's file may have further CAs.
+        let trusted = fs::read_to_string(node_dir.join("ca.crt")).unwrap_or_default();
+        if !trusted.contains(self.pem.trim()) {
+            write(&node_dir.join("ca.crt"), PUBLIC, &self.pem, true)?;
+        }
         write(&node_dir.join("tls.key"), PRIVATE, &key.serialize_pem(), true)?;
         write(&node_dir.join("tls.crt"), PUBLIC, &signed.pem(), true)?;
         let end = params.not_after.date();
-        Ok(format!("{}: {what} certificate, valid until {end}", node_dir.display()))
+        let mut message = format!("{}: {what} certificate, valid until {end}", node_dir.display());
+        let names = names_in(&node_dir.join("tls.crt"));
+        dropped.retain(|name| !names.contains(name));
+        if !dropped.is_empty() {
+            message += &format!("; no longer valid for {}", dropped.join(", "));
+        }
+        Ok(message)
     }
+}
+
+/// Returns the host names and addresses of the certificate in `file`; none if it cannot be read.
+fn names_in(file: &Path) -> Vec<String> {
+    let names = || {
+        let der = CertificateDer::from_pem_file(file).ok()?;
+        let (_, certificate) = X509Certificate::from_der(&der).ok()?;
+        let names = certificate.subject_alternative_name().ok()??;
+        Some(names.value.general_names.iter().map(show::host).collect())
+    };
+    names().unwrap_or_default()
 }
 
 /// Reads the CA's certificate or key file. The file must be owned by the current user or by root.

@@ -50,6 +50,9 @@ Conflict: the cluster's current state prevents the change, or a lock may have be
 No leader, a timeout, or overload; retrying later may help.
 Read-only commands fall back to the local state of a running node, which may be stale.
 .TP
+6
+A drain or maintenance would leave an app with too few healthy instances, so nothing was changed.
+.TP
 126, 127
 The command to run cannot be executed (126) or does not exist (127).
 .TP

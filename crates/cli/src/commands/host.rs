@@ -1,19 +1,20 @@
 //! `roster host`: the machines on which agents run.
 
 use roster_client::{Call, Error, path};
-use roster_registry::duration::Span;
+use roster_registry::names::TokenName;
 use roster_wire::app::CountsView;
-use roster_wire::host::{HostChanged, HostDrainBody, HostLine, HostView};
+use roster_wire::host::{HostChanged, HostDrainBody, HostLine, HostOwnerBody, HostView};
 use roster_wire::list::HostList;
 
-use crate::commands::instance::{drain_summary, require_complete};
+use crate::commands::drain::{DrainOptions, Subject};
 use crate::commands::lists::{List, Source, changes_of};
 use crate::commands::target::Target;
 use crate::show::escape::escaped;
-use crate::show::output::{CommandError, note, print_response};
-use crate::show::table::{Table, dash_if_empty};
+use crate::show::output::{CommandError, note};
+use crate::show::table::{Table, dash_if_empty, or_dash};
 
-const COLUMNS: &[&str] = &["HOST", "STATE", "ADDRESS", "ZONE", "VERSION", "+>AGENTS", "INSTANCES"];
+const COLUMNS: &[&str] =
+    &["HOST", "STATE", "ADDRESS", "ZONE", "VERSION", "+OWNER", "+>AGENTS", "INSTANCES"];
 
 #[derive(Debug, clap::Args)]
 pub struct Host {
@@ -31,12 +32,25 @@ enum HostCommand {
     Show(HostRef),
     /// Take all instances on a host out of service, until the host is resumed
     ///
-    /// The drain also applies to instances that register later, and persists across reboots.
+    /// The drain also applies to instances that register later, and persists across reboots. It
+    /// includes instances without an agent that give the host's name or address.
+    ///
+    /// The command fails with exit code 6 if it would leave an app with fewer healthy instances than
+    /// its --min-available, or with none if that is not set. So it is safe to drain many hosts in
+    /// parallel with --wait: each one waits for its turn.
     #[command(after_help = "Example: roster host drain web-1 --reason 'new kernel' --wait")]
     Drain(Drain),
     /// Return a drained host to service
     #[command(after_help = "Example: roster host resume web-1")]
     Resume(HostRef),
+    /// Make another token the owner of a host
+    ///
+    /// Any token can run an agent on a host, but only the owner's agents determine the host's
+    /// address, for example in DNS. The first token that uses a host name owns it, until it has not
+    /// used it for 3 days. After a transfer, the host has no address until an agent of the new
+    /// owner runs there.
+    #[command(after_help = "Example: roster host transfer web-1 --to team-b")]
+    Transfer(Transfer),
 }
 
 #[derive(Debug, clap::Args)]
@@ -54,10 +68,17 @@ struct Drain {
     /// Reason, shown to other operators
     #[arg(long, default_value = "", value_name = "TEXT", hide_default_value = true)]
     reason: String,
-    /// Wait up to this long until all clients that watch the apps on this host have seen the drain
-    /// [without a value: 1m]
-    #[arg(long, value_name = "DURATION", num_args = 0..=1, default_missing_value = "1m")]
-    wait: Option<Span>,
+    #[command(flatten)]
+    options: DrainOptions,
+}
+
+#[derive(Debug, clap::Args)]
+struct Transfer {
+    #[command(flatten)]
+    which: HostRef,
+    /// Name of the token that is to own the host
+    #[arg(long, value_name = "TOKEN")]
+    to: TokenName,
 }
 
 impl Host {
@@ -74,6 +95,7 @@ impl Host {
                 which.target.show(Call::get(which.path(&[])?), &which.host, text).await
             }
             HostCommand::Drain(drain) => drain.run().await,
+            HostCommand::Transfer(transfer) => transfer.run().await,
             HostCommand::Resume(which) => {
                 let text = |HostChanged { host, revision, .. }| {
                     format!("host {} is in service as of revision {revision}", escaped(&host))
@@ -94,33 +116,38 @@ impl Drain {
     async fn run(self) -> Result<(), CommandError> {
         let body = HostDrainBody { reason: Some(self.reason.into()) };
         let call = Call::put(self.which.path(&["drain"])?).json(&body)?;
-        let client = self.which.target.client()?;
-        let response = match self.wait {
-            Some(Span(wait)) => client.send_drain(call, wait).await?,
-            None => client.send(call).await?,
+        let subject = Subject { kind: "host", name: &self.which.host, state: "draining" };
+        self.options.run(&self.which.target, call, subject).await
+    }
+}
+
+impl Transfer {
+    async fn run(self) -> Result<(), CommandError> {
+        let Self { which, to } = &self;
+        let call = Call::put(which.path(&["owner"])?).json(&HostOwnerBody { token: to.clone() })?;
+        let text = |HostChanged { host, revision, .. }| {
+            format!("host {} belongs to token {to} as of revision {revision}", escaped(&host))
         };
-        let HostChanged { host, revision, drain } = response.json()?;
-        print_response(self.which.target.output, &response, &host, || {
-            let subscribers = drain_summary(drain.as_ref());
-            Ok(format!(
-                "host {} is draining as of revision {revision}{subscribers}",
-                escaped(&host)
-            ))
-        })?;
-        require_complete(drain, "the host")
+        which.target.send(call, &which.host, text).await
     }
 }
 
 fn row(table: &mut Table, line: &HostLine) {
     let HostLine { host, state, address, zone, version, agent_count, counts, .. } = line;
     if line.is_ambiguous {
+        let of_owner = line.owner.as_ref().map(|owner| {
+            format!("; only the address from token {owner} counts (see `roster host transfer`)")
+        });
         note(&format!(
-            "several machines with different addresses use the host name {}",
-            escaped(host)
+            "several machines with different addresses use the host name {}{}",
+            escaped(host),
+            of_owner.unwrap_or_default()
         ));
     }
     let [address, zone, version] = [address, zone, version].map(|text| dash_if_empty(text));
-    table.row(&[host, state, &address, &zone, &version, agent_count, &format_counts(*counts)]);
+    let owner = or_dash(line.owner.as_ref());
+    let instances = format_counts(*counts);
+    table.row(&[host, state, &address, &zone, &version, &owner, agent_count, &instances]);
 }
 
 /// Formats instance counts by state, such as `3 up, 1 unhealthy`.
@@ -137,6 +164,7 @@ fn describe(target: &Target, HostView { line, agents, instances }: HostView) -> 
         let reason = if it.reason.is_empty() { String::new() } else { format!(": {}", it.reason) };
         escaped(&format!("drained since {}{reason}", it.since))
     });
+    let owner = line.owner.map(|owner| format!("owned by token {}", escaped(&owner)));
     let mut agent_table =
         target.table(&["AGENT", "SESSION", "TOKEN", "ADDRESS", "VERSION", "TTL", "STATE"]);
     for it in &agents {
@@ -160,6 +188,7 @@ fn describe(target: &Target, HostView { line, agents, instances }: HostView) -> 
     }
     let parts = [
         Some(host_table.text()),
+        owner,
         drained,
         (!agents.is_empty()).then(|| agent_table.text()),
         (!instances.is_empty()).then(|| instance_table.text()),

@@ -12,7 +12,6 @@ use roster_client::{
 };
 use roster_registry::catalog::State;
 use roster_registry::command::OverrideState;
-use roster_registry::duration::Span;
 use roster_wire::heartbeat::RenewedView;
 use roster_wire::instance::{
     ChangedView, HealthBody, InstanceView, OutOfServiceState, OverrideBody, OverrideChanged,
@@ -21,16 +20,15 @@ use roster_wire::instance::{
 use roster_wire::list::{InstanceList, OverrideList};
 use roster_wire::query::{ClearOverrideParams, HeartbeatParams, SearchParams};
 use roster_wire::scalar::Integer;
-use roster_wire::subscriber::DrainView;
 use serde_json::{Value, json};
 
+use crate::commands::drain::{DrainOptions, Subject};
 use crate::commands::lists::{Paging, Source, WatchOption, print_next};
 use crate::commands::target::Target;
 use crate::show::escape::escaped;
 use crate::show::event_lines::cause;
 use crate::show::output::{
-    CommandError, Output, note, output_closed, print, print_json, print_name, print_response,
-    qualified,
+    CommandError, Output, note, output_closed, print, print_json, print_name, qualified,
 };
 use crate::show::table::{Table, address, dash_if_empty, or_dash};
 use crate::supervise::shutdown;
@@ -54,13 +52,14 @@ enum InstanceCommand {
     Show(Show),
     /// Register or update an instance, or many from a file
     ///
-    /// The app is created if it does not exist. If the id is already registered, its address,
-    /// metadata and other fields are replaced. An instance that sends no heartbeat within its TTL
+    /// The app is created if it does not exist. If the id is already registered, only the fields
+    /// that you give are changed, and a persistent instance stays persistent. An instance that sends no heartbeat within its TTL
     /// (time to live) is removed; --keep-alive sends the heartbeats for you.
     ///
     /// The --file input has one JSON object per line, such as
     /// {"app":"pay","id":"a","ip":"10.0.0.1","port":8080,"ttl":"30s"}. Only app and id are
     /// required. The other fields are hostname, version, zone, weight, metadata, tags and session.
+    /// A line replaces all fields of an instance that is already registered, except its TTL.
     /// If some lines are rejected, their line numbers are reported and the exit code is 4; the
     /// remaining lines are still registered.
     #[command(
@@ -99,6 +98,9 @@ enum InstanceCommand {
     /// move to other instances. The drain applies only to the current registration, so the next
     /// process that registers this id starts in service. If the instance is in maintenance, the
     /// drain replaces that state. Undo with `roster instance resume`.
+    ///
+    /// The command fails with exit code 6 if it would leave the app with fewer healthy instances
+    /// than its --min-available.
     #[command(
         after_help = "Example: roster instance drain pay 10.0.0.1:8719 --wait 30s --expires 2h"
     )]
@@ -109,6 +111,9 @@ enum InstanceCommand {
     /// heartbeats. Clients that ask for available instances no longer see it, and its hash ring
     /// keys and shards move to other instances. Unlike a drain, maintenance continues if the
     /// instance restarts. Undo with `roster instance resume`.
+    ///
+    /// The command fails with exit code 6 if it would leave the app with fewer healthy instances
+    /// than its --min-available.
     #[command(after_help = "Example: roster instance maintenance pay a --reason 'new disk'")]
     Maintenance(Override),
     /// List the instances that operators have drained or put into maintenance, including ids that
@@ -261,10 +266,8 @@ struct Override {
     /// (2026-11-21T20:00:00Z) [default: never]
     #[arg(long, value_name = "DURATION|TIME")]
     expires: Option<String>,
-    /// Wait up to this long until all clients that watch the app have seen the change. On timeout,
-    /// list the clients that have not seen it, and exit with code 5
-    #[arg(long, value_name = "DURATION")]
-    wait: Option<Span>,
+    #[command(flatten)]
+    options: DrainOptions,
     #[command(flatten)]
     target: Target,
 }
@@ -640,49 +643,7 @@ impl Override {
             OutOfServiceState::Draining => "draining",
             OutOfServiceState::Maintenance => "in maintenance",
         };
-        let client = self.target.client()?;
-        let response = match self.wait {
-            Some(Span(wait)) => client.send_drain(call, wait).await?,
-            None => client.send(call).await?,
-        };
-        let OverrideChanged { revision, drain, .. } = response.json()?;
-        print_response(self.target.output, &response, &name, || {
-            let subscribers = drain_summary(drain.as_ref());
-            Ok(format!(
-                "instance {} is {state} as of revision {revision}{subscribers}",
-                escaped(&name)
-            ))
-        })?;
-        require_complete(drain, "the instance")
-    }
-}
-
-/// Returns the text to append to the success message of a drain. It either says that all
-/// subscribers have seen the drain, or names the subscribers that were not waited for. Returns an
-/// empty string if the command did not wait or the wait timed out.
-pub(super) fn drain_summary(drain: Option<&DrainView>) -> String {
-    match drain.filter(|it| it.complete).map(DrainView::describe) {
-        None => String::new(),
-        Some(others) if others.is_empty() => ", and all subscribers have seen the change".into(),
-        Some(others) => format!("; did not wait for these subscribers: {}", escaped(&others)),
-    }
-}
-
-/// Returns a timeout error if some subscribers (clients that watch the app) have not yet learned
-/// that the instance or host is out of service. The `drained` argument names that instance or
-/// host in the error message, for example "the host".
-pub(super) fn require_complete(
-    drain: Option<DrainView>,
-    drained: &str,
-) -> Result<(), CommandError> {
-    match drain.filter(|drain| !drain.complete) {
-        None => Ok(()),
-        Some(drain) => Err(CommandError::TimedOut(format!(
-            "timed out waiting for subscribers to see the change. These subscribers may still send \
-             requests to {drained}: {}. Run the command again to keep waiting, or check them with \
-             `roster app subscribers`",
-            drain.describe()
-        ))),
+        self.options.run(&self.target, call, Subject { kind: "instance", name: &name, state }).await
     }
 }
 

@@ -17,7 +17,7 @@ use serde_json::json;
 use crate::commands::lists::{List, Source, WatchOption, changes_of};
 use crate::commands::target::Target;
 use crate::show::escape::escaped;
-use crate::show::output::{CommandError, Output, print, print_json, print_name};
+use crate::show::output::{CommandError, Output, confirm, print, print_json, print_name};
 use crate::show::table::{Table, or_dash};
 use crate::supervise::executable::check_command;
 use crate::supervise::run_locked::LockedCommand;
@@ -155,6 +155,9 @@ struct Break {
     /// Reason, shown to other operators
     #[arg(long, value_name = "TEXT")]
     reason: Option<String>,
+    /// Do not ask before taking a shared lock from several holders
+    #[arg(short, long)]
+    yes: bool,
     #[command(flatten)]
     target: Target,
 }
@@ -341,7 +344,14 @@ impl Release {
 impl Break {
     async fn run(self) -> Result<(), CommandError> {
         let path = path(&["v1", "locks", &self.name])?;
-        let Self { name, fencing_token, reason, target } = &self;
+        let Self { name, fencing_token, reason, yes, target } = &self;
+        if !yes && fencing_token.is_none() {
+            let lock: LockView = target.client()?.send(Call::get(path.clone())).await?.json()?;
+            if lock.holders.len() > 1 {
+                let holders = lock.holders.len();
+                confirm(false, &format!("take lock {} from all {holders} holders", escaped(name)))?;
+            }
+        }
         force_release(target, path, name, *fencing_token, reason.as_ref(), "lock").await
     }
 }

@@ -8,6 +8,7 @@ use roster_client::{Call, Token, with_tls};
 use crate::commands::token::caller_text;
 use crate::connect::connection::{CaOptions, Connection};
 use crate::connect::login_file::{Login, path};
+use crate::files::rename_to_old;
 use crate::show::output::{CommandError, note, print};
 
 #[derive(Debug, clap::Args)]
@@ -35,6 +36,13 @@ impl LoginCommand {
         // A stale read, so that an operator can also log in while the cluster has no leader.
         let response = connection.client()?.stale().send(Call::get("/v1/whoami".into())).await?;
         let caller = response.json()?;
+        // The file may have the only copy of a token for another cluster.
+        let of_other = Login::read().ok().flatten().filter(|old| !old.is_for(&endpoint));
+        if let Some(Login { endpoint: other, .. }) = of_other
+            && let Some(old) = rename_to_old(&path)
+        {
+            note(&format!("the login for {other} was moved to {}", old.display()));
+        }
         Login { endpoint: endpoint.clone(), ca_file, token }.write(&path)?;
         note(&format!("commands now use {endpoint} with the token in {}", path.display()));
         print(&caller_text(&caller))

@@ -1,4 +1,4 @@
-//! The client commands, one per module. The `target` and `lists` modules contain shared code.
+//! The client commands, one per module. The `target`, `lists` and `drain` modules contain shared code.
 
 pub(crate) mod agent;
 pub(crate) mod app;
@@ -6,6 +6,7 @@ pub mod cert;
 pub(crate) mod cluster;
 pub mod completion;
 pub(crate) mod diagnose;
+mod drain;
 pub(crate) mod election;
 pub(crate) mod events;
 pub(crate) mod health;

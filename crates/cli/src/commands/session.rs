@@ -15,7 +15,8 @@ use crate::commands::lists::{List, Source, WatchOption, changes_of};
 use crate::commands::target::Target;
 use crate::show::escape::escaped;
 use crate::show::output::{
-    CommandError, Output, note, print, print_json, print_name, print_response, qualified,
+    CommandError, Output, confirm, counted_names, note, print, print_json, print_name,
+    print_response, qualified,
 };
 use crate::show::table::{Table, or_dash};
 use crate::supervise::shutdown;
@@ -44,6 +45,9 @@ enum SessionCommand {
     #[command(after_help = "Example: roster session keep-alive --ttl 10s --name worker-1")]
     KeepAlive(KeepAlive),
     /// Close a session: deregister its instances, release its locks and withdraw it from elections
+    ///
+    /// If the session has any of these, the command asks first, unless you give the session's full
+    /// id, which only its owner has.
     #[command(visible_alias = "revoke", after_help = "Example: roster session destroy 17")]
     Destroy(Destroy),
 }
@@ -101,6 +105,9 @@ struct KeepAlive {
 struct Destroy {
     /// Id of the session
     session: String,
+    /// Do not ask for confirmation
+    #[arg(short, long)]
+    yes: bool,
     #[command(flatten)]
     target: Target,
 }
@@ -284,7 +291,17 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 impl Destroy {
     async fn run(self) -> Result<(), CommandError> {
-        let call = Call::delete(session_path(&self.session, &[])?);
+        let path = session_path(&self.session, &[])?;
+        if !self.yes && session_number(&self.session) == self.session {
+            let session = self.target.client()?.send(Call::get(path.clone())).await?.json()?;
+            if let Some(attached) = describe_attached(&session) {
+                confirm(
+                    false,
+                    &format!("close session {}, and remove {attached}", session.session),
+                )?;
+            }
+        }
+        let call = Call::delete(path);
         let text = |SessionClosed { instances, revision, .. }| {
             let id = escaped(&self.session);
             format!(
@@ -293,4 +310,15 @@ impl Destroy {
         };
         self.target.send(call, &self.session, text).await
     }
+}
+
+/// Describes the instances, lock requests and candidacies of a session; `None` if it has none.
+fn describe_attached(session: &SessionView) -> Option<String> {
+    let instances = session.instances.iter().map(|it| qualified(&it.app, &it.id)).collect();
+    let locks = session.locks.iter().map(|it| it.name.clone()).collect();
+    let elections = session.elections.iter().map(|it| it.name.clone()).collect();
+    let kinds: [(&str, Vec<_>); 3] =
+        [("instance", instances), ("lock request", locks), ("election campaign", elections)];
+    let parts = kinds.iter().filter_map(|(noun, names)| counted_names(names.len(), noun, names));
+    Some(Vec::from_iter(parts).join(", ")).filter(|text| !text.is_empty())
 }

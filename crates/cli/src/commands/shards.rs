@@ -1,9 +1,10 @@
 //! `roster shards`: shard sets and the assignment of shards to workers.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use roster_client::{Call, Client, Error, Revision, path};
+use roster_client::{ApiResponse, Call, Client, Code, Error, Revision, path};
 use roster_registry::duration::Span;
+use roster_registry::limits::STATIC_SHARDS_MAX;
 use roster_registry::names::{AppName, InstanceId, ShardId};
 use roster_wire::assignment::{ReleaseBody, ReleaseView, Releasing, SetShardView, WorkerLine};
 use roster_wire::list::{SetShardList, ShardSetList, WorkerList};
@@ -11,7 +12,7 @@ use roster_wire::query::ListAssignmentsParams;
 use roster_wire::ring::Joiner;
 use roster_wire::scalar::Integer;
 use roster_wire::shard_set::{
-    JoiningWorker, MoveView, PlanBody, PlanView, ScalingBody, ScalingView, ShardSetBody,
+    ALL, JoiningWorker, MoveView, PlanBody, PlanView, ScalingBody, ScalingView, ShardSetBody,
     ShardSetChanged, ShardSetView, Shards as StaticShards,
 };
 use serde::de::DeserializeOwned;
@@ -21,9 +22,11 @@ use crate::commands::lists::{
     List as AllSets, Paging, Source, WatchOption, changes_of, each_page, show_and_watch,
 };
 use crate::commands::ring::joiner;
-use crate::commands::target::Target;
+use crate::commands::target::{Target, read_optional};
 use crate::show::escape::escaped;
-use crate::show::output::{CommandError, Output, note, print_json, print_response};
+use crate::show::output::{
+    CommandError, Output, confirm, counted, counted_names, note, print_json, print_response,
+};
 use crate::show::table::{Table, address, or_dash};
 
 #[derive(Debug, clap::Args)]
@@ -59,13 +62,14 @@ enum ShardsCommand {
         after_help = "Example: roster shards show polling"
     )]
     Get(WatchableSet),
-    /// Create a shard set, or replace all its settings
+    /// Create a shard set, or change its settings
     ///
     /// A shard set divides work among workers. The workers are the instances of the app named by
     /// --workers. Each instance of the apps named by --apps is one unit of work (a shard), for
     /// example a target to poll. Each shard is assigned to one worker, and is reassigned when that
     /// worker leaves. Workers get their shards through a client library or the HTTP API. If the set
-    /// already exists, omitted options are reset to their defaults.
+    /// already exists, omitted options keep their values, and the command asks before it deletes
+    /// shards or replaces the workers.
     ///
     /// With --shards, the shards are static names instead of instances, for example partitions,
     /// tenants or jobs. To add or remove shards, run this command again with the new count or list;
@@ -76,8 +80,10 @@ enum ShardsCommand {
     )]
     Create(Create),
     /// Delete a shard set without deregistering its workers or any other instances
+    ///
+    /// If workers hold shards, the command asks first.
     #[command(after_help = "Example: roster shards delete polling")]
-    Delete(Set),
+    Delete(Delete),
     /// Show how many workers are recommended for a shard set, and why
     ///
     /// This is only advice, for example for an autoscaler. The set must have been created with
@@ -92,6 +98,15 @@ struct Set {
     set: String,
     #[command(flatten)]
     target: Target,
+}
+
+#[derive(Debug, clap::Args)]
+struct Delete {
+    #[command(flatten)]
+    of: Set,
+    /// Do not ask for confirmation
+    #[arg(short, long)]
+    yes: bool,
 }
 
 #[derive(Debug, clap::Args)]
@@ -200,6 +215,12 @@ struct Create {
     /// --shards-per-worker [default: 5m]
     #[arg(long, value_name = "DURATION", requires = "shards_per_worker")]
     cooldown: Option<Span>,
+    /// If the set exists, reset the options that are not given to their defaults
+    #[arg(long)]
+    replace: bool,
+    /// Do not ask for confirmation
+    #[arg(short, long)]
+    yes: bool,
     #[command(flatten)]
     target: Target,
 }
@@ -225,7 +246,7 @@ impl Shards {
             ShardsCommand::Release(release) => release.run().await,
             ShardsCommand::Get(args) => args.get().await,
             ShardsCommand::Create(create) => create.run().await,
-            ShardsCommand::Delete(set) => set.delete().await,
+            ShardsCommand::Delete(delete) => delete.run().await,
             ShardsCommand::Scaling(args) => args.scaling().await,
         }
     }
@@ -350,13 +371,26 @@ fn sets_row(table: &mut Table, set: &ShardSetView) {
     ]);
 }
 
-impl Set {
-    async fn delete(self) -> Result<(), CommandError> {
-        let call = Call::delete(set_path(&self.set, &[])?);
+impl Delete {
+    async fn run(self) -> Result<(), CommandError> {
+        let Set { set, target } = &self.of;
+        let path = set_path(set, &[])?;
+        let name = escaped(set);
+        if !self.yes {
+            let ShardSetView { counts, .. } =
+                target.client()?.send(Call::get(path.clone())).await?.json()?;
+            if counts.assigned > 0 {
+                let shards = counted(counts.assigned, "shard");
+                confirm(
+                    false,
+                    &format!("delete shard set {name}, and take {shards} from workers"),
+                )?;
+            }
+        }
         let text = |ShardSetChanged { revision, .. }| {
-            format!("shard set {} was deleted at revision {revision}", escaped(&self.set))
+            format!("shard set {name} was deleted at revision {revision}")
         };
-        self.target.send(call, &self.set, text).await
+        target.send(Call::delete(path), set, text).await
     }
 }
 
@@ -560,13 +594,39 @@ fn released_text(target: &Target, released: &ReleaseView, requested: &[Releasing
 
 impl Create {
     async fn run(self) -> Result<(), CommandError> {
-        let call = Call::put(set_path(&self.set, &[])?).json(&self.body())?;
-        let response = self.target.client()?.send(call).await?;
+        let response = self.put(&self.target.client()?).await?;
         print_response(self.target.output, &response, &self.set, || {
             let ShardSetChanged { revision, .. } = response.json()?;
             let was = if response.status == 201 { "created" } else { "updated" };
             Ok(format!("shard set {} was {was} at revision {revision}", escaped(&self.set)))
         })
+    }
+
+    /// Creates or changes the set. The API resets omitted fields, so a change reads the set first,
+    /// and is repeated if another client has changed the set in between.
+    async fn put(&self, client: &Client) -> Result<ApiResponse, CommandError> {
+        let path = set_path(&self.set, &[])?;
+        loop {
+            let mut body = self.body();
+            let mut call = Call::put(path.clone());
+            match read_optional::<ShardSetView>(client, Call::get(path.clone())).await? {
+                None => call = call.if_absent(),
+                Some(current) => {
+                    if !self.replace {
+                        keep_omitted(&mut body, &current);
+                    }
+                    if let Some(loss) = loss(&body, &current) {
+                        let name = escaped(&self.set);
+                        confirm(self.yes, &format!("change shard set {name}, and {loss}"))?;
+                    }
+                    call = call.if_unchanged_since(current.revision);
+                }
+            }
+            match client.send(call.json(&body)?.idempotent()).await {
+                Err(e) if e.is(Code::ShardSetExists) || e.is(Code::PreconditionFailed) => {}
+                result => return Ok(result?),
+            }
+        }
     }
 
     fn body(&self) -> ShardSetBody {
@@ -592,5 +652,61 @@ impl Create {
             scaling,
             metadata: (!self.metadata.is_empty()).then(|| metadata.collect()),
         }
+    }
+}
+
+/// Fills the fields that `body` omits with the set's `current` values.
+fn keep_omitted(body: &mut ShardSetBody, current: &ShardSetView) {
+    body.copies = body.copies.or(Some(Integer(current.copies.into())));
+    if body.apps.is_some() && body.metadata.is_none() {
+        body.metadata = Some(current.metadata.clone());
+    }
+    if let Some(current) = &current.scaling {
+        let given = body.scaling.as_ref();
+        let shards_per_worker = given.and_then(|it| it.shards_per_worker);
+        body.scaling = Some(ScalingBody {
+            shards_per_worker: shards_per_worker.or(Some(Integer(current.shards_per_worker))),
+            min: given.and_then(|it| it.min).or(Some(Integer(current.min))),
+            max: given.and_then(|it| it.max).or(Some(Integer(current.max))),
+            cooldown: given.and_then(|it| it.cooldown).or(Some(current.cooldown)),
+        });
+    }
+}
+
+/// Describes the shards that would be deleted or taken from their workers if `body` replaced the
+/// set's `current` configuration. Returns `None` if there are none.
+fn loss(body: &ShardSetBody, current: &ShardSetView) -> Option<String> {
+    if current.counts.shards == 0 {
+        return None;
+    }
+    let mut losses = Vec::new();
+    let kept = BTreeSet::from_iter(static_shards(body.shards.as_ref()));
+    let mut deleted = static_shards(current.shards.as_ref());
+    deleted.retain(|shard| !kept.contains(shard));
+    losses.extend(counted_names(deleted.len(), "shard", &deleted).map(|it| format!("delete {it}")));
+    let apps = body.apps.as_deref().unwrap_or_default();
+    let mut dropped = current.apps.clone();
+    dropped.retain(|app| !apps.iter().any(|kept| kept == app || kept == ALL));
+    let dropped = counted_names(dropped.len(), "app", &dropped);
+    losses.extend(dropped.map(|apps| format!("delete the shards of {apps}")));
+    let mut filter = body.metadata.iter().flatten();
+    if filter.any(|(key, value)| current.metadata.get(key) != Some(value)) {
+        losses.push("delete the shards that do not match the new --metadata".into());
+    }
+    if body.workers.as_str() != current.workers && current.counts.assigned > 0 {
+        let shards = counted(current.counts.assigned, "shard");
+        losses.push(format!("take {shards} from the workers of {}", escaped(&current.workers)));
+    }
+    (!losses.is_empty()).then(|| losses.join(", and "))
+}
+
+fn static_shards(shards: Option<&StaticShards>) -> Vec<String> {
+    match shards {
+        None => Vec::new(),
+        // The nodes reject a larger count, so its names need not be listed.
+        Some(StaticShards::Count(Integer(count))) => {
+            (0..STATIC_SHARDS_MAX.min(*count)).map(|number| number.to_string()).collect()
+        }
+        Some(StaticShards::Names(names)) => names.iter().map(ToString::to_string).collect(),
     }
 }

@@ -3,7 +3,7 @@
 use std::io::{self, IsTerminal};
 
 use clap::ValueEnum;
-use roster_client::{ApiResponse, Call, Client, Error};
+use roster_client::{ApiResponse, Call, Client, Code, Error};
 use serde::de::DeserializeOwned;
 
 use crate::connect::connection::{Connection, ConnectionOptions};
@@ -153,5 +153,18 @@ impl Target {
             Err(other) => return Err(other),
         }
         Err(CommandError::AlreadyPrinted(error))
+    }
+}
+
+/// Reads an object. Returns `None` if it does not exist.
+pub(super) async fn read_optional<T: DeserializeOwned>(
+    client: &Client,
+    call: Call,
+) -> Result<Option<T>, Error> {
+    match client.send(call).await {
+        Ok(response) => response.json().map(Some),
+        Err(error) if error.code().is_some_and(Code::is_unknown_object) => Ok(None),
+        Err(error) if error.is(Code::NoRing) => Ok(None),
+        Err(error) => Err(error),
     }
 }

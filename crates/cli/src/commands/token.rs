@@ -1,17 +1,21 @@
 //! `roster token` and `roster whoami`. Token secrets are generated locally, and only the token's
 //! hash is sent to the cluster.
 
+use std::fs;
 use std::path::{Path, PathBuf};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use roster_client::{Call, Client, Error, Outcome, path};
+use roster_client::{Call, Client, Code, Error, Outcome, path};
 use roster_registry::access::Grant;
 use roster_registry::duration::Span;
 use roster_registry::names::TokenName;
 use roster_registry::quota::{Quota, Quotas};
+use roster_wire::query::{DeleteTokenParams, DryRunParams};
 use roster_wire::scalar::{Integer, Millis};
-use roster_wire::token::{SecretView, TokenBody, TokenChanged, TokenList, TokenView, WhoamiView};
+use roster_wire::token::{
+    NameList, PREFIX, SecretView, TokenBody, TokenChanged, TokenList, TokenView, WhoamiView,
+};
 use rustls::crypto::aws_lc_rs::default_provider;
 use sha2::{Digest, Sha256};
 
@@ -20,7 +24,9 @@ use crate::commands::target::Target;
 use crate::connect::connection::ConnectionOptions;
 use crate::files::{PRIVATE, StagedFile, rename_to_old};
 use crate::show::escape::escaped;
-use crate::show::output::{CommandError, Output, note, print, print_name, print_response};
+use crate::show::output::{
+    CommandError, Output, confirm, counted_names, note, print, print_name, print_response,
+};
 
 #[derive(Debug, clap::Args)]
 pub struct TokenCommands {
@@ -65,6 +71,9 @@ enum TokenCommand {
     Show(TokenRef),
     /// Replace the grants (permissions) of a token, or change its quotas; `roster token create
     /// --help` explains both
+    ///
+    /// The token's instances and locks that the new grants do not permit are removed; the command
+    /// lists them and asks first. Persistent instances stay.
     #[command(
         after_help = "Example: roster token update ci --grant 'join pay-*' --quota bytes=1GiB"
     )]
@@ -75,7 +84,11 @@ enum TokenCommand {
     #[command(after_help = "Example: roster token rotate ci --overlap 1h --out /etc/roster/token")]
     Rotate(Rotate),
     /// Revoke a token; its sessions and open watches end, and further requests are rejected
-    Revoke(TokenRef),
+    ///
+    /// The instances and locks of the token's sessions are removed; the command lists them and asks
+    /// first. Its persistent instances stay, unless you pass --delete-persistent.
+    #[command(after_help = "Example: roster token revoke ci")]
+    Revoke(Revoke),
 }
 
 #[derive(Debug, clap::Args)]
@@ -121,6 +134,24 @@ struct Update {
     /// quotas are unchanged
     #[arg(long = "quota", value_name = "NAME=LIMIT")]
     quotas: Vec<QuotaSetting>,
+    /// Do not ask for confirmation
+    #[arg(short, long)]
+    yes: bool,
+    #[command(flatten)]
+    target: Target,
+}
+
+#[derive(Debug, clap::Args)]
+struct Revoke {
+    /// Name of the token
+    name: TokenName,
+    /// Also remove the persistent instances that the token registered, for example because the
+    /// token has leaked
+    #[arg(long)]
+    delete_persistent: bool,
+    /// Do not ask for confirmation
+    #[arg(short, long)]
+    yes: bool,
     #[command(flatten)]
     target: Target,
 }
@@ -138,7 +169,7 @@ struct Rotate {
     #[arg(long, value_name = "DURATION|TIME")]
     expires: Option<String>,
     /// Write the token to this file instead of printing it. A new file is readable only by its
-    /// owner; an existing file is replaced and keeps its owner, group and mode
+    /// owner; a file with the old secret is replaced and keeps its owner, group and mode
     #[arg(long, value_name = "FILE")]
     out: Option<PathBuf>,
     #[command(flatten)]
@@ -180,10 +211,7 @@ impl TokenCommands {
             }
             TokenCommand::Update(update) => update.run().await,
             TokenCommand::Rotate(rotate) => rotate.run().await,
-            TokenCommand::Revoke(TokenRef { name, target }) => {
-                let text = |_: TokenChanged| format!("token {name} is revoked");
-                target.send(Call::delete(token_path(&name)?), name.as_str(), text).await
-            }
+            TokenCommand::Revoke(revoke) => revoke.run().await,
         }
     }
 }
@@ -243,7 +271,7 @@ impl Create {
 
 impl Update {
     async fn run(self) -> Result<(), CommandError> {
-        let Self { name, grants, quotas: settings, target } = &self;
+        let Self { name, grants, quotas: settings, yes, target } = &self;
         let client = target.client()?;
         let current = read(&client, name).await?;
         let text = if grants.is_empty() {
@@ -251,12 +279,66 @@ impl Update {
         } else {
             format!("token {name} now has these grants: {}", grant_strings(grants).join(", "))
         };
-        let grants = if grants.is_empty() { current.grants } else { grant_strings(grants) };
+        let grants = if grants.is_empty() { current.grants.clone() } else { grant_strings(grants) };
+        let lost = Vec::from_iter(current.grants.into_iter().filter(|it| !grants.contains(it)));
         let quotas = quotas::changed(current.quotas, settings);
         let body = token_body(&grants, quotas, Some(&current.note));
         let call = Call::put(token_path(name)?).if_unchanged_since(current.revision).json(&body)?;
-        target.send(call, name.as_str(), |_: TokenChanged| text.clone()).await
+        if lost.is_empty() {
+            return target.send(call, name.as_str(), |_: TokenChanged| text).await;
+        }
+        let action = format!("take the grants {} from token {name}", escaped(&lost.join(", ")));
+        let effects = confirm_revocation(&client, &call, &action, *yes).await?;
+        target.send(call, name.as_str(), |_: TokenChanged| text + &effects).await
     }
+}
+
+impl Revoke {
+    async fn run(self) -> Result<(), CommandError> {
+        let Self { name, delete_persistent, yes, target } = self;
+        let call =
+            Call::delete(token_path(&name)?).params(&DeleteTokenParams { delete_persistent })?;
+        let action = format!("revoke token {name}");
+        let effects = confirm_revocation(&target.client()?, &call, &action, yes).await?;
+        let text = |_: TokenChanged| format!("token {name} is revoked{effects}");
+        target.send(call, name.as_str(), text).await
+    }
+}
+
+/// Finds out what `call` would take from a token, and asks for confirmation if it removes instances
+/// or locks. `action` describes the call. Returns the lines to print after it has succeeded.
+async fn confirm_revocation(
+    client: &Client,
+    call: &Call,
+    action: &str,
+    yes: bool,
+) -> Result<String, CommandError> {
+    let effects = match client.send(call.clone().params(&DryRunParams { dry_run: true })?).await {
+        Ok(response) => response.json::<TokenChanged>()?.dry_run.unwrap_or_default(),
+        // Nodes of version 0.1 have no dry run.
+        Err(error) if error.is(Code::UnknownField) => {
+            let removed = "the instances and locks that depend on that, also persistent instances";
+            confirm(yes, &format!("{action}, and remove {removed}"))?;
+            return Ok(String::new());
+        }
+        Err(error) => return Err(error.into()),
+    };
+    let describe = |list: &NameList, noun| counted_names(list.count, noun, &list.names);
+    let instances = describe(&effects.removed_instances, "instance");
+    let locks = describe(&effects.locks, "lock request");
+    let removed = Vec::from_iter(instances.into_iter().chain(locks)).join(" and ");
+    let mut lines = String::new();
+    if !removed.is_empty() {
+        confirm(yes, &format!("{action}, and remove {removed}"))?;
+        lines += &format!("\nremoved: {removed}");
+    }
+    if let Some(kept) = describe(&effects.kept_instances, "persistent instance") {
+        lines += &format!("\nkept: {kept}; `roster instance deregister` removes one");
+    }
+    if let Some(hosts) = describe(&effects.hosts, "host") {
+        lines += &format!("\nreleased to the next token that runs an agent there: {hosts}");
+    }
+    Ok(lines)
 }
 
 impl Rotate {
@@ -277,6 +359,7 @@ impl Rotate {
             }
             last => last.and_then(lifetime).map(|lifetime| lifetime.to_string()),
         };
+        out.as_deref().map_or(Ok(()), |file| require_file_of(name, file))?;
         let token = NewToken::new(name, out.as_deref(), true)?;
         let body = TokenBody {
             sha256: Some(token.sha256().into()),
@@ -287,6 +370,20 @@ impl Rotate {
         let call = Call::put(token_path(name)?).if_unchanged_since(current.revision);
         token.register(&client, call.json(&body)?).await
     }
+}
+
+/// Fails if `file` contains anything but a secret of the token `name`, which would be lost when the
+/// file is replaced.
+fn require_file_of(name: &TokenName, file: &Path) -> Result<(), CommandError> {
+    let content = if file.is_file() { fs::read(file).unwrap_or_default() } else { Vec::new() };
+    let content = content.trim_ascii();
+    if content.is_empty() || content.starts_with(format!("{PREFIX}{name}_").as_bytes()) {
+        return Ok(());
+    }
+    Err(CommandError::Failed(format!(
+        "{} contains something other than token {name}; choose another file, or delete it first",
+        file.display()
+    )))
 }
 
 async fn read(client: &Client, name: &TokenName) -> Result<TokenView, Error> {

@@ -366,7 +366,7 @@ impl Fleet {
     /// Returns shell commands with which the user can delete the demo's objects by hand, as
     /// [`Fleet::clean_up`] would.
     pub fn cleanup_commands(&self) -> String {
-        let mut commands = vec![format!("roster shards delete {}", self.set())];
+        let mut commands = vec![format!("roster shards delete {} --yes", self.set())];
         let apps = self.apps();
         commands.extend(apps.iter().map(|app| format!("roster app delete {app} --cascade --yes")));
         commands.join("; ")

@@ -195,6 +195,10 @@ pub(crate) const CONFLICT: u8 = 4;
 /// later may help.
 const UNAVAILABLE: u8 = 5;
 
+/// Exit code: a drain or maintenance would leave an app with too few healthy instances, and was not
+/// applied.
+pub(crate) const BELOW_MIN_AVAILABLE: u8 = 6;
+
 /// Returns whether `error` means that the cluster is temporarily unavailable, for example because
 /// it has no leader.
 pub(crate) fn is_unavailable(error: &Error) -> bool {
@@ -210,6 +214,9 @@ fn code_of(error: &Error) -> u8 {
         | Error::NotRoster { .. }
         | Error::Compacted { .. }
         | Error::TooLarge { .. } => FAILED,
+        _ if error.is(Code::BelowMinAvailable) || error.is(Code::TooFewInstances) => {
+            BELOW_MIN_AVAILABLE
+        }
         Error::Rejected(problem) => match problem.status {
             400 => USAGE,
             404 => NOT_FOUND,
@@ -301,6 +308,30 @@ pub(crate) fn confirm(yes: bool, what: &str) -> Result<(), CommandError> {
         "y" | "yes" => Ok(()),
         _ => Err(CommandError::PartlyRejected("cancelled; nothing was changed")),
     }
+}
+
+/// Rewrites a query parameter in the API's error message, such as `?force=true`, to the flag that
+/// the user has to type.
+pub(crate) fn with_flag(mut error: Error, parameter: &str) -> Error {
+    if let Error::Rejected(problem) = &mut error {
+        let flag = format!("--{parameter}");
+        problem.detail = problem.detail.replace(&format!("?{parameter}=true"), &flag);
+    }
+    error
+}
+
+/// Formats a number of objects, such as `1 instance` or `3 instances`.
+pub(crate) fn counted(count: usize, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
+}
+
+/// Formats a number of objects with the first few of their names, such as `2 instances (pay/a,
+/// pay/b)`. Returns `None` if there are none.
+pub(crate) fn counted_names(count: usize, noun: &str, names: &[String]) -> Option<String> {
+    const NAMES_MAX: usize = 10;
+    let shown = &names[..names.len().min(NAMES_MAX)];
+    let more = if count > shown.len() { ", …" } else { "" };
+    (count > 0).then(|| format!("{} ({}{more})", counted(count, noun), escaped(&shown.join(", "))))
 }
 
 /// Prints a message for the user to standard error. A closed stderr is ignored.

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use roster_api::reads::background::YieldTimer;
 use roster_registry::catalog::Catalog;
 use roster_registry::events::Event;
-use roster_registry::names::HostName;
+use roster_registry::names::{HostName, InstanceKey};
 use roster_wire::consul::{CheckEntry, Indexes, MemberEntry, NodeEntry, NodeServices, Service};
 use roster_wire::host::HostLine;
 
@@ -21,11 +21,30 @@ use crate::discovery::{Apps, push_item};
 /// A host, and the Consul index of the last change to its agents.
 type Host = (HostLine, u64);
 
+/// Returns a host, unless it has no agent or its name is that of an external node.
 fn host(catalog: &Catalog, apps: &Apps, name: &HostName) -> Option<Host> {
     let is_shown = matches!(apps, Apps::Readable(names) if names.is_all())
         || catalog.instances_on(name).any(|key| apps.covers(&key.app));
     let changed = catalog.agents_on(name).map(|(_, session)| session.touched).max()?;
-    is_shown.then(|| (HostLine::new(catalog, name), Indexes::of(catalog).index(changed)))
+    (is_shown && external_service_of_owner(catalog, name).is_none())
+        .then(|| (HostLine::new(catalog, name), Indexes::of(catalog).index(changed)))
+}
+
+/// Returns the service that has the details of an external node: the oldest one of the token that
+/// owns the name. Returns `None` if the owner runs an agent under that name.
+fn external_service_of_owner(catalog: &Catalog, name: &HostName) -> Option<InstanceKey> {
+    let (session, _) = catalog.session_of_owner(name)?;
+    catalog.instances_of_session(session).next().filter(|_| catalog.host_details(name).is_none())
+}
+
+fn service<'a>(cluster: Cluster<'a>, key: &InstanceKey) -> Option<Service<'a>> {
+    let (name, app) = cluster.catalog.app_entry(&key.app)?;
+    let (id, instance) = app.instances.get_key_value(&key.id)?;
+    cluster.service((name, id), instance)
+}
+
+fn external_node<'a>(cluster: Cluster<'a>, name: &HostName) -> Option<Service<'a>> {
+    service(cluster, &external_service_of_owner(cluster.catalog, name)?)
 }
 
 async fn hosts(catalog: &Catalog, apps: &Apps) -> Vec<Host> {
@@ -48,7 +67,7 @@ pub(super) async fn encode_members(cluster: Cluster<'_>, apps: &Apps) -> Bytes {
 
 /// Encodes the list of Consul nodes, without duplicates. Each Roster host is listed as a node. An
 /// instance that does not belong to one of these hosts also adds a node. If instances in several
-/// apps have the same node name, the node's details come from the first app.
+/// apps have the same node name, the node's details come from its owner, or else from the first app.
 pub(super) async fn encode_nodes(cluster: Cluster<'_>, apps: &Apps) -> Vec<Bytes> {
     let Cluster { catalog, datacenter } = cluster;
     let hosts = hosts(catalog, apps).await;
@@ -62,7 +81,8 @@ pub(super) async fn encode_nodes(cluster: Cluster<'_>, apps: &Apps) -> Vec<Bytes
     for (name, app) in apps.of(catalog) {
         let _ = timer.maybe_yield().await;
         let new = cluster.services_of(name, app).filter(|one| seen.insert(one.node));
-        lists.push(list::<NodeEntry<'_>>(new));
+        let of_owner = |one: &Service<'_>| external_node(cluster, &one.node.parse().ok()?);
+        lists.push(list::<NodeEntry<'_>>(new.map(|one| of_owner(&one).unwrap_or(one))));
     }
     lists
 }
@@ -79,31 +99,34 @@ pub(super) fn may_be_on(event: &Event, node: &HostName) -> bool {
     id[id.len().saturating_sub(node.len())..].eq_ignore_ascii_case(node)
 }
 
-/// The result of looking up a Consul node: the node's host and services. Both are empty if no such
-/// node was found.
+/// The result of looking up a Consul node. All parts are empty if no such node was found.
 pub(super) struct Node<'a> {
     host: Option<Host>,
+    /// The service that has the details of a node that is no host.
+    details: Option<Service<'a>>,
     services: Vec<Service<'a>>,
     datacenter: &'a str,
 }
 
 impl<'a> Node<'a> {
-    /// Looks up a Consul node by name, ignoring case. First looks for a Roster host with that name.
-    /// If there is no such host, scans all instances for a matching Consul node name.
+    /// Looks up a Consul node by name, ignoring case. If the name is that of a host or an external
+    /// node, only its owner determines the address (invariant S27). Otherwise, scans all instances
+    /// for a matching Consul node name.
     pub async fn find(cluster: Cluster<'a>, apps: &'a Apps, name: &HostName) -> Self {
         let Cluster { catalog, datacenter } = cluster;
-        let matches_name = |other: &str| other.eq_ignore_ascii_case(name.as_str());
-        let in_other_case = || catalog.hosts_after(None).find(|it| matches_name(it.as_str()));
-        let name = catalog.known_host(name).ok().map(|()| name).or_else(in_other_case);
-        if let Some(name) = name {
-            let services = catalog.instances_on(name).filter_map(|key| {
-                let (name, app) = catalog.app_entry(&key.app).filter(|_| apps.covers(&key.app))?;
-                let (id, instance) = app.instances.get_key_value(&key.id)?;
-                cluster.service((name, id), instance)
-            });
+        let matches_name = |it: &Service<'_>| it.node.eq_ignore_ascii_case(name.as_str());
+        if catalog.is_name_in_use(name) || catalog.known_host(name).is_ok() {
+            let users = || catalog.users_of_host(name);
+            let keys = users().flat_map(|(session, _)| catalog.instances_of_session(session));
+            let keys = keys.filter(|key| apps.covers(&key.app));
+            let services = keys.filter_map(|key| service(cluster, &key)).filter(matches_name);
+            let services = Vec::from_iter(services);
+            let first_agent = || users().find_map(|(_, session)| session.host());
+            let agent = catalog.host_details(name).or_else(first_agent);
             return Self {
-                host: host(catalog, apps, name),
-                services: services.filter(|it| matches_name(it.node)).collect(),
+                host: agent.and_then(|agent| host(catalog, apps, &agent.name)),
+                details: external_node(cluster, name).filter(|_| !services.is_empty()),
+                services,
                 datacenter,
             };
         }
@@ -111,12 +134,12 @@ impl<'a> Node<'a> {
         let mut services = Vec::new();
         for (name, app) in apps.of(catalog) {
             let _ = timer.maybe_yield().await;
-            services.extend(cluster.services_of(name, app).filter(|it| matches_name(it.node)));
+            services.extend(cluster.services_of(name, app).filter(matches_name));
         }
         // The oldest instance determines the address, so a new instance cannot take over a DNS
         // name.
         services.sort_by_key(|it| it.member.instance.incarnation);
-        Self { host: None, services, datacenter }
+        Self { host: None, details: services.first().copied(), services, datacenter }
     }
 
     pub fn encode(&self) -> Bytes {
@@ -124,7 +147,7 @@ impl<'a> Node<'a> {
             .host
             .as_ref()
             .map(|(host, index)| NodeEntry::of_host(host, *index, self.datacenter));
-        let node = of_host.or_else(|| self.services.first().map(|first| (*first).into()));
+        let node = of_host.or_else(|| self.details.map(NodeEntry::from));
         let mut json = Vec::new();
         push_item(&mut json, &node.map(|node| NodeServices::new(node, &self.services)));
         json.into()

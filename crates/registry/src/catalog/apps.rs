@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use roster_probes::sometimes;
 
+use super::availability::check_budgets;
 use super::{App, AppRecord, ApplyResult, At, Catalog, State};
 use crate::command::{
     AppPolicy, ClearOverride, Condition, DeleteApp, OverrideState, Put, PutApp, PutOverride,
@@ -55,6 +56,7 @@ impl Catalog {
             empty_since_ms: Some(self.clock.cluster_ms),
             documents_changed: Revision(0),
             token: self.touched.author.clone(),
+            recent_size: None,
         };
         self.insert_app(name.clone(), record);
     }
@@ -118,16 +120,26 @@ impl Catalog {
         }
     }
 
+    /// Checks that the app of an override exists. A drain also needs a live instance.
+    pub fn check_override_target(&self, c: &PutOverride) -> Result<(), Rejection> {
+        match c.state {
+            OverrideState::Draining => self.live(&c.key, None).map(drop),
+            OverrideState::Maintenance => self.known_app(&c.key.app).map(drop),
+        }
+    }
+
     pub(super) fn put_override(
         &mut self,
         at: At,
         c: &PutOverride,
         events: &mut Vec<Event>,
     ) -> ApplyResult<()> {
-        self.known_app(&c.key.app)?;
-        if c.state == OverrideState::Draining {
-            self.live(&c.key, None)?;
+        self.check_override_target(c)?;
+        let has_budget = self.known_app(&c.key.app)?.record.policy.min_available.is_some();
+        if has_budget && !c.force {
+            check_budgets(&self.disruption_of_instance(&c.key))?;
         }
+        self.remember_size(&c.key.app);
         let before = self.state_of(&c.key);
         let value = self.new_override(at, c.state, &c.reason, c.expires_in_ms);
         self.insert_override(c.key.clone(), value);
@@ -147,7 +159,7 @@ impl Catalog {
         let ends_drain_of_host = self.has_drain_of_host(&c.key);
         if self.remove_override(&c.key).is_some() {
             if !ends_drain_of_host {
-                self.fall_back_to_host(&c.key);
+                self.inherit_drain_of_live(&c.key);
             }
             self.override_changed(at, &c.key, before, &c.reason, events);
         }
@@ -159,17 +171,8 @@ impl Catalog {
         let before = self.state_of(key);
         sometimes!("an override expired");
         self.remove_override(key);
-        self.fall_back_to_host(key);
+        self.inherit_drain_of_live(key);
         self.override_changed(at, key, before, "", events);
-    }
-
-    /// Marks an instance as draining (out of service) if its whole host is being drained. Called
-    /// when the instance's override ends. An override is a state that an operator has set for a
-    /// single instance.
-    fn fall_back_to_host(&mut self, key: &InstanceKey) {
-        if let Some(session) = self.instance(key).map(|live| live.session) {
-            self.inherit_drain(key, session);
-        }
     }
 
     /// Updates the ring and the shard sets after an instance's override (`draining` or

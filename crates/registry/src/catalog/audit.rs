@@ -45,6 +45,9 @@ impl Catalog {
             }
             Command::DrainHost(c) => (c.host.to_smolstr(), "drained this host".into()),
             Command::ResumeHost(c) => (c.host.to_smolstr(), "resumed this host".into()),
+            Command::TransferHost(c) => {
+                (c.host.to_smolstr(), format_smolstr!("transferred this host to token {}", c.owner))
+            }
             Command::SetVoters(c) => {
                 ("cluster".into(), format_smolstr!("set the number of voters to {}", c.count))
             }

@@ -146,6 +146,7 @@ impl CatalogBuilder {
             Record::HostDrain { host, value } => {
                 catalog.set_host_drain(&host, Some(value)).is_none()
             }
+            Record::Host(value) => catalog.insert_host_record(value).is_none(),
             Record::CachedResponse { key, part, value } => {
                 catalog.insert_cached_response(key, part, value).is_none()
             }
@@ -238,6 +239,7 @@ impl CatalogBuilder {
         };
         catalog.remove_persistent_workers();
         catalog.agents = catalog.recomputed_agents();
+        catalog.host_users = catalog.recomputed_host_users();
         catalog.ledger = catalog.recomputed_ledger();
         catalog
     }

@@ -1,18 +1,25 @@
-//! Tracks hosts. A host is not stored as a record. It exists as long as an agent on the host has an
-//! open session.
+//! Tracks hosts. A host is listed as long as an agent on the host has an open session.
+//! `host_owners.rs` describes what is remembered after that.
 //!
 //! An operator can drain a host to take its instances out of service. The drain is stored, so that
 //! it survives a reboot of the host. It is also copied to each instance on the host, where it
 //! overrides the instance's reported state.
+//!
+//! The instances on a host are those of its agents, and the *self-registered* ones: instances
+//! without an agent that give the host's name or address as their own.
 
+use std::net::IpAddr;
 use std::ops::Bound::{Excluded, Unbounded};
 
 use imbl::OrdSet;
 use roster_probes::sometimes;
 
+use super::availability::check_budgets;
 use super::{ApplyResult, At, Catalog, Override, Session};
 use crate::command::{DrainHost, OpenSession, OverrideState, Rejection, ResumeHost};
 use crate::events::Event;
+use crate::instance_profile::PackedProfile;
+use crate::limits::HOSTS_PER_ADDRESS_MAX;
 use crate::names::{HostName, InstanceKey, SessionId, TokenName};
 
 /// Maximum number of sessions to search on one host. The search happens when an agent tries to
@@ -54,14 +61,52 @@ impl Catalog {
         self.agents_on(host).flat_map(|(session, _)| self.instances_of_session(session))
     }
 
+    /// Returns the instances that a drain of the host applies to: those of its agents, followed by
+    /// the self-registered ones. Scans all instances.
+    pub fn instances_to_drain(&self, host: &HostName) -> Vec<InstanceKey> {
+        let mut keys = Vec::from_iter(self.instances_on(host));
+        let address = self.host_address(host);
+        for (name, app) in &self.apps {
+            for (id, live) in &app.instances {
+                if self.gives_host(&live.profile, host, address) && !self.is_of_agent(live.session)
+                {
+                    keys.push(InstanceKey::new(name.clone(), id.clone()));
+                }
+            }
+        }
+        keys
+    }
+
+    /// Returns whether an instance gives the name of `host`, or its `address` without the name of
+    /// another host. A loopback address identifies no host.
+    fn gives_host(&self, profile: &PackedProfile, host: &HostName, address: &str) -> bool {
+        let gives_address = || {
+            profile.ip() == address
+                && address.parse().is_ok_and(|ip: IpAddr| !ip.is_loopback() && !ip.is_unspecified())
+                && !HostName::new(profile.hostname()).is_ok_and(|it| self.is_name_of_host(&it))
+        };
+        self.has_safeguards()
+            && (profile.hostname().eq_ignore_ascii_case(host.as_str()) || gives_address())
+    }
+
+    fn is_name_of_host(&self, name: &HostName) -> bool {
+        self.host_records.get(name).is_some() || self.host_details(name).is_some()
+    }
+
+    fn is_of_agent(&self, session: SessionId) -> bool {
+        self.session(session).is_some_and(|it| it.host().is_some())
+    }
+
     pub fn host_drain(&self, host: &HostName) -> Option<&Override> {
         self.host_drains.get(host)
     }
 
-    /// Checks that the host exists. A host exists if an agent on it has an open session, or if an
-    /// operator has drained the host (taken it out of service).
+    /// Checks that the host exists: an agent on it has an open session, an operator has drained it,
+    /// or its owner is still remembered.
     pub fn known_host(&self, host: &HostName) -> Result<(), Rejection> {
-        let is_known = self.host_drains.contains_key(host) || self.agents_on(host).next().is_some();
+        let is_known = self.host_drains.contains_key(host)
+            || self.agents_on(host).next().is_some()
+            || self.host_records.get(host).is_some_and(|record| record.name == *host);
         if is_known { Ok(()) } else { Err(Rejection::UnknownHost(host.clone())) }
     }
 
@@ -73,14 +118,15 @@ impl Catalog {
     /// the restored sessions.
     pub fn resumed_by(&self, c: &OpenSession, author: Option<&TokenName>) -> Option<SessionId> {
         let host = c.host.as_deref()?;
+        let name = self.stored_host_name(&host.name);
         let is_match = |(_, session): &(SessionId, &Session)| {
             (session.name(), session.token.as_ref()) == (&c.name, author)
                 && session
                     .host()
-                    .is_some_and(|it| (&it.name, &it.address) == (&host.name, &host.address))
+                    .is_some_and(|it| (&it.name, &it.address) == (&name, &host.address))
         };
         let earlier = c.resumes.and_then(|id| Some((id, self.session(id)?)));
-        let oldest = self.agents_on(&host.name).take(RESTORED_AGENTS_MAX);
+        let oldest = self.agents_on(&name).take(RESTORED_AGENTS_MAX);
         let restored = oldest.filter(|(_, session)| session.touched == self.clock.began_after);
         earlier.into_iter().chain(restored).find(is_match).map(|(id, _)| id)
     }
@@ -97,10 +143,20 @@ impl Catalog {
         events: &mut Vec<Event>,
     ) -> ApplyResult<()> {
         self.known_host(&c.host)?;
+        let keys = self.instances_to_drain(&c.host);
+        let disruptions = self.disruption_of_host(&keys);
+        if !c.force {
+            check_budgets(&disruptions)?;
+        }
+        disruptions.iter().for_each(|it| self.remember_size(&it.app));
+        self.remember_host(&c.host);
         let value = self.new_override(at, OverrideState::Draining, &c.reason, None);
-        for key in Vec::from_iter(self.instances_on(&c.host)) {
+        for key in self.instances_drained_with(&c.host) {
+            self.insert_override(key, value.clone());
+        }
+        for key in keys {
             let before = self.state_of(&key);
-            if self.override_of(&key).is_none() || self.has_drain_of_host(&key) {
+            if self.override_of(&key).is_none() {
                 self.insert_override(key.clone(), value.clone());
             }
             self.override_changed(at, &key, before, &c.reason, events);
@@ -116,20 +172,40 @@ impl Catalog {
         events: &mut Vec<Event>,
     ) -> ApplyResult<()> {
         self.known_host(&c.host)?;
-        let drained = self.instances_on(&c.host).filter(|key| self.has_drain_of_host(key));
-        for key in Vec::from_iter(drained) {
+        let drained = self.instances_drained_with(&c.host);
+        self.set_host_drain(&c.host, None);
+        for key in drained {
             let before = self.state_of(&key);
             self.remove_override(&key);
+            // Another drained host may have the same address.
+            self.inherit_drain_of_live(&key);
             self.override_changed(at, &key, before, "", events);
         }
-        self.set_host_drain(&c.host, None);
         Ok(())
     }
 
-    /// Drains the instance (takes it out of service) if `session` belongs to a host that is being
-    /// drained. Does nothing if the instance already has an override (a state set by an operator).
-    pub(super) fn inherit_drain(&mut self, key: &InstanceKey, session: SessionId) {
-        if let Some(drain) = self.drain_of_session(session).cloned()
+    /// Returns the instances whose override is a copy of the host's drain. Self-registered ones are
+    /// found by that copy, because their address or the host's may have changed since the drain.
+    fn instances_drained_with(&self, host: &HostName) -> Vec<InstanceKey> {
+        let Some(drain) = self.host_drain(host) else { return Vec::new() };
+        let of_agents = self.instances_on(host).filter(|key| self.override_of(key) == Some(drain));
+        let is_self_registered = |key: &&InstanceKey| {
+            self.has_safeguards()
+                && self.instance(key).is_some_and(|live| !self.is_of_agent(live.session))
+        };
+        let copies = self.overrides.iter().filter(|(_, it)| *it == drain).map(|(key, _)| key);
+        of_agents.chain(copies.filter(is_self_registered).cloned()).collect()
+    }
+
+    /// Drains an instance if its host is drained. Does nothing if the instance already has an
+    /// override (a state set by an operator).
+    pub(super) fn inherit_drain(
+        &mut self,
+        key: &InstanceKey,
+        session: SessionId,
+        profile: &PackedProfile,
+    ) {
+        if let Some(drain) = self.drain_of_host_of(session, profile).cloned()
             && self.override_of(key).is_none()
         {
             sometimes!("an instance inherited the drain of its host");
@@ -137,18 +213,38 @@ impl Catalog {
         }
     }
 
+    /// Like [`Self::inherit_drain`], for an instance that is already stored.
+    pub(super) fn inherit_drain_of_live(&mut self, key: &InstanceKey) {
+        if let Some(live) = self.instance(key).cloned() {
+            self.inherit_drain(key, live.session, &live.profile);
+        }
+    }
+
     /// Returns whether an instance is draining (being taken out of service) because its whole host
     /// is being drained.
     pub(super) fn has_drain_of_host(&self, key: &InstanceKey) -> bool {
-        let drain = self.instance(key).and_then(|live| self.drain_of_session(live.session));
+        let live = self.instance(key);
+        let drain = live.and_then(|live| self.drain_of_host_of(live.session, &live.profile));
         drain.is_some() && drain == self.override_of(key)
     }
 
-    fn drain_of_session(&self, session: SessionId) -> Option<&Override> {
+    /// Returns the drain of the host on which the instance with this session and profile runs.
+    fn drain_of_host_of(&self, session: SessionId, profile: &PackedProfile) -> Option<&Override> {
         if self.host_drains.is_empty() {
             return None;
         }
-        self.host_drain(&self.session(session)?.host()?.name)
+        if let Some(host) = self.session(session)?.host() {
+            return self.host_drain(&host.name);
+        }
+        let named = HostName::new(profile.hostname()).ok();
+        let in_other_case = named.as_ref().and_then(|name| self.host_records.get(name));
+        let at_address = self.host_records.at(profile.ip()).take(HOSTS_PER_ADDRESS_MAX);
+        let records = in_other_case.into_iter().chain(at_address);
+        let mut candidates = named.iter().chain(records.map(|record| &record.name));
+        candidates.find_map(|host| {
+            let drain = self.host_drain(host)?;
+            self.gives_host(profile, host, self.host_address(host)).then_some(drain)
+        })
     }
 
     pub(super) fn recomputed_agents(&self) -> OrdSet<(HostName, SessionId)> {

@@ -52,7 +52,8 @@ impl Catalog {
         // A session cannot switch between persistent (no lease) and leased during its lifetime.
         let keeps_kind = |live: &Instance| {
             let is_persistent = self.session(live.session).is_some_and(Session::is_persistent);
-            is_persistent == (ttl_ms == TTL_MS_PERSISTENT)
+            let keeps_ttl = c.ttl_ms.is_none() && self.has_safeguards();
+            keeps_ttl || is_persistent == (ttl_ms == TTL_MS_PERSISTENT)
         };
         let stays = live.as_ref().filter(|live| {
             !is_restored
@@ -124,8 +125,8 @@ impl Catalog {
         self.store_renewed_session(at, session, value, events);
         if !is_private {
             self.attach_to_session(session, &c.key);
-            self.inherit_drain(&c.key, session);
         }
+        self.inherit_drain(&c.key, session, &c.profile);
         let instance = Instance {
             profile: c.profile,
             session,

@@ -249,6 +249,7 @@ impl Restorer {
             Record::HostDrain { host, value } => {
                 Record::HostDrain { host, value: Override { revision, ..value } }
             }
+            Record::Host(value) => Record::Host(value),
             Record::Token { .. } if !self.restore.keeps_tokens => return None,
             Record::Token { name, value } => {
                 let value = Token { revision, restricted_at: revision, ..Token::clone(&value) };

@@ -3,7 +3,7 @@
 
 use roster_probes::sometimes;
 
-use super::{ApplyResult, At, Catalog};
+use super::{ApplyResult, At, Catalog, Host};
 use crate::command::{
     CloseSession, Evict, OpenSession, Rejection, Removed, SessionOpened, SessionsChanged,
 };
@@ -27,7 +27,9 @@ impl Catalog {
         let session = resumed.unwrap_or_else(|| self.next_session());
         let ttl_ms = c.ttl_ms.unwrap_or(TTL_MS_DEFAULT);
         let value = self.sessions.get(&session).cloned().unwrap_or_default();
-        let mut value = value.named(c.name.clone(), c.host.as_deref().cloned());
+        let host = c.host.as_deref();
+        let host = host.map(|it| Host { name: self.stored_host_name(&it.name), ..it.clone() });
+        let mut value = value.named(c.name.clone(), host);
         value.set_ttl_ms(ttl_ms);
         value.touched = at.revision;
         value.token.clone_from(&self.touched.author);
@@ -80,6 +82,7 @@ impl Catalog {
         reason: &Reason,
         events: &mut Vec<Event>,
     ) -> u64 {
+        self.remember_host_of(session);
         let keys: Vec<_> = self.instances_of_session(session).collect();
         for key in &keys {
             self.end_instance(at, key, reason, events);

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use imbl::{OrdMap, OrdSet};
 
 use super::{
-    App, AppRecord, CachedResponse, Catalog, Counts, Document, Instance, Override, Record, Session,
-    ShardSet, ShardSetRecord, StateHash, Timer,
+    App, AppRecord, CachedResponse, Catalog, Counts, Document, HostRecord, Instance, Override,
+    Record, Session, ShardSet, ShardSetRecord, StateHash, Timer,
 };
 use crate::access::{Access, SessionKey, Token};
 use crate::command::ShardSetConfig;
@@ -128,6 +128,10 @@ impl Catalog {
             "an incarnation keeps its session"
         );
         self.instances += u64::from(old.is_none());
+        if let Some(user) = old.and_then(|old| self.external_service_key(&key.id, &old)) {
+            self.host_users.remove(&user);
+        }
+        self.host_users.extend(self.external_service_key(&key.id, &inserted.instance));
         self.charge_session(session, old_size, size);
         Some(inserted)
     }
@@ -147,6 +151,9 @@ impl Catalog {
         self.charge_session(old.session, size, Usage::default());
         self.hash.subtract_instance(key, &old);
         self.held.remove(&(old.session, key.clone()));
+        if let Some(user) = self.external_service_key(&key.id, &old) {
+            self.host_users.remove(&user);
+        }
         self.instances -= 1;
         Some(old)
     }
@@ -312,9 +319,11 @@ impl Catalog {
         let size = Usage::of_session(&session);
         let host = session.host().map(|host| host.name.clone());
         let old = self.sessions.insert(id, session);
-        match &old {
-            Some(old) => self.hash.subtract_session(id, old),
-            None => self.agents.extend(host.map(|host| (host, id))),
+        if let Some(old) = &old {
+            self.hash.subtract_session(id, old);
+        } else if let Some(host) = host {
+            self.host_users.insert((host.folded(), id));
+            self.agents.insert((host, id));
         }
         let old_size = old.as_ref().map(Usage::of_session).unwrap_or_default();
         if old_size != size {
@@ -347,6 +356,7 @@ impl Catalog {
         self.charge(old.token.as_ref(), Usage::of_session(&old), Usage::default());
         if let Some(host) = old.host() {
             self.agents.remove(&(host.name.clone(), id));
+            self.host_users.remove(&(host.name.folded(), id));
         }
         if old.suspect {
             self.count_suspect(id, false);
@@ -394,6 +404,25 @@ impl Catalog {
             self.host_drains.insert(host.clone(), value);
         }
         old
+    }
+
+    /// Stores the record of a host, and returns the record that it replaces. Records count towards
+    /// the size of the state, but not against a quota: a token cannot delete them to make room.
+    pub(super) fn insert_host_record(&mut self, record: HostRecord) -> Option<HostRecord> {
+        let old = self.remove_host_record(&record.name);
+        self.hash.add(kind::HOST, &(), &record);
+        self.charge(None, Usage::default(), Usage::of_host_record(&record));
+        self.due.insert((record.expires_at_ms, Timer::Host(record.name.folded())));
+        self.host_records.insert(record);
+        old
+    }
+
+    pub(super) fn remove_host_record(&mut self, host: &HostName) -> Option<HostRecord> {
+        let old = self.host_records.remove(host)?;
+        self.hash.subtract(kind::HOST, &(), &old);
+        self.charge(None, Usage::of_host_record(&old), Usage::default());
+        self.due.remove(&(old.expires_at_ms, Timer::Host(old.name.folded())));
+        Some(old)
     }
 
     /// Stores an operator's decision to allow or suspend evictions, for all apps or for a single
@@ -614,6 +643,7 @@ impl Catalog {
             .chain(preserved_scopes)
             .chain(eviction_overrides)
             .chain(host_drains)
+            .chain(self.host_records.all().cloned().map(Record::Host))
             .chain(cached)
             .chain(tokens)
             .chain(session_key)

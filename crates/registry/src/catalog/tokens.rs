@@ -1,17 +1,31 @@
 //! Applies the commands that change access tokens, and the command that raises the cluster version.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use roster_probes::sometimes;
 use smol_str::format_smolstr;
 
 use super::apps::check;
-use super::{ApplyResult, At, Catalog};
+use super::{ApplyResult, At, Catalog, Session};
 use crate::access::{Grants, Level, Secret, Token};
 use crate::command::{ClusterVersion, DeleteToken, Put, PutToken, RaiseClusterVersion, Rejection};
 use crate::events::{Event, Reason};
 use crate::limits::TOKENS_MAX;
-use crate::names::{LockKey, SessionId, TokenName};
+use crate::names::{HostName, InstanceKey, LockKey, SessionId, TokenName};
+
+/// What a token loses when it is revoked, or when its grants are replaced.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Revocation {
+    /// The instances that are removed.
+    pub removed_instances: Vec<InstanceKey>,
+    /// The persistent instances that stay, although the token may no longer change them.
+    pub kept_instances: Vec<InstanceKey>,
+    /// The locks and elections that the token's sessions no longer hold or wait for.
+    pub locks: BTreeSet<LockKey>,
+    /// The hosts that pass to the next token that uses their names.
+    pub hosts: BTreeSet<HostName>,
+}
 
 impl Catalog {
     /// Creates an access token, or replaces the grants (permissions), quotas and note of an
@@ -21,7 +35,7 @@ impl Catalog {
     /// already has is not added again, so retrying the command is harmless.
     ///
     /// Instances and lock requests that were created with the token are removed if the new grants
-    /// do not permit them.
+    /// do not permit them. Persistent instances stay.
     pub(super) fn put_token(
         &mut self,
         at: At,
@@ -85,17 +99,58 @@ impl Catalog {
     ) {
         let reason = Reason::operator(&format_smolstr!("token {name} has lost its grant"));
         for session in self.sessions_of_token(name) {
-            let instances = self.instances_of_session(session).filter(|key| {
-                let aliases = self.instance(key).map(|live| live.profile.aliases());
-                grants.require_for_instance(&key.app, aliases.unwrap_or_default()).is_err()
-            });
-            for key in Vec::from_iter(instances) {
+            if self.outlasts_token(session) {
+                continue;
+            }
+            for key in self.forbidden_instances(session, grants) {
                 self.end_instance(at, &key, &reason, events);
             }
-            let is_forbidden =
-                |lock: &LockKey| grants.require(Level::Join, lock.name.as_str()).is_err();
-            self.end_lock_requests(at, session, is_forbidden, &reason, events);
+            self.end_lock_requests(at, session, |lock| is_forbidden(lock, grants), &reason, events);
         }
+    }
+
+    fn forbidden_instances(&self, session: SessionId, grants: &Grants) -> Vec<InstanceKey> {
+        let instances = self.instances_of_session(session).filter(|key| {
+            let aliases = self.instance(key).map(|live| live.profile.aliases());
+            grants.require_for_instance(&key.app, aliases.unwrap_or_default()).is_err()
+        });
+        instances.collect()
+    }
+
+    /// Returns whether a session stays when its token loses its grants. That of a persistent
+    /// instance does, because no process would register the instance again.
+    fn outlasts_token(&self, session: SessionId) -> bool {
+        self.has_safeguards() && self.session(session).is_some_and(Session::is_persistent)
+    }
+
+    /// Returns what a token would lose if its grants were replaced with `grants`. Scans all
+    /// sessions.
+    pub fn revocation_of_grants(&self, name: &TokenName, grants: &Grants) -> Revocation {
+        let mut revocation = Revocation::default();
+        for session in self.sessions_of_token(name) {
+            let instances = self.forbidden_instances(session, grants);
+            if self.outlasts_token(session) {
+                revocation.kept_instances.extend(instances);
+            } else {
+                revocation.removed_instances.extend(instances);
+            }
+            let locks = self.lock_requests_of(session).map(|(lock, _)| lock);
+            revocation.locks.extend(locks.filter(|lock| is_forbidden(lock, grants)).cloned());
+        }
+        revocation
+    }
+
+    /// Returns what `c` would remove. Scans all sessions.
+    pub fn revocation_of_token(&self, c: &DeleteToken) -> Revocation {
+        let mut revocation = self.revocation_of_grants(&c.name, &Grants::default());
+        if c.delete_persistent {
+            revocation.removed_instances.append(&mut revocation.kept_instances);
+        }
+        let remembered = self.host_records.all().map(|record| &record.name);
+        let hosts = self.hosts_after(None).chain(remembered);
+        revocation.hosts =
+            hosts.filter(|it| self.host_owner(it) == Some(&c.name)).cloned().collect();
+        revocation
     }
 
     fn sessions_of_token(&self, name: &TokenName) -> Vec<SessionId> {
@@ -116,6 +171,9 @@ impl Catalog {
         events.push(Event::TokenDeleted { name: c.name.clone(), reason: Reason::Operator });
         let reason = Reason::Revoked { token: c.name.clone() };
         for session in self.sessions_of_token(&c.name) {
+            if self.outlasts_token(session) && !c.delete_persistent {
+                continue;
+            }
             sometimes!("a session ended with its token");
             self.end_session(at, session, &reason, events);
         }
@@ -140,4 +198,8 @@ impl Catalog {
         self.clock.cluster_version = self.clock.cluster_version.max(c.cluster_version);
         self.clock.cluster_version
     }
+}
+
+fn is_forbidden(lock: &LockKey, grants: &Grants) -> bool {
+    grants.require(Level::Join, lock.name.as_str()).is_err()
 }

@@ -11,7 +11,9 @@ use imbl::OrdMap;
 use roster_probes::sometimes;
 use smol_str::SmolStr;
 
-use super::{App, CachedResponse, Catalog, Document, Instance, Override, Session, ShardSet};
+use super::{
+    App, CachedResponse, Catalog, Document, HostRecord, Instance, Override, Session, ShardSet,
+};
 use crate::access::Level;
 use crate::command::{BatchItem, Command, Patch, Register, Rejection};
 use crate::instance_profile::PackedProfile;
@@ -102,6 +104,11 @@ impl Usage {
 
     pub(super) fn of_host_drain(host: &HostName, value: &Override) -> Self {
         Self::of_object(OBJECT_BYTES + host.as_str().len() + value.reason.len())
+    }
+
+    pub(super) fn of_host_record(record: &HostRecord) -> Self {
+        let strings = record.name.as_str().len() + record.address.len();
+        Self::of_object(OBJECT_BYTES + NAME_COPIES * strings)
     }
 
     pub(super) fn of_lock_request(lock: &LockKey, request: &LockRequest) -> Self {
@@ -388,6 +395,9 @@ impl Catalog {
         }
         for (host, value) in &self.host_drains {
             add(value.token.as_ref(), Usage::of_host_drain(host, value));
+        }
+        for record in self.host_records.all() {
+            add(None, Usage::of_host_record(record));
         }
         for cached in self.cached_responses.values() {
             add(cached.token.as_ref(), Usage::of_response(cached));

@@ -22,6 +22,9 @@ impl Catalog {
         check(self.agents == self.recomputed_agents(), || {
             "the hosts do not match the sessions".into()
         })?;
+        check(self.host_users == self.recomputed_host_users(), || {
+            "the users of host names do not match the sessions".into()
+        })?;
         let folded_names = self.apps.keys().map(|name| (name.folded(), name.clone()));
         check(self.folded_names == folded_names.collect(), || {
             "the index of folded names does not match the apps".into()
@@ -284,7 +287,10 @@ impl Catalog {
         let tokens = self.access.tokens.iter();
         let tokens = tokens.filter_map(|(name, token)| Some((token.due_ms()?, name.clone())));
         let tokens = tokens.map(|(when, name)| (when, Timer::Token(name)));
+        let hosts = self.host_records.all();
+        let hosts = hosts.map(|record| (record.expires_at_ms, Timer::Host(record.name.folded())));
         cached
+            .chain(hosts)
             .chain(overrides)
             .chain(apps)
             .chain(scaling)

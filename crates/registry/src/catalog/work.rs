@@ -19,6 +19,9 @@ const SLOTS_PER_RECORD: usize = 32;
 /// Used to estimate the cost of a command. Scanning this many lock holders counts as changing one
 /// record.
 const HOLDERS_PER_RECORD: usize = 64;
+/// Checking a disruption budget reads the app's overrides. Reading this many counts as changing one
+/// record.
+const OVERRIDES_PER_RECORD: usize = 16;
 
 impl Catalog {
     /// Returns an upper bound on the number of records that `command` would change in the current
@@ -34,8 +37,10 @@ impl Catalog {
                 let of_ring = if may_move { self.work_on_ring(&c.key, c.weight) } else { 0 };
                 bytes / BYTES_PER_RECORD + of_ring + self.work_of_change(&c.key)
             }
-            Command::PutOverride(PutOverride { key, .. })
-            | Command::ClearOverride(ClearOverride { key, .. }) => {
+            Command::PutOverride(PutOverride { key, .. }) => {
+                self.work_of_change(key) + self.work_on_ring(key, None) + self.work_of_budget(key)
+            }
+            Command::ClearOverride(ClearOverride { key, .. }) => {
                 self.work_of_change(key) + self.work_on_ring(key, None)
             }
             Command::Deregister(c) => self.work_of_end(&c.key),
@@ -71,8 +76,10 @@ impl Catalog {
         if self.due.get_min().filter(is_due).is_none() {
             return 0;
         }
-        let work =
-            |timer: &Timer| if matches!(timer, Timer::CachedResponse(..)) { 1 } else { LARGE_WORK };
+        let work = |timer: &Timer| match timer {
+            Timer::CachedResponse(..) | Timer::Host(_) => 1,
+            _ => LARGE_WORK,
+        };
         sum(self.due.iter().take_while(is_due).map(|(_, timer)| work(timer)))
     }
 
@@ -102,6 +109,12 @@ impl Catalog {
     fn work_of_change(&self, key: &InstanceKey) -> usize {
         let sets = self.sets_that(|config| config.covers(&key.app) || config.workers == key.app);
         1 + sum(sets.iter().map(|set| self.work_in_set(set)))
+    }
+
+    fn work_of_budget(&self, key: &InstanceKey) -> usize {
+        let budget = self.app(&key.app).and_then(|app| app.record.policy.min_available);
+        let overrides = self.overrides_of(&key.app).take(LARGE_WORK * OVERRIDES_PER_RECORD);
+        budget.map_or(0, |_| overrides.count() / OVERRIDES_PER_RECORD)
     }
 
     /// Estimates the cost of updating the app's hash ring. The ring is copied whenever an instance

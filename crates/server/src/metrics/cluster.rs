@@ -48,6 +48,13 @@ pub fn write(source: &MetricsSource, to: &mut Families<'_>) -> Result<(), Error>
         ),
         Some(source.stalled_subscribers as f64),
     )?;
+    to.gauge(
+        family(
+            "apps_unavailable",
+            "Apps that have subscribers on this node, but no instance in service.",
+        ),
+        running.map(|running| running.status.unavailable_apps.count() as f64),
+    )?;
     watches(running, source.history_enabled, to)
 }
 

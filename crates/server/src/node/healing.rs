@@ -101,8 +101,8 @@ pub async fn heal(node: &LocalNode, loaded: Members, problem: String) -> Result<
             node.record_unfit(&problem)?;
             let dir = node.data.set_aside(&node.identity(), former)?;
             tracing::warn!(
-                "{problem}. This node is healing itself: it has moved its files to {}, and will \
-                 rejoin with an empty disk, fetch the data from the other nodes, and vote once it \
+                "{problem}. This node is healing itself: it has moved its files to {}, in place \
+                 of any that it set aside before, and will rejoin with an empty disk, fetch the data from the other nodes, and vote once it \
                  has caught up. Check the disk, then delete the moved files",
                 dir.display()
             );

@@ -38,6 +38,7 @@ use crate::replica::leader_status::Leaderless;
 use crate::replica::raft_node::RaftNode;
 use crate::replica::round_trips::SLOW_NETWORK;
 use crate::replica::subscribers::ask_about_subscribers;
+use crate::replica::unavailable_apps;
 use crate::replica::{Behind, Replica};
 use crate::runtime::process;
 
@@ -450,6 +451,7 @@ impl Monitoring for Node {
         alarms.extend(quorum_alarm(&running.replica, &nodes, &responses));
         alarms.extend(reported_alarms(&responses).chain(of_datacenters));
         alarms.extend(running.replica.leader_status.elections.alarm());
+        alarms.extend(unavailable_apps::alarm(responses.iter().map(|it| &it.unavailable_apps)));
         ClusterStatus {
             cluster_id,
             voters: running.replica.wanted_voters(nodes.len()),

@@ -300,7 +300,9 @@ async fn join_cluster(
     let mut tasks = spawn_tasks(local, &running, peers, runtimes);
     let forward = running.forward.clone();
     let subscribers = node.subscribers.clone();
-    tasks.spawn(renew_node_lease(replica.clone(), forward, subscribers).boxed());
+    tasks.spawn(renew_node_lease(replica.clone(), forward, subscribers.clone()).boxed());
+    let unavailable_apps = running.status.unavailable_apps.clone();
+    tasks.spawn_on(unavailable_apps.track(replica.clone(), subscribers).boxed(), &runtimes.clients);
     if is_creator {
         running.candidacy.stand_as_creator().await.map_err(|e| StartError::Raft(e.to_string()))?;
     }

@@ -26,7 +26,7 @@ use roster_api::registry::{
 };
 use roster_api::subscribers::{Report, SubscriberQuery};
 use roster_registry::command::{EncodedCommand, Outcome};
-use roster_registry::names::{NodeId, Revision, SessionId};
+use roster_registry::names::{AppName, NodeId, Revision, SessionId};
 use roster_storage::raft_types::{LogId, PeerNode, SnapshotMeta, TypeConfig, Vote};
 use serde::{Deserialize, Serialize};
 
@@ -460,6 +460,16 @@ pub struct StatusResponse {
     pub datacenter: (String, u64),
     /// The responding node's wall clock, in milliseconds since 1970.
     pub wall_ms: u64,
+    #[serde(default)]
+    pub unavailable_apps: UnavailableAppsReport,
+}
+
+/// The apps that have subscribers on a node, but no instance in service.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct UnavailableAppsReport {
+    /// The apps that became unavailable last, each with that time in milliseconds since 1970.
+    pub newest: BTreeMap<AppName, u64>,
+    pub count: usize,
 }
 
 /// Header of a snapshot transfer. The stream consists of the header's length (four bytes), the

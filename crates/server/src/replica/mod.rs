@@ -14,6 +14,7 @@ pub mod round_trips;
 pub mod samples;
 pub mod status;
 pub mod subscribers;
+pub mod unavailable_apps;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

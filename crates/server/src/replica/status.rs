@@ -21,6 +21,7 @@ use super::clock_skew::ClockSkew;
 use super::links::Links;
 use super::members::{followers_up, voter_limits};
 use super::round_trips::RoundTrips;
+use super::unavailable_apps::UnavailableApps;
 use super::{CAUGHT_UP_WITHIN, Replica};
 use crate::VERSION;
 use crate::disk::identity::{FormerCluster, SET_ASIDE_DIR};
@@ -64,6 +65,7 @@ pub struct Status {
     /// When a direct query for the subscribers of each node last failed.
     unreached: Mutex<BTreeMap<NodeId, Instant>>,
     pub clock_skew: ClockSkew,
+    pub unavailable_apps: UnavailableApps,
     voter_limits: VoterLimits,
     datacenter: (String, u64),
     /// Set if this node has recovered from a damaged disk. Holds the time and reason of the
@@ -94,6 +96,7 @@ impl Status {
             links: Mutex::new(Links::new(node.config.node_id, report_after)),
             unreached: Mutex::default(),
             clock_skew: ClockSkew::new(node.config.node_id),
+            unavailable_apps: UnavailableApps::default(),
             voter_limits: voter_limits(&node.config),
             datacenter: (node.config.datacenter.clone(), wall_ms()),
             healed: node.identity().returns_to.zip(Some(node.data.path().join(SET_ASIDE_DIR))),
@@ -141,6 +144,7 @@ impl Status {
             elections: self.replica.leader_status.elections.ages(),
             datacenter: self.datacenter.clone(),
             wall_ms: wall_ms(),
+            unavailable_apps: self.unavailable_apps.report(),
         }
     }
 

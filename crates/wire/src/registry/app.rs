@@ -1,9 +1,10 @@
+use roster_registry::availability::Disruption;
 use roster_registry::catalog::{App, Catalog, Counts};
 use roster_registry::command::AppPolicy;
 use roster_types::health::State;
 use roster_types::names::{AppName, Revision};
 
-use crate::app::{AppLine, AppView, CountsView, dns_label};
+use crate::app::{AppLine, AppView, CountsView, DisruptionView, dns_label};
 use crate::scalar::Millis;
 
 impl AppView {
@@ -27,8 +28,22 @@ impl AppView {
             settle: policy.settle_ms.map(Millis),
             own_zone_first: policy.own_zone_first,
             failover: policy.failover,
+            min_available: policy.min_available,
             counts: counts.map(CountsView::from),
             revision,
+        }
+    }
+}
+
+impl From<&Disruption> for DisruptionView {
+    fn from(disruption: &Disruption) -> Self {
+        Self {
+            app: disruption.app.to_string(),
+            taken: disruption.taken,
+            left: disruption.left,
+            min_available: disruption.min_available,
+            allowed: disruption.is_allowed(),
+            too_few_instances: disruption.has_too_few_instances(),
         }
     }
 }

@@ -8,17 +8,18 @@ use crate::scalar::{Millis, Text};
 impl HostLine {
     pub fn new(catalog: &Catalog, name: &HostName) -> Self {
         let agents = || catalog.agents_on(name).map(|(_, session)| session);
-        let oldest = agents().find_map(Session::host);
-        let addresses = agents().filter_map(Session::host).map(|host| &host.address);
+        let details = catalog.host_details(name);
+        let address = catalog.host_address(name);
         let states = catalog.instances_on(name).map(|key| (catalog.state_of(&key), 1));
         Self {
             host: name.to_string(),
             state: Self::state_of(catalog, name).into(),
-            address: oldest.map(|it| it.address.to_string()).unwrap_or_default(),
-            version: oldest.map(|it| it.version.to_string()).unwrap_or_default(),
-            zone: oldest.map(|it| it.zone.to_string()).unwrap_or_default(),
+            owner: catalog.host_owner(name).map(ToString::to_string),
+            address: address.into(),
+            version: details.map(|it| it.version.to_string()).unwrap_or_default(),
+            zone: details.map(|it| it.zone.to_string()).unwrap_or_default(),
             agent_count: agents().count(),
-            is_ambiguous: oldest.is_some_and(|it| addresses.into_iter().any(|a| *a != it.address)),
+            is_ambiguous: agents().filter_map(Session::host).any(|it| it.address != address),
             counts: Counts::from_iter(states).into(),
             drained: catalog.host_drain(name).map(SetOverrideView::from),
         }

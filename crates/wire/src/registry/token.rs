@@ -1,8 +1,9 @@
 use roster_registry::access::{Grants, Secret, Token};
+use roster_registry::catalog::Revocation;
 use roster_types::names::TokenName;
 
 use crate::scalar::Moment;
-use crate::token::{SecretView, TokenView, UsageView, WhoamiView};
+use crate::token::{NameList, RevocationView, SecretView, TokenView, UsageView, WhoamiView};
 
 impl TokenView {
     pub fn new(name: &TokenName, token: &Token, usage: Vec<UsageView>) -> Self {
@@ -18,6 +19,17 @@ impl TokenView {
             note: token.note.as_str().into(),
             secrets: token.secrets.iter().map(secret).collect(),
             revision: token.revision,
+        }
+    }
+}
+
+impl From<Revocation> for RevocationView {
+    fn from(revocation: Revocation) -> Self {
+        Self {
+            removed_instances: NameList::new(revocation.removed_instances.iter()),
+            kept_instances: NameList::new(revocation.kept_instances.iter()),
+            locks: NameList::new(revocation.locks.iter()),
+            hosts: NameList::new(revocation.hosts.iter()),
         }
     }
 }

@@ -119,7 +119,7 @@ fn format_to_minute(time: OffsetDateTime) -> String {
     format!("{}T{:02}:{:02}Z", time.date(), time.hour(), time.minute())
 }
 
-fn host(name: &GeneralName<'_>) -> String {
+pub(super) fn host(name: &GeneralName<'_>) -> String {
     match name {
         GeneralName::DNSName(name) => (*name).to_owned(),
         GeneralName::IPAddress(bytes) => {

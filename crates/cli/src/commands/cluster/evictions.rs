@@ -11,7 +11,7 @@ use roster_wire::self_preservation::{
 
 use crate::commands::target::Target;
 use crate::show::escape::escaped;
-use crate::show::output::CommandError;
+use crate::show::output::{CommandError, confirm};
 use crate::show::table::{Table, TableStyle, or_dash};
 
 #[derive(Debug, clap::Args)]
@@ -65,6 +65,9 @@ struct SetOverride {
     /// (2026-11-21T20:00:00Z)
     #[arg(long, value_name = "DURATION|TIME")]
     expires: Option<String>,
+    /// Do not ask before replacing `suspend` with `allow`, or the other way round
+    #[arg(short, long)]
+    yes: bool,
     #[command(flatten)]
     target: Target,
 }
@@ -185,6 +188,9 @@ fn describe_scope(app: Option<&str>) -> String {
 
 impl SetOverride {
     async fn set_override(self, mode: OverrideMode, what: &str) -> Result<(), CommandError> {
+        if !self.yes {
+            self.confirm_replacement(mode).await?;
+        }
         let body = EvictionOverrideBody {
             scope: if self.app.is_some() { ScopeKind::App } else { ScopeKind::All },
             app: self.app.as_ref().map(Into::into),
@@ -197,6 +203,23 @@ impl SetOverride {
             format!("{} {what} as of revision {revision}", describe_scope(self.app.as_deref()))
         };
         self.target.send(call, EVICTIONS, text).await
+    }
+
+    /// Asks for confirmation if the scope has an override with the opposite mode.
+    async fn confirm_replacement(&self, mode: OverrideMode) -> Result<(), CommandError> {
+        let status: SelfPreservationStatus =
+            self.target.client()?.send(Call::get(PATH.into())).await?.json()?;
+        let mut overrides = status.preserved_scopes.overrides.iter();
+        let Some(opposite) = overrides.find(|it| it.app == self.app && it.mode != mode) else {
+            return Ok(());
+        };
+        let question = format!(
+            "replace the override `{}` that was set at {} with the reason {:?}",
+            opposite.mode.as_str(),
+            opposite.since,
+            opposite.reason
+        );
+        confirm(false, &question)
     }
 }
 

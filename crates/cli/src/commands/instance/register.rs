@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use indicatif::ProgressBar;
 use roster_client::{
-    Call, Client, Code, Ended, Error, Incarnation, Outcome, Registered, Registration,
-    SessionHandle, SessionSettings, Status,
+    ApiResponse, Call, Client, Code, Ended, Error, Incarnation, Instance, Outcome, Registered,
+    Registration, SessionHandle, SessionSettings, Status, session_number,
 };
 use roster_registry::duration::Span;
 use roster_registry::names::{AppName, InstanceId};
@@ -24,7 +24,7 @@ use tokio::io::{AsyncBufRead, AsyncBufReadExt, BufReader};
 
 use crate::commands::instance::{InstanceRef, key_and_value};
 use crate::commands::session::report_heartbeats;
-use crate::commands::target::Target;
+use crate::commands::target::{Target, read_optional};
 use crate::show::escape::escaped;
 use crate::show::output::{
     CONFLICT, CommandError, Output, confirm, json_line, note, print, print_json, print_name,
@@ -47,7 +47,7 @@ const REJECTIONS_SHOWN_MAX: u64 = 20;
 const KEEP_ALIVE_TTL: Duration = Duration::from_secs(15);
 
 /// The options that describe a single instance, and therefore conflict with `--file`.
-const SINGLE_INSTANCE_OPTIONS: [&str; 11] = [
+const SINGLE_INSTANCE_OPTIONS: [&str; 12] = [
     "app",
     "id",
     "ip",
@@ -59,6 +59,7 @@ const SINGLE_INSTANCE_OPTIONS: [&str; 11] = [
     "metadata",
     "tags",
     "create_only",
+    "replace",
 ];
 
 #[derive(Debug, clap::Args)]
@@ -73,20 +74,20 @@ pub(super) struct Register {
     #[arg(long, value_name = "FILE", conflicts_with_all = SINGLE_INSTANCE_OPTIONS)]
     file: Option<PathBuf>,
     /// IP address or host name at which clients can reach the instance [default: none]
-    #[arg(long, default_value = "", value_name = "ADDRESS", hide_default_value = true)]
-    ip: String,
-    /// Port on which the instance serves; 0 for none
-    #[arg(long, default_value_t = 0, value_name = "PORT")]
-    port: u16,
+    #[arg(long, value_name = "ADDRESS")]
+    ip: Option<String>,
+    /// Port on which the instance serves; 0 for none [default: 0]
+    #[arg(long, value_name = "PORT")]
+    port: Option<u16>,
     /// Name of the machine on which the instance runs
-    #[arg(long, default_value = "", value_name = "NAME", hide_default_value = true)]
-    hostname: String,
+    #[arg(long, value_name = "NAME")]
+    hostname: Option<String>,
     /// Version of the software that the instance runs
-    #[arg(long, default_value = "", value_name = "TEXT", hide_default_value = true)]
-    version: String,
+    #[arg(long, value_name = "TEXT")]
+    version: Option<String>,
     /// Zone or datacenter in which the instance runs
-    #[arg(long, default_value = "", value_name = "NAME", hide_default_value = true)]
-    zone: String,
+    #[arg(long, value_name = "NAME")]
+    zone: Option<String>,
     /// Weight from 1 to 1,024. Instances get hash ring keys and shards in proportion to their
     /// weights [default: 1]
     #[arg(long, value_name = "NUMBER")]
@@ -109,8 +110,12 @@ pub(super) struct Register {
     /// database or an external service
     #[arg(long, conflicts_with_all = ["ttl", "session", "keep_alive", "file"])]
     persistent: bool,
-    /// If the id is already registered, replace that registration instead of updating it. The
-    /// process that made the old registration is told to stop
+    /// If the id is already registered, reset the fields that are not given
+    #[arg(long, conflicts_with_all = ["create_only", "takeover", "keep_alive"])]
+    replace: bool,
+    /// If the id is already registered, end that registration and start a new one with only the
+    /// given fields. The process that made the old registration is told to stop. Needed to change
+    /// the session, or whether the instance is persistent
     #[arg(long, conflicts_with = "create_only")]
     takeover: bool,
     /// Fail if the instance already exists
@@ -175,35 +180,86 @@ impl Register {
         InstanceRef { app: self.app.clone().unwrap_or_default(), id: self.id.clone() }
     }
 
+    /// Returns the registration of a new instance.
     fn registration(&self) -> Registration {
+        self.applied_to(Registration::default())
+    }
+
+    /// Returns the `current` registration with the changes that the options ask for.
+    fn applied_to(&self, mut current: Registration) -> Registration {
+        current.metadata.extend(self.metadata.iter().cloned());
         Registration {
-            ip: self.ip.clone(),
-            port: self.port,
-            hostname: self.hostname.clone(),
-            version: self.version.clone(),
-            zone: self.zone.clone(),
-            weight: self.weight,
-            metadata: self.metadata.iter().cloned().collect(),
-            tags: self.tags.clone(),
+            ip: self.ip.clone().unwrap_or(current.ip),
+            port: self.port.unwrap_or(current.port),
+            hostname: self.hostname.clone().unwrap_or(current.hostname),
+            version: self.version.clone().unwrap_or(current.version),
+            zone: self.zone.clone().unwrap_or(current.zone),
+            weight: self.weight.or(current.weight),
+            tags: if self.tags.is_empty() { current.tags } else { self.tags.clone() },
             ttl: self.ttl.map(|Span(ttl)| ttl),
             session: self.session.clone(),
-            persistent: self.persistent,
+            persistent: self.persistent || current.persistent,
             takeover: self.takeover,
             only_if_absent: self.create_only,
             only_in_known_app: self.no_create_app,
-            ..Registration::default()
+            ..current
         }
     }
 
     async fn register(&self) -> Result<(), CommandError> {
-        let which = self.which();
-        let (app, id) = which.key()?;
-        let call = self.registration().call(&app, &id)?;
-        let response = self.target.client()?.send(call).await?;
-        print_response(self.target.output, &response, &which.name()?, || {
+        let response = self.put(&self.target.client()?).await?;
+        print_response(self.target.output, &response, &self.which().name()?, || {
             let was = if response.status == 201 { "registered" } else { "updated" };
             Ok(description(&response.json()?, was))
         })
+    }
+
+    /// Registers or updates the instance. The API resets omitted fields, so an update reads the
+    /// instance first, and is repeated if another client has changed the instance in between.
+    async fn put(&self, client: &Client) -> Result<ApiResponse, CommandError> {
+        let (app, id) = self.which().key()?;
+        let create = self.registration().call(&app, &id)?;
+        if self.create_only {
+            return Ok(client.send(create).await?);
+        }
+        loop {
+            let current = read_optional(client, Call::get(self.which().path(&[])?)).await?;
+            let call = match current {
+                None => create.clone().if_absent(),
+                Some(current) => self.update_of(current, &app, &id)?,
+            };
+            let call = if self.takeover { call } else { call.idempotent() };
+            match client.send(call).await {
+                Err(e) if e.is(Code::InstanceExists) || e.is(Code::PreconditionFailed) => {}
+                result => return Ok(result?),
+            }
+        }
+    }
+
+    /// Returns the request that changes the registered instance `current`. Fails if that would end
+    /// its registration without `--takeover`.
+    fn update_of(&self, current: Instance, app: &str, id: &str) -> Result<Call, CommandError> {
+        let gets_ttl = self.ttl.is_some() || self.session.is_some();
+        let own_session = current.session.to_string();
+        let has_other_session =
+            self.session.as_deref().is_some_and(|it| session_number(it) != own_session);
+        let conflict = match current.persistent {
+            true if gets_ttl => Some("is persistent; to make it expire, add --takeover"),
+            false if self.persistent => Some("has a TTL; to make it persistent, add --takeover"),
+            _ if has_other_session => Some("has another session; to move it, add --takeover"),
+            _ => None,
+        };
+        if let Some(conflict) = conflict.filter(|_| !self.takeover) {
+            note(&format!("instance {} {conflict}", qualified(app, id)));
+            return Err(CommandError::Code(CONFLICT));
+        }
+        let revision = current.revision;
+        let persistent = current.persistent && !gets_ttl;
+        let mut kept = Registration { persistent, ..Registration::default() };
+        if !self.replace && !self.takeover {
+            kept.update(current);
+        }
+        Ok(self.applied_to(kept).call(app, id)?.if_unchanged_since(revision))
     }
 
     async fn keep_one(&self) -> Result<(), CommandError> {

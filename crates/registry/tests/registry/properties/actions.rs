@@ -299,6 +299,7 @@ impl World {
                 },
                 reason: "disk".into(),
                 expires_in_ms,
+                force: false,
             }),
             Kind::ClearOverride { key } => {
                 Command::ClearOverride(ClearOverride { key, reason: "".into() })
@@ -439,9 +440,11 @@ impl World {
                     condition: Condition::Any,
                 })
             }
-            Kind::DeleteToken(name) => {
-                Command::DeleteToken(DeleteToken { name, condition: Condition::Any })
-            }
+            Kind::DeleteToken(name) => Command::DeleteToken(DeleteToken {
+                name,
+                condition: Condition::Any,
+                delete_persistent: false,
+            }),
             Kind::RaiseClusterVersion => Command::RaiseClusterVersion(RaiseClusterVersion {
                 cluster_version: CLUSTER_VERSION,
             }),
@@ -904,7 +907,9 @@ fn item() -> impl Strategy<Value = Item> {
 fn policy() -> impl Strategy<Value = AppPolicy> {
     let ms = || prop::option::of(select(vec![1_000, 8_000, 20_000]));
     let for_callers = (ms(), ms(), prop::option::of(1..3_u16), any::<bool>());
-    let all = (ms(), ms(), ms(), ms(), any::<bool>(), any::<Option<bool>>(), for_callers);
+    let min_available = prop::option::of(0..3_u32);
+    let all =
+        (ms(), ms(), ms(), ms(), any::<bool>(), any::<Option<bool>>(), for_callers, min_available);
     all.prop_map(
         |(
             ttl_ms,
@@ -914,6 +919,7 @@ fn policy() -> impl Strategy<Value = AppPolicy> {
             metrics,
             self_preservation,
             (warm_up_ms, settle_ms, own_zone_first, failover),
+            min_available,
         )| {
             AppPolicy {
                 kind: 0,
@@ -927,6 +933,7 @@ fn policy() -> impl Strategy<Value = AppPolicy> {
                 settle_ms,
                 own_zone_first,
                 failover,
+                min_available,
             }
         },
     )

@@ -1,18 +1,20 @@
 //! Tests at size limits that the property tests' random command sequences do not reach.
 
 use super::*;
+use roster_registry::access::{Digest, Grants};
 use roster_registry::command::{
     AcquireLock, Acquisition, AppPolicy, BreakLock, CloseSession, Condition, CoveredApps,
     Deregister, Evict, Eviction, OpenSession, Patch, Profile, PutApp, PutRing, PutShardSet,
-    Register, ReleaseLock, Request, ShardSetConfig,
+    PutToken, Register, ReleaseLock, Request, ShardSetConfig, Stamp, TransferHost,
 };
 use roster_registry::limits::{
-    APPS_WITH_METRICS_MAX, COMMAND_BYTES_MAX, DOCUMENT_BYTES_MAX, ID_BYTES_MAX,
-    IDEMPOTENCY_BYTES_MAX, LOCK_REQUESTS_MAX, RING_SLOTS_MAX, SESSION_ATTACHMENTS_MAX,
-    SHARD_SETS_MAX, TEXT_BYTES_MAX, TIMERS_PER_ENTRY_MAX, WEIGHT_MAX,
+    APPS_WITH_METRICS_MAX, COMMAND_BYTES_MAX, DOCUMENT_BYTES_MAX, HOST_RECORDS_PER_TOKEN_MAX,
+    ID_BYTES_MAX, IDEMPOTENCY_BYTES_MAX, LOCK_REQUESTS_MAX, RING_SLOTS_MAX,
+    SESSION_ATTACHMENTS_MAX, SHARD_SETS_MAX, TEXT_BYTES_MAX, TIMERS_PER_ENTRY_MAX, WEIGHT_MAX,
 };
 use roster_registry::lock::{LockOwner, Mode};
 use roster_registry::names::{AppName, InstanceKey, LockKey, LockKind, SessionId};
+use roster_registry::quota::Quotas;
 
 fn at(revision: u64) -> At {
     At { revision: Revision(revision), term: 1, ..At::default() }
@@ -422,4 +424,39 @@ fn inconsistent_records_of_locks_are_rejected() {
         let taken = rest.map(|other| without.add(other.clone())).all(|taken| taken.is_ok());
         assert!(!taken || without.finish().verify().is_err(), "not missed: {record:?}");
     }
+}
+
+#[test]
+fn a_token_with_too_many_hosts_loses_only_its_own_oldest() {
+    let mut catalog =
+        Catalog::of_new_cluster(Revision(0), CLUSTER_VERSION, SessionKey::new([0; 16]));
+    let mut revision = 0;
+    let mut apply = |command: Command| {
+        revision += 1;
+        let stamp = Stamp { cluster_ms: revision, wall_ms: 0 };
+        let (outcome, _) =
+            catalog.apply(At { revision: Revision(revision), term: 1, stamp }, command);
+        outcome.result.expect("it is accepted");
+    };
+    for name in ["pods", "racks"] {
+        apply(Command::PutToken(PutToken {
+            name: name.parse().expect("a name"),
+            grants: Grants::default(),
+            quotas: Quotas::new(),
+            note: "".into(),
+            secret: Some(Digest([0; 32])),
+            expires_in_ms: None,
+            overlap_ms: 0,
+            condition: Condition::Any,
+        }));
+    }
+    let host = |name: &str| name.parse().expect("a name");
+    let mut give = |name: &str, owner: &str| {
+        apply(TransferHost { host: host(name), owner: owner.parse().expect("a name") }.into());
+    };
+    give("rack", "racks");
+    (0..=HOST_RECORDS_PER_TOKEN_MAX).for_each(|number| give(&format!("pod-{number}"), "pods"));
+    let is_owned = ["rack", "pod-0", "pod-1"].map(|name| catalog.host_owner(&host(name)).is_some());
+    assert_eq!(is_owned, [true, false, true]);
+    assert_eq!(catalog.verify(), Ok(()));
 }

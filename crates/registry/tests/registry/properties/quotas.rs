@@ -61,7 +61,7 @@ proptest! {
             catalog.sessions().filter(|(_, known)| known.token.as_ref() == Some(name)).count()
         };
         let others = sessions_of(catalog, &other);
-        catalog.apply(at, Command::DeleteToken(DeleteToken { name, condition: Condition::Any }));
+        catalog.apply(at, Command::DeleteToken(DeleteToken { name, condition: Condition::Any, delete_persistent: false }));
         prop_assert_eq!((catalog.session_count(), sessions_of(catalog, &other)), (others, others));
         prop_assert_eq!(catalog.verify(), Ok(()));
     }

@@ -3,11 +3,12 @@
 //!
 //! ```text
 //! app NAME [kind=1] [ttl= ttl_min= ttl_max= empty_after=] [self_preservation=false] [CONDITION]
+//!     [min_available=2]
 //! delete-app NAME [cascade] [CONDITION]
 //! register APP/ID [session=1 | ttl=10s] [takeover] [no_app] [kind=1] [PROFILE] [CONDITION]
 //! patch APP/ID [incarnation=1] [PROFILE] [clear] [meta.KEY] [CONDITION]    meta.KEY alone removes
 //! deregister APP/ID [incarnation=1] [operator] [CONDITION]
-//! override APP/ID draining|maintenance [expires=5s] [reason=]
+//! override APP/ID draining|maintenance [expires=5s] [reason=] [force]
 //! clear-override APP/ID [reason=]
 //! document APP/NAME [value=JSON | bytes=131072] [by=] [no_app] [CONDITION]
 //! delete-document APP/NAME [by=] [CONDITION]
@@ -19,7 +20,8 @@
 //! release SET worker=W|operator SHARD=TOKEN …
 //! rebalance SET …
 //! open [ttl=] [name=] [host=NAME [ip=] [version=] [resumes=1]] [REQUEST]
-//! drain-host NAME [reason=]
+//! drain-host NAME [reason=] [force]
+//! transfer-host NAME to=TOKEN
 //! resume-host NAME
 //! close SESSION
 //! acquire LOCK session=1 [owner=] [shared] [value=] [waits]
@@ -34,20 +36,22 @@
 //! override-eviction SCOPE allow|suspend [expires=5s] [reason=]
 //! clear-eviction-override SCOPE
 //! token NAME [LEVEL=PATTERN …] [secret=1 [expires=5s] [overlap=5s]] [CONDITION]
-//! delete-token NAME [CONDITION]
+//! delete-token NAME [delete_persistent] [CONDITION]
 //! raise-version 1
 //! set-voters 5
 //! tick [+10s]                      cluster time passes (or tries to go back: -10s)
 //! wall-clock 24h                   later entries are stamped with this time since 1970
 //! term 2                           later entries are of term 2
+//! as TOKEN | as nobody             later entries are sent with this token, or without one
 //! restore 100                      restore a backup into a new cluster, starting after r100
 //! show [shard-sets | locks]        the state, or only that of shard sets or of locks
 //! show preserved                   for each session, whether self-preservation is on
+//! show host NAME                   the owner and the address of a host
 //! show dates                       the wall-clock times of instances, overrides and tokens
 //!
 //! SCOPE:     all, app=NAME or node=1
 //! LOCK:      lock NAME or election NAME
-//! PROFILE:   ip= port= version= zone= weight= meta.KEY=VALUE
+//! PROFILE:   ip= hostname= port= version= zone= weight= meta.KEY=VALUE
 //! CONDITION: absent (If-None-Match: *) or if=r3 (If-Match)
 //! REQUEST:   key=K [body=1] [part=0]
 //! SCALING:   per_worker=2 [min=1] [max=10] [cooldown=60s]
@@ -67,12 +71,14 @@ use roster_registry::command::{
     PutEvictionOverride, PutOverride, PutRing, PutShardSet, PutToken, RaiseClusterVersion,
     Rebalance, Register, Release, ReleaseLock, ReleasedBy, Request, ResumeHost,
     SelfPreservationChange, SelfPreservationEnd, SetSelfPreservation, SetVoters, ShardSetConfig,
-    StaticShards, Suspect, SuspectChange,
+    StaticShards, Suspect, SuspectChange, TransferHost,
 };
 use roster_registry::eviction::{EvictionMode, Scope};
 use roster_registry::health::{Health, HealthStatus};
 use roster_registry::lock::{LockOwner, Mode};
-use roster_registry::names::{AppName, DocumentName, InstanceKey, LockKey, LockKind, Revision};
+use roster_registry::names::{
+    AppName, DocumentName, HostName, InstanceKey, LockKey, LockKind, Revision, TokenName,
+};
 use roster_registry::quota::Quotas;
 use roster_registry::shards::scaling::ScalingPolicy;
 use smol_str::SmolStr;
@@ -84,7 +90,9 @@ pub enum Action {
     Tick(i64),
     WallClock(u64),
     Term(u64),
+    Author(Option<TokenName>),
     Restore(Revision),
+    ShowHost(HostName),
     Show,
     ShowShardSets,
     ShowLocks,
@@ -150,6 +158,9 @@ impl<'a> Words<'a> {
             "wall-clock" => Action::WallClock(ms(self.first()?)?),
             "term" => Action::Term(parsed(self.first()?)?),
             "restore" => Action::Restore(Revision(parsed(self.first()?)?)),
+            "as" if self.has("nobody") => Action::Author(None),
+            "as" => Action::Author(Some(parsed(self.first()?)?)),
+            "show" if let ["host", name] = self.plain[..] => Action::ShowHost(parsed(name)?),
             "show" if self.has("shard-sets") => Action::ShowShardSets,
             "show" if self.has("locks") => Action::ShowLocks,
             "show" if self.has("dates") => Action::ShowDates,
@@ -218,6 +229,11 @@ impl<'a> Words<'a> {
             "drain-host" => Command::DrainHost(DrainHost {
                 host: parsed(self.first()?)?,
                 reason: self.value("reason").unwrap_or_default().into(),
+                force: self.has("force"),
+            }),
+            "transfer-host" => Command::TransferHost(TransferHost {
+                host: parsed(self.first()?)?,
+                owner: parsed(self.needed("to")?)?,
             }),
             "resume-host" => Command::ResumeHost(ResumeHost { host: parsed(self.first()?)? }),
             "close" => Command::CloseSession(CloseSession { session: parsed(self.first()?)? }),
@@ -265,6 +281,7 @@ impl<'a> Words<'a> {
             "delete-token" => Command::DeleteToken(DeleteToken {
                 name: parsed(self.first()?)?,
                 condition: self.condition()?,
+                delete_persistent: self.has("delete_persistent"),
             }),
             "raise-version" => Command::RaiseClusterVersion(RaiseClusterVersion {
                 cluster_version: parsed(self.first()?)?,
@@ -300,6 +317,7 @@ impl<'a> Words<'a> {
             settle_ms: None,
             own_zone_first: None,
             failover: false,
+            min_available: self.number("min_available")?,
         })
     }
 
@@ -309,6 +327,7 @@ impl<'a> Words<'a> {
             key: self.key()?,
             profile: Profile {
                 ip: self.value("ip").unwrap_or_default().into(),
+                hostname: self.value("hostname").unwrap_or_default().into(),
                 port: self.number("port")?.unwrap_or(0),
                 version: self.value("version").unwrap_or_default().into(),
                 zone: self.value("zone").unwrap_or_default().into(),
@@ -374,6 +393,7 @@ impl<'a> Words<'a> {
             state,
             reason: self.value("reason").unwrap_or_default().into(),
             expires_in_ms: self.ms("expires")?,
+            force: self.has("force"),
         })
     }
 

@@ -12,7 +12,7 @@ use roster_registry::events::{Event, Reason, ShardHolder};
 use roster_registry::eviction::SelfPreservation;
 use roster_registry::instance_profile::PackedProfile;
 use roster_registry::lock::{LockQueue, LockRequest};
-use roster_registry::names::{InstanceKey, LockKey, LockKind, Revision, ShardSetName};
+use roster_registry::names::{HostName, InstanceKey, LockKey, LockKind, Revision, ShardSetName};
 use roster_registry::ring::Ring;
 use roster_registry::shards::Shard;
 
@@ -118,6 +118,7 @@ fn format_response(result: &Result<Reply, Rejection>) -> String {
         }
         Ok(Reply::SetSelfPreservation(Effect::Changed)) => "self-preservation set".into(),
         Ok(Reply::DrainHost(())) => "host drained".into(),
+        Ok(Reply::TransferHost(())) => "host transferred".into(),
         Ok(Reply::ResumeHost(())) => "host resumed".into(),
         Ok(Reply::PutEvictionOverride(())) => "eviction override put".into(),
         Ok(Reply::ClearEvictionOverride(Effect::Changed)) => "eviction override cleared".into(),
@@ -337,6 +338,11 @@ pub fn format_catalog(catalog: &Catalog) -> String {
     text.push_str(&format_preserved_scopes(catalog));
     text.push_str(&format_tokens(catalog));
     if text.is_empty() { "= nothing\n".into() } else { text }
+}
+
+pub fn format_host(catalog: &Catalog, host: &HostName) -> String {
+    let owner = catalog.host_owner(host).map_or("nobody", |owner| owner.as_str());
+    format!("= host {host} owner={owner} address={:?}\n", catalog.host_address(host))
 }
 
 /// Formats the state of all shard sets.

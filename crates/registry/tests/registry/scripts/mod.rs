@@ -14,12 +14,12 @@ use std::fmt::Write;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use roster_registry::access::SessionKey;
+use roster_registry::access::{Author, SessionKey};
 use roster_registry::catalog::{
     At, Catalog, CatalogBuilder, HashedRecords, Inconsistent, Restore, Restorer,
 };
 use roster_registry::command::{Command, Stamp};
-use roster_registry::names::Revision;
+use roster_registry::names::{Revision, TokenName};
 
 use actions::{Action, parse};
 
@@ -84,12 +84,15 @@ struct World {
     catalog: Catalog,
     at: At,
     term: u64,
+    author: Option<TokenName>,
 }
 
 impl World {
     fn play(&mut self, action: Action, effects: &mut String) -> Result<(), String> {
         match action {
             Action::Term(term) => self.term = term,
+            Action::Author(author) => self.author = author,
+            Action::ShowHost(host) => effects.push_str(&effects::format_host(&self.catalog, &host)),
             Action::WallClock(wall_ms) => self.at.stamp.wall_ms = wall_ms,
             Action::Restore(began_after) => {
                 let backup = HashedRecords::new(self.catalog.for_backup().records().collect());
@@ -133,7 +136,8 @@ impl World {
             // The request id is the revision, so that scripts can name a lock request by it.
             c.request_id = revision.0;
         }
-        let (outcome, events) = self.catalog.apply(self.at, command.clone());
+        let author = self.author.clone().map(|name| Author { name, known_at: revision });
+        let (outcome, events) = self.catalog.apply_by(self.at, command.clone(), author.as_ref());
         self.catalog.verify().map_err(|e| format!("r{revision}, {command:?}: {e}"))?;
         let loaded = loaded(&self.catalog).and_then(|catalog| catalog.verify());
         loaded.map_err(|e| format!("r{revision}, {command:?}, loaded from a snapshot: {e}"))?;

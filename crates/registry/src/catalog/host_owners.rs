@@ -1,0 +1,205 @@
+//! Decides whose word counts for the address of a host (invariant S27).
+//!
+//! Any token may run an agent under any host name, and register services there. But only the agents
+//! of the host's *owner* determine the address that `HOST.node` resolves to. Names are compared
+//! without regard to case, as in DNS.
+//!
+//! The owner is the token that used the name first, for an agent or for an external service. While
+//! that session lasts, nothing needs to be stored. When it ends, a [`HostRecord`] keeps the owner
+//! and the address, so that no other token can take the name during a reboot.
+
+use imbl::{OrdMap, OrdSet};
+use smol_str::SmolStr;
+
+use super::{ApplyResult, Catalog, Host, HostRecord, Instance, Session};
+use crate::command::{Rejection, TransferHost};
+use crate::limits::{HOST_OWNED_MS, HOST_RECORDS_PER_TOKEN_MAX};
+use crate::names::{HostName, InstanceId, SessionId, TokenName, service_id};
+
+/// The records of all hosts, with their indexes. All keys are [`HostName::folded`] names.
+#[derive(Clone, Debug, Default)]
+pub(super) struct HostRecords {
+    by_name: OrdMap<HostName, HostRecord>,
+    by_address: OrdSet<(SmolStr, HostName)>,
+    /// The hosts of each owner, sorted by the time at which their records expire.
+    by_owner: OrdMap<Option<TokenName>, OrdSet<(u64, HostName)>>,
+}
+
+impl HostRecords {
+    /// Returns the record of a host, whose name may be in any case.
+    pub fn get(&self, host: &HostName) -> Option<&HostRecord> {
+        self.by_name.get(&host.folded())
+    }
+
+    pub fn all(&self) -> impl Iterator<Item = &HostRecord> {
+        self.by_name.values()
+    }
+
+    /// Returns the records that have this address.
+    pub fn at<'a>(&'a self, address: &'a str) -> impl Iterator<Item = &'a HostRecord> {
+        let later = self.by_address.range((SmolStr::from(address), HostName::lowest())..);
+        let names = later.take_while(move |(it, _)| it == address);
+        names.filter_map(|(_, name)| self.by_name.get(name))
+    }
+
+    /// Inserts a record. The host must not have one.
+    pub fn insert(&mut self, record: HostRecord) {
+        let name = record.name.folded();
+        self.by_address.insert((record.address.clone(), name.clone()));
+        let owned = self.by_owner.entry(record.owner.clone()).or_default();
+        owned.insert((record.expires_at_ms, name.clone()));
+        self.by_name.insert(name, record);
+    }
+
+    pub fn remove(&mut self, host: &HostName) -> Option<HostRecord> {
+        let name = host.folded();
+        let record = self.by_name.remove(&name)?;
+        self.by_address.remove(&(record.address.clone(), name.clone()));
+        if let Some(owned) = self.by_owner.get_mut(&record.owner) {
+            owned.remove(&(record.expires_at_ms, name));
+            if owned.is_empty() {
+                self.by_owner.remove(&record.owner);
+            }
+        }
+        Some(record)
+    }
+
+    /// Returns the host whose record would expire first, if its owner has too many records.
+    fn surplus_of(&self, owner: &Option<TokenName>) -> Option<HostName> {
+        let owned = self.by_owner.get(owner)?;
+        let (_, first) = owned.get_min()?;
+        (owned.len() > HOST_RECORDS_PER_TOKEN_MAX).then(|| first.clone())
+    }
+}
+
+impl Catalog {
+    /// Returns the token that owns a host. Returns `None` if the name is not in use, or is used
+    /// without a token.
+    pub fn host_owner(&self, host: &HostName) -> Option<&TokenName> {
+        let recorded = self.host_records.get(host).and_then(|record| record.owner.as_ref());
+        // The hosts of a revoked token pass to the next token that uses them.
+        let recorded = recorded.filter(|owner| self.access.tokens.contains_key(*owner));
+        recorded.or_else(|| self.users_of_host(host).next()?.1.token.as_ref())
+    }
+
+    /// Returns the sessions of the agents and external services that use a host name in any case,
+    /// oldest first.
+    pub fn users_of_host<'a>(
+        &'a self,
+        host: &HostName,
+    ) -> impl Iterator<Item = (SessionId, &'a Session)> + use<'a> {
+        let name = host.folded();
+        let range = (name.clone(), SessionId(0))..=(name, SessionId(u64::MAX));
+        self.host_users.range(range).filter_map(|(_, id)| Some((*id, self.session(*id)?)))
+    }
+
+    /// Returns the oldest session that the owner of a host has there.
+    pub fn session_of_owner(&self, host: &HostName) -> Option<(SessionId, &Session)> {
+        let owner = self.host_owner(host);
+        self.users_of_host(host).find(|(_, session)| session.token.as_ref() == owner)
+    }
+
+    /// Returns the details that the owner's oldest agent reports about a host.
+    pub fn host_details(&self, host: &HostName) -> Option<&Host> {
+        let owner = self.host_owner(host);
+        let sessions = self.users_of_host(host).map(|(_, session)| session);
+        sessions.filter(|session| session.token.as_ref() == owner).find_map(Session::host)
+    }
+
+    /// Returns the address of a host: the one that its owner's agent reports, or last reported.
+    /// Empty if there is none.
+    pub fn host_address(&self, host: &HostName) -> &str {
+        let reported = self.host_details(host).map(|details| details.address.as_str());
+        let recorded = || self.host_records.get(host).map(|record| record.address.as_str());
+        reported.or_else(recorded).unwrap_or_default()
+    }
+
+    /// Returns the name under which a host is stored. That is `host` itself, unless the name is
+    /// already in use in another case.
+    pub fn stored_host_name(&self, host: &HostName) -> HostName {
+        if !self.has_safeguards() || self.known_host(host).is_ok() {
+            return host.clone();
+        }
+        let recorded = self.host_records.get(host).map(|record| &record.name);
+        let of_agent = || self.users_of_host(host).find_map(|(_, it)| Some(&it.host()?.name));
+        recorded.or_else(of_agent).unwrap_or(host).clone()
+    }
+
+    /// Returns whether a host with this name, in any case, is in use or remembered.
+    pub fn is_name_in_use(&self, host: &HostName) -> bool {
+        self.host_records.get(host).is_some() || self.users_of_host(host).next().is_some()
+    }
+
+    /// Stores the owner and the address of a host, if its owner has an agent there.
+    pub(super) fn remember_host(&mut self, host: &HostName) {
+        if let Some(Host { name, address, .. }) = self.host_details(host).cloned()
+            && self.has_safeguards()
+        {
+            self.put_host_record(name, self.host_owner(host).cloned(), address);
+        }
+    }
+
+    /// Remembers the host of a session that is about to end, if the session belongs to an agent of
+    /// the host's owner.
+    pub(super) fn remember_host_of(&mut self, session: SessionId) {
+        if let Some(session) = self.session(session)
+            && let Some(host) = session.host().map(|host| host.name.clone())
+            && self.host_owner(&host) == session.token.as_ref()
+        {
+            self.remember_host(&host);
+        }
+    }
+
+    pub(super) fn transfer_host(&mut self, c: TransferHost) -> ApplyResult<()> {
+        if !self.access.tokens.contains_key(&c.owner) {
+            return Err(Rejection::UnknownToken(c.owner));
+        }
+        // The address of another owner is not kept: it may be the reason for the transfer.
+        let is_owner = self.host_owner(&c.host) == Some(&c.owner);
+        let address = if is_owner { self.host_address(&c.host).into() } else { SmolStr::default() };
+        self.put_host_record(self.stored_host_name(&c.host), Some(c.owner), address);
+        self.remember_host(&c.host);
+        Ok(())
+    }
+
+    /// Removes an expired record, or extends it if the host is drained or its owner uses it.
+    pub(super) fn expire_host(&mut self, host: &HostName) {
+        let Some(record) = self.host_records.get(host).cloned() else { return };
+        if self.host_drains.contains_key(&record.name) || self.session_of_owner(host).is_some() {
+            self.put_host_record(record.name, self.host_owner(host).cloned(), record.address);
+        } else {
+            self.remove_host_record(host);
+        }
+    }
+
+    fn put_host_record(&mut self, name: HostName, owner: Option<TokenName>, address: SmolStr) {
+        let expires_at_ms = self.clock.cluster_ms.saturating_add(HOST_OWNED_MS);
+        self.insert_host_record(HostRecord { name, owner: owner.clone(), address, expires_at_ms });
+        if let Some(surplus) = self.host_records.surplus_of(&owner) {
+            self.remove_host_record(&surplus);
+        }
+    }
+
+    /// Returns the key of an external service in the index `host_users`, or `None` for any other
+    /// instance. An external service is a persistent instance with the id `SERVICE@HOST`.
+    pub(super) fn external_service_key(
+        &self,
+        id: &InstanceId,
+        instance: &Instance,
+    ) -> Option<(HostName, SessionId)> {
+        let hostname = instance.profile.hostname();
+        service_id(id.as_str(), hostname)?;
+        self.session(instance.session).filter(|session| session.is_persistent())?;
+        Some((HostName::new(hostname).ok()?.folded(), instance.session))
+    }
+
+    pub(super) fn recomputed_host_users(&self) -> OrdSet<(HostName, SessionId)> {
+        let agents = self.agents.iter().map(|(host, session)| (host.folded(), *session));
+        let persistent = self.sessions.values().filter(|session| session.is_persistent());
+        let external = persistent.filter_map(|session| {
+            let (app, id) = session.instance()?;
+            self.external_service_key(id, self.app(app)?.instances.get(id)?)
+        });
+        agents.chain(external).collect()
+    }
+}
