@@ -136,7 +136,8 @@ async fn deleting_an_app_with_instances_needs_yes_without_a_terminal() {
     let app = json!({"app": "pay", "kind": 0, "metrics": false, "counts": counts, "revision": 5});
     let empty = |list: &str| Action::ApiResponse(200, json!({list: [], "revision": 5}));
     let no_ring = scripted_node::problem(404, "no-ring", "none");
-    let responses = [Action::ApiResponse(200, app), empty("documents"), empty("overrides"), no_ring];
+    let responses =
+        [Action::ApiResponse(200, app), empty("documents"), empty("overrides"), no_ring];
     let node = Scripted::start(responses).await;
     let rejected = ended(&["app", "delete", "pay", "--cascade"], &endpoints(&[&node])).await;
     assert_eq!(rejected.code, Some(2), "{rejected:?}");

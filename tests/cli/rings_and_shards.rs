@@ -283,8 +283,11 @@ async fn shard_sets_are_created_shown_and_deleted() {
         "90s",
     ];
     let changed = json!({"set": "polling", "revision": 7});
-    let (_, out, error, received) =
-        run(&create, vec![problem(404, "unknown-shard-set", "none"), Action::ApiResponse(201, changed.clone())]).await;
+    let (_, out, error, received) = run(
+        &create,
+        vec![problem(404, "unknown-shard-set", "none"), Action::ApiResponse(201, changed.clone())],
+    )
+    .await;
     assert_eq!(out, "shard set polling was created at revision 7\n", "{error}");
     let scaling = json!({"shards_per_worker": 50, "max": 9, "cooldown": "1m30s"});
     let body = json!({"workers": "fetchers", "apps": ["pay", "cart"], "copies": 2,

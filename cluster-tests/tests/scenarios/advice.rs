@@ -95,7 +95,7 @@ async fn one_of_two_stopped_nodes_is_started_and_the_other_one_can_then_be_repla
     cluster.kill(1);
     cluster.kill(2);
     cluster.wipe(2);
-    let advice = advised(&cluster, "Start 1 more of the voters with their existing data").await;
+    let advice = advised(&cluster, "start 1 more of the voters with their existing data").await;
     assert!(!advice.contains("--replace-disk"), "{advice}");
     cluster.start(1, &[]);
     let advice = advised(&cluster, "restart it, with `--replace-disk` if its disk was lost").await;

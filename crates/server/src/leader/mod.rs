@@ -52,6 +52,7 @@ use crate::raft::network::ReportedCommit;
 use crate::raft::peer_timing::PeerTiming;
 use crate::raft::rpc::{NotAppended, NotLeader, Proposed, Renewals};
 use crate::raft::steering::transfer::Transfers;
+use crate::raft::voters::has_majority;
 
 /// Limits for batches of linearizable reads. All reads in a batch share one read index. Two batches
 /// can run concurrently, so a new read does not have to wait for the current batch to finish.
@@ -583,9 +584,7 @@ impl QuorumStatus {
 
     /// Returns whether a majority of each set of voters acknowledged the leader.
     fn is_majority(&self) -> bool {
-        self.voters
-            .iter()
-            .all(|voters| voters.intersection(&self.acked_by).count() * 2 > voters.len())
+        has_majority(&self.voters, &self.acked_by)
     }
 
     /// Returns the reason why full disks prevent commits, or `None` if they do not. `full` lists

@@ -12,14 +12,13 @@
 use std::future::pending;
 use std::io;
 use std::pin::pin;
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::{CALL_BYTES_MAX, UNSENT_BYTES_MAX};
@@ -27,8 +26,22 @@ use super::{CALL_BYTES_MAX, UNSENT_BYTES_MAX};
 /// Maximum number of bytes to preallocate for an incoming frame before its data has arrived.
 const RESERVED_BYTES_MAX: u32 = 1 << 20;
 
-/// Handles a call and returns the response frame, or `None` if the call expects no response.
-pub type Handler = Arc<dyn Fn(Vec<u8>) -> BoxFuture<'static, Option<Frame>> + Send + Sync>;
+/// Handles the calls that arrive on framed connections.
+pub trait Handler: Send + Sync {
+    /// Handles a call and returns the response frame, or `None` if the call expects no response.
+    fn call(&self, frame: Vec<u8>) -> BoxFuture<'static, Option<Frame>>;
+
+    /// Called whenever another piece of a large call has arrived. The call began to arrive at
+    /// `began`.
+    fn on_progress(&self, _began: Instant) {}
+}
+
+#[cfg(test)]
+impl<F: Fn(Vec<u8>) -> BoxFuture<'static, Option<Frame>> + Send + Sync> Handler for F {
+    fn call(&self, frame: Vec<u8>) -> BoxFuture<'static, Option<Frame>> {
+        self(frame)
+    }
+}
 
 pub trait Stream: AsyncRead + AsyncWrite + Unpin + Send + 'static {}
 
@@ -82,28 +95,49 @@ impl Frames {
     }
 
     /// Writes a frame in pieces, and fails with `TimedOut` if one of them takes longer than `limit`.
-    pub async fn write_unless_stalled(&mut self, frame: &Frame, limit: Duration) -> io::Result<()> {
-        for piece in frame.0.chunks(UNSENT_BYTES_MAX) {
+    /// After each piece but the first, calls `on_progress` with the time at which the frame began.
+    pub async fn write_unless_stalled(
+        &mut self,
+        frame: &Frame,
+        limit: Duration,
+        on_progress: impl Fn(Instant),
+    ) -> io::Result<()> {
+        let began = Instant::now();
+        for (number, piece) in frame.0.chunks(UNSENT_BYTES_MAX).enumerate() {
             let write = async {
                 self.0.write_all(piece).await?;
                 self.0.flush().await
             };
             timeout(limit, write).await??;
+            if number > 0 {
+                on_progress(began);
+            }
         }
         Ok(())
     }
 
     /// Returns the next frame, without its length.
     pub async fn read(&mut self) -> io::Result<Vec<u8>> {
+        self.read_in_pieces(|_| {}).await
+    }
+
+    /// Like [`Self::read`]. After each full piece of a large frame, calls `on_progress` with the
+    /// time at which the frame began.
+    async fn read_in_pieces(&mut self, on_progress: impl Fn(Instant)) -> io::Result<Vec<u8>> {
         let length = self.0.read_u32().await?;
         if length as usize > CALL_BYTES_MAX {
             return Err(io::Error::other(format!("a frame of {length} bytes is too long")));
         }
+        let began = Instant::now();
         let mut frame = Vec::with_capacity(length.min(RESERVED_BYTES_MAX) as usize);
         let mut rest = (&mut self.0).take(length.into());
         while rest.limit() > 0 {
+            let pieces = frame.len() / UNSENT_BYTES_MAX;
             if rest.read_buf(&mut frame).await? == 0 {
                 return Err(io::ErrorKind::UnexpectedEof.into());
+            }
+            if frame.len() / UNSENT_BYTES_MAX > pieces {
+                on_progress(began);
             }
         }
         Ok(frame)
@@ -124,18 +158,22 @@ impl Frames {
 
     /// Serves calls until the connection closes or `stop` is cancelled. A call in progress is
     /// cancelled if its connection closes.
-    pub async fn serve(mut self, handler: &Handler, stop: &CancellationToken) -> io::Result<()> {
+    pub async fn serve(
+        mut self,
+        handler: &dyn Handler,
+        stop: &CancellationToken,
+    ) -> io::Result<()> {
         let mut stopped = pin!(stop.cancelled());
         loop {
             let call = tokio::select! {
                 biased;
                 () = &mut stopped => return self.write(&Frame(vec![0; 4])).await,
-                call = self.read() => call?,
+                call = self.read_in_pieces(|began| handler.on_progress(began)) => call?,
             };
             let response = tokio::select! {
                 biased;
                 () = self.closed() => return Ok(()),
-                response = handler(call) => response,
+                response = handler.call(call) => response,
             };
             if let Some(response) = response {
                 self.write(&response).await?;

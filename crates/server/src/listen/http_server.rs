@@ -164,7 +164,7 @@ pub enum PortRole {
     ///
     /// If TLS is required, a connection without a node certificate is rejected. The reason is
     /// recorded in the [`Rejections`].
-    Nodes(Arc<Rejections>, frames::Handler),
+    Nodes(Arc<Rejections>, Arc<dyn frames::Handler>),
 }
 
 /// A request handler that the server may call without `poll_ready`.
@@ -435,7 +435,7 @@ async fn serve_protocol(
     closed: CancellationToken,
 ) {
     if let (Protocol::Frames, PortRole::Nodes(_, handler)) = (protocol, &port.role) {
-        if let Err(e) = Frames::new(stream).serve(handler, &port.stop).await {
+        if let Err(e) = Frames::new(stream).serve(&**handler, &port.stop).await {
             tracing::debug!("connection closed: {e}");
         }
     } else {
@@ -470,10 +470,11 @@ async fn serve_tls(
             remote.connection.kind = ConnectionKind::Tls;
             serve_protocol(stream, protocol, remote, port, closed).await;
         }
-        (Err(why), PortRole::Nodes(rejections, _)) => {
+        // A handshake that was broken off says nothing about certificates.
+        (Err(why), PortRole::Nodes(rejections, _)) if !why.is_interruption() => {
             rejections.record(rejected_caller(remote.connection.address, &why.to_string()));
         }
-        (Err(why), PortRole::Clients(_)) => {
+        (Err(why), _) => {
             tracing::debug!(client = %remote.connection.address, "TLS connection rejected: {why}");
         }
     }

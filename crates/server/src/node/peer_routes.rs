@@ -13,6 +13,7 @@ use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
 use axum::routing::post;
 use bytes::{Buf, Bytes, BytesMut};
+use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt};
 use http_body_util::{BodyExt, Limited};
 use openraft::async_runtime::WatchReceiver;
@@ -44,6 +45,7 @@ use crate::raft::rpc::{
     Append, CallHead, CalledBy, CallerIdentity, LastHeard, LogEnd, Propose, RelayQuery,
     SnapshotHead, Times, path,
 };
+use crate::raft::steering::candidacy::Abstention;
 use crate::replica::raft_node::RaftNode;
 use crate::replica::subscribers::respond_about_subscribers;
 
@@ -61,8 +63,20 @@ struct Peer {
     receiving: Arc<Semaphore>,
 }
 
-pub(super) fn frames(node: Arc<Node>) -> frames::Handler {
-    Arc::new(move |call| handle_frame(node.clone(), call).boxed())
+pub(super) fn frames(node: Arc<Node>) -> Arc<dyn frames::Handler> {
+    Arc::new(FrameRoutes(node))
+}
+
+struct FrameRoutes(Arc<Node>);
+
+impl frames::Handler for FrameRoutes {
+    fn call(&self, frame: Vec<u8>) -> BoxFuture<'static, Option<Frame>> {
+        handle_frame(self.0.clone(), frame).boxed()
+    }
+
+    fn on_progress(&self, began: Instant) {
+        self.0.local.timing.record_transfer_progress(began);
+    }
 }
 
 async fn handle_frame(node: Arc<Node>, call: Vec<u8>) -> Option<Frame> {
@@ -386,6 +400,9 @@ async fn pre_vote(State(peer): State<Peer>, body: Bytes) -> PeerResult {
     let running = peer.running()?;
     let request = parse(&body)?;
     running.candidacy.may_vote(&request).map_err(not_serving)?;
+    if peer.node.local.timing.is_congested() {
+        return Err(not_serving(Abstention::Congested));
+    }
     render(&running.replica.raft.pre_vote(request).await.map_err(fatal)?)
 }
 
@@ -474,7 +491,9 @@ async fn receive(
         return Err(Rejected(StatusCode::INSUFFICIENT_STORAGE, why));
     }
     incoming.write(&start).map_err(|e| broken(&e))?;
+    let began = Instant::now();
     while let Some(piece) = next_piece(&mut stream).await? {
+        node.timing.record_transfer_progress(began);
         let written = roster_world::blocking(move || incoming.write(&piece).map(|()| incoming));
         incoming = written.await.map_err(fatal)?.map_err(|e| broken(&e))?;
     }

@@ -489,7 +489,8 @@ fn quorum_alarm(
     } else {
         let silent = named(&silent);
         format!(
-            "Start {silent} again, or remove permanently lost nodes with `roster node remove ID`"
+            "There is no response from {silent}. Start stopped nodes, repair the links to running \
+             ones, and remove permanently lost ones with `roster node remove ID`"
         )
     };
     let detail = format!("writes will fail if one more voting node stops or restarts. {advice}");

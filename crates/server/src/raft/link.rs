@@ -59,7 +59,7 @@ pub struct LinkContext {
     rejections: Arc<Rejections>,
     removal: Arc<Removal>,
     lookups: Arc<Lookups>,
-    timing: Arc<PeerTiming>,
+    pub(super) timing: Arc<PeerTiming>,
 }
 
 impl LinkContext {
@@ -330,7 +330,8 @@ impl Link<Frames> {
     ) -> Result<A, CallError> {
         let call = self.frame(path, &encode(request)?);
         let exchange = async |frames: &mut Frames| {
-            frames.write_unless_stalled(&call, stall_limit).await?;
+            let on_progress = |began| self.link_context.timing.record_transfer_progress(began);
+            frames.write_unless_stalled(&call, stall_limit, on_progress).await?;
             timeout(stall_limit, frames.read()).await?
         };
         let response = self.with_frames(Duration::MAX, exchange).await?;
@@ -607,7 +608,7 @@ mod tests {
     async fn a_call_to_a_stopping_peer_may_be_retried() {
         let two = OneByOne::start().await;
         let stop = CancellationToken::new();
-        let handler: frames::Handler = Arc::new(|_| panic!("it began the call"));
+        let handler = |_| -> futures::future::BoxFuture<'static, _> { panic!("it began the call") };
         stop.cancel();
         let stopping = async {
             let mut stream = two.accept().await;

@@ -358,7 +358,12 @@ impl Client {
         };
         let began = Instant::now();
         let (progress, taken) = watch::channel(());
-        let body = snapshot_body(&head, snapshot, progress)
+        let timing = self.peers.timing();
+        let on_progress = move || {
+            timing.record_transfer_progress(began);
+            progress.send_replace(());
+        };
+        let body = snapshot_body(&head, snapshot, on_progress)
             .map_err(|e| unreachable(&CallError::NotSent(e.to_string())))?;
         let response = tokio::select! {
             response = self.snapshots.send(path::SNAPSHOT.route, body, Duration::MAX) => response,
@@ -413,25 +418,25 @@ async fn stalls(
 }
 
 /// Builds the request body for sending a snapshot. The body consists of the length of the encoded
-/// header (`head`), the header itself, and the snapshot file. The `progress` sender is notified for
-/// each chunk of the file, and is dropped after the last chunk.
+/// header (`head`), the header itself, and the snapshot file. `on_progress` is called for each chunk
+/// of the file, and is dropped after the last chunk.
 fn snapshot_body(
     head: &SnapshotHead,
     snapshot: SnapshotFile,
-    progress: watch::Sender<()>,
+    on_progress: impl Fn() + Send + Sync + 'static,
 ) -> Result<super::link::Body, rmp_serde::encode::Error> {
     let head = rmp_serde::to_vec_named(head)?;
     let mut first = BytesMut::with_capacity(4 + head.len());
     first.put_u32(head.len() as u32);
     first.put_slice(&head);
-    let pieces = try_unfold((snapshot.outgoing(), progress), |(mut file, progress)| async {
+    let pieces = try_unfold((snapshot.outgoing(), on_progress), |(mut file, on_progress)| async {
         let read = roster_world::blocking(move || (file.read(SNAPSHOT_CHUNK_BYTES), file));
         let (piece, file) = read.await?;
         let piece = piece.inspect_err(|e| {
             tracing::error!("{e}. This node will write a new snapshot; check its disk");
         })?;
-        progress.send_replace(());
-        Ok(piece.map(|piece| (Bytes::from(piece), (file, progress))))
+        on_progress();
+        Ok(piece.map(|piece| (Bytes::from(piece), (file, on_progress))))
     });
     let frames = once(async { Ok(first.freeze()) }).chain(pieces).map_ok(Frame::data);
     Ok(BodyExt::boxed(StreamBody::new(frames)))

@@ -26,9 +26,12 @@ use crate::observed::Observed;
 /// it is longer.
 const LATE_AFTER: Duration = Duration::from_millis(500);
 
-/// Slowest assumed transfer rate between nodes, in bytes per millisecond. It determines how much
-/// extra time a large request is given before it is rejected as too late.
-const BYTES_PER_MS_MIN: usize = 1_000;
+/// Slowest assumed transfer rate between nodes, in bytes per millisecond (1 Mbit/s). It determines
+/// how much extra time a large request is given before it is rejected as too late.
+const BYTES_PER_MS_MIN: usize = 125;
+
+/// How long a link counts as congested after a slow transfer has last made progress on it.
+const CONGESTION_LASTS: Duration = Duration::from_secs(2);
 
 /// Interval at which the threads that serve clients record a pulse (a timestamp), to show that they
 /// are not stalled.
@@ -69,6 +72,8 @@ pub struct PeerTiming {
     /// The time since which this node has been unable to forward heartbeats to the leader. The
     /// value is `u64::MAX` if the last batch was forwarded successfully.
     failing_since_ms: AtomicU64,
+    /// The time until which [`Self::is_congested`] is true, on this node's clock.
+    congested_until_ms: AtomicU64,
 }
 
 /// The timing information from a member's last response, and when it was received.
@@ -88,6 +93,7 @@ impl PeerTiming {
             pulse_ms: AtomicU64::new(0),
             failing_until_ms: AtomicU64::new(0),
             failing_since_ms: AtomicU64::new(u64::MAX),
+            congested_until_ms: AtomicU64::new(0),
         }
     }
 
@@ -131,6 +137,23 @@ impl PeerTiming {
             report.times.is_stalled && report.received.elapsed() < self.late_after()
         };
         self.since(&self.pulse_ms) > STALLED_AFTER || self.reports.lock().values().any(is_stalled)
+    }
+
+    /// Records that this node has sent or received another piece of a large message, which began
+    /// at `began`. A transfer that takes longer than the election timeout is congesting its link.
+    pub fn record_transfer_progress(&self, began: Instant) {
+        if began.elapsed() > self.own_lease {
+            let until = self.started.elapsed() + CONGESTION_LASTS;
+            self.congested_until_ms.store(millis(until), Ordering::Relaxed);
+        }
+    }
+
+    /// Returns whether a slow transfer to or from this node is making progress.
+    ///
+    /// Such a transfer fills the network's queues, so that Raft's heartbeats are late or lost
+    /// although the leader works. A new leader would have to send the same data again.
+    pub fn is_congested(&self) -> bool {
+        millis(self.started.elapsed()) < self.congested_until_ms.load(Ordering::Relaxed)
     }
 
     /// Returns the time at which this process started the node.

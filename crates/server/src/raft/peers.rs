@@ -16,6 +16,7 @@ use crate::listen::frames::Frames;
 use crate::raft::Raft;
 use crate::raft::connection::Connection;
 use crate::raft::link::{CallError, Http2, Link, LinkContext};
+use crate::raft::peer_timing::PeerTiming;
 
 /// The purpose of an HTTP/2 link, which carries concurrent calls. Each purpose has its own
 /// connection, so that one kind of traffic cannot delay another.
@@ -109,6 +110,10 @@ impl Peers {
     /// connection.
     pub fn own_link<C: Connection>(&self, target: NodeId, node: PeerNode) -> Link<C> {
         Link::new(target, node, self.link_context.clone())
+    }
+
+    pub fn timing(&self) -> Arc<PeerTiming> {
+        self.link_context.timing.clone()
     }
 
     pub fn record_append_failure(&self, target: NodeId, began: Instant, error: &CallError) {

@@ -371,8 +371,8 @@ pub enum NotLeader {
     #[error("node {0} is not the leader and knows of no leader")]
     KnowsNone(NodeId),
     #[error(
-        "node {node} is the leader, but only {acked} of {voters} nodes (including itself) are \
-         responding to it; a majority of the nodes must be running and able to reach each other"
+        "node {node} is the leader, but only {acked} of {voters} nodes (including itself) \
+         acknowledge its heartbeats and log entries; a majority of the nodes must be running and able to reach each other"
     )]
     NoMajority { node: NodeId, acked: usize, voters: usize },
     /// The node has no lease table for the current term.

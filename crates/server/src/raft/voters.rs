@@ -118,6 +118,12 @@ impl Members {
     }
 }
 
+/// Returns whether `nodes` include a majority of each set of voters. There are two sets during
+/// joint consensus, and otherwise one.
+pub fn has_majority(voter_sets: &[BTreeSet<NodeId>], nodes: &BTreeSet<NodeId>) -> bool {
+    voter_sets.iter().all(|voters| voters.intersection(nodes).count() * 2 > voters.len())
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;

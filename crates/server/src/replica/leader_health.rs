@@ -10,6 +10,7 @@ use openraft::async_runtime::WatchReceiver;
 use roster_api::registry::Alarm;
 use roster_probes::sometimes;
 use roster_registry::names::NodeId;
+use roster_util::log_limiter::LogLimiter;
 use roster_world::wall_ms;
 use tokio::time::{Instant, sleep};
 
@@ -22,6 +23,7 @@ use crate::raft::resignation::Resignation;
 use crate::raft::rpc::{NotLeader, StatusResponse};
 use crate::raft::steering::candidacy::SILENT_TIMEOUTS;
 use crate::raft::steering::timing::{fault_lasts_after, resignation_silence};
+use crate::raft::voters::has_majority;
 
 const CHECK_EVERY: Duration = Duration::from_millis(250);
 
@@ -30,6 +32,9 @@ const CHECK_EVERY: Duration = Duration::from_millis(250);
 /// Each attempt interrupts the service to its own clients. But it must keep trying, because it may
 /// be unable to see that a missing voter has returned.
 const RETRY_FACTOR: u32 = 3;
+
+const CONGESTED: &str = "a large transfer to another node is saturating the network, so requests \
+    fail until it ends. Add bandwidth, or raise --election-timeout";
 
 /// The task that watches this node's links while it is the leader.
 pub struct LeaderHealth {
@@ -63,6 +68,7 @@ impl LeaderHealth {
         let mut connected_at = Instant::now();
         let mut slept_at = Instant::now();
         let mut has_resigned = false;
+        let warnings = LogLimiter::default();
         while self.replica.raft.leading_term() == Some(term) {
             let Verdict { commits, is_connected, has_followers } = self.check();
             let now = Instant::now();
@@ -71,7 +77,13 @@ impl LeaderHealth {
             if commits.is_ok() || has_stalled {
                 committed_at = now;
             }
-            if is_connected || !has_followers || has_stalled {
+            let has_quorum = self.replica.leader.has_quorum();
+            // The leader's own entries are delaying its heartbeats, and would delay any other's.
+            let is_congested = !has_quorum && self.peers.timing().is_congested();
+            if is_congested {
+                warnings.warn(CONGESTED.into());
+            }
+            if is_connected || !has_followers || has_stalled || is_congested {
                 connected_at = connected_at.max(now);
             }
             self.replica.leader.set_health(match commits {
@@ -84,7 +96,6 @@ impl LeaderHealth {
                 self.resignation.clear();
                 has_resigned = false;
             }
-            let has_quorum = self.replica.leader.has_quorum();
             let patience = lasts_after * if has_quorum && has_resigned { RETRY_FACTOR } else { 1 };
             if now >= connected_at + patience && (!has_quorum || self.has_successor().await) {
                 connected_at = self.resign(term, has_quorum, !has_resigned);
@@ -103,10 +114,7 @@ impl LeaderHealth {
         links.observe(members, last, Instant::now());
         let membership = self.replica.membership();
         let membership = membership.membership();
-        let is_majority = |nodes: &BTreeSet<NodeId>| {
-            let mut configs = membership.get_joint_config().iter();
-            configs.all(|voters| voters.intersection(nodes).count() * 2 > voters.len())
-        };
+        let is_majority = |nodes: &_| has_majority(membership.get_joint_config(), nodes);
         let node = self.replica.id();
         let voters = BTreeSet::from_iter(membership.voter_ids());
         let storing = &links.without(Fault::blocks_commits) & &voters;

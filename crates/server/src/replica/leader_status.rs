@@ -195,10 +195,10 @@ impl LeaderStatus {
         } else {
             let detail = format!(
                 "node {id} can reach only {heard} of {all} voters, including itself, but \
-                 {majority} are needed to elect a leader. Start {} more of the voters with their \
-                 existing data, or repair the network between the voters. In the meantime, writes \
-                 fail and only stale reads are served. If too many voters have lost their disks, \
-                 {RESTORE_ADVICE}",
+                 {majority} are needed to elect a leader. If the others are running, repair the \
+                 network between them. Otherwise, start {} more of the voters with their existing \
+                 data. In the meantime, writes fail and only stale reads are served. If too many \
+                 voters have lost their disks, {RESTORE_ADVICE}",
                 majority - heard
             );
             ("no-quorum", detail)

@@ -247,7 +247,7 @@ impl Link {
             Fault::Down => return None,
             Fault::Unreachable => format!(
                 "the leader, node {leader}, cannot reach {member}, although node {id} reaches the \
-                 leader. Check that address, and the firewalls between them"
+                 leader. Check that address, and the firewalls and the bandwidth between them"
             ),
             Fault::CannotCall => format!(
                 "node {id} cannot reach the leader, node {leader}, although the leader reaches it. \

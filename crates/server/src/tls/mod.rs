@@ -224,6 +224,13 @@ pub enum HandshakeError {
     Other(Error),
 }
 
+impl HandshakeError {
+    /// Returns whether the handshake ended without either side having rejected the other.
+    pub fn is_interruption(&self) -> bool {
+        matches!(self, Self::Closed(_) | Self::TimedOut)
+    }
+}
+
 impl From<io::Error> for HandshakeError {
     fn from(e: io::Error) -> Self {
         use CertificateError as Why;

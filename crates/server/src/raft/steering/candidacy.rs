@@ -41,6 +41,8 @@ pub enum Abstention {
     OwesLease,
     #[error("this node has lost log entries, which may also be missing from the candidate's log")]
     LostEntries,
+    #[error("a large transfer from the leader is in progress, and may be delaying its heartbeats")]
+    Congested,
 }
 
 /// Decides whether this node is allowed to stand for election.
