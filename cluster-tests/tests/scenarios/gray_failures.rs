@@ -222,15 +222,15 @@ async fn the_leader_stays_while_its_own_transfer_delays_its_heartbeats() {
     let term = view(&client, leader).await.term;
     let between_nodes = |from, to| from != CLIENTS && to != CLIENTS;
 
-    let _slow = impair(Impairment::Bandwidth(60), between_nodes);
-    // Sending this batch takes 12 s. Soon it has filled the queues, in which all packets wait.
+    let _slow = impair(Impairment::Bandwidth(25), between_nodes);
+    // Sending this batch takes 10 s. Soon it has filled the queues, in which all packets wait.
     let impatient = client.with_timeout(Duration::from_secs(1));
-    drop(impatient.at(leader).post_once("/v1/instances:batch", "once", &batch(12)).await);
+    drop(impatient.at(leader).post_once("/v1/instances:batch", "once", &batch(4)).await);
     let queues = impair(Impairment::Delay(Duration::from_millis(600)), between_nodes);
-    sleep(Duration::from_secs(9)).await;
+    sleep(Duration::from_secs(6)).await;
     drop(queues);
 
-    wait_for_instances(&cluster, leader, 12).await;
+    wait_for_instances(&cluster, leader, 4).await;
     assert_eq!(view(&client, leader).await.term, term);
     assert!(cluster.last_log(leader).contains("is saturating the network"));
 }

@@ -41,6 +41,7 @@ use super::link::{CallError, Link};
 use super::peers::{Peers, Purpose};
 use super::resignation::Resignation;
 use super::rpc::{Append, LogEnd, SnapshotHead, path};
+use super::steering::candidacy::Abstention;
 use crate::listen::frames::Frames;
 use crate::observed::Observed;
 
@@ -289,6 +290,9 @@ impl RaftNetworkV2<TypeConfig> for Client {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Rpc<VoteResponse<TypeConfig>> {
+        if self.peers.timing().is_congested() {
+            return Err(Unreachable::new(&Abstention::Congested).into());
+        }
         observe!(Observed::Stands);
         let response = self.elections.call(path::PRE_VOTE, &rpc, option.soft_ttl()).await;
         response.map_err(|e| self.rpc_error(RPCTypes::Vote, &e))
