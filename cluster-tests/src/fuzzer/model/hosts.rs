@@ -86,7 +86,9 @@ impl Model {
     fn runs_on(&self, instance: &Instance, host: &String) -> bool {
         match self.host_of(instance.session) {
             Some(of_agent) => of_agent == host,
-            None => instance.ip.is_some_and(|ip| ip.to_string() == self.address_of(host)),
+            None => instance
+                .ip
+                .is_some_and(|ip| !ip.is_loopback() && ip.to_string() == self.address_of(host)),
         }
     }
 
