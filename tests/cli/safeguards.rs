@@ -55,7 +55,7 @@ async fn a_drain_that_leaves_too_few_instances_has_its_own_exit_code() {
 
     shell.run("app put pay --min-available 1").await;
     shell.expect("instance maintenance pay b --wait 100ms", 6, "Wait until more").await;
-    shell.run("host resume web-1").await;
+    shell.run("host resume web-1 --wait").await;
     shell.run("instance drain pay b --dry-run").await;
     shell.run("instance drain pay b").await;
     shell.0.stop().await;
@@ -91,6 +91,7 @@ async fn a_persistent_instance_keeps_what_a_new_registration_does_not_give() {
         assert_eq!(instance().await, json!(["", 1, {}, true]));
     }
     shell.expect("instance register db main --ttl 1h", 4, "is persistent").await;
+    shell.expect("instance register db main --keep-alive", 4, "is persistent").await;
     shell.run("instance register db main --ttl 1h --takeover").await;
     shell.expect("instance register db main --persistent", 4, "has a TTL").await;
     shell.0.stop().await;

@@ -1,21 +1,23 @@
 //! Drains and maintenance that an app's `min_available` may prevent: their dry runs, and waiting
 //! until they are allowed. The state machine alone decides whether they are; this module only finds
-//! out when another attempt is worthwhile.
+//! out when another attempt is worthwhile. It also delays the end of a drain until the instances that
+//! would count as healthy again are known to be alive.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use roster_registry::availability::{Disruption, Shortfall};
-use roster_registry::catalog::Catalog;
-use roster_registry::command::{DrainHost, Operation, PutOverride, Rejection};
-use roster_registry::names::{InstanceKey, Revision};
+use roster_registry::catalog::{Catalog, Session};
+use roster_registry::command::{DrainHost, Operation, PutOverride, Rejection, ResumeHost};
+use roster_registry::names::{InstanceKey, Revision, SessionId};
 use roster_wire::app::DisruptionView;
 use roster_wire::host::{DrainPreview, SHOWN_MAX};
 use roster_wire::query::Consistency;
-use tokio::time::{sleep, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use super::drain::Drain;
-use crate::error::{ApiError, decided};
+use crate::error::{ApiError, Code, decided};
 use crate::http::access::Subject;
 use crate::state::Api;
 
@@ -107,6 +109,53 @@ impl Api {
         }
     }
 
+    /// Waits until each instance that `command` would return to service has sent a new heartbeat,
+    /// or has been removed. Fails with `no-heartbeat` at the deadline of `drain`.
+    pub(crate) async fn wait_for_heartbeats(
+        &self,
+        command: ResumeHost,
+        drain: &Drain,
+    ) -> Result<(), ApiError> {
+        let host = command.host.clone();
+        let version = self.read_for_dry_run(command).await?;
+        let find = async move {
+            leased_sessions(&version.catalog, &version.catalog.instances_to_drain(&host))
+        };
+        let mut silent = self.run_when_free(find).await?;
+        let mut leader = self.registry.leader();
+        let mut since = Instant::now();
+        let mut pause = PAUSE_MIN;
+        while let Some(instance) = silent.values().next() {
+            if Instant::now() >= drain.deadline {
+                let detail = format!(
+                    "instance {instance} has sent no heartbeat, so its host is still drained. Wait \
+                     longer than its TTL, or deregister it"
+                );
+                return Err(ApiError::new(Code::NoHeartbeat, detail));
+            }
+            sleep(pause).await;
+            pause = PAUSE_MAX.min(pause * 2);
+            let waited_ms = since.elapsed().as_millis() as u64;
+            let sessions = Vec::from_iter(silent.keys().copied());
+            let heard = self.registry.last_heard(sessions.clone()).await;
+            let heard = heard.map_err(ApiError::of_read)?;
+            // A new leader reports the time of its election as everybody's last heartbeat.
+            if leader != self.registry.leader() {
+                leader = self.registry.leader();
+                since = Instant::now();
+                continue;
+            }
+            let version = self.registry.newest();
+            for (session, last) in sessions.into_iter().zip(heard) {
+                let is_alive = last.is_some_and(|last| last.ago_ms < waited_ms);
+                if is_alive || version.catalog.session(session).is_none() {
+                    silent.remove(&session);
+                }
+            }
+        }
+        Ok(())
+    }
+
     /// Waits until the command, which was rejected at revision `rejected`, would have another
     /// outcome according to this node's state.
     async fn until_worth_retrying(
@@ -133,4 +182,14 @@ impl Api {
             }
         }
     }
+}
+
+/// Returns the sessions with a TTL to which `instances` belong, each with one of its instances.
+fn leased_sessions(
+    catalog: &Catalog,
+    instances: &[InstanceKey],
+) -> BTreeMap<SessionId, InstanceKey> {
+    let sessions =
+        instances.iter().filter_map(|key| Some((catalog.instance(key)?.session, key.clone())));
+    sessions.filter(|(id, _)| !catalog.session(*id).is_some_and(Session::is_persistent)).collect()
 }

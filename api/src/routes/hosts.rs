@@ -9,7 +9,9 @@ use roster_registry::command::{DrainHost, ResumeHost, TransferHost};
 use roster_registry::names::{HostName, Revision};
 use roster_wire::host::{HostChanged, HostDrainBody, HostLine, HostOwnerBody, HostView};
 use roster_wire::list::HostList;
-use roster_wire::query::{DrainWaitParams, DryRunParams, ForceParams, PageParams, ReadParams};
+use roster_wire::query::{
+    DrainWaitParams, DryRunParams, ForceParams, PageParams, ReadParams, ResumeWaitParams,
+};
 
 use crate::convert::scalar::reason;
 use crate::error::Invalid;
@@ -25,7 +27,8 @@ use crate::state::Api;
 
 #[cfg(feature = "openapi")]
 use crate::openapi::rejections::{
-    BODY, DISRUPTION, LIST, NEEDS_UPGRADE, READ, Rejected, UNKNOWN_HOST, UNKNOWN_TOKEN, WRITE,
+    BODY, DISRUPTION, LIST, NEEDS_UPGRADE, NO_HEARTBEAT, READ, Rejected, UNKNOWN_HOST,
+    UNKNOWN_TOKEN, WRITE,
 };
 
 pub(super) fn routes() -> Routes {
@@ -151,14 +154,22 @@ async fn drain(
     path = "/v1/hosts/{host}/drain",
     operation_id = "resumeHost",
     tag = "hosts",
-    params(Host),
+    params(Host, ResumeWaitParams),
     responses(
         (status = 200, description = "The host is not drained.", body = HostChanged),
-        Rejected::<{ WRITE | UNKNOWN_HOST }>,
+        Rejected::<{ WRITE | UNKNOWN_HOST | NO_HEARTBEAT }>,
     ),
 ))]
-async fn resume(api: Api, Host(host): Host, _: Unconditional, _: Query<()>) -> HandlerResult {
+async fn resume(
+    api: Api,
+    Host(host): Host,
+    _: Unconditional,
+    Query(ResumeWaitParams { wait }): Query<ResumeWaitParams>,
+) -> HandlerResult {
     let host = api.registry.newest().catalog.stored_host_name(&host);
+    if let Some(drain) = Drain::from_params(&api, DrainWaitParams { wait })? {
+        api.wait_for_heartbeats(ResumeHost { host: host.clone() }, &drain).await?;
+    }
     let (revision, ()) = api.propose(ResumeHost { host: host.clone() }).await?;
     Ok(ApiResponse::json(&changed(&host, revision)).at(revision))
 }

@@ -316,6 +316,7 @@ impl Model {
                 let session = self.touch(number);
                 session.ttl_ms = ttl_ms.unwrap_or(TTL_MS_DEFAULT);
                 session.host = host.clone();
+                host.iter().for_each(|host| self.remember_host(&host.name));
                 return Ok(Reply::Opened(number));
             }
             Write::DrainHost { host, force } => self.drain_host(host, payer, *force)?,

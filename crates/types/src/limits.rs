@@ -197,7 +197,7 @@ pub const HOST_OWNED_MS: u64 = 72 * 60 * 60 * 1000;
 /// first is forgotten. Containers often have a new host name at every start.
 pub const HOST_RECORDS_PER_TOKEN_MAX: usize = 10_000;
 
-/// Maximum number of hosts with the same address that are searched for a drain when an instance
+/// Maximum number of drained hosts with the same address that are searched when an instance
 /// registers itself with that address.
 pub const HOSTS_PER_ADDRESS_MAX: usize = 16;
 

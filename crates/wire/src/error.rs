@@ -140,6 +140,8 @@ codes! {
     BelowMinAvailable BELOW_MIN_AVAILABLE = "below-min-available", CONFLICT;
     /// An app named in `detail` has too few instances ever to allow this drain or maintenance.
     TooFewInstances TOO_FEW_INSTANCES = "too-few-instances", CONFLICT;
+    /// The instance named in `detail` has sent no heartbeat in time, so its host was not resumed.
+    NoHeartbeat NO_HEARTBEAT = "no-heartbeat", CONFLICT;
     /// The instance was replaced by a newer incarnation, given in `incarnation`.
     StaleIncarnation STALE_INCARNATION = "stale-incarnation", CONFLICT;
     /// Another app uses this instance's address, so the instance must send its own heartbeats.

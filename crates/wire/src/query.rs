@@ -121,6 +121,18 @@ pub struct DrainWaitParams {
     pub wait: Option<Millis>,
 }
 
+/// The `wait` parameter of the request that resumes a host.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
+#[serde(default)]
+#[cfg_attr(feature = "openapi", into_params(parameter_in = Query))]
+pub struct ResumeWaitParams {
+    /// Resumes the host only after each of its instances has sent a new heartbeat or has been
+    /// removed, and waits for up to this long (at most 10m). Without this, a process that has died
+    /// in a reboot counts as healthy until its TTL ends.
+    pub wait: Option<Millis>,
+}
+
 /// The `force` parameter of a drain or maintenance.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]

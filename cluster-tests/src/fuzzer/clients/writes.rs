@@ -1,6 +1,8 @@
 //! Workloads that send random writes of all kinds. All clients write to the same few objects. The
 //! reference model determines the expected responses.
 
+use std::net::Ipv4Addr;
+
 use futures::future::join_all;
 use reqwest::Method;
 use roster_client::new_idempotency_key;
@@ -26,6 +28,10 @@ const SESSION_NAME: &str = "plain";
 
 /// The hosts that the sessions of random writes claim to be on.
 const HOSTS: [&str; 2] = ["rack-1", "rack-2"];
+
+/// The addresses of those hosts, which some instances give as their own.
+const HOST_ADDRESSES: [Ipv4Addr; 2] =
+    [Ipv4Addr::new(198, 51, 100, 1), Ipv4Addr::new(198, 51, 100, 2)];
 
 pub fn any_key() -> Key {
     Key::new(any(["a", "a", "a", "b"]), fastrand::u8(..4))
@@ -77,7 +83,7 @@ impl Draw {
             ttl_ms: Some(any([1_000, 2_000, 4_000])),
             host: one_in(2).then(|| OnHost {
                 name: any(HOSTS).into(),
-                address: any(["198.51.100.1", "198.51.100.2"]).into(),
+                address: any(HOST_ADDRESSES).to_string(),
                 resumes: None,
             }),
         }
@@ -86,7 +92,7 @@ impl Draw {
     pub fn registration(&self, key: Key) -> Register {
         Register {
             key,
-            ip: None,
+            ip: one_in(4).then(|| any(HOST_ADDRESSES).into()),
             session: None,
             ttl_ms: Some(any([1_000, 1_000, 3_000])),
             takeover: false,
@@ -562,7 +568,7 @@ fn millis(ms: Option<u64>) -> Option<String> {
 
 fn record(it: &Register) -> Value {
     json!({
-        "ip": format!("{}.test", it.key.app),
+        "ip": it.ip.map_or_else(|| format!("{}.test", it.key.app), |ip| ip.to_string()),
         "port": 1,
         "metadata": it.metadata,
         "health": {"status": it.health},

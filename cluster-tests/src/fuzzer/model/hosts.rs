@@ -44,7 +44,10 @@ impl Model {
 
     pub(super) fn owner_of(&self, host: &str) -> Payer {
         let recorded = self.host_owners.get(host).and_then(|(owner, _)| owner.clone());
-        let recorded = recorded.filter(|owner| self.tokens.contains_key(owner));
+        let recorded = recorded.filter(|owner| {
+            self.tokens.contains_key(owner)
+                || self.agents_on(host).any(|(it, _)| it.payer.as_ref() == Some(owner))
+        });
         recorded.or_else(|| self.agents_on(host).next()?.0.payer.clone())
     }
 
@@ -59,8 +62,11 @@ impl Model {
         self.reported_address(host).or_else(recorded).unwrap_or_default()
     }
 
-    fn remember_host(&mut self, host: &str) {
-        if let Some(address) = self.reported_address(host) {
+    /// Stores the owner and the address of a host. A drained host keeps its stored address.
+    pub(super) fn remember_host(&mut self, host: &str) {
+        if let Some(reported) = self.reported_address(host) {
+            let kept = self.host_owners.get(host).filter(|_| self.host_drains.contains_key(host));
+            let address = kept.map_or(reported, |(_, address)| address.clone());
             self.host_owners.insert(host.into(), (self.owner_of(host), address));
         }
     }
@@ -83,12 +89,10 @@ impl Model {
         Ok(())
     }
 
-    fn runs_on(&self, instance: &Instance, host: &String) -> bool {
+    fn runs_on(&self, instance: &Instance, host: &String, address: &str) -> bool {
         match self.host_of(instance.session) {
             Some(of_agent) => of_agent == host,
-            None => instance
-                .ip
-                .is_some_and(|ip| !ip.is_loopback() && ip.to_string() == self.address_of(host)),
+            None => instance.ip.is_some_and(|ip| !ip.is_loopback() && ip.to_string() == address),
         }
     }
 
@@ -96,7 +100,8 @@ impl Model {
         let is_known = self.agents_on(host).next().is_some()
             || self.host_drains.contains_key(host)
             || self.host_owners.contains_key(host);
-        let on_it = self.instances.iter().filter(|(_, it)| self.runs_on(it, host));
+        let address = self.address_of(host);
+        let on_it = self.instances.iter().filter(|(_, it)| self.runs_on(it, host, &address));
         if is_known {
             Ok(on_it.map(|(key, _)| key.clone()).collect())
         } else {
@@ -154,11 +159,8 @@ impl Model {
     pub(super) fn inherit_drain(&mut self, key: &Key) {
         let Some(live) = self.instances.get(key) else { return };
         // An instance without an agent is matched with the address that was last remembered.
-        let is_found = |host: &String| {
-            self.host_of(live.session).is_some()
-                || self.host_owners.get(host).is_some_and(|(_, it)| *it == self.address_of(host))
-        };
-        let host = self.host_drains.keys().find(|host| self.runs_on(live, host) && is_found(host));
+        let stored = |host| self.host_owners.get(host).map_or("", |(_, address)| address.as_str());
+        let host = self.host_drains.keys().find(|host| self.runs_on(live, host, stored(*host)));
         if let Some(drain) = host.map(|host| self.drain_of(host)) {
             self.overrides.entry(key.clone()).or_insert(drain);
         }

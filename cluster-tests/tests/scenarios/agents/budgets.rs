@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep};
 
 use super::{Host, RECOVERS_WITHIN, service, settings, until_listed};
 use crate::drains::hanging;
-use crate::three_nodes;
+use crate::{operate, three_nodes};
 
 const WAIT: Duration = Duration::from_secs(600);
 
@@ -143,6 +143,32 @@ async fn a_drain_of_a_host_waits_for_the_subscribers_of_its_self_registered_inst
     let impatient = drain(&client, 1, Duration::from_secs(1)).await.expect("it is drained");
     assert!(impatient.drain.is_some_and(|it| !it.complete));
     until_listed(&cluster, Duration::ZERO, &["1 draining", "2 up"]).await;
+}
+
+#[apply(simulated)]
+async fn a_host_is_resumed_only_after_its_dead_instances_are_gone() {
+    let cluster = three_nodes().start().await;
+    let client = client(&cluster);
+    let _hosts = [Host::with_pay(&cluster, 1).await, Host::with_pay(&cluster, 2).await];
+    let record = json!({"hostname": "host-1", "ttl": "90s"});
+    let path = "/v1/apps/pay/instances/dead";
+    cluster.client().at(1).put(path, &record).await.expect("registered");
+    drain(&client, 1, WAIT).await.expect("it is drained");
+    let resume =
+        async |wait| client.send_drain(Call::delete("/v1/hosts/host-1/drain".into()), wait).await;
+
+    // A new leader restarts all TTLs, which is no sign of life.
+    let change_leader = async {
+        sleep(LEASE).await;
+        let (_, followers) = cluster.leader_and_followers().await;
+        operate(&cluster.client(), followers[0], "lead").await;
+    };
+    let (impatient, ()) = tokio::join!(resume(Duration::from_secs(30)), change_leader);
+    let error = impatient.expect_err("an instance is silent");
+    assert!(error.is(Code::NoHeartbeat) && error.to_string().contains("pay/dead"), "{error}");
+
+    resume(WAIT).await.expect("it is resumed");
+    until_listed(&cluster, Duration::ZERO, &["pay@host-1 up", "pay@host-2 up"]).await;
 }
 
 #[apply(simulated)]

@@ -1,6 +1,7 @@
 //! `roster host`: the machines on which agents run.
 
 use roster_client::{Call, Error, path};
+use roster_registry::duration::Span;
 use roster_registry::names::TokenName;
 use roster_wire::app::CountsView;
 use roster_wire::host::{HostChanged, HostDrainBody, HostLine, HostOwnerBody, HostView};
@@ -8,9 +9,9 @@ use roster_wire::list::HostList;
 
 use crate::commands::drain::{DrainOptions, Subject};
 use crate::commands::lists::{List, Source, changes_of};
-use crate::commands::target::Target;
+use crate::commands::target::{Target, read_optional};
 use crate::show::escape::escaped;
-use crate::show::output::{CommandError, note};
+use crate::show::output::{CommandError, confirm, note, print_response};
 use crate::show::table::{Table, dash_if_empty, or_dash};
 
 const COLUMNS: &[&str] =
@@ -41,14 +42,14 @@ enum HostCommand {
     #[command(after_help = "Example: roster host drain web-1 --reason 'new kernel' --wait")]
     Drain(Drain),
     /// Return a drained host to service
-    #[command(after_help = "Example: roster host resume web-1")]
-    Resume(HostRef),
+    #[command(after_help = "Example: roster host resume web-1 --wait")]
+    Resume(Resume),
     /// Make another token the owner of a host
     ///
     /// Any token can run an agent on a host, but only the owner's agents determine the host's
     /// address, for example in DNS. The first token that uses a host name owns it, until it has not
     /// used it for 3 days. After a transfer, the host has no address until an agent of the new
-    /// owner runs there.
+    /// owner runs there, so the command asks if none does.
     #[command(after_help = "Example: roster host transfer web-1 --to team-b")]
     Transfer(Transfer),
 }
@@ -73,12 +74,26 @@ struct Drain {
 }
 
 #[derive(Debug, clap::Args)]
+struct Resume {
+    #[command(flatten)]
+    which: HostRef,
+    /// First wait up to this long until each instance on the host has sent a new heartbeat or has
+    /// been removed. Use this after a reboot, which may have left dead instances behind [without a
+    /// value: 10m, the maximum]
+    #[arg(long, value_name = "DURATION", num_args = 0..=1, default_missing_value = "10m")]
+    wait: Option<Span>,
+}
+
+#[derive(Debug, clap::Args)]
 struct Transfer {
     #[command(flatten)]
     which: HostRef,
     /// Name of the token that is to own the host
     #[arg(long, value_name = "TOKEN")]
     to: TokenName,
+    /// Do not ask for confirmation
+    #[arg(short, long)]
+    yes: bool,
 }
 
 impl Host {
@@ -96,12 +111,7 @@ impl Host {
             }
             HostCommand::Drain(drain) => drain.run().await,
             HostCommand::Transfer(transfer) => transfer.run().await,
-            HostCommand::Resume(which) => {
-                let text = |HostChanged { host, revision, .. }| {
-                    format!("host {} is in service as of revision {revision}", escaped(&host))
-                };
-                which.target.send(Call::delete(which.path(&["drain"])?), &which.host, text).await
-            }
+            HostCommand::Resume(resume) => resume.run().await,
         }
     }
 }
@@ -121,9 +131,36 @@ impl Drain {
     }
 }
 
+impl Resume {
+    async fn run(self) -> Result<(), CommandError> {
+        let Self { which, wait } = &self;
+        let client = which.target.client()?;
+        let call = Call::delete(which.path(&["drain"])?);
+        let response = match wait {
+            Some(Span(wait)) => client.send_drain(call, *wait).await?,
+            None => client.send(call).await?,
+        };
+        print_response(which.target.output, &response, &which.host, || {
+            let HostChanged { host, revision, .. } = response.json()?;
+            Ok(format!("host {} is in service as of revision {revision}", escaped(&host)))
+        })
+    }
+}
+
 impl Transfer {
     async fn run(self) -> Result<(), CommandError> {
-        let Self { which, to } = &self;
+        let Self { which, to, yes } = &self;
+        let read = Call::get(which.path(&[])?);
+        let current: Option<HostView> = read_optional(&which.target.client()?, read).await?;
+        let is_new_owner = |token: &Option<String>| token.as_deref() == Some(to.as_str());
+        if let Some(HostView { line, agents, .. }) = current
+            && !is_new_owner(&line.owner)
+            && !agents.iter().any(|agent| is_new_owner(&agent.token))
+        {
+            let host = escaped(&line.host);
+            let action = format!("leave host {host} without an address until token {to} uses it");
+            confirm(*yes, &action)?;
+        }
         let call = Call::put(which.path(&["owner"])?).json(&HostOwnerBody { token: to.clone() })?;
         let text = |HostChanged { host, revision, .. }| {
             format!("host {} belongs to token {to} as of revision {revision}", escaped(&host))

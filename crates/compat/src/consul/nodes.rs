@@ -77,10 +77,12 @@ pub(super) async fn encode_nodes(cluster: Cluster<'_>, apps: &Apps) -> Vec<Bytes
     }
     let mut timer = YieldTimer::within(Duration::MAX);
     let mut lists = vec![of_hosts.into()];
-    let mut seen = BTreeSet::from_iter(hosts.iter().map(|(host, _)| host.host.as_str()));
+    let mut seen =
+        BTreeSet::from_iter(hosts.iter().map(|(host, _)| host.host.to_ascii_lowercase()));
     for (name, app) in apps.of(catalog) {
         let _ = timer.maybe_yield().await;
-        let new = cluster.services_of(name, app).filter(|one| seen.insert(one.node));
+        let new =
+            cluster.services_of(name, app).filter(|one| seen.insert(one.node.to_ascii_lowercase()));
         let of_owner = |one: &Service<'_>| external_node(cluster, &one.node.parse().ok()?);
         lists.push(list::<NodeEntry<'_>>(new.map(|one| of_owner(&one).unwrap_or(one))));
     }

@@ -4,9 +4,10 @@
 //! of the host's *owner* determine the address that `HOST.node` resolves to. Names are compared
 //! without regard to case, as in DNS.
 //!
-//! The owner is the token that used the name first, for an agent or for an external service. While
-//! that session lasts, nothing needs to be stored. When it ends, a [`HostRecord`] keeps the owner
-//! and the address, so that no other token can take the name during a reboot.
+//! The owner is the token that used the name first, for an agent or for an external service. A
+//! [`HostRecord`] keeps the owner and the address, so that no other token can take the name during a
+//! reboot. A name that has been in use since before cluster version 2 may have no record yet; it
+//! belongs to the token of its oldest session.
 
 use imbl::{OrdMap, OrdSet};
 use smol_str::SmolStr;
@@ -20,7 +21,8 @@ use crate::names::{HostName, InstanceId, SessionId, TokenName, service_id};
 #[derive(Clone, Debug, Default)]
 pub(super) struct HostRecords {
     by_name: OrdMap<HostName, HostRecord>,
-    by_address: OrdSet<(SmolStr, HostName)>,
+    /// The addresses of the drained hosts.
+    drained_by_address: OrdSet<(SmolStr, HostName)>,
     /// The hosts of each owner, sorted by the time at which their records expire.
     by_owner: OrdMap<Option<TokenName>, OrdSet<(u64, HostName)>>,
 }
@@ -35,17 +37,19 @@ impl HostRecords {
         self.by_name.values()
     }
 
-    /// Returns the records that have this address.
-    pub fn at<'a>(&'a self, address: &'a str) -> impl Iterator<Item = &'a HostRecord> {
-        let later = self.by_address.range((SmolStr::from(address), HostName::lowest())..);
+    /// Returns the records of the drained hosts that have this address.
+    pub fn drained_at<'a>(&'a self, address: &'a str) -> impl Iterator<Item = &'a HostRecord> {
+        let later = self.drained_by_address.range((SmolStr::from(address), HostName::lowest())..);
         let names = later.take_while(move |(it, _)| it == address);
         names.filter_map(|(_, name)| self.by_name.get(name))
     }
 
     /// Inserts a record. The host must not have one.
-    pub fn insert(&mut self, record: HostRecord) {
+    pub fn insert(&mut self, record: HostRecord, is_drained: bool) {
         let name = record.name.folded();
-        self.by_address.insert((record.address.clone(), name.clone()));
+        if is_drained {
+            self.drained_by_address.insert((record.address.clone(), name.clone()));
+        }
         let owned = self.by_owner.entry(record.owner.clone()).or_default();
         owned.insert((record.expires_at_ms, name.clone()));
         self.by_name.insert(name, record);
@@ -54,7 +58,7 @@ impl HostRecords {
     pub fn remove(&mut self, host: &HostName) -> Option<HostRecord> {
         let name = host.folded();
         let record = self.by_name.remove(&name)?;
-        self.by_address.remove(&(record.address.clone(), name.clone()));
+        self.drained_by_address.remove(&(record.address.clone(), name.clone()));
         if let Some(owned) = self.by_owner.get_mut(&record.owner) {
             owned.remove(&(record.expires_at_ms, name));
             if owned.is_empty() {
@@ -77,8 +81,12 @@ impl Catalog {
     /// without a token.
     pub fn host_owner(&self, host: &HostName) -> Option<&TokenName> {
         let recorded = self.host_records.get(host).and_then(|record| record.owner.as_ref());
-        // The hosts of a revoked token pass to the next token that uses them.
-        let recorded = recorded.filter(|owner| self.access.tokens.contains_key(*owner));
+        // The hosts of a revoked token pass to the next token that uses them, except those on which
+        // it has left external services.
+        let recorded = recorded.filter(|&owner| {
+            self.access.tokens.contains_key(owner)
+                || self.users_of_host(host).any(|(_, it)| it.token.as_ref() == Some(owner))
+        });
         recorded.or_else(|| self.users_of_host(host).next()?.1.token.as_ref())
     }
 
@@ -130,12 +138,28 @@ impl Catalog {
         self.host_records.get(host).is_some() || self.users_of_host(host).next().is_some()
     }
 
-    /// Stores the owner and the address of a host, if its owner has an agent there.
+    /// Stores the owner and the address of a host, if its owner uses the name.
+    ///
+    /// The stored address does not change while the host is drained. Otherwise the owner could
+    /// point the drain at the instances of another machine.
     pub(super) fn remember_host(&mut self, host: &HostName) {
-        if let Some(Host { name, address, .. }) = self.host_details(host).cloned()
-            && self.has_safeguards()
+        if !self.has_safeguards() || self.session_of_owner(host).is_none() {
+            return;
+        }
+        let name = self.stored_host_name(host);
+        let address = match self.host_records.get(host) {
+            Some(record) if self.host_drains.contains_key(&name) => record.address.clone(),
+            _ => self.host_address(host).into(),
+        };
+        self.put_host_record(name, self.host_owner(host).cloned(), address);
+    }
+
+    /// Remembers the node of an instance, if the instance is an external service.
+    pub(super) fn remember_node_of(&mut self, id: &InstanceId, instance: &Instance) {
+        if self.external_service_key(id, instance).is_some()
+            && let Ok(node) = HostName::new(instance.profile.hostname())
         {
-            self.put_host_record(name, self.host_owner(host).cloned(), address);
+            self.remember_host(&node);
         }
     }
 

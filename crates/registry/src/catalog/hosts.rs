@@ -65,32 +65,20 @@ impl Catalog {
     /// the self-registered ones. Scans all instances.
     pub fn instances_to_drain(&self, host: &HostName) -> Vec<InstanceKey> {
         let mut keys = Vec::from_iter(self.instances_on(host));
-        let address = self.host_address(host);
+        if !self.has_safeguards() {
+            return keys;
+        }
+        let address = Some(self.host_address(host)).filter(|it| identifies_host(it));
         for (name, app) in &self.apps {
             for (id, live) in &app.instances {
-                if self.gives_host(&live.profile, host, address) && !self.is_of_agent(live.session)
-                {
+                let gives_host = live.profile.hostname().eq_ignore_ascii_case(host.as_str())
+                    || Some(live.profile.ip()) == address;
+                if gives_host && !self.is_of_agent(live.session) {
                     keys.push(InstanceKey::new(name.clone(), id.clone()));
                 }
             }
         }
         keys
-    }
-
-    /// Returns whether an instance gives the name of `host`, or its `address` without the name of
-    /// another host. A loopback address identifies no host.
-    fn gives_host(&self, profile: &PackedProfile, host: &HostName, address: &str) -> bool {
-        let gives_address = || {
-            profile.ip() == address
-                && address.parse().is_ok_and(|ip: IpAddr| !ip.is_loopback() && !ip.is_unspecified())
-                && !HostName::new(profile.hostname()).is_ok_and(|it| self.is_name_of_host(&it))
-        };
-        self.has_safeguards()
-            && (profile.hostname().eq_ignore_ascii_case(host.as_str()) || gives_address())
-    }
-
-    fn is_name_of_host(&self, name: &HostName) -> bool {
-        self.host_records.get(name).is_some() || self.host_details(name).is_some()
     }
 
     fn is_of_agent(&self, session: SessionId) -> bool {
@@ -236,18 +224,33 @@ impl Catalog {
         if let Some(host) = self.session(session)?.host() {
             return self.host_drain(&host.name);
         }
+        if !self.has_safeguards() {
+            return None;
+        }
         let named = HostName::new(profile.hostname()).ok();
-        let in_other_case = named.as_ref().and_then(|name| self.host_records.get(name));
-        let at_address = self.host_records.at(profile.ip()).take(HOSTS_PER_ADDRESS_MAX);
-        let records = in_other_case.into_iter().chain(at_address);
-        let mut candidates = named.iter().chain(records.map(|record| &record.name));
-        candidates.find_map(|host| {
-            let drain = self.host_drain(host)?;
-            self.gives_host(profile, host, self.host_address(host)).then_some(drain)
+        named.and_then(|name| self.host_drain(&self.stored_host_name(&name))).or_else(|| {
+            let at_address = self.host_records.drained_at(profile.ip()).take(HOSTS_PER_ADDRESS_MAX);
+            let mut hosts = at_address.map(|record| &record.name);
+            // The address of a host that is gone, but still drained, may have been reused.
+            let host = hosts.find(|host| !names_other_machine(profile, host))?;
+            self.host_drain(host).filter(|_| identifies_host(profile.ip()))
         })
     }
 
     pub(super) fn recomputed_agents(&self) -> OrdSet<(HostName, SessionId)> {
         self.sessions().filter_map(|(id, it)| Some((it.host()?.name.clone(), id))).collect()
     }
+}
+
+/// Returns whether only one machine can have this address. Every machine has a loopback address.
+fn identifies_host(address: &str) -> bool {
+    address.parse().is_ok_and(|ip: IpAddr| !ip.is_loopback() && !ip.is_unspecified())
+}
+
+/// Returns whether an instance gives a host name that is neither its own address, nor the name of
+/// `host` with or without a domain.
+fn names_other_machine(profile: &PackedProfile, host: &HostName) -> bool {
+    let name = profile.hostname();
+    let [given, own] = [name, host.as_str()].map(|it| it.split('.').next().unwrap_or(it));
+    !name.is_empty() && name != profile.ip() && !given.eq_ignore_ascii_case(own)
 }

@@ -270,6 +270,8 @@ impl Catalog {
         reason: &Reason,
         events: &mut Vec<Event>,
     ) {
+        let Some(live) = self.instance(key).cloned() else { return };
+        self.remember_node_of(&key.id, &live);
         let state = self.state_of(key);
         let Some(removed) = self.remove_instance(key) else { return };
         if self.override_of(key).is_some_and(|it| it.state == OverrideState::Draining) {
@@ -323,6 +325,7 @@ impl Catalog {
             app.empty_since_ms = None;
         });
         let Some(Inserted { instance, has_ring }) = inserted else { return };
+        self.remember_node_of(&key.id, &instance);
         if has_ring {
             self.update_ring_member(key);
         }

@@ -29,11 +29,15 @@ impl Catalog {
         let value = self.sessions.get(&session).cloned().unwrap_or_default();
         let host = c.host.as_deref();
         let host = host.map(|it| Host { name: self.stored_host_name(&it.name), ..it.clone() });
+        let host_name = host.as_ref().map(|it| it.name.clone());
         let mut value = value.named(c.name.clone(), host);
         value.set_ttl_ms(ttl_ms);
         value.touched = at.revision;
         value.token.clone_from(&self.touched.author);
         self.renew_session(at, session, value, events);
+        if let Some(host) = &host_name {
+            self.remember_host(host);
+        }
         SessionOpened { session, ttl_ms }
     }
 

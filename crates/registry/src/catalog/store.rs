@@ -403,6 +403,10 @@ impl Catalog {
             self.charge(value.token.as_ref(), Usage::default(), Usage::of_host_drain(host, &value));
             self.host_drains.insert(host.clone(), value);
         }
+        // The index of addresses has only the drained hosts.
+        if let Some(record) = self.host_records.get(host).cloned() {
+            self.insert_host_record(record);
+        }
         old
     }
 
@@ -413,7 +417,8 @@ impl Catalog {
         self.hash.add(kind::HOST, &(), &record);
         self.charge(None, Usage::default(), Usage::of_host_record(&record));
         self.due.insert((record.expires_at_ms, Timer::Host(record.name.folded())));
-        self.host_records.insert(record);
+        let is_drained = self.host_drains.contains_key(&record.name);
+        self.host_records.insert(record, is_drained);
         old
     }
 

@@ -148,8 +148,14 @@ impl Catalog {
         }
         let remembered = self.host_records.all().map(|record| &record.name);
         let hosts = self.hosts_after(None).chain(remembered);
-        revocation.hosts =
-            hosts.filter(|it| self.host_owner(it) == Some(&c.name)).cloned().collect();
+        let is_kept = |(id, session): (SessionId, &Session)| {
+            session.token.as_ref() == Some(&c.name) && self.outlasts_token(id)
+        };
+        let is_released = |host: &&HostName| {
+            self.host_owner(host) == Some(&c.name)
+                && (c.delete_persistent || !self.users_of_host(host).any(is_kept))
+        };
+        revocation.hosts = hosts.filter(is_released).cloned().collect();
         revocation
     }
 

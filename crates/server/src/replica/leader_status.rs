@@ -177,7 +177,7 @@ impl LeaderStatus {
     }
 
     /// Returns an alarm if this node has no leader. `all` is the number of voters, and `heard` is
-    /// the number of voters that this node can reach, including itself.
+    /// the number of voters that this node can reach, including itself if it votes.
     pub fn alarm(&self, heard: usize, all: usize) -> Option<Alarm> {
         if all == 0 || self.leader().is_some() {
             return None;
@@ -186,7 +186,7 @@ impl LeaderStatus {
         let majority = all / 2 + 1;
         let (code, detail) = if heard >= majority {
             let detail = format!(
-                "node {id} can reach {heard} of {all} voters, including itself, but none of them \
+                "node {id} can reach {heard} of {all} voters, but none of them \
                  is the leader. If this persists, either a disk or the network is too slow; check \
                  the logs of the voters. In the meantime, writes fail and only stale reads are \
                  served"
@@ -194,7 +194,7 @@ impl LeaderStatus {
             ("no-leader", detail)
         } else {
             let detail = format!(
-                "node {id} can reach only {heard} of {all} voters, including itself, but \
+                "node {id} can reach only {heard} of {all} voters, but \
                  {majority} are needed to elect a leader. If the others are running, repair the \
                  network between them. Otherwise, start {} more of the voters with their existing \
                  data. In the meantime, writes fail and only stale reads are served. If too many \

@@ -70,7 +70,8 @@ pub(super) struct Register {
     /// Id of the instance, unique within its app; required unless you give APP/ID or --file
     #[arg(value_name = "ID")]
     id: Option<String>,
-    /// File with instances to register, one JSON object per line; - for standard input
+    /// File with instances to register, one JSON object per line; - for standard input. Each line
+    /// replaces the instance with that id as a whole, even a persistent one
     #[arg(long, value_name = "FILE", conflicts_with_all = SINGLE_INSTANCE_OPTIONS)]
     file: Option<PathBuf>,
     /// IP address or host name at which clients can reach the instance [default: none]
@@ -95,7 +96,7 @@ pub(super) struct Register {
     /// Metadata entry; can be repeated
     #[arg(long, value_name = "KEY=VALUE", value_parser = key_and_value)]
     metadata: Vec<(String, String)>,
-    /// Tag that DNS and Consul clients can filter by; can be repeated
+    /// Tag that DNS and Consul clients can filter by; can be repeated. Replaces all current tags
     #[arg(long = "tag", value_name = "TAG")]
     tags: Vec<String>,
     /// Remove the instance if it sends no heartbeat for this long. Must be between 1s and 24h, and
@@ -125,7 +126,7 @@ pub(super) struct Register {
     #[arg(long)]
     no_create_app: bool,
     /// Send heartbeats until Ctrl-C, then deregister the instance. Implies --takeover unless
-    /// --create-only is set. When registering a single instance, the command exits with code 4 if
+    /// --create-only is set or the instance is persistent. When registering a single instance, the command exits with code 4 if
     /// another process takes over the id. Do not restart the command after that, or the two
     /// processes will keep replacing each other
     #[arg(long)]
@@ -265,7 +266,16 @@ impl Register {
     async fn keep_one(&self) -> Result<(), CommandError> {
         let stop = shutdown::on_signal().map_err(CommandError::Signals)?;
         let (app, id) = self.which().key()?;
-        let mut keep = self.target.client()?.keep_alive(&app, &id, self.registration()).await?;
+        let client = self.target.client()?;
+        if !self.takeover && !self.create_only {
+            let read = Call::get(self.which().path(&[])?);
+            if read_optional(&client, read).await?.is_some_and(|it: Instance| it.persistent) {
+                let name = qualified(&app, &id);
+                note(&format!("instance {name} is persistent; to make it expire, add --takeover"));
+                return Err(CommandError::Code(CONFLICT));
+            }
+        }
+        let mut keep = client.keep_alive(&app, &id, self.registration()).await?;
         let mut result = Ok(());
         if let Status::Alive(registered) = keep.status() {
             result = self.print_registered(&registered);
