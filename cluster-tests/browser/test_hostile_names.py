@@ -87,7 +87,7 @@ def test_hosts_show_hostile_names_as_text(cluster: Cluster, browser: Browser) ->
     for name in (IMAGE, BACKWARDS, TEMPLATE):
         for address in (SCRIPT, ADDRESS):
             cluster.add_host(name, [], address=address)
-        cluster.call("PUT", to("hosts", name, "drain"), {"reason": SCRIPT})
+        cluster.call("PUT", to("hosts", name, "drain") + "?force=true", {"reason": SCRIPT})
         for page in ((), ("hosts",), ("hosts", name)):
             browser.open(cluster.base("1"), *page)
             assert escaped(name) in browser.text()

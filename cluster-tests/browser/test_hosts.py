@@ -67,7 +67,7 @@ def test_many_suspect_hosts_take_a_few_rows(cluster: Cluster, browser: Browser) 
 
 
 def test_a_host_is_drained_and_resumed_on_its_page(cluster: Cluster, browser: Browser) -> None:
-    cluster.add_host("web-2", ["pay", "cart"])
+    cluster.add_host("web-2", ["pay", "cart"], address="10.0.1.2")
     cluster.register("cart", "elsewhere")
     browser.open(cluster.base("1"), "apps", "pay", "pay@web-2")
     assert browser.stats()["Host"] == "web-2"

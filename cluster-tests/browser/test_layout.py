@@ -85,7 +85,7 @@ def sample_data(cluster: Cluster) -> None:
     cluster.call("POST", to("locks", "backup", "acquire"), {"session": session, "owner": "nightly"})
     cluster.call("POST", to("elections", "collector", "campaign"), {"session": session, "value": "10.0.0.1:8719"})
     cluster.call("PUT", to("apps", "pay", "documents", "flow"), {"rules": [{"resource": "POST /pay", "count": 200}]})
-    for address in ("10.0.0.1", "10.0.0.2"):
+    for address in ("10.0.1.1", "10.0.1.2"):
         cluster.add_host("web-1", [f"shop-{address}"], address=address)
     cluster.call("PUT", to("hosts", "web-1", "drain") + "?force=true", {"reason": "a new kernel"})
     follower = next(node for node in NODES if node != cluster.leader())

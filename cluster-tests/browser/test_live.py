@@ -100,13 +100,13 @@ def test_escape_cancels_a_removal_and_enter_confirms_it(cluster: Cluster, browse
     browser.open(cluster.base("2"), "apps", "removed")
     press_tab_until(browser, "Actions for removed-1")
     browser.press(Keys.ENTER, Keys.ARROW_UP, Keys.ENTER)
-    browser.until("the dialog is open", lambda: "Only the registrations" in browser.text("dialog .preview"))
+    browser.until("the dialog is open", lambda: "no healthy instance would be left" in browser.text("dialog .preview"))
     browser.press(Keys.ESCAPE)
     browser.until("the dialog is closed", lambda: not browser.text("dialog"))
     assert browser.focused() == "Actions for removed-1"
     assert cluster.get(to("apps", "removed", "instances", "removed-1"))["state"] == "up"
     browser.press(Keys.ENTER, Keys.ARROW_UP, Keys.ENTER)
-    browser.until("the dialog is open again", lambda: "Only the registrations" in browser.text("dialog .preview"))
+    browser.until("the dialog is open again", lambda: "no healthy instance would be left" in browser.text("dialog .preview"))
     browser.press("sold", Keys.ENTER)
     browser.until("the instance is removed", lambda: not browser.rows("Instances of removed"))
     try:
