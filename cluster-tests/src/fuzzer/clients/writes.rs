@@ -569,7 +569,8 @@ fn millis(ms: Option<u64>) -> Option<String> {
 fn record(it: &Register) -> Value {
     json!({
         "ip": it.ip.map_or_else(|| format!("{}.test", it.key.app), |ip| ip.to_string()),
-        "port": 1,
+        // Heartbeats on an instance's behalf are rejected if another app has its address and port.
+        "port": it.key.app.bytes().map(u16::from).sum::<u16>(),
         "metadata": it.metadata,
         "health": {"status": it.health},
         "session": it.session.map(|session| session.to_string()),
