@@ -11,7 +11,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use crate::commands::Terminal;
 use crate::run::{roster, within};
-use scripted_node::{Action, Scripted, Then, endpoints, stream};
+use scripted_node::{Action, Scripted, Then, endpoints, problem, stream};
 
 /// Makes child processes react to SIGHUP even if the tests run under `nohup`, which ignores it.
 /// Children inherit "ignore", but not a handler, so installing one gives them the default action.
@@ -49,6 +49,7 @@ async fn node() -> Scripted {
         ("/acquire", always(200, held)),
         ("/campaign", always(200, leads)),
         ("/v1/watch", vec![stream(&[], Then::Stay)]),
+        ("GET /v1/apps/pay/instances/a", vec![problem(404, "unknown-app", "none")]),
         ("PUT /v1/apps/pay/instances/a", always(201, registered)),
         ("POST /v1/sessions", always(201, session)),
         ("DELETE", always(200, ended)),

@@ -6,7 +6,7 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::run::{Running, ended, out};
-use scripted_node::{Action, Scripted, endpoints};
+use scripted_node::{Action, Scripted, endpoints, problem};
 
 fn registered() -> Action {
     let response = json!({
@@ -20,6 +20,7 @@ fn registered() -> Action {
 async fn a_keep_alive_instance_is_deregistered_when_the_command_is_stopped() {
     let deleted = json!({"app": "pay", "id": "a", "incarnation": 2, "revision": 3});
     let node = Scripted::on([
+        ("GET /v1/apps/pay/instances/a", vec![problem(404, "unknown-app", "none")]),
         ("PUT /v1/apps/pay/instances/a", vec![registered()]),
         ("DELETE", vec![Action::ApiResponse(200, deleted)]),
     ]);

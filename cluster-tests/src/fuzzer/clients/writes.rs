@@ -363,11 +363,9 @@ impl FuzzClient {
             Write::ClearOverride(key) => {
                 self.request(Method::DELETE, format!("{}/override", instance(key)))
             }
-            // The reason tells this drain from that of a single instance at the same time.
             Write::DrainHost { host, force } => self
                 .request(Method::PUT, format!("/v1/hosts/{host}/drain"))
-                .query("force", Some(force))
-                .json(json!({"reason": host})),
+                .query("force", Some(force)),
             Write::ResumeHost(host) => {
                 self.request(Method::DELETE, format!("/v1/hosts/{host}/drain"))
             }

@@ -211,9 +211,7 @@ impl Catalog {
     /// Returns whether an instance is draining (being taken out of service) because its whole host
     /// is being drained.
     pub(super) fn has_drain_of_host(&self, key: &InstanceKey) -> bool {
-        let live = self.instance(key);
-        let drain = live.and_then(|live| self.drain_of_host_of(live.session, &live.profile));
-        drain.is_some() && drain == self.override_of(key)
+        self.override_of(key).is_some_and(|own| self.host_drains.values().any(|drain| drain == own))
     }
 
     /// Returns the drain of the host on which the instance with this session and profile runs.
