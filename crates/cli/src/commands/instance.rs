@@ -53,8 +53,9 @@ enum InstanceCommand {
     /// Register or update an instance, or many from a file
     ///
     /// The app is created if it does not exist. If the id is already registered, only the fields
-    /// that you give are changed, and a persistent instance stays persistent. An instance that sends no heartbeat within its TTL
-    /// (time to live) is removed; --keep-alive sends the heartbeats for you.
+    /// that you give are changed, and a persistent instance stays persistent. An instance that
+    /// sends no heartbeat within its TTL (time to live) is removed; --keep-alive sends the
+    /// heartbeats for you.
     ///
     /// The --file input has one JSON object per line, such as
     /// {"app":"pay","id":"a","ip":"10.0.0.1","port":8080,"ttl":"30s"}. Only app and id are
