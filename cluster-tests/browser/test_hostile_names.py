@@ -93,6 +93,8 @@ def test_hosts_show_hostile_names_as_text(cluster: Cluster, browser: Browser) ->
             assert escaped(name) in browser.text()
             assert_only_text(browser)
         assert browser.stats()["Address"] == SCRIPT
+        # The drain also covers the instances of the other tests that give this host name.
+        cluster.call("DELETE", to("hosts", name, "drain"))
 
 
 def test_events_and_dialogs_show_hostile_names_as_text(cluster: Cluster, browser: Browser) -> None:
