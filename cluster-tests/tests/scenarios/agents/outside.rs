@@ -188,5 +188,9 @@ async fn a_token_neither_changes_nor_inherits_what_another_team_has_on_a_node() 
     // The other team's service is now the oldest, but the node still belongs to the first team.
     assert_eq!(dns::ask(&other.zone, "rds.node.roster", RecordType::A).await, "10.0.0.6");
     assert_eq!(one.catalog("deregister", json!({"Node": "rds"})).await, 200);
+    // Without a service of its owner, the node has no address, but keeps the other services.
     assert_eq!(one.outside().await, ["db 10.0.0.9 passing"]);
+    let nodes = one.port.at(0).get("/v1/catalog/nodes").await.expect("a list").json();
+    let rds = nodes.as_array().expect("a list").iter().find(|node| node["Node"] == "rds");
+    assert_eq!(rds.expect("it is listed")["Address"], "");
 }

@@ -15,7 +15,7 @@ use roster_registry::names::{HostName, InstanceKey};
 use roster_wire::consul::{CheckEntry, Indexes, MemberEntry, NodeEntry, NodeServices, Service};
 use roster_wire::host::HostLine;
 
-use super::routes::{Cluster, list};
+use super::routes::Cluster;
 use crate::discovery::{Apps, push_item};
 
 /// A host, and the Consul index of the last change to its agents.
@@ -43,8 +43,17 @@ fn service<'a>(cluster: Cluster<'a>, key: &InstanceKey) -> Option<Service<'a>> {
     cluster.service((name, id), instance)
 }
 
-fn external_node<'a>(cluster: Cluster<'a>, name: &HostName) -> Option<Service<'a>> {
-    service(cluster, &external_service_of_owner(cluster.catalog, name)?)
+/// Returns the entry of a node that is no host, given any of its services. If the node has an owner,
+/// only the owner's details count (invariant S27).
+fn node_of<'a>(cluster: Cluster<'a>, any: Service<'a>) -> NodeEntry<'a> {
+    let catalog = cluster.catalog;
+    let Some(name) = HostName::new(any.node).ok().filter(|it| catalog.is_name_in_use(it)) else {
+        return any.into();
+    };
+    match external_service_of_owner(catalog, &name).and_then(|key| service(cluster, &key)) {
+        Some(of_owner) => of_owner.into(),
+        None => NodeEntry::without_details(any, catalog.host_address(&name)),
+    }
 }
 
 async fn hosts(catalog: &Catalog, apps: &Apps) -> Vec<Host> {
@@ -83,8 +92,9 @@ pub(super) async fn encode_nodes(cluster: Cluster<'_>, apps: &Apps) -> Vec<Bytes
         let _ = timer.maybe_yield().await;
         let new =
             cluster.services_of(name, app).filter(|one| seen.insert(one.node.to_ascii_lowercase()));
-        let of_owner = |one: &Service<'_>| external_node(cluster, &one.node.parse().ok()?);
-        lists.push(list::<NodeEntry<'_>>(new.map(|one| of_owner(&one).unwrap_or(one))));
+        let mut list = Vec::new();
+        new.for_each(|one| push_item(&mut list, &node_of(cluster, one)));
+        lists.push(list.into());
     }
     lists
 }
@@ -101,13 +111,12 @@ pub(super) fn may_be_on(event: &Event, node: &HostName) -> bool {
     id[id.len().saturating_sub(node.len())..].eq_ignore_ascii_case(node)
 }
 
-/// The result of looking up a Consul node. All parts are empty if no such node was found.
+/// The result of looking up a Consul node: the node's host and services. Both are empty if no such
+/// node was found.
 pub(super) struct Node<'a> {
     host: Option<Host>,
-    /// The service that has the details of a node that is no host.
-    details: Option<Service<'a>>,
     services: Vec<Service<'a>>,
-    datacenter: &'a str,
+    cluster: Cluster<'a>,
 }
 
 impl<'a> Node<'a> {
@@ -115,7 +124,7 @@ impl<'a> Node<'a> {
     /// node, only its owner determines the address (invariant S27). Otherwise, scans all instances
     /// for a matching Consul node name.
     pub async fn find(cluster: Cluster<'a>, apps: &'a Apps, name: &HostName) -> Self {
-        let Cluster { catalog, datacenter } = cluster;
+        let catalog = cluster.catalog;
         let matches_name = |it: &Service<'_>| it.node.eq_ignore_ascii_case(name.as_str());
         if catalog.is_name_in_use(name) || catalog.known_host(name).is_ok() {
             let users = || catalog.users_of_host(name);
@@ -125,12 +134,8 @@ impl<'a> Node<'a> {
             let services = Vec::from_iter(services);
             let first_agent = || users().find_map(|(_, session)| session.host());
             let agent = catalog.host_details(name).or_else(first_agent);
-            return Self {
-                host: agent.and_then(|agent| host(catalog, apps, &agent.name)),
-                details: external_node(cluster, name).filter(|_| !services.is_empty()),
-                services,
-                datacenter,
-            };
+            let host = agent.and_then(|agent| host(catalog, apps, &agent.name));
+            return Self { host, services, cluster };
         }
         let mut timer = YieldTimer::within(Duration::MAX);
         let mut services = Vec::new();
@@ -141,15 +146,15 @@ impl<'a> Node<'a> {
         // The oldest instance determines the address, so a new instance cannot take over a DNS
         // name.
         services.sort_by_key(|it| it.member.instance.incarnation);
-        Self { host: None, details: services.first().copied(), services, datacenter }
+        Self { host: None, services, cluster }
     }
 
     pub fn encode(&self) -> Bytes {
         let of_host = self
             .host
             .as_ref()
-            .map(|(host, index)| NodeEntry::of_host(host, *index, self.datacenter));
-        let node = of_host.or_else(|| self.details.map(NodeEntry::from));
+            .map(|(host, index)| NodeEntry::of_host(host, *index, self.cluster.datacenter));
+        let node = of_host.or_else(|| Some(node_of(self.cluster, *self.services.first()?)));
         let mut json = Vec::new();
         push_item(&mut json, &node.map(|node| NodeServices::new(node, &self.services)));
         json.into()

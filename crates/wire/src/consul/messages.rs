@@ -303,6 +303,14 @@ impl<'a> NodeEntry<'a> {
             ..Self::default()
         }
     }
+
+    /// Returns the node of a service with the given address, and without any of the details that
+    /// the service claims for it.
+    pub fn without_details(service: Service<'a>, address: &str) -> Self {
+        let Service { node, datacenter, create_index, modify_index, .. } = service;
+        let address = address.into();
+        Self { node, address, datacenter, create_index, modify_index, ..Self::default() }
+    }
 }
 
 impl<'a> From<Service<'a>> for NodeEntry<'a> {
