@@ -85,7 +85,7 @@ pub struct Confirmed {
 
 /// How well the leader's links to a majority of the voters work.
 #[derive(Clone, Debug, Default)]
-pub enum Health {
+pub enum Connectivity {
     #[default]
     Good,
     /// No majority both reaches the leader and stores its entries. Heartbeats may be getting lost,
@@ -138,7 +138,7 @@ pub struct Leader {
     pub transfers: Transfers,
     lease: Duration,
     check_ins: Mutex<check_ins::CheckIns>,
-    health: Mutex<Health>,
+    connectivity: Mutex<Connectivity>,
 }
 
 impl Leader {
@@ -180,16 +180,16 @@ impl Leader {
             lease_reads,
             lease,
             check_ins: Mutex::default(),
-            health: Mutex::default(),
+            connectivity: Mutex::default(),
         }
     }
 
-    pub fn set_health(&self, health: Health) {
-        *self.health.lock() = health;
+    pub fn set_connectivity(&self, connectivity: Connectivity) {
+        *self.connectivity.lock() = connectivity;
     }
 
     fn is_impaired(&self) -> bool {
-        !matches!(*self.health.lock(), Health::Good)
+        !matches!(*self.connectivity.lock(), Connectivity::Good)
     }
 
     /// Returns the highest Raft term that this node has seen, whether or not it is the leader.
@@ -409,7 +409,7 @@ impl Leader {
     ) -> Result<Renewals, NotLeader> {
         let renewals = self.renew(heartbeats, via).await?;
         if heartbeats.is_empty()
-            && let Health::CannotCommit(why) = &*self.health.lock()
+            && let Connectivity::CannotCommit(why) = &*self.connectivity.lock()
         {
             return Err(why.clone());
         }

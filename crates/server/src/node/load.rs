@@ -177,8 +177,14 @@ pub async fn open_disk(
     leases.begin(begins_at);
     watches.begin(begins_at);
     if let Some(limits) = node.config.history {
-        let has_past = begins_at > state.catalog.clock().began_after;
-        watches.keep_history(&volume, node.data.path(), limits, has_past, node.removal.clone());
+        let expects_changes = begins_at > state.catalog.clock().began_after;
+        watches.keep_history(
+            &volume,
+            node.data.path(),
+            limits,
+            expects_changes,
+            node.removal.clone(),
+        );
     }
     Ok(OpenedDisk { disk, leases, watches, volume })
 }

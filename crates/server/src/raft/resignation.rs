@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 /// Maximum time for which a node that has resigned because of its links lets the other nodes win
 /// elections.
-const YIELDS_FOR: Duration = Duration::from_secs(60);
+const DEFERS_FOR: Duration = Duration::from_secs(60);
 
 /// How long the `leader-resigned` alarm lasts. The fault may be invisible while the node is a
 /// follower, so the alarm cannot end together with it.
@@ -29,7 +29,7 @@ struct Resigned {
     at: Instant,
     silence: Duration,
     alarm: Option<Alarm>,
-    yields: bool,
+    defers: bool,
 }
 
 impl Resignation {
@@ -38,8 +38,8 @@ impl Resignation {
     /// `alarm` describes the fault if the node could otherwise be elected again despite that fault.
     /// A node that has lost its majority cannot, and passes `None`.
     pub fn resign(&self, term: u64, silence: Duration, alarm: Option<Alarm>) {
-        let yields = alarm.is_some();
-        *self.0.lock() = Some(Resigned { term, at: Instant::now(), silence, alarm, yields });
+        let defers = alarm.is_some();
+        *self.0.lock() = Some(Resigned { term, at: Instant::now(), silence, alarm, defers });
     }
 
     /// Returns whether this node must not send Raft messages of `term` now.
@@ -48,13 +48,13 @@ impl Resignation {
     }
 
     /// Returns whether this node should let the other nodes win elections.
-    pub fn yields(&self) -> bool {
-        self.0.lock().as_ref().is_some_and(|it| it.yields && it.at.elapsed() < YIELDS_FOR)
+    pub fn defers_to_others(&self) -> bool {
+        self.0.lock().as_ref().is_some_and(|it| it.defers && it.at.elapsed() < DEFERS_FOR)
     }
 
-    /// Records that this node works well with another leader, so it need not yield any more.
-    pub fn stop_yielding(&self) {
-        self.0.lock().iter_mut().for_each(|it| it.yields = false);
+    /// Records that this node works well with another leader, so it need not defer to the others any more.
+    pub fn stop_deferring(&self) {
+        self.0.lock().iter_mut().for_each(|it| it.defers = false);
     }
 
     /// Returns the `leader-resigned` alarm while it lasts.

@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep};
 use super::Replica;
 use super::links::{Fault, Observation};
 use super::status::Status;
-use crate::leader::Health;
+use crate::leader::Connectivity;
 use crate::raft::peers::Peers;
 use crate::raft::resignation::Resignation;
 use crate::raft::rpc::{NotLeader, StatusResponse};
@@ -86,10 +86,10 @@ impl LeaderHealth {
             if is_connected || !has_followers || has_stalled || is_congested {
                 connected_at = connected_at.max(now);
             }
-            self.replica.leader.set_health(match commits {
-                Err(why) if now - committed_at >= lasts_after => Health::CannotCommit(why),
-                Ok(()) if is_connected => Health::Good,
-                Ok(()) | Err(_) => Health::Impaired,
+            self.replica.leader.set_connectivity(match commits {
+                Err(why) if now - committed_at >= lasts_after => Connectivity::CannotCommit(why),
+                Ok(()) if is_connected => Connectivity::Good,
+                Ok(()) | Err(_) => Connectivity::Impaired,
             });
             if is_connected && has_resigned && !self.resignation.is_silent(term) {
                 tracing::info!(term, "the links of the leader work again, so it stays in office");
@@ -105,7 +105,7 @@ impl LeaderHealth {
             sleep(CHECK_EVERY).await;
         }
         self.status.links.lock().clear();
-        self.replica.leader.set_health(Health::Good);
+        self.replica.leader.set_connectivity(Connectivity::Good);
     }
 
     fn check(&self) -> Verdict {

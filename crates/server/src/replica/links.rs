@@ -83,11 +83,11 @@ pub struct Links {
     leader: NodeId,
     /// How long a fault must last before it is reported.
     report_after: Duration,
-    links: BTreeMap<NodeId, Link>,
+    links: BTreeMap<NodeId, LinkState>,
 }
 
 #[derive(Debug)]
-struct Link {
+struct LinkState {
     seen: Observation,
     /// When the member's periodic check last reached this node.
     called_at: Instant,
@@ -135,7 +135,8 @@ impl Links {
     pub fn observe(&mut self, members: BTreeMap<NodeId, Observation>, last: u64, now: Instant) {
         self.links.retain(|id, _| members.contains_key(id));
         for (id, seen) in members {
-            let link = self.links.entry(id).or_insert_with(|| Link::new(seen.clone(), last, now));
+            let link =
+                self.links.entry(id).or_insert_with(|| LinkState::new(seen.clone(), last, now));
             let fault = link.observe(seen, last, now);
             if fault != link.fault.map(|ongoing| ongoing.fault) {
                 if link.alarm(self.leader, id).is_some() && fault.is_none() {
@@ -178,7 +179,8 @@ impl Links {
     /// Says in a few words which members are cut off from the leader, and how.
     pub fn disconnections(&self) -> String {
         let with = |faults: &[Fault]| {
-            let has_one = |link: &Link| link.fault.is_some_and(|it| faults.contains(&it.fault));
+            let has_one =
+                |link: &LinkState| link.fault.is_some_and(|it| faults.contains(&it.fault));
             let ids = self.links.iter().filter(|(_, link)| has_one(link)).map(|(id, _)| *id);
             Some(BTreeSet::from_iter(ids)).filter(|ids| !ids.is_empty()).map(|ids| named(&ids))
         };
@@ -193,7 +195,7 @@ impl Links {
     }
 }
 
-impl Link {
+impl LinkState {
     fn new(seen: Observation, last: u64, now: Instant) -> Self {
         Self {
             seen,

@@ -289,7 +289,7 @@ pub async fn check_leader(
         if replica.raft.leading_term().is_none()
             && result.as_ref().is_ok_and(|revision| replica.applied() >= revision.0)
         {
-            resignation.stop_yielding();
+            resignation.stop_deferring();
         }
         let result = result.map(|revision| replica.leader_status.record_revision(revision));
         if result.is_err() {

@@ -73,13 +73,13 @@ pub type SharedWatchCache = Arc<Mutex<WatchCache>>;
 /// Spawns the history writer thread. The thread opens one history in `dir` for each of `sources`,
 /// and continuously copies new changes from each source's in-memory cache into its history.
 ///
-/// If `has_past` is true, the histories should already contain changes, and an empty one causes a
-/// warning.
+/// If `expects_changes` is true, the histories should already contain changes, and an empty one
+/// causes a warning.
 pub fn start(
     volume: Arc<dyn Volume>,
     dir: PathBuf,
     sources: Vec<(SharedWatchCache, HistoryLimits)>,
-    has_past: bool,
+    expects_changes: bool,
     removal: Arc<Removal>,
 ) -> Vec<HistoryHandle> {
     let (caches, limits): (Vec<_>, Vec<_>) = sources.into_iter().unzip();
@@ -91,7 +91,7 @@ pub fn start(
             Ok(histories) => {
                 // The directory may exist all the same: sled silently discards everything after a
                 // damaged write, which may be the first one.
-                if has_past && histories.iter().any(|history| history.newest().is_none()) {
+                if expects_changes && histories.iter().any(|history| history.newest().is_none()) {
                     tracing::warn!(
                         "the event history in {} is missing or empty; starting a new one. `roster \
                          events` on this node shows no earlier changes; the state is not affected",

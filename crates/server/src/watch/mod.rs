@@ -328,21 +328,27 @@ impl Watches {
     /// written by an incompatible version, records a fatal error in `removal`. That error shuts the
     /// node down.
     ///
-    /// `has_past` says whether the node starts from a snapshot that includes changes. If so, an empty
-    /// history has lost these changes, and a warning is logged.
+    /// `expects_changes` says whether the node starts from a snapshot that includes changes. If so,
+    /// an empty history has lost these changes, and a warning is logged.
     pub fn keep_history(
         &self,
         volume: &Arc<dyn Volume>,
         data: &Path,
         limits: HistoryLimits,
-        has_past: bool,
+        expects_changes: bool,
         removal: Arc<Removal>,
     ) {
         let small = HistoryLimits { bytes_max: ADMINISTRATIVE_DISK_BYTES, ..limits };
         let [tokens, audit] = &self.administrative;
         // The order is part of the format on disk.
         let trails = [(&self.all, limits), (tokens, small), (audit, small)];
-        Trail::keep_histories(volume.clone(), data.join(HISTORY_DIR), &trails, has_past, removal);
+        Trail::keep_histories(
+            volume.clone(),
+            data.join(HISTORY_DIR),
+            &trails,
+            expects_changes,
+            removal,
+        );
     }
 
     /// Returns the [`Trail`] (cache and on-disk history) that holds past events of the given kinds.

@@ -55,12 +55,12 @@ impl Trail {
         volume: Arc<dyn Volume>,
         dir: PathBuf,
         trails: &[(&Self, HistoryLimits)],
-        has_past: bool,
+        expects_changes: bool,
         removal: Arc<Removal>,
     ) {
         let sources = trails.iter().map(|(trail, limits)| (trail.cache.clone(), *limits)).collect();
         for ((trail, _), handle) in
-            trails.iter().zip(history_writer::start(volume, dir, sources, has_past, removal))
+            trails.iter().zip(history_writer::start(volume, dir, sources, expects_changes, removal))
         {
             // Cannot fail, since this function is called only once, at startup.
             drop(trail.history.set(handle));

@@ -172,7 +172,7 @@ impl Candidacy {
 
     /// Returns whether this node should lead only if no other node can.
     pub fn is_last_resort(&self) -> bool {
-        self.is_drained() || self.resignation.yields()
+        self.is_drained() || self.resignation.defers_to_others()
     }
 
     pub fn set_drained(&self, is_drained: bool) {
