@@ -127,6 +127,20 @@ async fn a_leader_behind_a_firewall_is_replaced_once_a_missing_voter_is_back() {
 }
 
 #[apply(simulated)]
+async fn a_leader_behind_a_firewall_is_replaced_once_a_standby_has_become_a_voter() {
+    let mut cluster = three_nodes().set("--replace-voter-after", "30s").start().await;
+    let (leader, followers) = cluster.leader_and_followers().await;
+    cluster.join(leader);
+    cluster.ready().await;
+
+    cluster.kill(followers[0]);
+    let _firewall = impair(Impairment::Filter, move |from, to| from != CLIENTS && to == leader);
+    sleep(Duration::from_secs(35)).await;
+
+    wait_for_writes(&cluster.client(), followers[1]).await;
+}
+
+#[apply(simulated)]
 async fn a_leader_that_reaches_one_of_five_voters_is_replaced_in_a_cluster_that_has_grown() {
     let mut cluster = three_nodes().start().await;
     let client = cluster.client();
