@@ -67,6 +67,23 @@ async fn more_nodes_get_the_same_ca_and_overwriting_requires_replace() {
 }
 
 #[tokio::test]
+async fn replacing_a_certificate_loses_no_ca_that_the_node_trusted() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let certs = dir.path();
+    assert_eq!(create(certs, &["1=a.example", "2=b.example"]).await.code, Some(0));
+    let ca = read(certs, "ca.crt");
+    let bundle = format!("another CA\n{ca}");
+    fs::write(certs.join("1/ca.crt"), &bundle).expect("it is written");
+    fs::write(certs.join("2/ca.crt"), "another CA").expect("it is written");
+
+    let replaced = create(certs, &["1=a.example", "2=c.example", "--replace"]).await;
+
+    assert_eq!(read(certs, "1/ca.crt"), bundle);
+    assert_eq!([read(certs, "2/ca.crt"), read(certs, "2/ca.crt.old")], [&ca, "another CA"]);
+    assert!(replaced.out.contains("no longer valid for b.example; its previous"), "{replaced:?}");
+}
+
+#[tokio::test]
 async fn a_ca_that_cannot_sign_is_rejected() {
     let one = tempfile::tempdir().expect("one");
     let other = tempfile::tempdir().expect("another");

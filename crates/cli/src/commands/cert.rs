@@ -22,7 +22,7 @@ use time::OffsetDateTime;
 use x509_parser::certificate::X509Certificate;
 use x509_parser::prelude::FromDer;
 
-use crate::files::{PRIVATE, create_dir, write};
+use crate::files::{PRIVATE, create_dir, rename_to_old, write};
 use crate::show::output::{CommandError, print};
 
 /// The DNS name that nodes expect in each other's certificates, regardless of their addresses.
@@ -257,11 +257,7 @@ impl Ca {
         create_dir(&node_dir)?;
         let what = if node_dir.join("tls.crt").exists() { "replaced" } else { "new" };
         let mut dropped = names_in(&node_dir.join("tls.crt"));
-        // During the rotation of a CA, the node's file may have further CAs.
-        let trusted = fs::read_to_string(node_dir.join("ca.crt")).unwrap_or_default();
-        if !trusted.contains(self.pem.trim()) {
-            write(&node_dir.join("ca.crt"), PUBLIC, &self.pem, true)?;
-        }
+        let old_ca = self.install_in(&node_dir.join("ca.crt"))?;
         write(&node_dir.join("tls.key"), PRIVATE, &key.serialize_pem(), true)?;
         write(&node_dir.join("tls.crt"), PUBLIC, &signed.pem(), true)?;
         let end = params.not_after.date();
@@ -271,7 +267,21 @@ impl Ca {
         if !dropped.is_empty() {
             message += &format!("; no longer valid for {}", dropped.join(", "));
         }
+        if let Some(old_ca) = old_ca {
+            message += &format!("; its previous ca.crt is now {}", old_ca.display());
+        }
         Ok(message)
+    }
+
+    /// Makes sure that a node's CA file contains this CA. During the rotation of a CA, the file may
+    /// have further CAs. If an existing file has to be replaced, returns the name it is kept under.
+    fn install_in(&self, file: &Path) -> Result<Option<PathBuf>, CommandError> {
+        if fs::read_to_string(file).is_ok_and(|trusted| trusted.contains(self.pem.trim())) {
+            return Ok(None);
+        }
+        let old = rename_to_old(file);
+        write(file, PUBLIC, &self.pem, false)?;
+        Ok(old)
     }
 }
 

@@ -37,11 +37,9 @@ impl LoginCommand {
         let response = connection.client()?.stale().send(Call::get("/v1/whoami".into())).await?;
         let caller = response.json()?;
         // The file may have the only copy of a token for another cluster.
-        let of_other = Login::read().ok().flatten().filter(|old| !old.is_for(&endpoint));
-        if let Some(Login { endpoint: other, .. }) = of_other
-            && let Some(old) = rename_to_old(&path)
-        {
-            note(&format!("the login for {other} was moved to {}", old.display()));
+        let is_for_same_cluster = matches!(Login::read(), Ok(Some(old)) if old.is_for(&endpoint));
+        if !is_for_same_cluster && let Some(old) = rename_to_old(&path) {
+            note(&format!("the previous login was moved to {}", old.display()));
         }
         Login { endpoint: endpoint.clone(), ca_file, token }.write(&path)?;
         note(&format!("commands now use {endpoint} with the token in {}", path.display()));
