@@ -109,6 +109,23 @@ async fn a_token_says_what_goes_with_its_grants_and_leaves_its_persistent_instan
     let purged = run("token revoke leaked --delete-persistent --yes").await;
     assert_exit(&purged, 0, "removed: 2 instances");
     assert_eq!(run("instance list -o name").await.out, "db/ci\n");
+    let later = run("token revoke ci --delete-persistent --yes").await;
+    assert_exit(&later, 0, "removed: 1 instance (db/ci)");
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn a_transfer_asks_before_it_leaves_a_host_without_an_address() {
+    let cluster = Secured::start().await;
+    let run = async |line: &str| end(&mut cluster.command(&Vec::from_iter(line.split(' ')))).await;
+    for name in ["team-a", "team-b"] {
+        assert_exit(&run(&format!("token create {name}")).await, 0, "rst_");
+    }
+    assert_exit(&run("host transfer web-1 --to team-a").await, 0, "belongs to token team-a");
+
+    assert_exit(&run("host transfer WEB-1 --to team-b").await, 2, "web-1 without an address");
+    assert_exit(&run("host show web-1").await, 0, "owned by token team-a");
+    assert_exit(&run("host transfer web-1 --to team-b --yes").await, 0, "belongs to token team-b");
     cluster.stop().await;
 }
 
@@ -260,6 +277,9 @@ async fn a_login_and_the_admin_socket_replace_the_variables() {
     assert_exit(&end(&mut run(&same)).await, 2, "login.toml");
     let mut without_need = run(&[&same[..], &["--ca-file", ca]].concat());
     assert_exit(&end(without_need.env("ROSTER_TOKEN", token.trim())).await, 0, "dev may");
+    assert_eq!(log_in(&token).await, Some(0));
+    let old = std::fs::read_to_string(config.join("roster/login.toml.old"));
+    assert_eq!(old.expect("the replaced file is kept"), "unreadable");
     assert_exit(&end(&mut run(&["logout"])).await, 0, "was deleted");
     assert_exit(&end(&mut run(&["logout"])).await, 0, "no login is stored");
     cluster.stop().await;

@@ -143,9 +143,7 @@ async fn delete(
     let command = DeleteToken { name: name.clone(), condition, delete_persistent };
     if dry_run {
         let version = api.read_for_dry_run(command.clone()).await?;
-        if !version.catalog.access().tokens.contains_key(&name) {
-            return Err(Rejection::UnknownToken(name).into());
-        }
+        version.catalog.check_revocable(&command)?;
         return preview(&api, name, version, move |catalog| catalog.revocation_of_token(&command))
             .await;
     }

@@ -363,8 +363,10 @@ impl Model {
                 }
             }
             Write::DeleteToken { name, delete_persistent } => {
-                self.tokens.remove(name).ok_or(Code::UnknownToken)?;
                 let sessions = self.sessions_of(name, *delete_persistent);
+                if self.tokens.remove(name).is_none() && sessions.is_empty() {
+                    return Err(Code::UnknownToken);
+                }
                 sessions.into_iter().for_each(|it| self.end_session(it));
             }
             Write::PutShardSet { set, workers } => {
@@ -514,7 +516,12 @@ impl Model {
             key.clone(),
             Instance { ip: *ip, session, incarnation, revision, health, metadata },
         );
-        if staying.is_none() {
+        let has_moved =
+            staying.is_some_and(|live| live.ip != *ip && self.host_of(session).is_none());
+        if has_moved && self.overrides.get(key).is_some_and(|it| it.host.is_some()) {
+            self.overrides.remove(key);
+        }
+        if has_moved || staying.is_none() {
             self.inherit_drain(key);
         }
         Ok(Reply::Registered { created: staying.is_none(), incarnation })

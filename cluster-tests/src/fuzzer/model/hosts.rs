@@ -32,7 +32,7 @@ impl Model {
         free.map(|(number, _)| *number).min_by_key(|number| !is_earlier(number))
     }
 
-    fn host_of(&self, session: u64) -> Option<&String> {
+    pub(super) fn host_of(&self, session: u64) -> Option<&String> {
         self.sessions[&session].host.as_ref().map(|host| &host.name)
     }
 

@@ -9,13 +9,13 @@ use roster_client::{ApiResponse, Call, Client, Code, Error};
 use roster_registry::duration::Span;
 use roster_wire::app::DisruptionView;
 use roster_wire::host::DrainPreview;
-use roster_wire::query::{DryRunParams, ForceParams};
+use roster_wire::query::ForceParams;
 use roster_wire::scalar::WAIT_MAX;
 use roster_wire::subscriber::DrainView;
 use serde::Deserialize;
 use tokio::time::{Instant, sleep};
 
-use crate::commands::target::Target;
+use crate::commands::target::{Target, dry_run};
 use crate::show::escape::escaped;
 use crate::show::output::{
     BELOW_MIN_AVAILABLE, CommandError, counted_names, note, print_response, with_flag,
@@ -46,7 +46,6 @@ pub(super) struct DrainOptions {
 struct Changed {
     revision: u64,
     drain: Option<DrainView>,
-    dry_run: Option<DrainPreview>,
 }
 
 /// The host or instance that a command takes out of service.
@@ -85,7 +84,7 @@ impl DrainOptions {
                 "app {app} has {left} healthy instances left, but needs {min_available}"
             ));
         }
-        let Changed { revision, drain, .. } = response.json()?;
+        let Changed { revision, drain } = response.json()?;
         let Subject { kind, name, state } = subject;
         print_response(target.output, &response, name, || {
             let subscribers = drain_summary(drain.as_ref());
@@ -104,7 +103,7 @@ impl DrainOptions {
         call: Call,
         name: &str,
     ) -> Result<(), CommandError> {
-        let (response, preview) = dry_run(client, call).await?;
+        let (response, preview) = dry_run::<DrainPreview>(client, call).await?;
         print_response(target.output, &response, name, || Ok(preview_text(target, &preview)))?;
         if self.force || preview.apps.iter().all(|app| app.allowed) {
             return Ok(());
@@ -114,16 +113,12 @@ impl DrainOptions {
     }
 }
 
-async fn dry_run(client: &Client, call: Call) -> Result<(ApiResponse, DrainPreview), Error> {
-    let response = client.send(call.params(&DryRunParams { dry_run: true })?).await?;
-    let preview = response.json::<Changed>()?.dry_run.unwrap_or_default();
-    Ok((response, preview))
-}
-
 /// Returns the apps that do not allow `call` now. They only explain what happens, so a failure to
 /// find them is ignored.
 async fn blocking_apps(client: &Client, call: &Call) -> Vec<DisruptionView> {
-    let Ok((_, preview)) = dry_run(client, call.clone()).await else { return Vec::new() };
+    let Ok((_, preview)) = dry_run::<DrainPreview>(client, call.clone()).await else {
+        return Vec::new();
+    };
     preview.apps.into_iter().filter(|app| !app.allowed).collect()
 }
 

@@ -4,6 +4,8 @@ use std::io::{self, IsTerminal};
 
 use clap::ValueEnum;
 use roster_client::{ApiResponse, Call, Client, Code, Error};
+use roster_wire::query::DryRunParams;
+use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
 use crate::connect::connection::{Connection, ConnectionOptions};
@@ -167,4 +169,19 @@ pub(super) async fn read_optional<T: DeserializeOwned>(
         Err(error) if error.is(Code::NoRing) => Ok(None),
         Err(error) => Err(error),
     }
+}
+
+/// Sends a write as a dry run. Returns the response, and the preview that it must contain.
+pub(super) async fn dry_run<T: DeserializeOwned>(
+    client: &Client,
+    call: Call,
+) -> Result<(ApiResponse, T), Error> {
+    #[derive(Deserialize)]
+    struct Previewed<T> {
+        dry_run: T,
+    }
+
+    let response = client.send(call.params(&DryRunParams { dry_run: true })?).await?;
+    let Previewed { dry_run: preview } = response.json()?;
+    Ok((response, preview))
 }

@@ -11,16 +11,17 @@ use roster_registry::access::Grant;
 use roster_registry::duration::Span;
 use roster_registry::names::TokenName;
 use roster_registry::quota::{Quota, Quotas};
-use roster_wire::query::{DeleteTokenParams, DryRunParams};
+use roster_wire::query::DeleteTokenParams;
 use roster_wire::scalar::{Integer, Millis};
 use roster_wire::token::{
-    NameList, PREFIX, SecretView, TokenBody, TokenChanged, TokenList, TokenView, WhoamiView,
+    NameList, PREFIX, RevocationView, SecretView, TokenBody, TokenChanged, TokenList, TokenView,
+    WhoamiView,
 };
 use rustls::crypto::aws_lc_rs::default_provider;
 use sha2::{Digest, Sha256};
 
 use crate::commands::quotas::{self, QuotaSetting};
-use crate::commands::target::Target;
+use crate::commands::target::{Target, dry_run};
 use crate::connect::connection::ConnectionOptions;
 use crate::files::{PRIVATE, StagedFile, rename_to_old};
 use crate::show::escape::escaped;
@@ -146,7 +147,7 @@ struct Revoke {
     /// Name of the token
     name: TokenName,
     /// Also remove the persistent instances that the token registered, for example because the
-    /// token has leaked
+    /// token has leaked. This also works if the token is already revoked
     #[arg(long)]
     delete_persistent: bool,
     /// Do not ask for confirmation
@@ -313,8 +314,8 @@ async fn confirm_revocation(
     action: &str,
     yes: bool,
 ) -> Result<String, CommandError> {
-    let effects = match client.send(call.clone().params(&DryRunParams { dry_run: true })?).await {
-        Ok(response) => response.json::<TokenChanged>()?.dry_run.unwrap_or_default(),
+    let effects: RevocationView = match dry_run(client, call.clone()).await {
+        Ok((_, effects)) => effects,
         // Nodes of version 0.1 have no dry run.
         Err(error) if error.is(Code::UnknownField) => {
             let removed = "the instances and locks that depend on that, also persistent instances";
@@ -333,7 +334,7 @@ async fn confirm_revocation(
         lines += &format!("\nremoved: {removed}");
     }
     if let Some(kept) = describe(&effects.kept_instances, "persistent instance") {
-        lines += &format!("\nkept: {kept}; `roster instance deregister` removes one");
+        lines += &format!("\nkept: {kept}; `roster token revoke --delete-persistent` removes them");
     }
     if let Some(hosts) = describe(&effects.hosts, "host") {
         lines += &format!("\nreleased to the next token that runs an agent there: {hosts}");
@@ -375,7 +376,11 @@ impl Rotate {
 /// Fails if `file` contains anything but a secret of the token `name`, which would be lost when the
 /// file is replaced.
 fn require_file_of(name: &TokenName, file: &Path) -> Result<(), CommandError> {
-    let content = if file.is_file() { fs::read(file).unwrap_or_default() } else { Vec::new() };
+    if !file.is_file() {
+        return Ok(());
+    }
+    let content = fs::read(file)
+        .map_err(|e| format!("cannot read {}, so it is not replaced: {e}", file.display()))?;
     let content = content.trim_ascii();
     if content.is_empty() || content.starts_with(format!("{PREFIX}{name}_").as_bytes()) {
         return Ok(());

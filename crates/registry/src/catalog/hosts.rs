@@ -15,7 +15,7 @@ use imbl::OrdSet;
 use roster_probes::sometimes;
 
 use super::availability::check_budgets;
-use super::{ApplyResult, At, Catalog, Override, Session};
+use super::{ApplyResult, At, Catalog, Instance, Override, Session};
 use crate::command::{DrainHost, OpenSession, OverrideState, Rejection, ResumeHost};
 use crate::events::Event;
 use crate::instance_profile::PackedProfile;
@@ -173,7 +173,7 @@ impl Catalog {
     }
 
     /// Returns the instances whose override is a copy of the host's drain. Self-registered ones are
-    /// found by that copy, because their address or the host's may have changed since the drain.
+    /// found by that copy, because the host's address may have changed since the drain.
     fn instances_drained_with(&self, host: &HostName) -> Vec<InstanceKey> {
         let Some(drain) = self.host_drain(host) else { return Vec::new() };
         let of_agents = self.instances_on(host).filter(|key| self.override_of(key) == Some(drain));
@@ -199,6 +199,26 @@ impl Catalog {
             sometimes!("an instance inherited the drain of its host");
             self.insert_override(key.clone(), drain);
         }
+    }
+
+    /// Returns whether an update to `profile` may put a self-registered instance on another host.
+    pub(super) fn is_move(&self, live: &Instance, profile: &PackedProfile) -> bool {
+        (live.profile.ip() != profile.ip() || live.profile.hostname() != profile.hostname())
+            && self.has_safeguards()
+            && !self.is_of_agent(live.session)
+    }
+
+    /// Exchanges the drain of an instance's old host for that of the host that `profile` gives.
+    pub(super) fn move_drain(
+        &mut self,
+        key: &InstanceKey,
+        session: SessionId,
+        profile: &PackedProfile,
+    ) {
+        if self.has_drain_of_host(key) {
+            self.remove_override(key);
+        }
+        self.inherit_drain(key, session, profile);
     }
 
     /// Like [`Self::inherit_drain`], for an instance that is already stored.

@@ -168,9 +168,13 @@ impl Catalog {
             ttl_ms = value.ttl_ms();
             self.renew_session(at, session, value, events);
         }
+        let before = InstanceState { instance: live.clone(), state: self.state_of(&c.key) };
+        if self.is_move(live, &c.profile) {
+            self.move_drain(&c.key, session, &c.profile);
+        }
         let instance =
             Instance { profile: c.profile, revision: at.revision, ..Instance::clone(live) };
-        self.store(at, &c.key, instance, ttl_ms, Some(live.clone()), events);
+        self.store(at, &c.key, instance, ttl_ms, Some(before), events);
         Registered { created: false, incarnation: live.incarnation, session, ttl_ms }
     }
 
@@ -185,7 +189,7 @@ impl Catalog {
             app: c.key.app.clone(),
             id: c.key.id.clone(),
         })?;
-        let before = live.clone();
+        let before = InstanceState { instance: live.clone(), state: self.state_of(&c.key) };
         let mut instance = Instance::clone(live);
         let mut profile = instance.profile.unpacked();
         profile.metadata = Arc::new(patched(&profile.metadata, &c.metadata)?);
@@ -316,10 +320,9 @@ impl Catalog {
         key: &InstanceKey,
         instance: Instance,
         ttl_ms: u64,
-        before: Option<Arc<Instance>>,
+        before: Option<InstanceState>,
         events: &mut Vec<Event>,
     ) {
-        let before = before.map(|instance| InstanceState { instance, state: self.state_of(key) });
         let inserted = self.insert_instance(key, instance, |app| {
             app.members_changed = at.revision;
             app.empty_since_ms = None;

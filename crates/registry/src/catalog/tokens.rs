@@ -164,17 +164,28 @@ impl Catalog {
         owned.map(|(id, _)| id).collect()
     }
 
+    /// Checks that `c` has something to remove: the token, or the persistent instances that an
+    /// earlier revocation has left.
+    pub fn check_revocable(&self, c: &DeleteToken) -> Result<(), Rejection> {
+        let revision = self.access.tokens.get(&c.name).map(|token| token.revision);
+        let has_leftovers = || c.delete_persistent && !self.sessions_of_token(&c.name).is_empty();
+        if revision.is_none() && !has_leftovers() {
+            return Err(Rejection::UnknownToken(c.name.clone()));
+        }
+        check(c.condition, revision, || Rejection::TokenExists(c.name.clone()))
+    }
+
     pub(super) fn delete_token(
         &mut self,
         at: At,
         c: &DeleteToken,
         events: &mut Vec<Event>,
     ) -> ApplyResult<()> {
-        let unknown = || Rejection::UnknownToken(c.name.clone());
-        let revision = self.access.tokens.get(&c.name).ok_or_else(unknown)?.revision;
-        check(c.condition, Some(revision), || Rejection::TokenExists(c.name.clone()))?;
-        self.set_token(&c.name, None);
-        events.push(Event::TokenDeleted { name: c.name.clone(), reason: Reason::Operator });
+        self.check_revocable(c)?;
+        if self.access.tokens.contains_key(&c.name) {
+            self.set_token(&c.name, None);
+            events.push(Event::TokenDeleted { name: c.name.clone(), reason: Reason::Operator });
+        }
         let reason = Reason::Revoked { token: c.name.clone() };
         for session in self.sessions_of_token(&c.name) {
             if self.outlasts_token(session) && !c.delete_persistent {

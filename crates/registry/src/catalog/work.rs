@@ -95,6 +95,7 @@ impl Catalog {
         let stays_on_ring = |live: &Instance| {
             (live.profile.weight(), live.profile.health())
                 == (c.profile.weight(), c.profile.health())
+                && !self.is_move(live, &c.profile)
         };
         let of_ring = || self.work_on_ring(&c.key, Some(c.profile.weight()));
         let own = match live {
