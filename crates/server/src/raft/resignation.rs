@@ -52,7 +52,7 @@ impl Resignation {
         self.0.lock().as_ref().is_some_and(|it| it.defers && it.at.elapsed() < DEFERS_FOR)
     }
 
-    /// Records that this node works well with another leader, so it need not defer to the others any more.
+    /// Records that this node works well with another leader, so it need not defer any more.
     pub fn stop_deferring(&self) {
         self.0.lock().iter_mut().for_each(|it| it.defers = false);
     }

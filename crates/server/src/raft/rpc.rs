@@ -372,7 +372,8 @@ pub enum NotLeader {
     KnowsNone(NodeId),
     #[error(
         "node {node} is the leader, but only {acked} of {voters} nodes (including itself) \
-         acknowledge its heartbeats and log entries; a majority of the nodes must be running and able to reach each other"
+         acknowledge its heartbeats and log entries; a majority of the nodes must be running and \
+         able to reach each other"
     )]
     NoMajority { node: NodeId, acked: usize, voters: usize },
     /// The node has no lease table for the current term.

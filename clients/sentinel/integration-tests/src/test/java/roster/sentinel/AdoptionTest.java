@@ -229,6 +229,28 @@ class AdoptionTest {
         assertEquals(4, savedLimits("flow").size());
     }
 
+    @Test
+    @Order(10)
+    void a_machine_keeps_its_rules_if_there_is_no_room_for_another_variant() throws Exception {
+        for (int number = 5; number <= 100; number++) {
+            cluster.putDocument("shop", "flow-variant-" + number, "{\"rules\":[],\"resolved\":true}");
+        }
+        first.loadRules("flow", "[{'resource':'a','count':9}]");
+        eventually("the dashboard names the limit", LIMIT, () -> isLogged("there are 100 variants already"));
+        assertEquals(Set.of(9), limits(first, "flow"));
+        assertTrue(conflicts(dashboards.get(0)).contains("shop flow"));
+    }
+
+    @Test
+    @Order(11)
+    void a_machine_keeps_its_rules_while_roster_cannot_save_them() throws Exception {
+        cluster.kill(0);
+        cluster.kill(1);
+        second.loadRules("degrade", "[{'resource':'a','count':9,'timeWindow':5}]");
+        eventually("the dashboard logs the failure", LIMIT, () -> isLogged("Cannot adopt the degrade rules of shop"));
+        assertEquals(Set.of(9), limits(second, "degrade"));
+    }
+
     /** Sends heartbeats for a machine until the result is shut down, or the tests end. */
     private static ScheduledExecutorService sendHeartbeats(String app, int port) {
         ScheduledExecutorService heartbeats = Executors.newSingleThreadScheduledExecutor();
