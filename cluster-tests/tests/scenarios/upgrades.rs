@@ -127,6 +127,18 @@ async fn a_node_that_does_not_know_the_members_yet_raises_no_version_and_leaves_
 }
 
 #[apply(simulated)]
+async fn a_node_that_has_no_state_yet_does_not_ask_for_an_upgrade() {
+    let mut cluster = three_nodes().start().await;
+    let new = cluster.join(1);
+    let client = cluster.client();
+    let budget = json!({"min_available": 1});
+    while let Err(error) = client.at(new).put("/v1/apps/pay", &budget).await {
+        assert!(error.status().is_none_or(|status| status >= 500), "{error}");
+        sleep(Duration::from_millis(1)).await;
+    }
+}
+
+#[apply(simulated)]
 async fn a_node_that_has_missed_the_joining_of_an_old_one_does_not_raise_the_cluster_version() {
     let next = NextRelease::on([2, 3]);
     let mut cluster = three_nodes().start().await;

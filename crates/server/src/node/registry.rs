@@ -91,8 +91,12 @@ impl Node {
     ) -> Result<Outcome, Unavailable> {
         let running = self.serving_write().await?;
         running.replica.disk.writable().map_err(|full| Unavailable::ReadOnly(full.why))?;
-        // The cluster version never decreases, so a stale copy can only make the check too strict.
-        let cluster_version = running.replica.published.load().catalog.clock().cluster_version;
+        let mut cluster_version = running.replica.published.load().catalog.clock().cluster_version;
+        if command.cluster_version() > cluster_version {
+            // The cluster version never decreases, so only a rejection needs the current one.
+            let current = self.read(Consistency::Linearizable, None).await?;
+            cluster_version = current.catalog.clock().cluster_version;
+        }
         if command.cluster_version() > cluster_version {
             return Err(Unavailable::NeedsUpgrade(format!(
                 "the cluster version is {cluster_version}, but this request requires cluster \
