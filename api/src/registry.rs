@@ -447,6 +447,10 @@ pub struct LastHeartbeat {
     /// True if the session is renewed only by heartbeats that other processes send on its behalf
     /// (`observed=true`).
     pub is_observed: bool,
+    /// True if this leader has not heard from the client yet, so the times are those of its
+    /// election.
+    #[serde(default)]
+    pub is_assumed: bool,
 }
 
 /// Reasons why a node could not serve a request. The HTTP status is 503 or 504, except for

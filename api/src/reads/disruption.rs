@@ -122,8 +122,7 @@ impl Api {
             leased_sessions(&version.catalog, &version.catalog.instances_to_drain(&host))
         };
         let mut silent = self.run_when_free(find).await?;
-        let mut leader = self.registry.leader();
-        let mut since = Instant::now();
+        let since = Instant::now();
         let mut pause = PAUSE_MIN;
         while let Some(instance) = silent.values().next() {
             if Instant::now() >= drain.deadline {
@@ -139,15 +138,9 @@ impl Api {
             let sessions = Vec::from_iter(silent.keys().copied());
             let heard = self.registry.last_heard(sessions.clone()).await;
             let heard = heard.map_err(ApiError::of_read)?;
-            // A new leader reports the time of its election as everybody's last heartbeat.
-            if leader != self.registry.leader() {
-                leader = self.registry.leader();
-                since = Instant::now();
-                continue;
-            }
             let version = self.registry.newest();
             for (session, last) in sessions.into_iter().zip(heard) {
-                let is_alive = last.is_some_and(|last| last.ago_ms < waited_ms);
+                let is_alive = last.is_some_and(|last| !last.is_assumed && last.ago_ms < waited_ms);
                 if is_alive || version.catalog.session(session).is_none() {
                     silent.remove(&session);
                 }

@@ -211,7 +211,13 @@ impl SingleNode {
             },
         };
         let known = catalog.session(session).ok_or(HeartbeatError::UnknownSession(session))?;
-        let heard = LastHeartbeat { wall_ms: STARTED_MS + 500, ago_ms: 0, mark, is_observed };
+        let heard = LastHeartbeat {
+            wall_ms: STARTED_MS + 500,
+            ago_ms: 0,
+            mark,
+            is_observed,
+            is_assumed: false,
+        };
         self.heard.lock().insert(session, heard);
         let ttl_ms = known.ttl_ms();
         Ok(Renewed { session, ttl_ms, is_shared: false })
@@ -484,8 +490,13 @@ impl Monitoring for SingleNode {
         assert_not_in_background();
         self.check()?;
         let heard = self.heard.lock();
-        let fresh =
-            LastHeartbeat { wall_ms: STARTED_MS, ago_ms: 0, mark: None, is_observed: false };
+        let fresh = LastHeartbeat {
+            wall_ms: STARTED_MS,
+            ago_ms: 0,
+            mark: None,
+            is_observed: false,
+            is_assumed: false,
+        };
         let ago_ms = self.ago_ms.load(Ordering::Relaxed);
         let of = |id| LastHeartbeat { ago_ms, ..heard.get(id).copied().unwrap_or(fresh) };
         Ok(sessions.iter().map(|id| Some(of(id))).collect())

@@ -172,6 +172,30 @@ async fn a_host_is_resumed_only_after_its_dead_instances_are_gone() {
 }
 
 #[apply(simulated)]
+async fn a_host_with_a_dead_instance_stays_drained_if_the_leader_dies_during_the_resume() {
+    let mut cluster = three_nodes().start().await;
+    let _hosts = [Host::with_pay(&cluster, 1).await, Host::with_pay(&cluster, 2).await];
+    let record = json!({"hostname": "host-1", "ttl": "1h"});
+    cluster.client().at(1).put("/v1/apps/pay/instances/dead", &record).await.expect("registered");
+    drain(&client(&cluster), 1, WAIT).await.expect("it is drained");
+
+    // The new leader restarts all TTLs. A request must not take that for a heartbeat, at whichever
+    // moment of the election it arrives.
+    let (leader, followers) = cluster.leader_and_followers().await;
+    cluster.kill(leader);
+    let client = &Client::new(&format!("http://{}", cluster.api(followers[0]))).expect("a client");
+    let resume = async |number| {
+        sleep(Duration::from_millis(50) * number).await;
+        let call = Call::delete("/v1/hosts/host-1/drain".into());
+        client.send_drain(call, Duration::from_secs(10)).await
+    };
+    for result in join_all((0..20).map(resume)).await {
+        let error = result.expect_err("an instance is silent");
+        assert!(error.is(Code::NoHeartbeat), "{error}");
+    }
+}
+
+#[apply(simulated)]
 async fn an_app_with_subscribers_and_no_healthy_instance_raises_an_alarm() {
     let cluster = three_nodes().start().await;
     let host = Host::with_pay(&cluster, 0).await;

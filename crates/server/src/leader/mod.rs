@@ -483,8 +483,8 @@ impl Leader {
         }
     }
 
-    /// Returns the last heartbeat of each of the given sessions. The result is for display only, so
-    /// the leadership is not confirmed.
+    /// Returns the last heartbeat of each of the given sessions. The leadership is not confirmed, so
+    /// a newer leader may have received later ones.
     pub fn last_heard(
         &self,
         sessions: &[SessionId],
@@ -499,6 +499,7 @@ impl Leader {
                 ago_ms: heard.ago_ms,
                 mark: heard.heartbeat_version,
                 is_observed: heard.is_observed,
+                is_assumed: !table.was_heard(*session)?,
             })
         };
         Ok(sessions.iter().map(heard).collect())
