@@ -179,7 +179,7 @@ impl Seen {
                 entry.idempotency = None;
             }
             if limit!(TIMERS_PER_ENTRY_MAX) < TIMERS_PER_ENTRY_MAX {
-                entry.postponed = translate::overridden(catalog);
+                entry.postponed = translate::with_expiring_override(catalog);
             }
             let write = translate::within_bytes(&entry.write, &outcome.result);
             let expected = step.model.apply(&Entry { write, ..entry.clone() });

@@ -176,10 +176,12 @@ pub fn within_bytes(write: &Write, result: &Result<command::Reply, Rejection>) -
     }
 }
 
-/// Returns the instances that have an override.
-pub fn overridden(catalog: &Catalog) -> BTreeSet<Key> {
+/// Returns the instances that have an override with an expiry time.
+pub fn with_expiring_override(catalog: &Catalog) -> BTreeSet<Key> {
     let keys = catalog.records().filter_map(|record| match record {
-        roster_registry::catalog::Record::Override { key: it, .. } => Some(key(&it)),
+        roster_registry::catalog::Record::Override { key: it, value } => {
+            value.expires_at_ms.map(|_| key(&it))
+        }
         _ => None,
     });
     keys.collect()
