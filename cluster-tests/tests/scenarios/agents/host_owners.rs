@@ -70,3 +70,22 @@ async fn an_agent_cannot_take_the_name_of_an_external_node() {
     })
     .await;
 }
+
+#[apply(simulated)]
+async fn an_external_node_keeps_its_address_if_another_token_updates_its_service() {
+    let cluster = node_with_tokens().await;
+    let owner = agent(&cluster, "b", "web-1", "10.0.0.1").await;
+    let mut external =
+        json!({"Node": "db-1", "Address": "10.0.0.7", "Service": {"Service": "b-db"}});
+    owner.port.at(0).put("/v1/catalog/register", &external).await.expect("it is registered");
+
+    let token = put_secret(&cluster, "ops", "A", json!({"grants": ["operate *"]})).await;
+    let endpoint = format!("http://{}", cluster.api(1));
+    let ops = Host::with(&endpoint, Some(token), Settings::new("ops", "10.0.0.2"), Vec::new());
+    external["Address"] = "10.0.0.8".into();
+    ops.port.at(0).put("/v1/catalog/register", &external).await.expect("it is changed");
+
+    assert_eq!(resolve(&cluster, "db-1").await, "10.0.0.8");
+    let host = cluster.client().at(1).get("/v1/hosts/db-1").await.expect("a host").json();
+    assert_eq!(host["owner"], "b");
+}

@@ -9,12 +9,15 @@
 //! reboot. A name that has been in use since before cluster version 2 may have no record yet; it
 //! belongs to the token of its oldest session.
 
+use std::net::IpAddr;
+
 use imbl::{OrdMap, OrdSet};
 use smol_str::SmolStr;
 
+use super::hosts::machine_address;
 use super::{ApplyResult, Catalog, Host, HostRecord, Instance, Session};
-use crate::command::{Rejection, TransferHost};
-use crate::limits::{HOST_OWNED_MS, HOST_RECORDS_PER_TOKEN_MAX};
+use crate::command::{Register, Rejection, TransferHost};
+use crate::limits::{HOST_OWNED_MS, HOST_RECORDS_PER_TOKEN_MAX, TTL_MS_PERSISTENT};
 use crate::names::{HostName, InstanceId, SessionId, TokenName, service_id};
 
 /// The records of all hosts, with their indexes. All keys are [`HostName::folded`] names.
@@ -22,7 +25,7 @@ use crate::names::{HostName, InstanceId, SessionId, TokenName, service_id};
 pub(super) struct HostRecords {
     by_name: OrdMap<HostName, HostRecord>,
     /// The addresses of the drained hosts.
-    drained_by_address: OrdSet<(SmolStr, HostName)>,
+    drained_by_address: OrdSet<(IpAddr, HostName)>,
     /// The hosts of each owner, sorted by the time at which their records expire.
     by_owner: OrdMap<Option<TokenName>, OrdSet<(u64, HostName)>>,
 }
@@ -38,17 +41,17 @@ impl HostRecords {
     }
 
     /// Returns the records of the drained hosts that have this address.
-    pub fn drained_at<'a>(&'a self, address: &'a str) -> impl Iterator<Item = &'a HostRecord> {
-        let later = self.drained_by_address.range((SmolStr::from(address), HostName::lowest())..);
-        let names = later.take_while(move |(it, _)| it == address);
+    pub fn drained_at(&self, address: IpAddr) -> impl Iterator<Item = &HostRecord> {
+        let later = self.drained_by_address.range((address, HostName::lowest())..);
+        let names = later.take_while(move |(it, _)| *it == address);
         names.filter_map(|(_, name)| self.by_name.get(name))
     }
 
     /// Inserts a record. The host must not have one.
     pub fn insert(&mut self, record: HostRecord, is_drained: bool) {
         let name = record.name.folded();
-        if is_drained {
-            self.drained_by_address.insert((record.address.clone(), name.clone()));
+        if is_drained && let Some(address) = machine_address(&record.address) {
+            self.drained_by_address.insert((address, name.clone()));
         }
         let owned = self.by_owner.entry(record.owner.clone()).or_default();
         owned.insert((record.expires_at_ms, name.clone()));
@@ -58,7 +61,9 @@ impl HostRecords {
     pub fn remove(&mut self, host: &HostName) -> Option<HostRecord> {
         let name = host.folded();
         let record = self.by_name.remove(&name)?;
-        self.drained_by_address.remove(&(record.address.clone(), name.clone()));
+        if let Some(address) = machine_address(&record.address) {
+            self.drained_by_address.remove(&(address, name.clone()));
+        }
         if let Some(owned) = self.by_owner.get_mut(&record.owner) {
             owned.remove(&(record.expires_at_ms, name));
             if owned.is_empty() {
@@ -152,6 +157,17 @@ impl Catalog {
             _ => self.host_address(host).into(),
         };
         self.put_host_record(name, self.host_owner(host).cloned(), address);
+    }
+
+    /// Returns whether `c` updates an external service of its node's owner. Such a service stays with
+    /// that token, whoever sends the update. Otherwise the node would lose its address.
+    pub(super) fn updates_service_of_owner(&self, c: &Register, live: &Instance) -> bool {
+        let is_of_owner = |(node, session): (HostName, SessionId)| {
+            self.token_of(session).is_some_and(|token| self.host_owner(&node) == Some(token))
+        };
+        self.has_safeguards()
+            && c.ttl_ms.is_none_or(|ttl_ms| ttl_ms == TTL_MS_PERSISTENT)
+            && self.external_service_key(&c.key.id, live).is_some_and(is_of_owner)
     }
 
     /// Remembers the node of an instance, if the instance is an external service.

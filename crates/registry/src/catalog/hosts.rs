@@ -8,6 +8,7 @@
 //! The instances on a host are those of its agents, and the *self-registered* ones: instances
 //! without an agent that give the host's name or address as their own.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::ops::Bound::{Excluded, Unbounded};
 
@@ -68,11 +69,12 @@ impl Catalog {
         if !self.has_safeguards() {
             return keys;
         }
-        let address = Some(self.host_address(host)).filter(|it| identifies_host(it));
+        let address = machine_address(self.host_address(host));
         for (name, app) in &self.apps {
             for (id, live) in &app.instances {
-                let gives_host = live.profile.hostname().eq_ignore_ascii_case(host.as_str())
-                    || Some(live.profile.ip()) == address;
+                let gives_host = names_in(&live.profile)
+                    .any(|name| name.eq_ignore_ascii_case(host.as_str()))
+                    || (address.is_some() && machine_address(live.profile.ip()) == address);
                 if gives_host && !self.is_of_agent(live.session) {
                     keys.push(InstanceKey::new(name.clone(), id.clone()));
                 }
@@ -131,7 +133,7 @@ impl Catalog {
         events: &mut Vec<Event>,
     ) -> ApplyResult<()> {
         self.known_host(&c.host)?;
-        let keys = self.instances_to_drain(&c.host);
+        let mut keys = self.instances_to_drain(&c.host);
         let disruptions = self.disruption_of_host(&keys);
         if !c.force {
             check_budgets(&disruptions)?;
@@ -139,8 +141,13 @@ impl Catalog {
         disruptions.iter().for_each(|it| self.remember_size(&it.app));
         self.remember_host(&c.host);
         let value = self.new_override(at, OverrideState::Draining, &c.reason, None);
+        let on_host = BTreeSet::from_iter(keys.iter().cloned());
         for key in self.instances_drained_with(&c.host) {
-            self.insert_override(key, value.clone());
+            self.insert_override(key.clone(), value.clone());
+            // The host may have had another address at the earlier drain.
+            if !on_host.contains(&key) {
+                keys.push(key);
+            }
         }
         for key in keys {
             let before = self.state_of(&key);
@@ -245,13 +252,12 @@ impl Catalog {
         if !self.has_safeguards() {
             return None;
         }
-        let named = HostName::new(profile.hostname()).ok();
-        named.and_then(|name| self.host_drain(&self.stored_host_name(&name))).or_else(|| {
-            let at_address = self.host_records.drained_at(profile.ip()).take(HOSTS_PER_ADDRESS_MAX);
-            let mut hosts = at_address.map(|record| &record.name);
+        let mut named = names_in(profile).filter_map(|name| HostName::new(name).ok());
+        named.find_map(|name| self.host_drain(&self.stored_host_name(&name))).or_else(|| {
+            let at_address = self.host_records.drained_at(machine_address(profile.ip())?);
+            let mut hosts = at_address.take(HOSTS_PER_ADDRESS_MAX).map(|record| &record.name);
             // The address of a host that is gone, but still drained, may have been reused.
-            let host = hosts.find(|host| !names_other_machine(profile, host))?;
-            self.host_drain(host).filter(|_| identifies_host(profile.ip()))
+            self.host_drain(hosts.find(|host| !names_other_machine(profile, host))?)
         })
     }
 
@@ -260,9 +266,17 @@ impl Catalog {
     }
 }
 
-/// Returns whether only one machine can have this address. Every machine has a loopback address.
-fn identifies_host(address: &str) -> bool {
-    address.parse().is_ok_and(|ip: IpAddr| !ip.is_loopback() && !ip.is_unspecified())
+/// Parses an IP address, so that different notations of it are equal. Returns `None` unless it
+/// identifies one machine: every machine has a loopback address.
+pub(super) fn machine_address(text: &str) -> Option<IpAddr> {
+    let address = text.parse::<IpAddr>().ok()?.to_canonical();
+    (!address.is_loopback() && !address.is_unspecified()).then_some(address)
+}
+
+/// Returns the fields in which an instance can give the name of its host.
+fn names_in(profile: &PackedProfile) -> impl Iterator<Item = &str> {
+    let name_as_address = Some(profile.ip()).filter(|text| text.parse::<IpAddr>().is_err());
+    [profile.hostname()].into_iter().chain(name_as_address)
 }
 
 /// Returns whether an instance gives a host name that is neither its own address, nor the name of

@@ -157,7 +157,11 @@ impl Catalog {
                 value.set_ttl_ms(requested_ms);
             }
             let author = &self.touched.author;
-            if value.is_private() && author.is_some() && value.token != *author {
+            if value.is_private()
+                && author.is_some()
+                && value.token != *author
+                && !self.updates_service_of_owner(&c, live)
+            {
                 let size = Usage::of_instance(&c.key.id, live);
                 sometimes!("an instance was transferred to another token");
                 let before = std::mem::replace(&mut value.token, author.clone());

@@ -179,7 +179,7 @@ impl Catalog {
         self.charge(self.token_of(session).cloned().as_ref(), before, now);
     }
 
-    fn token_of(&self, session: SessionId) -> Option<&TokenName> {
+    pub(super) fn token_of(&self, session: SessionId) -> Option<&TokenName> {
         self.sessions.get(&session)?.token.as_ref()
     }
 
@@ -356,7 +356,8 @@ impl Catalog {
         let passes =
             author.is_some() && self.session(live.session).is_some_and(Session::is_private);
         let is_persistent = c.ttl_ms == Some(TTL_MS_PERSISTENT);
-        let stays = !c.takeover && !is_persistent && !self.is_restored(live) && !passes;
+        let keeps_token = (!is_persistent && !passes) || self.updates_service_of_owner(c, live);
+        let stays = !c.takeover && !self.is_restored(live) && keeps_token;
         let named = c.session.filter(|named| !passes || *named != live.session);
         let session = named.or(stays.then_some(live.session));
         let token = session.map_or(author, |session| self.token_of(session));
