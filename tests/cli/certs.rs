@@ -81,6 +81,12 @@ async fn replacing_a_certificate_loses_no_ca_that_the_node_trusted() {
     assert_eq!(read(certs, "1/ca.crt"), bundle);
     assert_eq!([read(certs, "2/ca.crt"), read(certs, "2/ca.crt.old")], [&ca, "another CA"]);
     assert!(replaced.out.contains("no longer valid for b.example; its previous"), "{replaced:?}");
+
+    for file in ["ca.crt", "ca.key"] {
+        fs::remove_file(certs.join(file)).expect("it is removed");
+    }
+    let without_ca = create(certs, &["1=a.example", "--replace"]).await;
+    assert!(without_ca.error.contains("has certificates, but not their CA"), "{without_ca:?}");
 }
 
 #[tokio::test]

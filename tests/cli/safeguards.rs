@@ -62,6 +62,26 @@ async fn a_drain_that_leaves_too_few_instances_has_its_own_exit_code() {
 }
 
 #[tokio::test]
+async fn a_drain_asks_before_it_replaces_what_another_operator_has_set() {
+    let shell = Shell::start().await;
+    let run = ["run", "pay", "--port", "80", "--hostname", "web-1"];
+    let mut instances = Running::start(&["instance", "list", "--watch"], &shell.0.endpoints());
+    let _agent = Running::start(&run, &shell.0.endpoints());
+    instances.line_with(" up ").await;
+    shell.run("host drain web-1 --force --reason bad-memory").await;
+    shell.run("host drain web-1 --reason bad-memory").await;
+    shell.run("host drain web-1").await;
+    shell.expect("host drain web-1 --reason kernel", 2, "(bad-memory)").await;
+    shell.run("host drain web-1 --reason kernel --yes").await;
+
+    shell.run("instance register db a --persistent").await;
+    shell.run("instance maintenance db a --reason bad-disk").await;
+    shell.expect("instance drain db a", 2, "replace the maintenance of db/a").await;
+    shell.run("instance drain db a --yes").await;
+    shell.0.stop().await;
+}
+
+#[tokio::test]
 async fn app_put_changes_only_the_options_that_are_given() {
     let shell = Shell::start().await;
     let policy = async || shell.fields("app show pay", &["min_available", "ttl", "metrics"]).await;

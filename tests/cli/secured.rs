@@ -115,6 +115,17 @@ async fn a_token_says_what_goes_with_its_grants_and_leaves_its_persistent_instan
 }
 
 #[tokio::test]
+async fn a_rotation_asks_before_it_ends_the_overlap_of_an_earlier_one() {
+    let cluster = Secured::start().await;
+    let run = async |line: &str| end(&mut cluster.command(&Vec::from_iter(line.split(' ')))).await;
+    assert_exit(&run("token create ci").await, 0, "rst_ci_");
+    assert_exit(&run("token rotate ci --overlap 1h").await, 0, "rst_ci_");
+    assert_exit(&run("token rotate ci --overlap 1h").await, 2, "end the overlap of the oldest");
+    assert_exit(&run("token rotate ci --overlap 1h --yes").await, 0, "rst_ci_");
+    cluster.stop().await;
+}
+
+#[tokio::test]
 async fn a_transfer_asks_before_it_leaves_a_host_without_an_address() {
     let cluster = Secured::start().await;
     let run = async |line: &str| end(&mut cluster.command(&Vec::from_iter(line.split(' ')))).await;
@@ -126,6 +137,7 @@ async fn a_transfer_asks_before_it_leaves_a_host_without_an_address() {
     assert_exit(&run("host transfer WEB-1 --to team-b").await, 2, "web-1 without an address");
     assert_exit(&run("host show web-1").await, 0, "owned by token team-a");
     assert_exit(&run("host transfer web-1 --to team-b --yes").await, 0, "belongs to token team-b");
+    assert_exit(&run("token revoke team-b").await, 2, "and release 1 host (web-1)");
     cluster.stop().await;
 }
 

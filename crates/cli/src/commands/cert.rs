@@ -158,6 +158,14 @@ pub fn create(dir: &Path, nodes: &[NodeHosts], replace: bool) -> Result<Vec<Stri
     let mut messages = Vec::new();
     let ca = match Ca::read(dir)? {
         Some(ca) => ca,
+        None if nodes.iter().any(|node| dir.join(node.id.to_string()).join("tls.crt").exists()) => {
+            return Err(format!(
+                "{} has certificates, but not their CA. Put ca.crt and ca.key there, or use \
+                 another directory for a new CA",
+                dir.display()
+            )
+            .into());
+        }
         None => {
             let ca = Ca::create(dir)?;
             let file = dir.join("ca.crt");

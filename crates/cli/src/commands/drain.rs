@@ -9,6 +9,7 @@ use roster_client::{ApiResponse, Call, Client, Code, Error};
 use roster_registry::duration::Span;
 use roster_wire::app::DisruptionView;
 use roster_wire::host::DrainPreview;
+use roster_wire::instance::SetOverrideView;
 use roster_wire::query::ForceParams;
 use roster_wire::scalar::WAIT_MAX;
 use roster_wire::subscriber::DrainView;
@@ -18,7 +19,7 @@ use tokio::time::{Instant, sleep};
 use crate::commands::target::{Target, dry_run};
 use crate::show::escape::escaped;
 use crate::show::output::{
-    BELOW_MIN_AVAILABLE, CommandError, counted_names, note, print_response, with_flag,
+    BELOW_MIN_AVAILABLE, CommandError, confirm, counted_names, note, print_response, with_flag,
 };
 
 /// Time after which a command that is still waiting tells the user which apps it waits for.
@@ -35,6 +36,9 @@ pub(super) struct DrainOptions {
     /// --min-available`)
     #[arg(long)]
     force: bool,
+    /// Do not ask before a drain replaces maintenance, or a host's drain with another reason
+    #[arg(short, long)]
+    yes: bool,
     /// Only show how many healthy instances each app would have left. The exit code is 6 if that is
     /// too few
     #[arg(long)]
@@ -58,6 +62,18 @@ pub(super) struct Subject<'a> {
 }
 
 impl DrainOptions {
+    /// Asks for confirmation before the command replaces `earlier`, which is described by `what`.
+    pub fn confirm_replacement(
+        &self,
+        what: &str,
+        earlier: &SetOverrideView,
+    ) -> Result<(), CommandError> {
+        let SetOverrideView { reason, since, .. } = earlier;
+        let reason = if reason.is_empty() { "no reason was given" } else { reason };
+        let action = escaped(&format!("replace {what} from {since} ({reason})"));
+        confirm(self.yes || self.dry_run, &action)
+    }
+
     /// Sends `call`, which takes `subject` out of service, and prints the result.
     pub async fn run(
         &self,

@@ -66,7 +66,8 @@ struct HostRef {
 struct Drain {
     #[command(flatten)]
     which: HostRef,
-    /// Reason, shown to other operators
+    /// Reason, shown to other operators. If the host is already drained for another reason, the
+    /// command asks first
     #[arg(long, default_value = "", value_name = "TEXT", hide_default_value = true)]
     reason: String,
     #[command(flatten)]
@@ -124,7 +125,19 @@ impl HostRef {
 
 impl Drain {
     async fn run(self) -> Result<(), CommandError> {
-        let body = HostDrainBody { reason: Some(self.reason.into()) };
+        let read = Call::get(self.which.path(&[])?);
+        let host: HostView = self.which.target.client()?.send(read).await?.json()?;
+        let mut reason = self.reason;
+        // Whoever drains a host will resume it, which would also end somebody else's drain.
+        if let Some(earlier) = host.line.drained {
+            if reason.is_empty() {
+                reason = earlier.reason;
+            } else if reason != earlier.reason {
+                let what = format!("the drain of host {}", host.line.host);
+                self.options.confirm_replacement(&what, &earlier)?;
+            }
+        }
+        let body = HostDrainBody { reason: Some(reason.into()) };
         let call = Call::put(self.which.path(&["drain"])?).json(&body)?;
         let subject = Subject { kind: "host", name: &self.which.host, state: "draining" };
         self.options.run(&self.which.target, call, subject).await

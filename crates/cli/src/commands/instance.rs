@@ -637,9 +637,17 @@ impl Override {
         let body = OverrideBody { state, reason, expires };
         // Check first that the instance exists. The API accepts maintenance for any id, but on the
         // command line an unknown id is most likely a typo.
-        self.target.client()?.send(Call::get(self.which.path(&[])?)).await?;
-        let call = Call::put(self.which.path(&["override"])?).json(&body)?;
+        let read = Call::get(self.which.path(&[])?);
+        let current: InstanceView = self.target.client()?.send(read).await?.json()?;
         let name = self.which.name()?;
+        // Unlike maintenance, a drain ends when the instance restarts.
+        if state == OutOfServiceState::Draining
+            && current.state == State::Maintenance.as_str()
+            && let Some(earlier) = &current.overridden
+        {
+            self.options.confirm_replacement(&format!("the maintenance of {name}"), earlier)?;
+        }
+        let call = Call::put(self.which.path(&["override"])?).json(&body)?;
         let state = match state {
             OutOfServiceState::Draining => "draining",
             OutOfServiceState::Maintenance => "in maintenance",

@@ -9,6 +9,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use roster_client::{Call, Client, Code, Error, Outcome, path};
 use roster_registry::access::Grant;
 use roster_registry::duration::Span;
+use roster_registry::limits::TOKEN_SECRETS_MAX;
 use roster_registry::names::TokenName;
 use roster_registry::quota::{Quota, Quotas};
 use roster_wire::query::DeleteTokenParams;
@@ -173,6 +174,9 @@ struct Rotate {
     /// owner; a file with the old secret is replaced and keeps its owner, group and mode
     #[arg(long, value_name = "FILE")]
     out: Option<PathBuf>,
+    /// Do not ask before ending the overlap of an earlier rotation
+    #[arg(short, long)]
+    yes: bool,
     #[command(flatten)]
     connection: ConnectionOptions,
 }
@@ -307,7 +311,8 @@ impl Revoke {
 }
 
 /// Finds out what `call` would take from a token, and asks for confirmation if it removes instances
-/// or locks. `action` describes the call. Returns the lines to print after it has succeeded.
+/// or locks, or releases hosts. `action` describes the call. Returns the lines to print after it has
+/// succeeded.
 async fn confirm_revocation(
     client: &Client,
     call: &Call,
@@ -328,15 +333,18 @@ async fn confirm_revocation(
     let instances = describe(&effects.removed_instances, "instance");
     let locks = describe(&effects.locks, "lock request");
     let removed = Vec::from_iter(instances.into_iter().chain(locks)).join(" and ");
-    let mut lines = String::new();
-    if !removed.is_empty() {
-        confirm(yes, &format!("{action}, and remove {removed}"))?;
-        lines += &format!("\nremoved: {removed}");
+    let removed = Some(removed).filter(|text| !text.is_empty());
+    let hosts = describe(&effects.hosts, "host");
+    if removed.is_some() || hosts.is_some() {
+        let remove = removed.iter().map(|removed| format!(", and remove {removed}"));
+        let release = hosts.iter().map(|hosts| format!(", and release {hosts} to any token"));
+        confirm(yes, &format!("{action}{}", String::from_iter(remove.chain(release))))?;
     }
+    let mut lines = removed.map(|removed| format!("\nremoved: {removed}")).unwrap_or_default();
     if let Some(kept) = describe(&effects.kept_instances, "persistent instance") {
         lines += &format!("\nkept: {kept}; `roster token revoke --delete-persistent` removes them");
     }
-    if let Some(hosts) = describe(&effects.hosts, "host") {
+    if let Some(hosts) = hosts {
         lines += &format!("\nreleased to the next token that runs an agent there: {hosts}");
     }
     Ok(lines)
@@ -344,7 +352,7 @@ async fn confirm_revocation(
 
 impl Rotate {
     async fn run(self) -> Result<(), CommandError> {
-        let Self { name, overlap, expires, out, connection } = &self;
+        let Self { name, overlap, expires, out, yes, connection } = &self;
         let client = connection.connection()?.client()?;
         let current = read(&client, name).await?;
         let expires = match current.secrets.last() {
@@ -360,6 +368,13 @@ impl Rotate {
             }
             last => last.and_then(lifetime).map(|lifetime| lifetime.to_string()),
         };
+        if !overlap.0.is_zero() && current.secrets.len() >= TOKEN_SECRETS_MAX {
+            let action = format!(
+                "token {name} can have only {TOKEN_SECRETS_MAX} secrets; end the overlap of the \
+                 oldest one now"
+            );
+            confirm(*yes, &action)?;
+        }
         out.as_deref().map_or(Ok(()), |file| require_file_of(name, file))?;
         let token = NewToken::new(name, out.as_deref(), true)?;
         let body = TokenBody {
@@ -382,7 +397,9 @@ fn require_file_of(name: &TokenName, file: &Path) -> Result<(), CommandError> {
     let content = fs::read(file)
         .map_err(|e| format!("cannot read {}, so it is not replaced: {e}", file.display()))?;
     let content = content.trim_ascii();
-    if content.is_empty() || content.starts_with(format!("{PREFIX}{name}_").as_bytes()) {
+    let is_one_secret = content.starts_with(format!("{PREFIX}{name}_").as_bytes())
+        && !content.iter().any(u8::is_ascii_whitespace);
+    if content.is_empty() || is_one_secret {
         return Ok(());
     }
     Err(CommandError::Failed(format!(
