@@ -130,8 +130,15 @@ impl Survey {
         for report in &self.0 {
             match &report.ready {
                 Ok(()) => return Ok(()),
-                // A drained node fails `/readyz` but still accepts writes.
-                Err(_) if report.failed_checks() == [CheckName::InService] => return Ok(()),
+                // A node that is drained or behind fails `/readyz`, but still forwards writes.
+                Err(_)
+                    if matches!(
+                        report.failed_checks()[..],
+                        [CheckName::InService | CheckName::CaughtUp]
+                    ) =>
+                {
+                    return Ok(());
+                }
                 // Prefer a node's explicit rejection, which explains more than a connection error
                 // from another node.
                 Err(e @ Error::Rejected(_)) => rejected = Some(e),
@@ -193,7 +200,8 @@ impl Survey {
                     " with its existing data"
                 };
                 Some(format!(
-                    "node {id} at {api} does not respond: {why}. Check its log, and restart it{advice}"
+                    "node {id} at {api} does not respond: {why}. If it is running, check its \
+                     firewall. Otherwise, check its log, and restart it{advice}"
                 ))
             }
             (Some(_), Some(why)) => Some(format!(
