@@ -55,6 +55,9 @@ pub enum Impairment {
     Mtu(usize),
     /// Each connection delivers at most this number of bytes per millisecond.
     Bandwidth(usize),
+    /// All connections of the first host share this number of bytes per millisecond. Small messages
+    /// wait in one long queue with the large ones.
+    Uplink(usize),
 }
 
 /// A guard for an active [`Impairment`]. Dropping the guard removes the impairment.

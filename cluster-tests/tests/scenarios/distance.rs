@@ -5,6 +5,7 @@ use std::time::Duration;
 use cluster_tests::client::Client;
 use cluster_tests::cluster::{Plan, READY_WITHIN};
 use cluster_tests::metrics::Metrics;
+use cluster_tests::simulation::certificates;
 use cluster_tests::wait::until;
 use cluster_tests::{apply, simulated};
 use serde_json::{Value, json};
@@ -105,6 +106,14 @@ async fn nodes_too_far_apart_raise_an_alarm_whose_advice_helps() {
         client.at(node).register("pay", &node.to_string(), "1m").await.expect("registered");
     }
     wait_without_alarms(&client, 1).await;
+}
+
+#[apply(simulated)]
+async fn distant_nodes_have_time_for_a_tls_handshake() {
+    let plan = three_nodes().apart(TOO_FAR).set("--election-timeout", "2s");
+    let plan = plan.set("--certs", certificates()).set("--allow-unauthenticated", true);
+    let cluster = plan.start().await;
+    cluster.client().at(2).register("pay", "a", "1m").await.expect("registered");
 }
 
 /// Waits until there are no alarms.

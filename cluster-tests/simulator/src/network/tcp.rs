@@ -19,6 +19,9 @@ const WINDOW_BYTES: usize = 256 * 1024;
 /// socket counts that data as sent.
 const QUEUED_MS: usize = 100;
 
+/// Like [`QUEUED_MS`], for an [`Impairment::Uplink`].
+const UPLINK_QUEUED_MS: usize = 400;
+
 /// The initial retransmission timeout, the same as in Linux. It doubles with each loss.
 const RETRANSMIT_MIN: Duration = Duration::from_millis(200);
 
@@ -166,6 +169,8 @@ pub(crate) struct Network {
     now: Duration,
     last_id: u64,
     sockets: BTreeMap<SocketId, Socket>,
+    /// The time at which each [`Impairment::Uplink`] has sent all that is in its queue.
+    uplinks_free_at: BTreeMap<Host, Duration>,
     /// The sockets that may have packets in flight.
     busy: BTreeSet<SocketId>,
     ports: BTreeMap<SocketAddr, Port>,
@@ -258,7 +263,10 @@ impl Network {
     ) -> Poll<io::Result<usize>> {
         let now = self.now;
         self.own_socket(id)?.check()?;
-        let queued = self.bandwidth(id).map_or(WINDOW_BYTES, |per_ms| per_ms * QUEUED_MS);
+        let uplink = self.uplink(id);
+        let queued = self.bandwidth(id).map(|per_ms| per_ms * QUEUED_MS);
+        let queued =
+            queued.or(uplink.map(|per_ms| per_ms * UPLINK_QUEUED_MS)).unwrap_or(WINDOW_BYTES);
         let socket = self.socket(id);
         let window = WINDOW_BYTES.min(socket.unsent_bytes_max + queued);
         if socket.is_shut_down {
@@ -270,7 +278,9 @@ impl Network {
         let bytes = &bytes[..bytes.len().min(window - socket.unread_bytes)];
         socket.unread_bytes += bytes.len();
         match socket.sending.back_mut() {
-            Some(Packet { payload: Payload::Data(data), sent, .. }) if *sent == now => {
+            Some(Packet { payload: Payload::Data(data), sent, .. })
+                if *sent == now && uplink.is_none() =>
+            {
                 data.extend_from_slice(bytes);
             }
             _ => self.send(id, Payload::Data(bytes.to_vec())),
@@ -422,14 +432,32 @@ impl Network {
         limits.min()
     }
 
+    /// Returns the bandwidth that the socket shares with the others of its host, if that is limited.
+    fn uplink(&self, id: SocketId) -> Option<usize> {
+        self.impairments_of(id).find_map(|impairment| match impairment {
+            Impairment::Uplink(per_ms) => Some(per_ms),
+            _ => None,
+        })
+    }
+
+    /// Queues a packet at its host's uplink, and returns the time at which it has left the host.
+    fn leave_host(&mut self, id: SocketId, payload: &Payload) -> Duration {
+        let Some(per_ms) = self.uplink(id) else { return self.now };
+        let bytes = if let Payload::Data(data) = payload { data.len() } else { 0 };
+        let free_at = self.uplinks_free_at.entry(self.sockets[&id].host).or_default();
+        *free_at = self.now.max(*free_at) + Duration::from_micros((bytes * 1_000 / per_ms) as u64);
+        *free_at
+    }
+
     fn send(&mut self, id: SocketId, payload: Payload) {
+        let left = self.leave_host(id, &payload);
         let delays = self.impairments_of(id).map(|impairment| match impairment {
             Impairment::Delay(delay) => delay,
             Impairment::Jitter(delay) => delay.mul_f64(fastrand::f64()),
             _ => Duration::ZERO,
         });
         let sent = self.now;
-        let due = self.now + STEP + delays.sum();
+        let due = left + STEP + delays.sum();
         self.socket(id).sending.push_back(Packet { payload, sent, due, backoff: RETRANSMIT_MIN });
         self.busy.insert(id);
     }
@@ -491,7 +519,8 @@ impl Network {
                 Impairment::Delay(_)
                 | Impairment::Jitter(_)
                 | Impairment::Rejection
-                | Impairment::Bandwidth(_) => false,
+                | Impairment::Bandwidth(_)
+                | Impairment::Uplink(_) => false,
             })
     }
 

@@ -12,13 +12,13 @@
 use std::future::pending;
 use std::io;
 use std::pin::pin;
-use std::time::Duration;
+use std::slice::Chunks;
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::{CALL_BYTES_MAX, UNSENT_BYTES_MAX};
@@ -66,6 +66,11 @@ impl Frame {
         Self([&total_length[..], &head_length, &head, body].concat())
     }
 
+    /// Splits the frame into pieces of the size that the kernel accepts at a time.
+    pub fn pieces(&self) -> Chunks<'_, u8> {
+        self.0.chunks(UNSENT_BYTES_MAX)
+    }
+
     #[cfg(test)]
     pub fn bytes(&self) -> &[u8] {
         &self.0
@@ -90,30 +95,13 @@ impl Frames {
     }
 
     pub async fn write(&mut self, frame: &Frame) -> io::Result<()> {
-        self.0.write_all(&frame.0).await?;
-        self.0.flush().await
+        self.write_piece(&frame.0).await
     }
 
-    /// Writes a frame in pieces, and fails with `TimedOut` if one of them takes longer than `limit`.
-    /// After each piece but the first, calls `on_progress` with the time at which the frame began.
-    pub async fn write_unless_stalled(
-        &mut self,
-        frame: &Frame,
-        limit: Duration,
-        on_progress: impl Fn(Instant),
-    ) -> io::Result<()> {
-        let began = Instant::now();
-        for (number, piece) in frame.0.chunks(UNSENT_BYTES_MAX).enumerate() {
-            let write = async {
-                self.0.write_all(piece).await?;
-                self.0.flush().await
-            };
-            timeout(limit, write).await??;
-            if number > 0 {
-                on_progress(began);
-            }
-        }
-        Ok(())
+    /// Writes the next of a frame's [`Frame::pieces`].
+    pub async fn write_piece(&mut self, piece: &[u8]) -> io::Result<()> {
+        self.0.write_all(piece).await?;
+        self.0.flush().await
     }
 
     /// Returns the next frame, without its length.

@@ -221,10 +221,12 @@ pub async fn start_raft(
     let resignation = Arc::new(Resignation::default());
     let reported_commit = ReportedCommit::default();
     let network = Network::new(peers.clone(), reported_commit.clone(), resignation.clone());
+    let quorum_acks = network.quorum_acks();
     let stopped = |e: &dyn std::fmt::Display| StartError::Raft(e.to_string());
     let raft =
         openraft::Raft::new(config.node_id, raft_config, network, disk.log, disk.state_machine);
     let raft = Raft::new(raft.await.map_err(|e| stopped(&e))?);
+    quorum_acks.follow(&raft);
     // This call also waits until Raft's core runs. Only then do Raft's metrics show the members
     // stored on this disk.
     let has_state = raft.is_initialized().await.map_err(|e| stopped(&e))?;

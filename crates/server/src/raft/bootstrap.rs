@@ -164,7 +164,7 @@ async fn learn_members(node: &LocalNode) {
         // The id of the node at this address is not known yet, so 0 stands in for it. The link uses
         // the id only in messages.
         let link = link_to(node, 0, address);
-        link.call(path::PROBE, request, PROBE_TIMEOUT).await.ok()
+        link.call_once(path::PROBE, request, PROBE_TIMEOUT).await.ok()
     });
     let responses = join_all(calls).await.into_iter().flatten();
     if let Some(response) = responses.max_by_key(|response| response.members.len()) {
@@ -192,7 +192,7 @@ pub async fn probe_member(
     member: &PeerNode,
 ) -> Option<ProbeResponse> {
     let link: Link = Link::new(id, member.clone(), Arc::new(node.link_context()));
-    link.call(path::PROBE, &probe(node), PROBE_TIMEOUT).await.ok()
+    link.call_once(path::PROBE, &probe(node), PROBE_TIMEOUT).await.ok()
 }
 
 /// Picks the best probe response from the nodes that already belong to a cluster, and returns it
@@ -216,7 +216,7 @@ async fn probe_all(node: &LocalNode) -> Result<Responses, BootstrapError> {
     let others = request.list.0.iter().filter(|(id, _)| **id != request.node);
     let calls = others.map(async |(id, address)| {
         let link = link_to(node, *id, address);
-        let response = link.call(path::PROBE, &request, PROBE_TIMEOUT).await;
+        let response = link.call_once(path::PROBE, &request, PROBE_TIMEOUT).await;
         response.ok().map(|response| (*id, address, response))
     });
     // All nodes are probed before any response is checked. So if the `--cluster` lists differ, every
@@ -399,7 +399,7 @@ async fn send_cluster_id(node: &LocalNode, members: &BTreeMap<NodeId, PeerNode>)
     let request = FormCluster { cluster_id: cluster.id, members: members.clone() };
     for (id, member) in members.iter().filter(|(id, _)| **id != node.config.node_id) {
         let link = link_to(node, *id, &member.peer);
-        if let Err(e) = link.call(path::FORM, &request, FORM_TIMEOUT).await {
+        if let Err(e) = link.call_once(path::FORM, &request, FORM_TIMEOUT).await {
             node.report_waiting(format!("node {id} cannot join the new cluster: {e}"));
             return false;
         }
@@ -527,7 +527,7 @@ async fn request_membership(node: &LocalNode, cluster_id: &str, responses: &Resp
         member: node.member(),
         cluster_version: Binary::this().cluster_version,
     };
-    node.report_waiting(match link.call(path::ADD, &request, ADD_TIMEOUT).await {
+    node.report_waiting(match link.call_once(path::ADD, &request, ADD_TIMEOUT).await {
         Ok(()) => format!("node {leader}, the leader, has added this node"),
         Err(e) => format!("node {leader}, the leader, cannot add this node yet: {e}"),
     });

@@ -2,7 +2,6 @@
 
 use std::fmt::Debug;
 use std::io;
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,6 +11,7 @@ use hyper::client::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use roster_world::Socket;
 use tokio::sync::watch;
+use tokio::time::timeout;
 
 use super::dns::Lookups;
 use crate::listen::frames::{Frames, Stream};
@@ -20,9 +20,13 @@ use crate::tls::{self, Encryption};
 
 pub type Body = BoxBody<Bytes, io::Error>;
 
-/// Timeout for opening a connection to a peer. If a call with a shorter timeout gives up, the
+/// Timeout for opening a TCP connection to a peer. If a call with a shorter timeout gives up, the
 /// attempt continues in the background.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Timeout for the TLS handshake that follows. The peer has just responded, and on a distant or
+/// congested link, starting again would only repeat the delay.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The reason why a connection to a peer was not opened.
 #[derive(Debug, thiserror::Error)]
@@ -35,8 +39,8 @@ pub enum ConnectError {
     Tls(#[from] tls::HandshakeError),
     #[error(transparent)]
     Http(#[from] hyper::Error),
-    #[error("no response within {CONNECT_TIMEOUT:?}")]
-    TimedOut,
+    #[error("no response within {0:?}")]
+    TimedOut(Duration),
 }
 
 /// An open connection for sending RPCs to a peer. It uses either HTTP/2 or Roster's own framed
@@ -85,6 +89,8 @@ impl Connection for Http2 {
             .initial_stream_window_size(4 << 20)
             .initial_connection_window_size(8 << 20)
             .max_frame_size(256 << 10)
+            // A larger buffer would go on sending a snapshot that has been paused.
+            .max_send_buf_size(UNSENT_BYTES_MAX)
             // h2 would remember a cancelled call for a second of real time, which a simulation
             // cannot reproduce. With that disabled, h2 resets each late response, and must not
             // count these resets against the peer.
@@ -112,22 +118,27 @@ pub async fn open<C: Connection>(
     encryption: Encryption,
     disconnects: watch::Sender<u64>,
 ) -> Result<C, ConnectError> {
-    let addresses = lookups.addresses(&peer).await?;
+    let open_socket = async || within(CONNECT_TIMEOUT, connect(&peer, &lookups)).await?;
     if let Some(certificates) = encryption.certificates() {
-        let stream = connect(&addresses).await?;
-        match certificates.connect(stream, C::ALPN).await {
+        let handshake = certificates.connect(open_socket().await?, C::ALPN);
+        match within(HANDSHAKE_TIMEOUT, handshake).await? {
             Ok(stream) => return Ok(C::over(stream, disconnects).await?),
             Err(why) if matches!(encryption, Encryption::Required(_)) => return Err(why.into()),
             Err(why) => tracing::info!("the connection to {peer} is not encrypted, because {why}"),
         }
     }
-    Ok(C::over(connect(&addresses).await?, disconnects).await?)
+    Ok(C::over(open_socket().await?, disconnects).await?)
+}
+
+async fn within<T>(limit: Duration, step: impl Future<Output = T>) -> Result<T, ConnectError> {
+    timeout(limit, step).await.map_err(|_| ConnectError::TimedOut(limit))
 }
 
 /// Opens a TCP connection with keep-alive enabled. Nodes keep idle connections open to avoid slow
 /// DNS lookups, so keep-alive probes are needed to detect a peer that has died.
-async fn connect(addresses: &[SocketAddr]) -> io::Result<Box<dyn Socket>> {
-    let stream = roster_world::connect(addresses, CONNECT_TIMEOUT).await?;
+async fn connect(peer: &str, lookups: &Arc<Lookups>) -> Result<Box<dyn Socket>, ConnectError> {
+    let addresses = lookups.addresses(peer).await?;
+    let stream = roster_world::connect(&addresses, CONNECT_TIMEOUT).await?;
     stream.keep_alive(KEEP_ALIVE_EVERY, KEEP_ALIVE_TIMEOUT)?;
     stream.limit_unsent(UNSENT_BYTES_MAX);
     Ok(stream)

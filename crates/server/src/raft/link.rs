@@ -22,6 +22,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::connection::{self, CONNECT_TIMEOUT, ConnectError, Connection};
 pub use super::connection::{Body, Http2};
 use super::dns::Lookups;
+use super::pacing::Pacer;
 use super::peer_timing::PeerTiming;
 use super::removal::{Dismissal, Removal};
 use super::rpc::{CallerIdentity, Path, ResponseHead, Times};
@@ -227,9 +228,7 @@ impl<C: Connection> Link<C> {
         let peer = self.node.peer.clone();
         let disconnects = self.disconnects.clone();
         let opening = connection::open(peer, lookups.clone(), encryption.clone(), disconnects);
-        AbortOnDropHandle::new(self.runtime.spawn(async {
-            timeout(CONNECT_TIMEOUT, opening).await.unwrap_or(Err(ConnectError::TimedOut))
-        }))
+        AbortOnDropHandle::new(self.runtime.spawn(opening))
     }
 }
 
@@ -253,6 +252,18 @@ impl Link<Http2> {
     ) -> Result<A, CallError> {
         let body = Full::new(encode(request)?).map_err(|never| match never {}).boxed();
         self.decode(path.route, &Box::pin(self.send(path.route, body, limit)).await?)
+    }
+
+    /// Like [`Self::call`], for a link that is not used again. `limit` does not include the time to
+    /// connect, because no later call could use a connection that took longer.
+    pub async fn call_once<Q: Serialize, A: DeserializeOwned>(
+        self,
+        path: Path<Q, A>,
+        request: &Q,
+        limit: Duration,
+    ) -> Result<A, CallError> {
+        self.connect().await?;
+        self.call(path, request, limit).await
     }
 
     /// Sends a body, and returns the bytes of the response.
@@ -327,11 +338,16 @@ impl Link<Frames> {
         Path { route: path, .. }: Path<Q, A>,
         request: &Q,
         stall_limit: Duration,
+        mut pacer: Pacer,
     ) -> Result<A, CallError> {
         let call = self.frame(path, &encode(request)?);
         let exchange = async |frames: &mut Frames| {
-            let on_progress = |began| self.link_context.timing.record_transfer_progress(began);
-            frames.write_unless_stalled(&call, stall_limit, on_progress).await?;
+            for (number, piece) in call.pieces().enumerate() {
+                if number > 0 {
+                    pacer.wait_for_next_piece().await;
+                }
+                timeout(stall_limit, frames.write_piece(piece)).await??;
+            }
             timeout(stall_limit, frames.read()).await?
         };
         let response = self.with_frames(Duration::MAX, exchange).await?;

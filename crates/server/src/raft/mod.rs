@@ -9,6 +9,7 @@ pub mod dns;
 pub mod link;
 pub mod local_node;
 pub mod network;
+pub mod pacing;
 pub mod peer_timing;
 pub mod peers;
 pub mod recent_elections;

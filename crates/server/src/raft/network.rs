@@ -7,6 +7,7 @@
 //! connection, so the vote request that follows takes only one round trip.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::iter;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -38,10 +39,12 @@ use tokio::sync::{Semaphore, SemaphorePermit, watch};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::link::{CallError, Link};
+use super::pacing::{Pacer, QuorumAcks};
 use super::peers::{Peers, Purpose};
 use super::resignation::Resignation;
 use super::rpc::{Append, LogEnd, SnapshotHead, path};
-use super::steering::candidacy::Abstention;
+use super::steering::candidacy::{Abstention, SILENT_TIMEOUTS};
+use crate::listen::UNSENT_BYTES_MAX;
 use crate::listen::frames::Frames;
 use crate::observed::Observed;
 
@@ -61,7 +64,7 @@ pub const STORE_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// between attempts.
 const RETRY_EVERY: Duration = Duration::from_millis(100);
 
-/// Size of the chunks in which a snapshot is sent.
+/// Size of the chunks in which a snapshot is read from the disk.
 const SNAPSHOT_CHUNK_BYTES: usize = 256 << 10;
 
 /// Maximum time without progress while a snapshot is sent.
@@ -118,6 +121,7 @@ pub struct Network {
     reported: ReportedCommit,
     acknowledged: Acknowledged,
     resignation: Arc<Resignation>,
+    acks: QuorumAcks,
     /// Allows one snapshot to be sent at a time.
     sending: Arc<Semaphore>,
 }
@@ -126,7 +130,12 @@ impl Network {
     pub fn new(peers: Arc<Peers>, reported: ReportedCommit, resignation: Arc<Resignation>) -> Self {
         let acknowledged = Acknowledged::default();
         let sending = Arc::new(Semaphore::new(1));
-        Self { peers, reported, acknowledged, resignation, sending }
+        Self { peers, reported, acknowledged, resignation, acks: QuorumAcks::default(), sending }
+    }
+
+    /// Returns the signal by which transfers are paced, so that the caller can connect it to Raft.
+    pub fn quorum_acks(&self) -> QuorumAcks {
+        self.acks.clone()
     }
 
     fn client(&self, target: NodeId, node: &PeerNode, lane: Lane) -> Client {
@@ -138,6 +147,7 @@ impl Network {
             acknowledged: self.acknowledged.clone(),
             peers: self.peers.clone(),
             resignation: self.resignation.clone(),
+            acks: self.acks.clone(),
             sending: self.sending.clone(),
             lane,
             is_retry: false,
@@ -183,6 +193,7 @@ pub struct Client {
     acknowledged: Acknowledged,
     peers: Arc<Peers>,
     resignation: Arc<Resignation>,
+    acks: QuorumAcks,
     sending: Arc<Semaphore>,
     lane: Lane,
     /// True if the last snapshot transfer failed. Used to avoid logging the start of the transfer
@@ -198,6 +209,10 @@ impl Client {
             CallError::NotSent(_) | CallError::Rejected(_) => Unreachable::new(e).into(),
             CallError::NoResponse(_) | CallError::Unfinished(_) => NetworkError::new(e).into(),
         }
+    }
+
+    fn pacer(&self) -> Pacer {
+        Pacer::new(self.acks.clone(), self.peers.timing())
     }
 
     /// Fails if this node has resigned as the leader that `vote` names.
@@ -222,15 +237,20 @@ impl RaftNetworkV2<TypeConfig> for Client {
         self.ensure_in_office(vote)?;
         let append =
             Append { request: rpc, acknowledged: self.acknowledged.by(self.link.node(), vote) };
-        let limit = option.soft_ttl();
         let response = match self.lane {
             Lane::Log => {
                 let began = Instant::now();
                 let record = |e: &_| self.peers.record_append_failure(self.link.target, began, e);
-                let sent = self.link.transfer(path::APPEND, &append, limit.max(APPEND_TIMEOUT));
+                let stall_limit = option.soft_ttl().max(APPEND_TIMEOUT);
+                let sent = self.link.transfer(path::APPEND, &append, stall_limit, self.pacer());
                 sent.await.inspect_err(record)
             }
-            Lane::Heartbeat | Lane::Snapshot => self.link.call(path::APPEND, &append, limit).await,
+            // A timeout closes the connection. With openraft's shorter one, a congested link would
+            // be filled with the handshakes of new connections.
+            Lane::Heartbeat | Lane::Snapshot => {
+                let limit = self.peers.timing().own_lease() * SILENT_TIMEOUTS;
+                self.link.call(path::APPEND, &append, limit).await
+            }
         };
         let response: StreamAppendResult<TypeConfig> =
             response.map_err(|e| self.rpc_error(RPCTypes::AppendEntries, &e))?;
@@ -362,12 +382,7 @@ impl Client {
         };
         let began = Instant::now();
         let (progress, taken) = watch::channel(());
-        let timing = self.peers.timing();
-        let on_progress = move || {
-            timing.record_transfer_progress(began);
-            progress.send_replace(());
-        };
-        let body = snapshot_body(&head, snapshot, on_progress)
+        let body = snapshot_body(&head, snapshot, self.pacer(), progress)
             .map_err(|e| unreachable(&CallError::NotSent(e.to_string())))?;
         let response = tokio::select! {
             response = self.snapshots.send(path::SNAPSHOT.route, body, Duration::MAX) => response,
@@ -422,25 +437,36 @@ async fn stalls(
 }
 
 /// Builds the request body for sending a snapshot. The body consists of the length of the encoded
-/// header (`head`), the header itself, and the snapshot file. `on_progress` is called for each chunk
-/// of the file, and is dropped after the last chunk.
+/// header (`head`), the header itself, and the snapshot file. The `progress` sender is notified for
+/// each piece of the file, and is dropped after the last piece.
 fn snapshot_body(
     head: &SnapshotHead,
     snapshot: SnapshotFile,
-    on_progress: impl Fn() + Send + Sync + 'static,
+    pacer: Pacer,
+    progress: watch::Sender<()>,
 ) -> Result<super::link::Body, rmp_serde::encode::Error> {
     let head = rmp_serde::to_vec_named(head)?;
     let mut first = BytesMut::with_capacity(4 + head.len());
     first.put_u32(head.len() as u32);
     first.put_slice(&head);
-    let pieces = try_unfold((snapshot.outgoing(), on_progress), |(mut file, on_progress)| async {
+    let chunks = try_unfold(snapshot.outgoing(), |mut file| async {
         let read = roster_world::blocking(move || (file.read(SNAPSHOT_CHUNK_BYTES), file));
-        let (piece, file) = read.await?;
-        let piece = piece.inspect_err(|e| {
+        let (chunk, file) = read.await?;
+        let chunk = chunk.inspect_err(|e| {
             tracing::error!("{e}. This node will write a new snapshot; check its disk");
         })?;
-        on_progress();
-        Ok(piece.map(|piece| (Bytes::from(piece), (file, on_progress))))
+        io::Result::Ok(chunk.map(|chunk| (Bytes::from(chunk), file)))
+    });
+    let state = (Box::pin(chunks), Bytes::new(), pacer, progress);
+    let pieces = try_unfold(state, |(mut chunks, mut rest, mut pacer, progress)| async {
+        if rest.is_empty() {
+            let Some(chunk) = chunks.try_next().await? else { return Ok(None) };
+            rest = chunk;
+        }
+        pacer.wait_for_next_piece().await;
+        progress.send_replace(());
+        let piece = rest.split_to(rest.len().min(UNSENT_BYTES_MAX));
+        Ok(Some((piece, (chunks, rest, pacer, progress))))
     });
     let frames = once(async { Ok(first.freeze()) }).chain(pieces).map_ok(Frame::data);
     Ok(BodyExt::boxed(StreamBody::new(frames)))

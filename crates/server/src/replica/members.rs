@@ -283,7 +283,7 @@ impl MemberChanges {
         // Uses a separate connection, because the shared link for this node id must stay connected
         // to the existing member, if there is one.
         let link = self.peers.own_link::<Http2>(id, member.clone());
-        let response = link.call(path::PROBE, &self.probe, PROBE_TIMEOUT).await;
+        let response = link.call_once(path::PROBE, &self.probe, PROBE_TIMEOUT).await;
         response
             .is_ok_and(|response| response.node == id && response.member.disk_id == member.disk_id)
     }
