@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use cluster_tests::client::{Client, instance};
-use cluster_tests::cluster::{Cluster, READY_WITHIN};
+use cluster_tests::cluster::{Cluster, Plan, READY_WITHIN};
 use cluster_tests::simulation::CLIENTS;
 use cluster_tests::wait::{holds_throughout, until};
 use cluster_tests::{apply, simulated};
@@ -247,6 +247,57 @@ async fn the_leader_stays_while_its_own_transfer_delays_its_heartbeats() {
     wait_for_instances(&cluster, leader, 4).await;
     assert_eq!(view(&client, leader).await.term, term);
     assert!(cluster.last_log(leader).contains("is saturating the network"));
+}
+
+#[apply(simulated)]
+async fn five_nodes_with_slow_uplinks_keep_their_leader_while_one_gets_log_entries() {
+    catch_up_over_slow_uplinks(three_nodes()).await;
+}
+
+#[apply(simulated)]
+async fn five_nodes_with_slow_uplinks_keep_their_leader_while_one_gets_a_snapshot() {
+    let log = catch_up_over_slow_uplinks(three_nodes().set("--snapshot-every", "10")).await;
+    assert!(log.contains("sending snapshot"), "{log}");
+}
+
+/// Lets a follower catch up by 1.3 MB while all nodes have 1 Mbit/s. Returns the leader's log.
+async fn catch_up_over_slow_uplinks(plan: Plan) -> String {
+    let mut cluster = plan.nodes(5).start().await;
+    let client = cluster.client();
+    let (leader, followers) = cluster.leader_and_followers().await;
+    let term = view(&client, leader).await.term;
+    cluster.kill(followers[0]);
+    client.at(leader).post_once("/v1/instances:batch", "once", &batch(22)).await.expect("sent");
+    for _ in 0..30 {
+        wait_for_writes(&client, leader).await;
+        sleep(Duration::from_millis(100)).await;
+    }
+
+    let _slow = impair(Impairment::Uplink(125), |from, to| from != CLIENTS && to != CLIENTS);
+    cluster.start(followers[0], &[]);
+    for _ in 0..4 {
+        sleep(Duration::from_secs(2)).await;
+        client.at(leader).register("mail", "a", "10m").await.expect("the transfer leaves room");
+    }
+
+    wait_for_instances(&cluster, followers[0], 22).await;
+    assert_eq!(view(&client, leader).await.term, term);
+    cluster.last_log(leader)
+}
+
+#[apply(simulated)]
+async fn a_leader_whose_firewall_opens_only_for_moments_is_replaced() {
+    let cluster = three_nodes().start().await;
+    let (leader, followers) = cluster.leader_and_followers().await;
+
+    for _ in 0..10 {
+        let firewall = impair(Impairment::Filter, move |from, to| from != CLIENTS && to == leader);
+        sleep(Duration::from_millis(1_200)).await;
+        drop(firewall);
+        sleep(Duration::from_millis(800)).await;
+    }
+
+    assert_ne!(view(&cluster.client(), followers[0]).await.leader, Some(leader.to_string()));
 }
 
 #[apply(simulated)]

@@ -620,7 +620,11 @@ impl QuorumStatus {
 /// Formats node ids for a message, such as "node 1" or "nodes 1 and 2".
 pub fn named(nodes: &BTreeSet<NodeId>) -> String {
     let ids: Vec<_> = nodes.iter().map(NodeId::to_string).collect();
-    format!("{} {}", if ids.len() == 1 { "node" } else { "nodes" }, ids.join(" and "))
+    match ids.split_last() {
+        Some((only, [])) => format!("node {only}"),
+        Some((last, others)) => format!("nodes {} and {last}", others.join(", ")),
+        None => "no nodes".into(),
+    }
 }
 
 /// Returns the reason why this node's leadership could not be confirmed.

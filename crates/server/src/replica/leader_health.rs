@@ -33,8 +33,12 @@ const CHECK_EVERY: Duration = Duration::from_millis(250);
 /// be unable to see that a missing voter has returned.
 const RETRY_FACTOR: u32 = 3;
 
+/// Time with working links makes up for only this fraction of earlier time without them. A leader
+/// whose links keep failing for moments therefore resigns too.
+const RECOVERY_DIVISOR: u32 = 8;
+
 const CONGESTED: &str = "a large transfer to another node is saturating the network, so requests \
-    fail until it ends. Add bandwidth, or raise --election-timeout";
+    may fail until it ends. Add bandwidth, or raise --election-timeout";
 
 /// The task that watches this node's links while it is the leader.
 pub struct LeaderHealth {
@@ -83,8 +87,11 @@ impl LeaderHealth {
             if is_congested {
                 warnings.warn(CONGESTED.into());
             }
-            if is_connected || !has_followers || has_stalled || is_congested {
+            if !has_followers || has_stalled || is_congested {
                 connected_at = connected_at.max(now);
+            } else if is_connected && connected_at < now {
+                let elapsed = now - slept_at;
+                connected_at = now.min(connected_at + elapsed + elapsed / RECOVERY_DIVISOR);
             }
             self.replica.leader.set_connectivity(match commits {
                 Err(why) if now - committed_at >= lasts_after => Connectivity::CannotCommit(why),
@@ -97,7 +104,10 @@ impl LeaderHealth {
                 has_resigned = false;
             }
             let patience = lasts_after * if has_quorum && has_resigned { RETRY_FACTOR } else { 1 };
-            if now >= connected_at + patience && (!has_quorum || self.has_successor().await) {
+            if !is_connected
+                && now >= connected_at + patience
+                && (!has_quorum || self.has_successor().await)
+            {
                 connected_at = self.resign(term, has_quorum, !has_resigned);
                 has_resigned = true;
             }
