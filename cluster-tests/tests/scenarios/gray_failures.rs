@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use cluster_tests::client::{Client, instance};
 use cluster_tests::cluster::{Cluster, Plan, READY_WITHIN};
-use cluster_tests::simulation::CLIENTS;
+use cluster_tests::simulation::{CLIENTS, certificates};
 use cluster_tests::wait::{holds_throughout, until};
 use cluster_tests::{apply, simulated};
 use reqwest::Method;
@@ -354,6 +354,19 @@ async fn a_follower_whose_link_is_too_slow_for_the_writes_raises_an_alarm() {
         alarm(&client, leader, "follower-behind").await.map_or(Ok(()), Err)
     })
     .await;
+}
+
+#[apply(simulated)]
+async fn a_frozen_node_does_not_hold_up_the_status_with_a_tls_handshake() {
+    let plan = three_nodes().set("--certs", certificates()).set("--allow-unauthenticated", true);
+    let cluster = plan.start().await;
+    let (leader, followers) = cluster.leader_and_followers().await;
+    cluster.pause(followers[0]);
+
+    let impatient = cluster.client().with_timeout(3 * PATIENCE);
+    for _ in 0..10 {
+        view(&impatient, leader).await;
+    }
 }
 
 /// Drops the packets above 1,450 bytes that the chosen nodes send to other nodes.

@@ -238,9 +238,10 @@ impl Link<Http2> {
         self.disconnects.subscribe()
     }
 
-    /// Connects to the peer if there is no open connection yet.
+    /// Connects to the peer if there is no open connection yet. Waits for at most
+    /// [`CONNECT_TIMEOUT`]; a slow TLS handshake continues in the background.
     pub async fn connect(&self) -> Result<(), CallError> {
-        self.take().await.map(drop)
+        self.take_within(CONNECT_TIMEOUT).await.map(drop)
     }
 
     /// Sends a request and returns the response; both are encoded as MessagePack.
@@ -262,7 +263,7 @@ impl Link<Http2> {
         request: &Q,
         limit: Duration,
     ) -> Result<A, CallError> {
-        self.connect().await?;
+        self.take().await?;
         self.call(path, request, limit).await
     }
 
