@@ -100,7 +100,7 @@ impl Seen {
                 *last = now();
             }
             Observed::OpensLeases { term } => drop(self.leases_opened.insert(term, now())),
-            Observed::PassesOn(ref commands) => commands.iter().for_each(|it| self.passes_on(it)),
+            Observed::PassesOn(ref commands) => self.passes_on(commands),
             Observed::Appends(ref commands) => commands.iter().for_each(|it| self.appends(it)),
             Observed::IsDismissed { is_outdated: true } => disk.condemn_log(),
             Observed::IsDismissed { is_outdated: false } => {}

@@ -12,8 +12,11 @@ use super::{Checker, Seen, translate};
 const NOTICED_WITHIN: Duration = Duration::from_millis(5);
 
 /// The maximum time between a node forwarding a write and the leader appending it
-/// (docs/reference/http-api.md), plus a margin for large requests.
-const APPENDED_WITHIN: Duration = Duration::from_millis(600);
+/// (docs/reference/http-api.md), plus a margin for the encoding of the call.
+const APPENDED_WITHIN: Duration = Duration::from_millis(520);
+
+/// The further time for each byte of the writes that are forwarded together.
+const TIME_PER_BYTE: Duration = Duration::from_micros(8);
 
 /// Tracks all requests sent for one write.
 #[derive(Debug, Default)]
@@ -26,7 +29,8 @@ pub(super) struct Sent {
     /// The failure message to report if the last request takes effect. Only set if that request
     /// must have no effect. The message names the violated invariant and gives the reason.
     why_not: Option<&'static str>,
-    passed_on: Option<Duration>,
+    /// The latest time at which the leader may append the write, once it has been forwarded.
+    append_by: Option<Duration>,
     given_up: Option<Duration>,
 }
 
@@ -81,17 +85,23 @@ impl Seen {
         self.sent.get_mut(&name).map(|sent| (name, sent))
     }
 
-    pub(super) fn passes_on(&mut self, command: &EncodedCommand) {
+    pub(super) fn passes_on(&mut self, commands: &[EncodedCommand]) {
         let resumed = self.resumed;
-        let Some((name, sent)) = self.sent_as(command) else { return };
-        sent.passed_on = Some(now());
-        let is_late = sent.given_up.is_some_and(|it| now() > it.max(resumed) + NOTICED_WITHIN);
-        assert!(!is_late, "S19: the write {name} is forwarded after its client has left: {sent:?}");
+        let bytes: usize = commands.iter().map(EncodedCommand::len).sum();
+        for command in commands {
+            let Some((name, sent)) = self.sent_as(command) else { continue };
+            sent.append_by = Some(now() + APPENDED_WITHIN + TIME_PER_BYTE * bytes as u32);
+            let is_late = sent.given_up.is_some_and(|it| now() > it.max(resumed) + NOTICED_WITHIN);
+            assert!(
+                !is_late,
+                "S19: the write {name} is forwarded after its client has left: {sent:?}"
+            );
+        }
     }
 
     pub(super) fn appends(&mut self, command: &EncodedCommand) {
         let Some((name, sent)) = self.sent_as(command) else { return };
-        let is_late = sent.passed_on.is_some_and(|it| now() > it + APPENDED_WITHIN);
+        let is_late = sent.append_by.is_some_and(|it| now() > it);
         assert!(
             !is_late,
             "S19: the write {name} is appended long after it was forwarded: {sent:?}"
