@@ -41,6 +41,15 @@ pub enum ConnectError {
     Http(#[from] hyper::Error),
     #[error("no response within {0:?}")]
     TimedOut(Duration),
+    #[error("it closed the connection immediately")]
+    Closed,
+}
+
+impl ConnectError {
+    pub fn is_timeout(&self) -> bool {
+        matches!(self, Self::TimedOut(_))
+            || matches!(self, Self::Tcp(e) if e.kind() == io::ErrorKind::TimedOut)
+    }
 }
 
 /// An open connection for sending RPCs to a peer. It uses either HTTP/2 or Roster's own framed
@@ -130,7 +139,8 @@ pub async fn open<C: Connection>(
     Ok(C::over(open_socket().await?, disconnects).await?)
 }
 
-async fn within<T>(limit: Duration, step: impl Future<Output = T>) -> Result<T, ConnectError> {
+/// Runs one step of opening a connection, with a timeout.
+pub async fn within<T>(limit: Duration, step: impl Future<Output = T>) -> Result<T, ConnectError> {
     timeout(limit, step).await.map_err(|_| ConnectError::TimedOut(limit))
 }
 

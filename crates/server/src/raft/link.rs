@@ -201,12 +201,16 @@ impl<C: Connection> Link<C> {
 
     async fn take_within(&self, limit: Duration) -> Result<C, CallError> {
         let taken = timeout(limit.min(CONNECT_TIMEOUT), self.take()).await;
-        taken.map_err(|_| CallError::NotSent(self.to_string()))?
+        taken.map_err(|_| CallError::NotSent(self.to_string()))?.map_err(|e| self.not_connected(&e))
+    }
+
+    fn not_connected(&self, e: &ConnectError) -> CallError {
+        CallError::NotSent(format!("{self}: {e}"))
     }
 
     /// Returns a connection to use for one call. Opens a new connection if the cached one is
     /// missing or unusable.
-    async fn take(&self) -> Result<C, CallError> {
+    async fn take(&self) -> Result<C, ConnectError> {
         let mut cached = self.connection.lock().await;
         if let Some(opened) = cached.opening.take_if(|opening| opening.is_finished()) {
             cached.open = opened.await.ok().and_then(Result::ok);
@@ -217,10 +221,8 @@ impl<C: Connection> Link<C> {
         let opened = cached.opening.get_or_insert_with(|| self.open()).await;
         cached.opening = None;
         let opened = opened.unwrap_or_else(|stopped| Err(ConnectError::Tcp(stopped.into())));
-        cached.open = Some(opened.map_err(|e| CallError::NotSent(format!("{self}: {e}")))?);
-        C::take(&mut cached.open).ok_or_else(|| {
-            CallError::NotSent(format!("{self}: it closed the connection immediately"))
-        })
+        cached.open = Some(opened?);
+        C::take(&mut cached.open).ok_or(ConnectError::Closed)
     }
 
     fn open(&self) -> AbortOnDropHandle<Result<C, ConnectError>> {
@@ -240,8 +242,8 @@ impl Link<Http2> {
 
     /// Connects to the peer if there is no open connection yet. Waits for at most
     /// [`CONNECT_TIMEOUT`]; a slow TLS handshake continues in the background.
-    pub async fn connect(&self) -> Result<(), CallError> {
-        self.take_within(CONNECT_TIMEOUT).await.map(drop)
+    pub async fn connect(&self) -> Result<(), ConnectError> {
+        connection::within(CONNECT_TIMEOUT, self.take()).await?.map(drop)
     }
 
     /// Sends a request and returns the response; both are encoded as MessagePack.
@@ -263,7 +265,7 @@ impl Link<Http2> {
         request: &Q,
         limit: Duration,
     ) -> Result<A, CallError> {
-        self.take().await?;
+        self.take().await.map_err(|e| self.not_connected(&e))?;
         self.call(path, request, limit).await
     }
 

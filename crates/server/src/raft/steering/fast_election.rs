@@ -47,10 +47,6 @@ const MEASURE_TIMEOUT: Duration = Duration::from_millis(500);
 /// elections.
 const GIVE_UP_AFTER: Duration = Duration::from_secs(3);
 
-/// If an attempt to connect to the leader fails within this time, the leader's process is assumed
-/// to be dead. A slower failure suggests that the leader's machine is only busy.
-const REFUSED_WITHIN: Duration = Duration::from_millis(400);
-
 /// Delay before the next attempt to connect to the leader.
 const RECONNECT: Duration = Duration::from_millis(100);
 
@@ -103,7 +99,7 @@ async fn is_lost(raft: &Raft, link: &Link, round_trip: &mut Duration) -> bool {
                 "lost the connection to the leader; will start an election if the leader is down"
             );
         }
-        Err(why) => tracing::debug!("{why}"),
+        Err(why) => tracing::debug!("cannot connect to {link}: {why}"),
     }
     true
 }
@@ -125,14 +121,12 @@ async fn elect_if_down(raft: &Raft, link: &Link, candidacy: &Candidacy, round_tr
         if known_leader(raft).is_some_and(|current| current != link.target) {
             return;
         }
-        let attempted_at = Instant::now();
-        if link.connect().await.is_ok() {
-            return sleep(RECONNECT).await;
-        }
-        // If the leader's process is dead, its machine refuses connections immediately. A slow
-        // failure more likely means that the machine is busy, so it triggers no election.
-        if attempted_at.elapsed() >= REFUSED_WITHIN {
-            continue;
+        // If the leader's process is dead, its machine refuses connections. A timeout more likely
+        // means that the machine or the network is busy, so it triggers no election.
+        match link.connect().await {
+            Ok(()) => return sleep(RECONNECT).await,
+            Err(why) if why.is_timeout() => continue,
+            Err(_) => {}
         }
         // Read the vote from Raft's core, not from the metrics: the core does not respond while it
         // writes a vote to disk, so the loop waits for that write. Otherwise pre-votes would pile
