@@ -301,6 +301,31 @@ async fn a_leader_whose_firewall_opens_only_for_moments_is_replaced() {
 }
 
 #[apply(simulated)]
+async fn a_long_fault_that_has_ended_is_not_held_against_the_leader() {
+    let cluster = three_nodes().start().await;
+    let client = cluster.client();
+    let (leader, followers) = cluster.leader_and_followers().await;
+    let firewall = || impair(Impairment::Filter, move |from, to| from != CLIENTS && to == leader);
+    // A follower with a full disk cannot lead, so the leader stays in spite of the firewall.
+    followers.iter().for_each(|id| cluster.disk(*id).set_full(true));
+    sleep(WRITES_WITHIN).await;
+    let long = firewall();
+    sleep(Duration::from_secs(60)).await;
+    drop(long);
+    sleep(WRITES_WITHIN).await;
+    followers.iter().for_each(|id| cluster.disk(*id).set_full(false));
+    sleep(2 * WRITES_WITHIN).await;
+    let term = view(&client, leader).await.term;
+
+    let brief = firewall();
+    sleep(Duration::from_millis(1_200)).await;
+    drop(brief);
+
+    sleep(WRITES_WITHIN).await;
+    assert_eq!(view(&client, leader).await.term, term);
+}
+
+#[apply(simulated)]
 async fn the_leadership_does_not_go_round_if_all_nodes_lose_large_packets() {
     let cluster = three_nodes().start().await;
     let client = cluster.client();

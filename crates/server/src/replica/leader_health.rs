@@ -91,7 +91,8 @@ impl LeaderHealth {
                 connected_at = connected_at.max(now);
             } else if is_connected && connected_at < now {
                 let elapsed = now - slept_at;
-                connected_at = now.min(connected_at + elapsed + elapsed / RECOVERY_DIVISOR);
+                let counted = (now - connected_at).min(lasts_after);
+                connected_at = now - counted.saturating_sub(elapsed + elapsed / RECOVERY_DIVISOR);
             }
             self.replica.leader.set_connectivity(match commits {
                 Err(why) if now - committed_at >= lasts_after => Connectivity::CannotCommit(why),
