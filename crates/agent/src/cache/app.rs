@@ -170,13 +170,13 @@ impl App {
     /// Begins a grace period for each instance whose host may have missed too many heartbeats, had
     /// it shared the agent's outage of length `gap`. Persistent instances have no TTL, and get none.
     ///
-    /// The period of a retained instance only pauses, for the time `paused`. Otherwise a link that
-    /// fails again and again would keep a dead instance listed. A `gap` of [`Duration::MAX`] renews
-    /// all periods.
+    /// The period of an instance that the cluster has lost only pauses, for the time `paused`.
+    /// Otherwise a link that fails again and again would keep a dead instance listed. A `gap` of
+    /// [`Duration::MAX`] renews all periods.
     pub fn begin_grace(&mut self, gap: Duration, paused: Duration, now: Instant) {
         let grace = |(id, listed): (&InstanceId, &Listed)| {
             let ttl = listed.ttl().filter(|ttl| gap > LEASE.min(*ttl / 2))?;
-            let is_paused = self.retained.contains_key(id) && gap < Duration::MAX;
+            let is_paused = !self.instances.contains_key(id) && gap < Duration::MAX;
             let before = self.grace.get(id).filter(|_| is_paused);
             let end = before.map_or(now + ttl, |end| (*end + paused).min(now + ttl));
             Some((id.clone(), end))
