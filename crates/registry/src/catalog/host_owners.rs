@@ -1,8 +1,8 @@
 //! Decides whose word counts for the address of a host (invariant S27).
 //!
 //! Any token may run an agent under any host name, and register services there. But only the agents
-//! of the host's *owner* determine the address that `HOST.node` resolves to. Names are compared
-//! without regard to case, as in DNS.
+//! and external services of the host's *owner* determine the address that `HOST.node` resolves to.
+//! Names are compared without regard to case, as in DNS.
 //!
 //! The owner is the token that used the name first, for an agent or for an external service. A
 //! [`HostRecord`] keeps the owner and the address, so that no other token can take the name during a
