@@ -250,6 +250,26 @@ async fn the_leader_stays_while_its_own_transfer_delays_its_heartbeats() {
 }
 
 #[apply(simulated)]
+async fn followers_do_not_replace_a_leader_whose_transfer_holds_up_its_heartbeats() {
+    let cluster = three_nodes().start().await;
+    let client = cluster.client();
+    let leader = cluster.leader().await;
+    let term = view(&client, leader).await.term;
+    let from_leader = move |from, to| from == leader && to != CLIENTS;
+
+    let _slow = impair(Impairment::Bandwidth(25), from_leader);
+    let impatient = client.with_timeout(Duration::from_secs(2));
+    drop(impatient.at(leader).post_once("/v1/instances:batch", "once", &batch(4)).await);
+    // Pausing the transfer comes too late for the heartbeats that are already in this queue.
+    let queue = impair(Impairment::Delay(Duration::from_millis(1_500)), from_leader);
+    sleep(Duration::from_secs(1)).await;
+    drop(queue);
+
+    wait_for_instances(&cluster, leader, 4).await;
+    assert_eq!(view(&client, leader).await.term, term);
+}
+
+#[apply(simulated)]
 async fn five_nodes_with_slow_uplinks_keep_their_leader_while_one_gets_log_entries() {
     catch_up_over_slow_uplinks(three_nodes()).await;
 }
