@@ -69,7 +69,7 @@ impl fmt::Display for Shortfall {
             let Disruption { app, left, left_at_best, min_available, .. } = disruption;
             write!(f, " app {app:?} needs {min_available} and would have {left}")?;
             if disruption.has_too_few_instances() {
-                write!(f, " (it has {left_at_best} other instances)")?;
+                write!(f, " (other instances: {left_at_best})")?;
             }
             f.write_str(";")?;
         }

@@ -19,7 +19,8 @@ use tokio::time::{Instant, sleep};
 use crate::commands::target::{Target, dry_run};
 use crate::show::escape::escaped;
 use crate::show::output::{
-    BELOW_MIN_AVAILABLE, CommandError, confirm, counted_names, note, print_response, with_flag,
+    BELOW_MIN_AVAILABLE, CommandError, confirm, counted, counted_names, note, print_response,
+    with_flag,
 };
 
 /// Time after which a command that is still waiting tells the user which apps it waits for.
@@ -96,9 +97,8 @@ impl DrainOptions {
         };
         let response = response.map_err(|error| with_flag(error, "force"))?;
         for DisruptionView { app, left, min_available, .. } in overruled {
-            note(&format!(
-                "app {app} has {left} healthy instances left, but needs {min_available}"
-            ));
+            let left = counted(left as usize, "healthy instance");
+            note(&format!("app {app} has {left} left, but needs {min_available}"));
         }
         let Changed { revision, drain } = response.json()?;
         let Subject { kind, name, state } = subject;
