@@ -380,6 +380,20 @@ async fn a_follower_catches_up_over_a_slow_link() {
 }
 
 #[apply(simulated)]
+async fn a_transfer_does_not_pause_because_the_nodes_are_far_apart() {
+    let cluster = three_nodes().start().await;
+    let client = cluster.client();
+    let leader = cluster.leader().await;
+    let between_nodes = |from, to| from != CLIENTS && to != CLIENTS;
+    let _far = impair(Impairment::Delay(Duration::from_millis(85)), between_nodes);
+    wait_for_alarm(&client, leader, "slow-network").await;
+
+    // A pause for heartbeats that are always this late would last for 3 s.
+    let impatient = client.with_timeout(Duration::from_secs(2));
+    impatient.at(leader).post_once("/v1/instances:batch", "once", &batch(4)).await.expect("sent");
+}
+
+#[apply(simulated)]
 async fn a_follower_whose_link_is_too_slow_for_the_writes_raises_an_alarm() {
     let cluster = three_nodes().start().await;
     let client = cluster.client();

@@ -4,7 +4,7 @@
 //! On a slow link, TCP fills these queues, and the heartbeats wait behind the data until the
 //! followers elect another leader, which begins the transfer again. So a transfer is sent in pieces,
 //! and pauses whenever a majority is late in acknowledging the heartbeats. On a fast link, it never
-//! pauses.
+//! pauses, however long the link is.
 
 use std::fmt;
 use std::sync::{Arc, OnceLock};
@@ -17,6 +17,7 @@ use tokio::time::{Instant, sleep};
 
 use super::Raft;
 use super::peer_timing::PeerTiming;
+use super::steering::heartbeats::PER_ELECTION_TIMEOUT;
 
 /// Maximum duration of a pause, and of the pauses of all transfers while no heartbeat is
 /// acknowledged. The queues have drained by then, so the transfers are not the cause.
@@ -67,8 +68,7 @@ impl Pacer {
 
     /// Records that a piece has been sent, and waits until the next one may be.
     pub async fn wait_for_next_piece(&mut self) {
-        // This is longer than any round trip that does not raise the `slow-network` alarm.
-        let late_after = self.timing.shortest_lease() * 2 / 3;
+        let late_after = self.late_after();
         let paused_at = Instant::now();
         loop {
             self.timing.record_transfer_progress(self.began);
@@ -79,5 +79,18 @@ impl Pacer {
             }
             sleep(CHECK_EVERY).await;
         }
+    }
+
+    /// Returns the age at which the last acknowledged heartbeat shows that there are queues.
+    ///
+    /// Even without them, the next heartbeat waits for its interval or for the previous response,
+    /// and then takes a round trip.
+    fn late_after(&self) -> Duration {
+        let lease = self.timing.shortest_lease();
+        let interval = lease / PER_ELECTION_TIMEOUT;
+        // A round trip that is longer than the lease was measured in a queue.
+        let round_trip = self.timing.round_trip().min(lease);
+        let without_queues = interval.max(round_trip) + round_trip;
+        without_queues + interval
     }
 }

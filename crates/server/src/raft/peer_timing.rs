@@ -74,6 +74,8 @@ pub struct PeerTiming {
     failing_since_ms: AtomicU64,
     /// The time until which [`Self::is_congested`] is true, on this node's clock.
     congested_until_ms: AtomicU64,
+    /// The value that [`Self::round_trip`] returns, in milliseconds.
+    round_trip_ms: AtomicU64,
 }
 
 /// The timing information from a member's last response, and when it was received.
@@ -94,6 +96,7 @@ impl PeerTiming {
             failing_until_ms: AtomicU64::new(0),
             failing_since_ms: AtomicU64::new(u64::MAX),
             congested_until_ms: AtomicU64::new(0),
+            round_trip_ms: AtomicU64::new(0),
         }
     }
 
@@ -154,6 +157,15 @@ impl PeerTiming {
     /// although the leader works. A new leader would have to send the same data again.
     pub fn is_congested(&self) -> bool {
         millis(self.started.elapsed()) < self.congested_until_ms.load(Ordering::Relaxed)
+    }
+
+    /// Returns the round-trip time to the most distant member, or zero if it is not known yet.
+    pub fn round_trip(&self) -> Duration {
+        Duration::from_millis(self.round_trip_ms.load(Ordering::Relaxed))
+    }
+
+    pub fn set_round_trip(&self, round_trip: Duration) {
+        self.round_trip_ms.store(millis(round_trip), Ordering::Relaxed);
     }
 
     /// Returns the time at which this process started the node.

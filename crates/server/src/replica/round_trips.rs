@@ -60,6 +60,15 @@ struct Responses {
     last: Instant,
 }
 
+impl State {
+    /// Returns the longest round-trip time, and the node that has it.
+    fn most_distant(&self) -> Option<(Duration, NodeId)> {
+        let recent =
+            self.responses.iter().filter(|(_, responses)| responses.last.elapsed() < RECENT);
+        recent.filter_map(|(to, responses)| Some((*responses.took.iter().min()?, *to))).max()
+    }
+}
+
 impl RoundTrips {
     pub fn new(node: NodeId, election_timeout: Duration) -> Self {
         Self { node, election_timeout, state: Mutex::default() }
@@ -116,17 +125,18 @@ impl RoundTrips {
         self.state.lock().missed.iter().map(|(id, (_, since_ms))| (*id, *since_ms)).collect()
     }
 
+    /// Returns the round-trip time to the most distant node, or zero if it is not known yet.
+    pub fn longest(&self) -> Duration {
+        self.state.lock().most_distant().map_or(Duration::ZERO, |(round_trip, _)| round_trip)
+    }
+
     pub fn alarm(&self) -> Option<Alarm> {
         let state = self.state.lock();
         Some(Alarm::new(SLOW_NETWORK, state.too_long_since_ms?, self.problem(&state)?))
     }
 
     fn problem(&self, state: &State) -> Option<String> {
-        let recent =
-            state.responses.iter().filter(|(_, responses)| responses.last.elapsed() < RECENT);
-        let fastest = recent.map(|(to, responses)| (responses.took.iter().min(), to));
-        let (longest, to) = fastest.max()?;
-        let longest = *longest?;
+        let (longest, to) = state.most_distant()?;
         // A Raft heartbeat may have to wait for the response to the previous one, so two round trips
         // must fit into the election timeout, with some margin. The alarm clears only at a lower
         // threshold, so that it does not flap.

@@ -231,6 +231,7 @@ impl Status {
         let sent_at = Instant::now();
         let response: StatusResponse = link.call(path::STATUS, &(), STATUS_TIMEOUT).await.ok()?;
         self.round_trips.record(id, sent_at.elapsed());
+        self.peers.timing().set_round_trip(self.round_trips.longest());
         self.clock_skew.record(id, response.wall_ms, sent_at.elapsed());
         for (term, ago) in &response.elections {
             self.replica.leader_status.elections.record(*term, *ago);

@@ -11,7 +11,7 @@ use crate::raft::Raft;
 use crate::raft::peer_timing::PeerTiming;
 
 /// Minimum number of times that each node hears from the leader per election timeout.
-const PER_ELECTION_TIMEOUT: u32 = 3;
+pub const PER_ELECTION_TIMEOUT: u32 = 3;
 
 /// Sends heartbeats whenever this node is the leader, until Raft stops. A heartbeat is skipped if
 /// log entries or reads have recently reached all members.
