@@ -361,6 +361,23 @@ async fn the_leadership_does_not_go_round_if_all_nodes_lose_large_packets() {
 }
 
 #[apply(simulated)]
+async fn the_leadership_does_not_go_round_if_all_nodes_lose_large_packets_for_moments() {
+    let cluster = three_nodes().start().await;
+    let client = cluster.client();
+    let term = view(&client, 1).await.term;
+
+    for _ in 0..20 {
+        let mtu = lose_large_packets(|_| true);
+        sleep(Duration::from_millis(1_500)).await;
+        drop(mtu);
+        sleep(Duration::from_millis(1_500)).await;
+    }
+
+    let elections = view(&client, 1).await.term - term;
+    assert_eq!(elections, 1, "only the first leader cannot know that the others fare no better");
+}
+
+#[apply(simulated)]
 async fn a_follower_catches_up_over_a_slow_link() {
     let cluster = three_nodes().start().await;
     let client = cluster.client();

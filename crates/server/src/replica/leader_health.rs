@@ -20,10 +20,13 @@ use super::status::Status;
 use crate::leader::Connectivity;
 use crate::raft::peers::Peers;
 use crate::raft::resignation::Resignation;
-use crate::raft::rpc::{NotLeader, StatusResponse};
+use crate::raft::rpc::NotLeader;
 use crate::raft::steering::candidacy::SILENT_TIMEOUTS;
 use crate::raft::steering::timing::{fault_lasts_after, resignation_silence};
 use crate::raft::voters::has_majority;
+
+/// Code of the alarm for a node that has resigned because of its links.
+const RESIGNED: &str = "leader-resigned";
 
 const CHECK_EVERY: Duration = Duration::from_millis(250);
 
@@ -36,6 +39,10 @@ const RETRY_FACTOR: u32 = 3;
 /// Time with working links makes up for only this fraction of earlier time without them. A leader
 /// whose links keep failing for moments therefore resigns too.
 const RECOVERY_DIVISOR: u32 = 8;
+
+/// How much longer a fault must last, and without interruption, if another node has resigned
+/// recently. A fault that comes and goes on all nodes would otherwise replace one leader after another.
+const REPEAT_FACTOR: u32 = 2;
 
 const CONGESTED: &str = "a large transfer to another node is saturating the network, so requests \
     may fail until it ends. Add bandwidth, or raise --election-timeout";
@@ -70,6 +77,8 @@ impl LeaderHealth {
         // The times from which a failure to commit, and a lack of connections, are counted.
         let mut committed_at = Instant::now();
         let mut connected_at = Instant::now();
+        // Unlike `connected_at`, this disregards earlier faults.
+        let mut last_connected_at = Instant::now();
         let mut slept_at = Instant::now();
         let mut has_resigned = false;
         let warnings = LogLimiter::default();
@@ -80,6 +89,9 @@ impl LeaderHealth {
             let has_stalled = now - slept_at > CHECK_EVERY * 2;
             if commits.is_ok() || has_stalled {
                 committed_at = now;
+            }
+            if is_connected {
+                last_connected_at = now;
             }
             let has_quorum = self.replica.leader.has_quorum();
             // The leader's own entries are delaying its heartbeats, and would delay any other's.
@@ -105,9 +117,10 @@ impl LeaderHealth {
                 has_resigned = false;
             }
             let patience = lasts_after * if has_quorum && has_resigned { RETRY_FACTOR } else { 1 };
+            let is_persistent = now - last_connected_at >= lasts_after * REPEAT_FACTOR;
             if !is_connected
                 && now >= connected_at + patience
-                && (!has_quorum || self.has_successor().await)
+                && (!has_quorum || self.should_make_way(is_persistent).await)
             {
                 connected_at = self.resign(term, has_quorum, !has_resigned);
                 has_resigned = true;
@@ -163,15 +176,18 @@ impl LeaderHealth {
         (members, metrics.last_log_index.unwrap_or(0))
     }
 
-    /// Returns whether another voter could lead, if only as a drained node. One that has just
-    /// resigned could not, so the leadership does not go round if all nodes have the same fault.
-    async fn has_successor(&self) -> bool {
+    /// Returns whether another voter could lead, if only as a drained node, and is worth a try.
+    ///
+    /// One that has just resigned could not lead, so the leadership does not go round if all nodes
+    /// have the same fault. See [`REPEAT_FACTOR`] for `is_persistent`.
+    async fn should_make_way(&self, is_persistent: bool) -> bool {
         let voters = self.replica.other_voters();
-        let could_lead = |it: &StatusResponse| it.can_lead || it.node.is_drained;
         let responses = self.status.ask_all().await;
-        responses
-            .iter()
-            .any(|(id, _, it)| voters.contains(id) && it.as_ref().is_some_and(could_lead))
+        let of_voters = responses.iter().filter(|(id, ..)| voters.contains(id));
+        let others = Vec::from_iter(of_voters.filter_map(|(.., response)| response.as_ref()));
+        let has_successor = others.iter().any(|it| it.can_lead || it.node.is_drained);
+        let is_repeat = others.iter().flat_map(|it| &it.alarms).any(|it| it.code == RESIGNED);
+        has_successor && (is_persistent || !is_repeat)
     }
 
     /// Resigns, and returns the time at which this node will resume if nobody replaces it.
@@ -186,7 +202,7 @@ impl LeaderHealth {
             "node {id} resigned as the leader, because {why}. Check its firewall and MTU, then \
              clear this alarm with `roster node resume {id}`"
         );
-        let alarm = has_quorum.then(|| Alarm::new("leader-resigned", wall_ms(), detail));
+        let alarm = has_quorum.then(|| Alarm::new(RESIGNED, wall_ms(), detail));
         let silence = resignation_silence(self.election_timeout);
         self.resignation.resign(term, silence, alarm);
         Instant::now() + silence
