@@ -292,7 +292,9 @@ async fn a_login_and_the_admin_socket_replace_the_variables() {
     assert_eq!(log_in(&token).await, Some(0));
     let old = std::fs::read_to_string(config.join("roster/login.toml.old"));
     assert_eq!(old.expect("the replaced file is kept"), "unreadable");
-    assert_exit(&end(&mut run(&["logout"])).await, 0, "was deleted");
+    let logged_out = end(&mut run(&["logout"])).await;
+    assert_exit(&logged_out, 0, "was deleted");
+    assert!(logged_out.error.contains("login.toml.old has an earlier login"), "{logged_out:?}");
     assert_exit(&end(&mut run(&["logout"])).await, 0, "no login is stored");
     cluster.stop().await;
 }

@@ -60,6 +60,10 @@ fn read_token() -> Result<String, CommandError> {
 /// Deletes `login.toml`, which `roster login` wrote.
 pub(crate) fn log_out() -> Result<(), CommandError> {
     let path = path().ok_or_else(|| "HOME is not set".to_owned())?;
+    let old = path.with_extension("toml.old");
+    if old.exists() {
+        note(&format!("{} has an earlier login, and is kept", old.display()));
+    }
     match fs::remove_file(&path) {
         Ok(()) => print(&format!("{} was deleted; the token is still valid", path.display())),
         Err(e) if e.kind() == io::ErrorKind::NotFound => print("no login is stored"),

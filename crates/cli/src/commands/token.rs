@@ -292,9 +292,11 @@ impl Update {
         if lost.is_empty() {
             return target.send(call, name.as_str(), |_: TokenChanged| text).await;
         }
-        let action = format!("take the grants {} from token {name}", escaped(&lost.join(", ")));
+        let lost = escaped(&lost.join(", "));
+        let action = format!("take the grants {lost} from token {name}");
         let effects = confirm_revocation(&client, &call, &action, *yes).await?;
-        target.send(call, name.as_str(), |_: TokenChanged| text + &effects).await
+        let text = |_: TokenChanged| format!("{text}\nit no longer has: {lost}{effects}");
+        target.send(call, name.as_str(), text).await
     }
 }
 
