@@ -209,6 +209,15 @@ function these(instances) {
   return instances.length === 1 ? 'this instance' : `these ${number(instances.length)} instances`;
 }
 
+/** Returns a line for each reason of the overrides that the instances already have. */
+function replacedOverrides(instances) {
+  const reasons = instances.filter(({ override }) => override).map(({ override }) => override.reason);
+  return [...new Set(reasons)].map((reason) => {
+    const count = reasons.filter((other) => other === reason).length;
+    return `This replaces the override of ${plural(count, 'instance')} (${escaped(reason) || 'no reason was given'}).`;
+  });
+}
+
 /** Sets overrides that take instances out of service; they stay registered. */
 function putOverrides(instances, { state, ...dialogOptions }) {
   return confirm({
@@ -216,7 +225,7 @@ function putOverrides(instances, { state, ...dialogOptions }) {
     subject: subjectOf(instances),
     preview: async () => {
       const moves = await movesWithout(instances);
-      return list([await leftWithout(instances, { isChecked: true }), ...(moves.length > 0 ? moves : [NO_MOVES])]);
+      return list([...replacedOverrides(instances), await leftWithout(instances, { isChecked: true }), ...(moves.length > 0 ? moves : [NO_MOVES])]);
     },
     fields: [REASON, EXPIRES, FORCE],
     run: ({ reason, expires, force }, signal) => changeEach(instances, signal, (instance) => putWith(`${instancePath(instance)}/override`, { force }, { state, reason, ...(expires && { expires }) })),

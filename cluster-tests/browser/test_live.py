@@ -94,6 +94,17 @@ def test_selected_instances_are_drained_together(cluster: Cluster, browser: Brow
     assert states == ["up", "draining", "up", "draining"]
 
 
+def test_a_dialog_names_the_overrides_that_it_replaces(cluster: Cluster, browser: Browser) -> None:
+    browser.allow(r"/v1/apps/mixed/ring/simulate .* status of 404")
+    for number in range(2):
+        cluster.register("mixed", f"mixed-{number}")
+    cluster.call("PUT", to("apps", "mixed", "instances", "mixed-0", "override"), {"state": "draining", "reason": "corrupt data"})
+    browser.open(cluster.base("1"), "apps", "mixed")
+    browser.find("[aria-label='Select all']").click()
+    browser.find("[aria-label='Drain 2 instances']").click()
+    browser.until("the preview warns", lambda: "This replaces the override of 1 instance (corrupt data)." in browser.text("dialog .preview"))
+
+
 def test_escape_cancels_a_removal_and_enter_confirms_it(cluster: Cluster, browser: Browser) -> None:
     browser.allow(r"/v1/apps/removed/ring/simulate .* status of 404")
     cluster.register("removed", "removed-1")

@@ -70,14 +70,21 @@ async fn a_drain_asks_before_it_replaces_what_another_operator_has_set() {
     instances.line_with(" up ").await;
     shell.run("host drain web-1 --force --reason bad-memory").await;
     shell.run("host drain web-1 --reason bad-memory").await;
-    shell.run("host drain web-1").await;
+    shell.expect("host drain web-1", 0, ": bad-memory").await;
+    shell.expect("host resume web-1 --reason kernel", 4, ": bad-memory").await;
     shell.expect("host drain web-1 --reason kernel", 2, "(bad-memory)").await;
     shell.run("host drain web-1 --reason kernel --yes").await;
+    shell.run("host resume web-1 --reason kernel").await;
 
     shell.run("instance register db a --persistent").await;
     shell.run("instance maintenance db a --reason bad-disk").await;
+    shell.run("instance maintenance db a").await;
+    shell.expect("instance maintenance db a --reason backup", 2, "(bad-disk)").await;
+    shell.expect("instance maintenance db a --expires 1h", 2, "(bad-disk)").await;
     shell.expect("instance drain db a", 2, "replace the maintenance of db/a").await;
     shell.run("instance drain db a --yes").await;
+    shell.expect("instance drain db a --expires 1h", 2, "replace the drain of db/a").await;
+    shell.run("instance maintenance db a --reason backup").await;
     shell.0.stop().await;
 }
 

@@ -28,7 +28,8 @@ pub const LIST: u64 = READ | COMPACTED;
 pub const WRITE: u64 = READ | TOO_LARGE;
 
 /// Errors of operations that an app's `min_available` can prevent.
-pub const DISRUPTION: u64 = BELOW_MIN_AVAILABLE | TOO_FEW_INSTANCES | NEEDS_UPGRADE;
+pub const DISRUPTION: u64 =
+    BELOW_MIN_AVAILABLE | TOO_FEW_INSTANCES | OVERRIDE_CHANGED | NEEDS_UPGRADE;
 
 /// Errors of operations with a request body.
 pub const BODY: u64 = MALFORMED | CONTENT_TYPE | TOO_LARGE;

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use roster_registry::availability::{Disruption, Shortfall};
-use roster_registry::catalog::{Catalog, Session};
+use roster_registry::catalog::{Catalog, Override, Session};
 use roster_registry::command::{DrainHost, Operation, PutOverride, Rejection, ResumeHost};
 use roster_registry::names::{InstanceKey, Revision, SessionId};
 use roster_wire::app::DisruptionView;
@@ -33,6 +33,10 @@ pub(crate) trait Disruptive: Operation<Reply = ()> + Clone + Send + 'static {
     /// Returns the effect on each app of taking these instances out of service.
     fn disruptions(&self, catalog: &Catalog, instances: &[InstanceKey]) -> Vec<Disruption>;
 
+    /// Returns the drain or maintenance that the command would replace. One with the command's own
+    /// reason does not count, because an earlier attempt of the same request may have set it.
+    fn replaced<'a>(&self, catalog: &'a Catalog) -> Option<&'a Override>;
+
     /// Returns those of the instances that belong to a host only by their own account.
     fn self_registered(&self, _: &Catalog, _: &[InstanceKey]) -> Vec<String> {
         Vec::new()
@@ -48,6 +52,12 @@ impl Disruptive for PutOverride {
     fn disruptions(&self, catalog: &Catalog, _: &[InstanceKey]) -> Vec<Disruption> {
         catalog.disruption_of_instance(&self.key)
     }
+
+    fn replaced<'a>(&self, catalog: &'a Catalog) -> Option<&'a Override> {
+        // The drain of a host applies again when the instance's own override ends.
+        let own = catalog.override_of(&self.key).filter(|_| !catalog.has_drain_of_host(&self.key));
+        own.filter(|it| it.state != self.state || it.reason != self.reason)
+    }
 }
 
 impl Disruptive for DrainHost {
@@ -58,6 +68,10 @@ impl Disruptive for DrainHost {
 
     fn disruptions(&self, catalog: &Catalog, instances: &[InstanceKey]) -> Vec<Disruption> {
         catalog.disruption_of_host(instances)
+    }
+
+    fn replaced<'a>(&self, catalog: &'a Catalog) -> Option<&'a Override> {
+        catalog.host_drain(&self.host).filter(|it| it.reason != self.reason)
     }
 
     fn self_registered(&self, catalog: &Catalog, instances: &[InstanceKey]) -> Vec<String> {
@@ -86,7 +100,7 @@ impl Api {
 
     /// Proposes `command`, and returns its revision. If the request has a `drain` to wait for and
     /// too few instances are healthy, proposes it again when there are enough, until the drain's
-    /// deadline.
+    /// deadline. Fails with `override-changed` if that would replace what was set meanwhile.
     pub(crate) async fn propose_when_allowed(
         &self,
         command: impl Disruptive + Sync,
@@ -110,7 +124,8 @@ impl Api {
     }
 
     /// Waits until each instance that `command` would return to service has sent a new heartbeat,
-    /// or has been removed. Fails with `no-heartbeat` at the deadline of `drain`.
+    /// or has been removed. Fails with `no-heartbeat` at the deadline of `drain`, and with
+    /// `override-changed` if the host is drained again meanwhile.
     pub(crate) async fn wait_for_heartbeats(
         &self,
         command: ResumeHost,
@@ -118,8 +133,10 @@ impl Api {
     ) -> Result<(), ApiError> {
         let host = command.host.clone();
         let version = self.read_for_dry_run(command).await?;
+        let earlier = version.catalog.host_drain(&host).cloned();
+        let scanned = host.clone();
         let find = async move {
-            leased_sessions(&version.catalog, &version.catalog.instances_to_drain(&host))
+            leased_sessions(&version.catalog, &version.catalog.instances_to_drain(&scanned))
         };
         let mut silent = self.run_when_free(find).await?;
         let since = Instant::now();
@@ -139,6 +156,7 @@ impl Api {
             let heard = self.registry.last_heard(sessions.clone()).await;
             let heard = heard.map_err(ApiError::of_read)?;
             let version = self.registry.newest();
+            ensure_no_new_override(earlier.as_ref(), version.catalog.host_drain(&host))?;
             for (session, last) in sessions.into_iter().zip(heard) {
                 let is_alive = last.is_some_and(|last| !last.is_assumed && last.ago_ms < waited_ms);
                 if is_alive || version.catalog.session(session).is_none() {
@@ -157,6 +175,7 @@ impl Api {
         rejected: Revision,
     ) -> Result<(), ApiError> {
         let version = self.read(Subject::Node, Drain::reading(rejected)).await?;
+        let earlier = command.replaced(&version.catalog).cloned();
         let scanned = command.clone();
         let instances = self.run_when_free(async move { scanned.instances(&version.catalog) });
         let instances = Arc::new(instances.await??);
@@ -166,6 +185,7 @@ impl Api {
             sleep(pause.mul_f64(0.5 + fastrand::f64() / 2.0)).await;
             pause = PAUSE_MAX.min(pause * 2);
             let version = self.registry.newest();
+            ensure_no_new_override(earlier.as_ref(), command.replaced(&version.catalog))?;
             let command = command.clone();
             let instances = instances.clone();
             let check =
@@ -175,6 +195,21 @@ impl Api {
             }
         }
     }
+}
+
+/// Fails if the `current` override was set after a waiting request saw the `earlier` one. The
+/// request's sender cannot know of it, so the request must not replace or remove it.
+fn ensure_no_new_override(
+    earlier: Option<&Override>,
+    current: Option<&Override>,
+) -> Result<(), ApiError> {
+    let Some(new) = current.filter(|_| current != earlier) else { return Ok(()) };
+    let detail = format!(
+        "while this request was waiting, another one set a drain or maintenance with the reason \
+         {:?}, so nothing was changed. Repeat the request if that no longer applies",
+        new.reason
+    );
+    Err(ApiError::new(Code::OverrideChanged, detail))
 }
 
 /// Returns the sessions with a TTL to which `instances` belong, each with one of its instances.

@@ -27,8 +27,8 @@ use crate::state::Api;
 
 #[cfg(feature = "openapi")]
 use crate::openapi::rejections::{
-    BODY, DISRUPTION, LIST, NEEDS_UPGRADE, NO_HEARTBEAT, READ, Rejected, UNKNOWN_HOST,
-    UNKNOWN_TOKEN, WRITE,
+    BODY, DISRUPTION, LIST, NEEDS_UPGRADE, NO_HEARTBEAT, OVERRIDE_CHANGED, READ, Rejected,
+    UNKNOWN_HOST, UNKNOWN_TOKEN, WRITE,
 };
 
 pub(super) fn routes() -> Routes {
@@ -157,7 +157,7 @@ async fn drain(
     params(Host, ResumeWaitParams),
     responses(
         (status = 200, description = "The host is not drained.", body = HostChanged),
-        Rejected::<{ WRITE | UNKNOWN_HOST | NO_HEARTBEAT }>,
+        Rejected::<{ WRITE | UNKNOWN_HOST | NO_HEARTBEAT | OVERRIDE_CHANGED }>,
     ),
 ))]
 async fn resume(

@@ -142,6 +142,8 @@ codes! {
     TooFewInstances TOO_FEW_INSTANCES = "too-few-instances", CONFLICT;
     /// The instance named in `detail` has sent no heartbeat in time, so its host was not resumed.
     NoHeartbeat NO_HEARTBEAT = "no-heartbeat", CONFLICT;
+    /// Another request has set a drain or maintenance while this one was waiting, so nothing was changed.
+    OverrideChanged OVERRIDE_CHANGED = "override-changed", CONFLICT;
     /// The instance was replaced by a newer incarnation, given in `incarnation`.
     StaleIncarnation STALE_INCARNATION = "stale-incarnation", CONFLICT;
     /// Another app uses this instance's address, so the instance must send its own heartbeats.

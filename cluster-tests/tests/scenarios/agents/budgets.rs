@@ -196,6 +196,47 @@ async fn a_host_with_a_dead_instance_stays_drained_if_the_leader_dies_during_the
 }
 
 #[apply(simulated)]
+async fn a_request_that_waits_keeps_what_another_operator_has_set_meanwhile() {
+    const HOST: &str = "/v1/hosts/host-1/drain";
+    const INSTANCE: &str = "/v1/apps/pay/instances/pay@host-1/override";
+    let cluster = three_nodes().start().await;
+    let client = client(&cluster);
+    let hosts = [Host::with_pay(&cluster, 1).await, Host::with_pay(&cluster, 2).await];
+    hosts[1].put("check/fail/service:pay", Value::Null).await;
+    let put = |path: &str, body: Value| Call::put(path.into()).json(&body).expect("JSON");
+    client.send(put("/v1/apps/pay", json!({"min_available": 1}))).await.expect("it is set");
+    let force = |path: &str, body| put(&format!("{path}?force=true"), body);
+    let overtake = async |waiting: Call, other: Call| {
+        let later = async {
+            sleep(LEASE).await;
+            client.send(other).await.expect("it need not wait");
+        };
+        tokio::join!(client.send_drain(waiting, WAIT), later).0
+    };
+    let assert_kept = |result: Result<_, Error>, reason| {
+        let error = result.expect_err("the other request came first");
+        assert!(error.is(Code::OverrideChanged) && error.to_string().contains(reason), "{error}");
+    };
+
+    let drain = put(INSTANCE, json!({"state": "draining"}));
+    let maintenance = force(INSTANCE, json!({"state": "maintenance", "reason": "corrupt"}));
+    assert_kept(overtake(drain, maintenance).await, "corrupt");
+    client.send(Call::delete(INSTANCE.into())).await.expect("resumed");
+
+    let kernel = put(HOST, json!({"reason": "kernel"}));
+    assert_kept(overtake(kernel.clone(), force(HOST, json!({"reason": "disk"}))).await, "disk");
+    resume(&client, 1).await;
+
+    overtake(kernel, force(HOST, json!({"reason": "kernel"}))).await.expect("they agree");
+
+    let silent = json!({"hostname": "host-1", "ttl": "1h"});
+    client.send(put("/v1/apps/pay/instances/dead", silent)).await.expect("registered");
+    sleep(LEASE).await;
+    let memory = force(HOST, json!({"reason": "memory"}));
+    assert_kept(overtake(Call::delete(HOST.into()), memory).await, "memory");
+}
+
+#[apply(simulated)]
 async fn an_app_with_subscribers_and_no_healthy_instance_raises_an_alarm() {
     let cluster = three_nodes().start().await;
     let host = Host::with_pay(&cluster, 0).await;

@@ -37,7 +37,7 @@ pub(super) struct DrainOptions {
     /// --min-available`)
     #[arg(long)]
     force: bool,
-    /// Do not ask before a drain replaces maintenance, or a host's drain with another reason
+    /// Do not ask before replacing a drain or maintenance that has another reason, or would last longer
     #[arg(short, long)]
     yes: bool,
     /// Only show how many healthy instances each app would have left. The exit code is 6 if that is

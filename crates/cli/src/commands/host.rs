@@ -5,6 +5,7 @@ use roster_registry::duration::Span;
 use roster_registry::names::TokenName;
 use roster_wire::app::CountsView;
 use roster_wire::host::{HostChanged, HostDrainBody, HostLine, HostOwnerBody, HostView};
+use roster_wire::instance::SetOverrideView;
 use roster_wire::list::HostList;
 
 use crate::commands::drain::{DrainOptions, Subject};
@@ -78,6 +79,9 @@ struct Drain {
 struct Resume {
     #[command(flatten)]
     which: HostRef,
+    /// Fail with exit code 4 if the host is drained for another reason than this one
+    #[arg(long, value_name = "TEXT")]
+    reason: Option<String>,
     /// First wait up to this long until each instance on the host has sent a new heartbeat or has
     /// been removed. Use this after a reboot, which may have left dead instances behind [without a
     /// value: 10m, the maximum]
@@ -121,19 +125,27 @@ impl HostRef {
     fn path(&self, more: &[&str]) -> Result<String, Error> {
         path(&[&["v1", "hosts", &self.host], more].concat())
     }
+
+    async fn read_drain(&self) -> Result<Option<SetOverrideView>, CommandError> {
+        let response = self.target.client()?.send(Call::get(self.path(&[])?)).await?;
+        Ok(response.json::<HostView>()?.line.drained)
+    }
+
+    fn describe_drain(&self, drain: &SetOverrideView) -> String {
+        escaped(&format!("host {} has been {}", self.host, drained_since(drain)))
+    }
 }
 
 impl Drain {
     async fn run(self) -> Result<(), CommandError> {
-        let read = Call::get(self.which.path(&[])?);
-        let host: HostView = self.which.target.client()?.send(read).await?.json()?;
         let mut reason = self.reason;
         // Whoever drains a host will resume it, which would also end somebody else's drain.
-        if let Some(earlier) = host.line.drained {
+        if let Some(earlier) = self.which.read_drain().await? {
             if reason.is_empty() {
+                note(&self.which.describe_drain(&earlier));
                 reason = earlier.reason;
             } else if reason != earlier.reason {
-                let what = format!("the drain of host {}", host.line.host);
+                let what = format!("the drain of host {}", self.which.host);
                 self.options.confirm_replacement(&what, &earlier)?;
             }
         }
@@ -146,7 +158,17 @@ impl Drain {
 
 impl Resume {
     async fn run(self) -> Result<(), CommandError> {
-        let Self { which, wait } = &self;
+        let Self { which, reason, wait } = &self;
+        if let Some(reason) = reason
+            && let Some(drain) = which.read_drain().await?
+            && drain.reason != *reason
+        {
+            note(&which.describe_drain(&drain));
+            return Err(CommandError::PartlyRejected(
+                "the host was not resumed, because its drain has another reason. Omit --reason to \
+                 resume it anyway",
+            ));
+        }
         let client = which.target.client()?;
         let call = Call::delete(which.path(&["drain"])?);
         let response = match wait {
@@ -207,13 +229,15 @@ fn format_counts(counts: CountsView) -> String {
     if parts.is_empty() { "-".into() } else { parts.join(", ") }
 }
 
+fn drained_since(SetOverrideView { reason, since, .. }: &SetOverrideView) -> String {
+    let separator = if reason.is_empty() { "" } else { ": " };
+    format!("drained since {since}{separator}{reason}")
+}
+
 fn describe(target: &Target, HostView { line, agents, instances }: HostView) -> String {
     let mut host_table = target.table(COLUMNS);
     row(&mut host_table, &line);
-    let drained = line.drained.map(|it| {
-        let reason = if it.reason.is_empty() { String::new() } else { format!(": {}", it.reason) };
-        escaped(&format!("drained since {}{reason}", it.since))
-    });
+    let drained = line.drained.map(|it| escaped(&drained_since(&it)));
     let owner = line.owner.map(|owner| format!("owned by token {}", escaped(&owner)));
     let mut agent_table =
         target.table(&["AGENT", "SESSION", "TOKEN", "ADDRESS", "VERSION", "TTL", "STATE"]);

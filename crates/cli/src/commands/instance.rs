@@ -260,7 +260,8 @@ fn health_status(word: &str) -> Result<HealthStatus, String> {
 struct Override {
     #[command(flatten)]
     which: InstanceRef,
-    /// Reason, shown to other operators
+    /// Reason, shown to other operators. If the instance is already in this state for another reason,
+    /// the command asks first
     #[arg(long, default_value = "", value_name = "TEXT", hide_default_value = true)]
     reason: String,
     /// Return the instance to service after this duration (2h) or at this time
@@ -632,21 +633,28 @@ impl Report {
 
 impl Override {
     async fn set_override(self, state: OutOfServiceState) -> Result<(), CommandError> {
-        let reason = Some(self.reason.into());
-        let expires = self.expires.map(Into::into);
-        let body = OverrideBody { state, reason, expires };
         // Check first that the instance exists. The API accepts maintenance for any id, but on the
         // command line an unknown id is most likely a typo.
         let read = Call::get(self.which.path(&[])?);
         let current: InstanceView = self.target.client()?.send(read).await?.json()?;
         let name = self.which.name()?;
-        // Unlike maintenance, a drain ends when the instance restarts.
-        if state == OutOfServiceState::Draining
-            && current.state == State::Maintenance.as_str()
-            && let Some(earlier) = &current.overridden
-        {
-            self.options.confirm_replacement(&format!("the maintenance of {name}"), earlier)?;
+        let mut reason = self.reason;
+        if let Some(earlier) = current.overridden {
+            let was_maintenance = current.state == State::Maintenance.as_str();
+            let is_same_state = was_maintenance == (state == OutOfServiceState::Maintenance);
+            if is_same_state && reason.is_empty() {
+                reason.clone_from(&earlier.reason);
+            }
+            // Unlike maintenance, a drain ends when the instance restarts.
+            let ends_sooner = (was_maintenance && !is_same_state)
+                || (self.expires.is_some() && earlier.expires.is_none());
+            if ends_sooner || (is_same_state && reason != earlier.reason) {
+                let kind = if was_maintenance { "maintenance" } else { "drain" };
+                self.options.confirm_replacement(&format!("the {kind} of {name}"), &earlier)?;
+            }
         }
+        let expires = self.expires.map(Into::into);
+        let body = OverrideBody { state, reason: Some(reason.into()), expires };
         let call = Call::put(self.which.path(&["override"])?).json(&body)?;
         let state = match state {
             OutOfServiceState::Draining => "draining",

@@ -237,7 +237,7 @@ impl Catalog {
 
     /// Returns whether an instance is draining (being taken out of service) because its whole host
     /// is being drained.
-    pub(super) fn has_drain_of_host(&self, key: &InstanceKey) -> bool {
+    pub fn has_drain_of_host(&self, key: &InstanceKey) -> bool {
         self.override_of(key).is_some_and(|own| self.host_drains.values().any(|drain| drain == own))
     }
 
