@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 
 use crate::responses;
 use crate::run::{Running, ended, out};
-use scripted_node::{Action, Scripted, Then, endpoints, stream};
+use scripted_node::{Action, Scripted, Then, endpoints, stream, unused_address};
 
 fn instance(id: &str, state: &str) -> Value {
     responses::instance(
@@ -222,6 +222,24 @@ async fn writes_succeed_through_a_drained_node_unless_another_check_fails() {
         .await;
         let shown = ended(&["cluster", "show"], &endpoints(&[&node])).await;
         assert!(shown.code == Some(code) && shown.out.contains(text), "{failed}: {shown:?}");
+    }
+}
+
+#[tokio::test]
+async fn writes_fail_through_a_ready_node_that_reaches_neither_a_majority_nor_another_leader() {
+    for (leader, code, text) in [
+        ("1", 0, "\nwrites succeed\n"),
+        ("3", 5, "\nwrites fail: node 3 does not reach a majority"),
+    ] {
+        let members = ["1", "2", "3", "4", "5"].map(|id| {
+            let role =
+                if id == leader { Some("leader") } else { (id == "3").then_some("follower") };
+            responses::member(id, json!({"role": role, "api": unused_address()}))
+        });
+        let cluster = responses::cluster(json!({"leader": leader, "nodes": members}));
+        let node = serving(cluster, responses::node("3", json!({"leader": leader}))).await;
+        let shown = ended(&["cluster", "show"], &endpoints(&[&node])).await;
+        assert!(shown.code == Some(code) && shown.out.contains(text), "{leader}: {shown:?}");
     }
 }
 

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::future::join_all;
-use roster_client::{ApiResponse, Call, Error, Options};
-use roster_wire::cluster::{AlarmView, ClusterView, MemberView, NodeView};
+use roster_client::{ApiResponse, Call, Error, Options, Outcome};
+use roster_wire::cluster::{AlarmView, ClusterView, MemberView, NodeView, Role};
 use roster_wire::error::CheckName;
 use roster_wire::scalar::Hex;
 
@@ -73,6 +73,29 @@ impl Report {
         }
     }
 
+    /// Checks that writes through this node succeed.
+    fn writable(&self) -> Result<(), Error> {
+        // A node that is drained or behind fails `/readyz`, but still forwards writes.
+        if !matches!(self.failed_checks(), [CheckName::InService | CheckName::CaughtUp]) {
+            self.ready.clone()?;
+        }
+        // A node stays ready for a moment after it has lost contact with the others.
+        let (Ok((cluster, _)), Some(id)) = (&self.cluster, self.id()) else { return Ok(()) };
+        let is_other_leader = |node: &MemberView| node.role == Some(Role::Leader) && node.id != id;
+        if cluster.nodes.is_empty()
+            || has_majority(cluster)
+            || cluster.nodes.iter().any(is_other_leader)
+        {
+            return Ok(());
+        }
+        Err(Error::NoResponse {
+            endpoint: self.at.endpoints.clone(),
+            detail: format!("node {id} does not reach a majority of the voters"),
+            is_closed: false,
+            outcome: Outcome::Nothing,
+        })
+    }
+
     fn members(&self) -> &[MemberView] {
         self.cluster.as_ref().map_or(&[], |(cluster, _)| &cluster.nodes)
     }
@@ -120,32 +143,24 @@ impl Survey {
         }
     }
 
-    /// Checks whether at least one reachable node accepts writes, judging by `/readyz`. Does not
-    /// send a write.
+    /// Checks whether at least one reachable node accepts writes, judging by `/readyz` and by
+    /// the members that it reaches. Does not send a write.
     ///
     /// # Errors
     /// If no node accepts writes, returns the error of one of them.
     pub fn writable(&self) -> Result<(), Error> {
         let mut rejected = None;
         for report in &self.0 {
-            match &report.ready {
+            match report.writable() {
                 Ok(()) => return Ok(()),
-                // A node that is drained or behind fails `/readyz`, but still forwards writes.
-                Err(_)
-                    if matches!(
-                        report.failed_checks()[..],
-                        [CheckName::InService | CheckName::CaughtUp]
-                    ) =>
-                {
-                    return Ok(());
-                }
-                // Prefer a node's explicit rejection, which explains more than a connection error
-                // from another node.
+                // Prefer the explanation of a node that has responded to a connection error from
+                // another node.
                 Err(e @ Error::Rejected(_)) => rejected = Some(e),
+                Err(e) if report.ready.is_ok() => rejected = Some(e),
                 Err(e) => rejected = rejected.or(Some(e)),
             }
         }
-        rejected.map_or(Ok(()), |e| Err(e.clone()))
+        rejected.map_or(Ok(()), Err)
     }
 
     /// Returns a message, with advice, for each serious fault: nodes whose replicated states have
