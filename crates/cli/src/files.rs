@@ -20,6 +20,8 @@ const WRITABLE_BY_OTHERS: u32 = 0o022;
 pub enum FileError {
     #[error("{} already exists", .0.display())]
     Exists(PathBuf),
+    #[error("{} is not a regular file, so it is not replaced; choose another path", .0.display())]
+    NotRegular(PathBuf),
     #[error(
         "{} is a link or belongs to another user, and others can write to its directory; use a directory \
          that only its owner can write to",
@@ -41,10 +43,13 @@ pub(crate) struct StagedFile<'a> {
 
 impl<'a> StagedFile<'a> {
     /// Writes `text` to a temporary file in the same directory as `path`. Fails if `path` exists,
-    /// unless `replaces` is set.
+    /// unless `replaces` is set and it is a regular file.
     pub fn write(path: &'a Path, mode: u32, text: &str, replaces: bool) -> Result<Self, FileError> {
         if !replaces && path.exists() {
             return Err(FileError::Exists(path.into()));
+        }
+        if is_special(path) {
+            return Err(FileError::NotRegular(path.into()));
         }
         let write = || {
             let mut file = tempfile::Builder::new()
@@ -77,6 +82,13 @@ impl<'a> StagedFile<'a> {
         };
         persisted.map(drop).map_err(|e| FileError::Write(self.path.into(), e.error))
     }
+}
+
+/// Returns whether `path` is a device, a pipe, a socket or a directory, or a link to an open file,
+/// such as `/dev/stdout`. A rename would replace it instead of writing to it.
+fn is_special(path: &Path) -> bool {
+    fs::metadata(path).is_ok_and(|it| !it.is_file())
+        || fs::read_link(path).is_ok_and(|target| target.starts_with("/proc"))
 }
 
 /// Returns a file's metadata, or `None` if the file does not exist.
@@ -148,6 +160,18 @@ mod tests {
         file.with_access_of_replaced().and_then(StagedFile::persist).expect("replaced");
         let mode = fs::metadata(&path).expect("a file").permissions().mode();
         assert_eq!((mode & 0o777, fs::read_to_string(&path).expect("text")), (0o640, "new".into()));
+    }
+
+    #[test]
+    fn only_a_regular_file_is_replaced() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let [socket, stdout] = ["socket", "stdout"].map(|name| dir.path().join(name));
+        let _listener = std::os::unix::net::UnixListener::bind(&socket).expect("a socket");
+        std::os::unix::fs::symlink("/proc/self/exe", &stdout).expect("a link to a regular file");
+        for path in [&socket, &stdout] {
+            let result = write(path, PRIVATE, "new", true);
+            assert!(matches!(result, Err(FileError::NotRegular(_))), "{path:?}: {result:?}");
+        }
     }
 
     #[test]
