@@ -194,7 +194,15 @@ fn checksum(fields: &Map<String, Value>) -> Value {
 #[derive(Debug)]
 pub struct DataDir {
     path: PathBuf,
-    _lock: File,
+    lock: File,
+}
+
+impl Drop for DataDir {
+    fn drop(&mut self) {
+        // Closing the file is not enough if another thread is spawning a process: until the child
+        // calls exec, it has a copy of the descriptor, which keeps the lock.
+        drop(self.lock.unlock());
+    }
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -244,7 +252,7 @@ impl DataDir {
         }
         let lock = private_file().truncate(false).open(path.join(LOCK)).map_err(unusable)?;
         match lock.try_lock() {
-            Ok(()) => Ok(Self { path: path.into(), _lock: lock }),
+            Ok(()) => Ok(Self { path: path.into(), lock }),
             Err(fs::TryLockError::WouldBlock) => {
                 Err(IdentityError::Locked(path.display().to_string()))
             }
@@ -418,6 +426,15 @@ mod tests {
         let dir = tempfile::tempdir().expect("a directory");
         let _held = DataDir::open(dir.path()).expect("opens");
         assert!(matches!(DataDir::open(dir.path()), Err(IdentityError::Locked(_))));
+    }
+
+    #[test]
+    fn a_directory_is_unlocked_even_if_a_child_process_has_a_copy_of_its_descriptor() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let data = DataDir::open(dir.path()).expect("opens");
+        let _copy = data.lock.try_clone().expect("a copy, as fork makes one");
+        drop(data);
+        DataDir::open(dir.path()).expect("opens again");
     }
 
     #[test]
