@@ -291,6 +291,9 @@ impl Command {
                 };
                 grants.require(level, c.set.as_str())
             }
+            Self::ReadyShards(c) => grants.require(Join, c.set.as_str()),
+            Self::MoveShards(c) => grants.require(Operate, c.set.as_str()),
+            Self::RetryShards(c) => grants.require(Operate, c.set.as_str()),
             Self::OpenSession(_) => grants.require_for_some(Join),
             Self::CloseSession(_) => Ok(()),
             Self::AcquireLock(c) => grants.require(Join, c.lock.name.as_str()),
@@ -314,6 +317,7 @@ impl Command {
             | Self::RaiseClusterVersion(_)
             | Self::SetVoters(_) => grants.require_for_all(Admin),
             Self::Rebalance(_)
+            | Self::SetCosts(_)
             | Self::Evict(_)
             | Self::Tick
             | Self::Suspect(_)

@@ -20,6 +20,7 @@ mod requests;
 mod restore;
 mod rings;
 mod sessions;
+mod shard_events;
 mod shard_sets;
 mod store;
 mod tokens;
@@ -41,7 +42,7 @@ pub use tokens::Revocation;
 use roster_probes::limit;
 
 use crate::access::{Access, Author, LOCAL, SessionKey};
-use crate::command::{Command, Outcome, Rejection, ReleasedBy, Reply, SAFEGUARDS_SINCE};
+use crate::command::{Command, Outcome, Rejection, Reply, SAFEGUARDS_SINCE};
 use crate::events::{Address, Event};
 use crate::eviction::{EvictionMode, Scope, SelfPreservation};
 use crate::limits::{
@@ -203,7 +204,7 @@ impl Catalog {
     ) -> (Outcome, Vec<Event>) {
         let mut events = Vec::new();
         self.advance(at, author.is_none(), &mut events);
-        let by_operator = matches!(&command, Command::Release(c) if c.by == ReleasedBy::Operator);
+        let release_reason = shard_events::release_reason(&command);
         let request = command.request().cloned();
         let audited = author.and_then(|_| self.audit_event(&command));
         self.touched.author = author.map(|by| by.name.clone()).filter(|by| by.as_str() != LOCAL);
@@ -219,7 +220,7 @@ impl Catalog {
         events.extend(audited.filter(|_| outcome.result.is_ok()));
         self.grant_freed_locks(at, &mut events);
         self.finish_ring_changes(at, &mut events);
-        self.finish_shard_set_changes(at, by_operator, &mut events);
+        self.finish_shard_set_changes(at, &release_reason, &mut events);
         (outcome, events)
     }
 
@@ -248,6 +249,13 @@ impl Catalog {
             }
             Command::Release(c) => self.release(at, &c).map(Reply::Release),
             Command::Rebalance(c) => Ok(Reply::Rebalance(self.rebalance(at, &c))),
+            Command::ReadyShards(c) => self.ready_shards(&c).map(Reply::ReadyShards),
+            Command::MoveShards(c) => self.move_shards(at, &c).map(Reply::MoveShards),
+            Command::RetryShards(c) => self.retry_shards(&c).map(Reply::RetryShards),
+            Command::SetCosts(c) => {
+                self.set_costs(&c);
+                Ok(Reply::SetCosts(()))
+            }
             Command::OpenSession(c) => Ok(Reply::OpenSession(self.open_session(at, &c, events))),
             Command::CloseSession(c) => self.close_session(at, &c, events).map(Reply::CloseSession),
             Command::AcquireLock(c) => self.acquire_lock(at, &c, events).map(Reply::AcquireLock),

@@ -32,6 +32,7 @@ use crate::names::{
 use crate::quota::{Quota, Quotas};
 use crate::records::Host;
 use crate::shards::scaling::ScalingPolicy;
+use crate::shards::{Cost, Settings};
 
 /// The highest cluster version that this binary supports, i.e. the newest format of commands and
 /// records that it can read. Any change to a command, a record or a message between nodes must
@@ -48,6 +49,10 @@ pub const FIRST_CLUSTER_VERSION: u32 = 1;
 /// [`AppPolicy::min_available`], remembers the owners of hosts, and keeps persistent instances
 /// unless their removal is requested.
 pub const SAFEGUARDS_SINCE: u32 = 2;
+
+/// The cluster version from which shard sets have [`Settings`], and record the moves of their
+/// shards and the crashes and failures of their workers.
+pub const SHARD_SETTINGS_SINCE: u32 = 2;
 
 /// A command together with the type of its reply.
 pub trait Operation: Into<Command> {
@@ -177,6 +182,14 @@ commands! {
     ResumeHost -> (),
     /// Makes a token the owner of a host. Only the owner's agents determine the host's address.
     TransferHost -> (),
+    /// Reports that the next worker of shards is ready for them, which revokes them.
+    ReadyShards -> Each<()>,
+    /// Moves shards to a worker and pins them there, or unpins them, at an operator's request.
+    MoveShards -> (),
+    /// Ends the quarantines and backoffs of shards, at an operator's request.
+    RetryShards -> Retried,
+    /// Stores the smoothed costs that workers have reported. Proposed by the leader.
+    SetCosts -> (),
 }
 
 /// Lets callers that choose their command at run time receive an untyped [`Reply`].
@@ -198,6 +211,11 @@ impl Command {
             | Self::DrainHost(DrainHost { force: true, .. })
             | Self::DeleteToken(DeleteToken { delete_persistent: true, .. })
             | Self::TransferHost(_) => SAFEGUARDS_SINCE,
+            Self::PutShardSet(c) if c.config.has_settings() => SHARD_SETTINGS_SINCE,
+            Self::Release(c) if !c.errors.is_empty() => SHARD_SETTINGS_SINCE,
+            Self::ReadyShards(_) | Self::MoveShards(_) | Self::RetryShards(_) | Self::SetCosts(_) => {
+                SHARD_SETTINGS_SINCE
+            }
             Self::PutApp(_)
             | Self::DeleteApp(_)
             | Self::Register(_)
@@ -507,6 +525,11 @@ pub struct ShardSetConfig {
     /// instance.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub shards: Option<StaticShards>,
+    #[serde(default, skip_serializing_if = "Settings::is_default")]
+    pub settings: Settings,
+    /// The costs of static shards, if the set balances by weight. The others cost 1.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub weights: BTreeMap<ShardId, Cost>,
 }
 
 /// A fixed list of shards that do not correspond to instances, such as partitions or tenants. At
@@ -521,6 +544,15 @@ pub enum StaticShards {
 }
 
 impl StaticShards {
+    pub fn contains(&self, id: &ShardId) -> bool {
+        match self {
+            Self::Names(names) => names.contains(id),
+            Self::Count(count) => {
+                id.as_str().parse().is_ok_and(|it: u32| it < *count && ShardId::from(it) == *id)
+            }
+        }
+    }
+
     /// Returns the shard ids in lexicographic order: `0`, `1`, `10`, `2`.
     pub fn ids(&self) -> Box<dyn Iterator<Item = ShardId> + '_> {
         match self {
@@ -549,6 +581,12 @@ pub enum CoveredApps {
 }
 
 impl ShardSetConfig {
+    /// Returns true if the configuration needs [`SHARD_SETTINGS_SINCE`].
+    fn has_settings(&self) -> bool {
+        let scales_by_load = self.scaling.is_some_and(|policy| policy.load_per_worker.is_some());
+        !self.settings.is_default() || !self.weights.is_empty() || scales_by_load
+    }
+
     /// Returns the ids of the static shards in lexicographic order.
     pub fn static_shards(&self) -> impl Iterator<Item = ShardId> {
         self.shards.iter().flat_map(StaticShards::ids)
@@ -595,11 +633,51 @@ pub struct Release {
     /// The shards to release, each with its fencing token. A shard with a wrong token is skipped,
     /// and the others are still released.
     pub shards: Vec<(ShardId, Revision)>,
+    /// The errors of those `shards` that the worker releases because it cannot run them.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub errors: BTreeMap<ShardId, SmolStr>,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ReadyShards {
+    pub set: ShardSetName,
+    pub worker: InstanceId,
+    /// The shards, each with the fencing token that the worker got for it.
+    pub shards: Vec<(ShardId, Revision)>,
+    /// The worker counts as ready only after this many milliseconds. This is for programs that
+    /// cannot tell when they have started the work.
+    pub delay_ms: u64,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct MoveShards {
+    pub set: ShardSetName,
+    pub shards: BTreeSet<ShardId>,
+    /// `None` unpins the shards.
+    pub to: Option<InstanceId>,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct RetryShards {
+    pub set: ShardSetName,
+    /// `None` stands for all shards, and also ends the backoffs of workers.
+    pub shards: Option<BTreeSet<ShardId>>,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct SetCosts {
+    /// The command has no effect if this set was deleted, or no longer uses reported costs.
+    pub set: ShardSetName,
+    pub costs: Vec<(ShardId, Cost)>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ReleasedBy {
-    /// The holder, which has stopped working on the shards.
+    /// The holder or the next worker, which has stopped working on the shards.
     Worker(InstanceId),
     /// An operator released the shards. Their previous holder may still be working on them. Only
     /// systems that check the fencing token are protected from that worker's writes.
@@ -955,6 +1033,9 @@ pub type Epoch = Revision;
 /// or planned assignment changed.
 pub type Rebalanced = u64;
 
+/// The number of shards whose quarantine or backoff was ended.
+pub type Retried = u64;
+
 /// The cluster version after the command, whether or not the command changed it.
 pub type ClusterVersion = u32;
 
@@ -1102,6 +1183,21 @@ pub enum Rejection {
     RingSeedFixed { seed: u64 },
     #[error("there is no shard set \"{0}\"")]
     UnknownShardSet(ShardSetName),
+    #[error("shard set \"{set}\" has no shard \"{shard}\"")]
+    UnknownShard { set: ShardSetName, shard: ShardId },
+    #[error("\"{worker}\" is not a worker of the set, or is not up; choose another one")]
+    WorkerUnavailable { worker: InstanceId },
+    #[error(
+        "worker \"{worker}\" would have more than {limit} shards, the set's max_per_worker; move \
+         some of its shards away first, or raise the limit"
+    )]
+    WorkerFull { worker: InstanceId, limit: u32 },
+    #[error(
+        "no shard can be assigned for the next {} s: the cluster was restored from a backup, and a \
+         worker from before the restore may still be active. Retry later",
+        left_ms.div_ceil(1_000)
+    )]
+    ShardsInGracePeriod { left_ms: u64 },
     #[error("shard set \"{0}\" already exists")]
     ShardSetExists(ShardSetName),
     #[error("there are {limit} shard sets, which is the limit; delete one first")]

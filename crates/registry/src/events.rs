@@ -24,6 +24,7 @@ use crate::names::{
 };
 use crate::records::{At, Document, Instance, State};
 use crate::ring::Ring;
+use crate::shards::HandoverMode;
 
 /// The id of the alarm that is raised while self-preservation is active. No other alarm produces
 /// events.
@@ -71,6 +72,14 @@ pub enum Reason {
     Revoked {
         token: TokenName,
     },
+    /// The worker could not prepare, start or release the shard.
+    Failed {
+        error: SmolStr,
+    },
+    /// The next worker of the shard has become its holder.
+    HandedOver,
+    /// The shard stays with its holder, goes to a different worker, or was deleted.
+    HandoverCancelled,
 }
 
 impl Reason {
@@ -80,7 +89,7 @@ impl Reason {
 
     /// All reason codes. The list contains every value that [`Self::code`] can return, plus
     /// [`Self::HEALTH`].
-    pub const CODES: [&'static str; 10] = [
+    pub const CODES: [&'static str; 13] = [
         "deregistered",
         "expired",
         "replaced",
@@ -88,6 +97,9 @@ impl Reason {
         "revoked",
         "released",
         "worker-left",
+        "failed",
+        "completed",
+        "cancelled",
         "recovered",
         "evicted",
         Self::HEALTH,
@@ -109,6 +121,9 @@ impl Reason {
             Self::Revoked { .. } => "revoked",
             Self::Released | Self::LockReleased | Self::LeftQueue => "released",
             Self::WorkerLeft => "worker-left",
+            Self::Failed { .. } => "failed",
+            Self::HandedOver => "completed",
+            Self::HandoverCancelled => "cancelled",
             Self::Recovered => "recovered",
             Self::Evicted => "evicted",
         }
@@ -130,6 +145,9 @@ impl Reason {
             Self::Displaced { .. } => {
                 "an instance of another app took over this instance's address".into()
             }
+            Self::Failed { error } => error.clone(),
+            Self::HandedOver => "the worker holds the shard now".into(),
+            Self::HandoverCancelled => "the shard no longer moves to this worker".into(),
             Self::Operator => "removed by an operator".into(),
             Self::OperatorBecause { why } => {
                 smol_str::format_smolstr!("removed by an operator: {why}")
@@ -308,6 +326,27 @@ pub enum Event {
         name: SmolStr,
         what: SmolStr,
     },
+    /// A worker was chosen as the next holder of a shard, and has to prepare or start it while
+    /// another worker still holds it. The fields are like those of [`Self::AssignmentPut`].
+    HandoverPut {
+        set: ShardSetName,
+        app: AppName,
+        worker: InstanceId,
+        shard: ShardId,
+        fencing_token: Revision,
+        mode: HandoverMode,
+        address: Option<Arc<Address>>,
+    },
+    /// A worker is no longer the next holder of a shard. If it has become the holder, an
+    /// [`Self::AssignmentPut`] with the same fencing token follows.
+    HandoverEnded {
+        set: ShardSetName,
+        app: AppName,
+        worker: InstanceId,
+        shard: ShardId,
+        fencing_token: Revision,
+        reason: Reason,
+    },
 }
 
 /// The address of an instance.
@@ -359,17 +398,20 @@ pub enum Kind {
     /// event kind reports. As with [`Self::Token`], a client receives these events only if it
     /// explicitly asks for them and has the grant `admin *`.
     Audit,
+    /// The shards that a worker has to prepare or start while another worker still holds them.
+    Handover,
 }
 
 impl Kind {
     /// The kinds that are visible to clients.
-    pub const VISIBLE: [Self; 11] = [
+    pub const VISIBLE: [Self; 12] = [
         Self::App,
         Self::Instance,
         Self::Shard,
         Self::Document,
         Self::Ring,
         Self::Worker,
+        Self::Handover,
         Self::Lock,
         Self::Election,
         Self::Alarm,
@@ -387,6 +429,7 @@ impl Kind {
             Self::Session => "session",
             Self::Ring => "ring",
             Self::Worker => "worker",
+            Self::Handover => "handover",
             Self::Lock => "lock",
             Self::Election => "election",
             Self::Alarm => "alarm",
@@ -490,6 +533,7 @@ impl Event {
             Self::SessionPut { .. } | Self::SessionEnded { .. } => Kind::Session,
             Self::RingPut { .. } | Self::RingDeleted { .. } => Kind::Ring,
             Self::AssignmentPut { .. } | Self::AssignmentEnded { .. } => Kind::Worker,
+            Self::HandoverPut { .. } | Self::HandoverEnded { .. } => Kind::Handover,
             Self::LockRequestPut { lock, .. } | Self::LockRequestEnded { lock, .. } => {
                 lock.kind.into()
             }
@@ -567,7 +611,9 @@ impl Event {
             | Self::RingPut { app, .. }
             | Self::RingDeleted { app, .. }
             | Self::AssignmentPut { app, .. }
-            | Self::AssignmentEnded { app, .. } => Some(app),
+            | Self::AssignmentEnded { app, .. }
+            | Self::HandoverPut { app, .. }
+            | Self::HandoverEnded { app, .. } => Some(app),
             Self::InstancePut { key, .. }
             | Self::InstanceDeleted { key, .. }
             | Self::ShardDeleted { key, .. } => Some(&key.app),
@@ -579,6 +625,17 @@ impl Event {
             | Self::TokenPut { .. }
             | Self::TokenDeleted { .. }
             | Self::Audited { .. } => None,
+        }
+    }
+
+    /// Returns the shard set if the event is about the assignment of a shard to a worker.
+    pub fn shard_set(&self) -> Option<&ShardSetName> {
+        match self {
+            Self::AssignmentPut { set, .. }
+            | Self::AssignmentEnded { set, .. }
+            | Self::HandoverPut { set, .. }
+            | Self::HandoverEnded { set, .. } => Some(set),
+            _ => None,
         }
     }
 
@@ -608,9 +665,10 @@ impl Event {
             Self::DocumentPut { name, .. } | Self::DocumentDeleted { name, .. } => {
                 Some(name.as_str())
             }
-            Self::AssignmentPut { worker, .. } | Self::AssignmentEnded { worker, .. } => {
-                Some(worker.as_str())
-            }
+            Self::AssignmentPut { worker, .. }
+            | Self::AssignmentEnded { worker, .. }
+            | Self::HandoverPut { worker, .. }
+            | Self::HandoverEnded { worker, .. } => Some(worker.as_str()),
             Self::LockRequestPut { lock, .. } | Self::LockRequestEnded { lock, .. } => {
                 Some(lock.name.as_str())
             }
@@ -647,7 +705,10 @@ impl Event {
             Self::InstanceDeleted { last, .. } => seen(last),
             Self::DocumentPut { document, .. } => COPIES * document.value.len(),
             Self::RingPut { ring, .. } => ring.memory_bytes(),
-            Self::AssignmentPut { .. } | Self::AssignmentEnded { .. } => return WORK,
+            Self::AssignmentPut { .. }
+            | Self::AssignmentEnded { .. }
+            | Self::HandoverPut { .. }
+            | Self::HandoverEnded { .. } => return WORK,
             Self::LockRequestPut { lock_request, .. }
             | Self::LockRequestEnded { lock_request, .. } => {
                 COPIES * (lock_request.value.len() + lock_request.by.owner.len())

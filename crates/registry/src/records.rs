@@ -28,7 +28,7 @@ use crate::names::{
 use crate::quota::Usage;
 use crate::ring::Ring;
 use crate::shards::scaling::ScalingState;
-use crate::shards::{Shard, ShardTable};
+use crate::shards::{Shard, ShardTable, WorkerFailure};
 
 /// The position and time of a log entry.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -444,16 +444,20 @@ pub struct ShardSetRecord {
     /// The recommended number of workers, if the configuration has a scaling policy.
     pub scaling: Option<ScalingState>,
     /// The time at which some of the set's shards were left without a live worker, in milliseconds
-    /// since 1970 on the leader's wall clock. The field is set, and an alarm is raised, in two
+    /// since 1970 on the leader's wall clock. The field is set, and an alarm is raised, in these
     /// cases:
     ///
     /// - Shards are held by a worker that has expired but is not evicted yet.
     /// - Shards are unassigned, and no worker is available to take them.
+    /// - The set has more shards than its available workers may hold.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub without_workers_since_ms: Option<u64>,
     /// The token whose quotas the shard set counts against.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub token: Option<TokenName>,
+    /// See [`ShardTable::failing_workers`].
+    #[serde(default, skip_serializing_if = "OrdMap::is_empty")]
+    pub failing_workers: OrdMap<InstanceId, WorkerFailure>,
 }
 
 /// The cached response to a request that had an idempotency key. Retries with the same key receive
@@ -633,6 +637,14 @@ pub struct Clock {
     pub grace_until_ms: Option<u64>,
 }
 
+impl Clock {
+    /// Converts a cluster time to milliseconds since 1970. The result is too late by any time
+    /// without a leader since then.
+    pub fn wall_ms_at(&self, cluster_ms: u64) -> u64 {
+        self.wall_ms.saturating_add(cluster_ms).saturating_sub(self.cluster_ms)
+    }
+}
+
 impl Default for Clock {
     fn default() -> Self {
         Self {
@@ -713,6 +725,10 @@ impl StateHash {
         self.change(kind::SHARD_SET_STATE, set, before.map(state), now.map(state));
         let token = |record: Option<&ShardSetRecord>| record?.token.clone();
         self.change(kind::SHARD_SET_TOKEN, set, token(before), token(now));
+        let failing = |record: Option<&ShardSetRecord>| {
+            Some(record?.failing_workers.clone()).filter(|it| !it.is_empty())
+        };
+        self.change(kind::FAILING_WORKERS, set, failing(before), failing(now));
     }
 
     pub(crate) fn add_instance(&mut self, key: &InstanceKey, value: &Instance) {
@@ -767,6 +783,7 @@ pub(crate) mod kind {
     pub const HOST_DRAIN: u8 = 20;
     pub const HOST: u8 = 21;
     pub const RECENT_SIZE: u8 = 22;
+    pub const FAILING_WORKERS: u8 = 23;
 }
 
 fn hash_of<K: Serialize, V: Serialize>(kind: u8, key: &K, value: &V) -> u64 {

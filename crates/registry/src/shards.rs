@@ -1,39 +1,57 @@
 //! Shard sets: the assignment of shards to workers, and the handover from one worker to the next.
 //!
 //! A [`ShardTable`] is the state of one shard set: its workers and one record per shard.
-//! [`ShardTable::rebalance`] uses the `plan` module to compute which worker should hold each shard.
-//! It then updates only the records of the shards that have to move.
+//! [`ShardTable::rebalance`] computes which worker should hold each shard: by counting in the `plan`
+//! module, or by costs and constraints in `balance`. It then updates only the records of the shards
+//! that have to move.
 //!
 //! An unassigned shard is assigned immediately. If another worker still holds the shard, the new
 //! worker is recorded in the shard's `next` field. The shard is handed over when the current holder
-//! releases it or dies. This ensures that two workers never hold the same shard at the same time.
+//! releases it or dies (`handover`). This ensures that two workers never hold the same shard at the
+//! same time.
 //!
 //! The fencing token of an assignment is the log index at which the shard was assigned to the
 //! worker. The token increases with each new holder. An external system can therefore use the token
 //! to reject writes from former holders.
 //!
-//! [`scaling`] computes the desired number of workers.
+//! `crashes` and `failures` keep bad shards and bad workers from harming the others. [`scaling`]
+//! computes the desired number of workers.
 
+mod balance;
+mod crashes;
+mod failures;
+mod handover;
 mod index;
 mod plan;
 mod ranking;
+mod record;
+mod reported;
 pub mod scaling;
+mod settings;
 mod simulate;
 mod surplus;
 
 use imbl::{OrdMap, OrdSet};
-use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
 use crate::names::{InstanceId, Revision, ShardId};
+pub use failures::WorkerFailure;
+pub use handover::MoveError;
+use handover::{Freed, cancel_handover};
 use index::Index;
-use plan::{Candidate, PlanKey, Replanned, replan};
+use plan::{Candidate, Placement, PlanKey, Replanned, replan};
 use ranking::{Ranking, hash};
+pub use record::{
+    Backoff, Cause, Handover, Incoming, LastMove, RELEASE_OVERDUE_MS, Shard, Step, Trouble,
+};
+pub use reported::ReportedCosts;
+pub use roster_types::shard::{Cost, CostSource, HandoverMode, from_thousandths};
+pub use settings::Settings;
 pub use simulate::{LoadChange, Move, Simulation};
 pub use surplus::Surplus;
 
 /// A worker of a shard set.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Worker {
     /// The worker's share of the shards is proportional to its weight. 0 counts as 1.
     pub weight: u16,
@@ -48,26 +66,33 @@ pub struct Worker {
     /// working and cannot release anything, so rebalances leave its shards alone. If it recovers,
     /// it resumes work on them.
     pub suspect: bool,
+    /// The time of the worker's registration, in milliseconds since 1970.
+    pub registered_at_ms: u64,
 }
 
-/// The state of a shard.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Shard {
-    /// The only worker that may work on the shard. `None`: the shard is unassigned.
-    pub holder: Option<InstanceId>,
-    /// The fencing token: the log index of the last assignment, 0 if there was none.
-    pub fencing_token: Revision,
-    /// The worker that gets the shard when its holder releases it. Never set without a holder.
-    pub next: Option<InstanceId>,
-    /// True if the shard was deleted. The record is retained until the holder releases the shard.
-    pub deleted: bool,
-}
-
-impl Shard {
-    /// The worker that will have the shard once pending handovers are done.
-    pub fn planned(&self) -> Option<&InstanceId> {
-        self.next.as_ref().or(self.holder.as_ref())
+/// An available worker of weight 1.
+impl Default for Worker {
+    fn default() -> Self {
+        let zone = SmolStr::default();
+        Self { weight: 1, zone, available: true, suspect: false, registered_at_ms: 0 }
     }
+}
+
+/// How a worker has left its set.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Departure {
+    /// The worker has deregistered, or an operator has removed it.
+    Left,
+    /// The worker was evicted `silent_ms` after its last heartbeat, or replaced by a new process.
+    Crashed { silent_ms: u64 },
+}
+
+/// What a shard takes from its instance or from the configuration; see the fields of [`Shard`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Traits {
+    /// Ignored if workers report the costs.
+    pub weight: Option<Cost>,
+    pub zone: SmolStr,
 }
 
 /// A shard record that a log entry created, changed or removed. At least one of `before` and `now`
@@ -82,7 +107,7 @@ pub struct Changed {
 }
 
 /// Shard counts by state, and worker counts, for one shard set.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
     /// All shards except deleted ones.
     pub shards: usize,
@@ -97,10 +122,22 @@ pub struct Counts {
     pub suspect: usize,
     /// Deleted shards that a worker still holds. The other shard counts exclude them.
     pub deleted: usize,
+    /// Shards that go to no further worker for now, because they crash their workers.
+    pub quarantined: usize,
+    /// Shards that go to no further worker for now, because their workers have reported failures.
+    pub failed: usize,
+    /// Unassigned shards that wait for their previous holder to return.
+    pub reserved: usize,
+    /// Revoked shards that their holders have not released in time, including deleted ones.
+    pub overdue: usize,
+    /// The number of shards by which the set exceeds what its available workers may hold.
+    pub over_limit: usize,
     pub workers: usize,
     /// The number of workers that are eligible to receive shards. See [`Worker::available`].
     pub available_workers: usize,
     pub suspect_workers: usize,
+    /// Workers that get no shards for now, or one on trial, because they have failed.
+    pub failing_workers: usize,
 }
 
 /// Shard counts by state for one worker.
@@ -108,8 +145,7 @@ pub struct Counts {
 pub struct Share {
     /// Shards that the worker holds, including those that it has to release.
     pub held: usize,
-    /// Shards that the worker holds but must release, because they are moving to another worker or
-    /// have been deleted.
+    /// Shards that the worker holds, but that are moving to another worker or have been deleted.
     pub revoking: usize,
     /// Number of shards that will move to this worker once their current holders release them.
     pub incoming: usize,
@@ -126,7 +162,7 @@ pub enum RebalanceReason {
     /// Something that affects shard placement has changed, such as the shards, the workers or the
     /// workers' weights.
     PlanInputChanged,
-    /// A worker died and left unassigned shards.
+    /// Shards have no holder, because a worker has died or failed.
     WorkerLost,
 }
 
@@ -136,7 +172,9 @@ pub struct ShardTable {
     seed: u64,
     copies: u8,
     epoch: Revision,
+    settings: Settings,
     workers: OrdMap<InstanceId, Worker>,
+    failing_workers: OrdMap<InstanceId, WorkerFailure>,
     /// The records of the shards, sorted by the hash of the shard id. A rebalance assigns shards in
     /// this order.
     shards: OrdMap<PlanKey, Shard>,
@@ -154,6 +192,9 @@ pub struct ShardTable {
     /// The reason why a rebalance is needed, if one is. This field is local to the node and is not
     /// replicated.
     rebalance_due: Option<RebalanceReason>,
+    /// See [`Self::set_time`].
+    time_ms: Option<u64>,
+    wall_ms: u64,
 }
 
 /// Compares the replicated state only.
@@ -163,6 +204,8 @@ impl PartialEq for ShardTable {
             && self.copies == other.copies
             && self.epoch == other.epoch
             && self.workers == other.workers
+            && self.settings == other.settings
+            && self.failing_workers == other.failing_workers
             && self.shards == other.shards
     }
 }
@@ -190,6 +233,8 @@ pub enum InconsistentTable {
     Suspects,
     #[error("a shard is being handed over to a suspect worker")]
     HandoverToSuspect,
+    #[error("a failure is recorded for an unknown worker")]
+    UnknownFailingWorker,
     #[error("the changes from the last log entry were not finalized")]
     UnfinishedEntry,
 }
@@ -203,7 +248,9 @@ impl ShardTable {
             seed,
             copies,
             epoch: Revision(0),
+            settings: Settings::default(),
             workers: OrdMap::new(),
+            failing_workers: OrdMap::new(),
             shards: OrdMap::new(),
             index: Index::default(),
             available: 0,
@@ -211,10 +258,20 @@ impl ShardTable {
             suspects: OrdSet::new(),
             journal: Vec::new(),
             rebalance_due: None,
+            time_ms: None,
+            wall_ms: 0,
         }
     }
 
     // Operations on the table. A log entry may apply several of them, and must then call `finish`.
+
+    /// Sets the time of the following operations: the cluster time, and the milliseconds since
+    /// 1970. A table without a time behaves as in the first cluster version: it records no moves,
+    /// crashes or failures.
+    pub fn set_time(&mut self, cluster_ms: u64, wall_ms: u64) {
+        self.time_ms = Some(cluster_ms);
+        self.wall_ms = wall_ms;
+    }
 
     /// Adds a worker or updates its properties.
     ///
@@ -228,7 +285,10 @@ impl ShardTable {
             return;
         }
         let was_available = before.is_some_and(|before| before.available);
-        if available && !was_available && self.available > 0 {
+        if available && !was_available && self.index.reserved > 0 {
+            // Its shards may be waiting for it.
+            self.note(RebalanceReason::WorkerLost);
+        } else if available && !was_available && self.available > 0 {
             self.note(RebalanceReason::WorkerJoined);
         } else if available || self.is_in_plan(id, was_available) {
             self.note(RebalanceReason::PlanInputChanged);
@@ -250,48 +310,89 @@ impl ShardTable {
     /// Removes a worker that died or left, and cancels planned handovers to it. Each shard that it
     /// held goes to the worker that was planned to take over (`next`), or becomes unassigned if
     /// there is none.
-    pub fn remove_worker(&mut self, at: Revision, id: &InstanceId) {
+    pub fn remove_worker(&mut self, at: Revision, id: &InstanceId, departure: Departure) {
+        let cause = match departure {
+            Departure::Left => Cause::WorkerLeft,
+            Departure::Crashed { silent_ms } => {
+                self.count_crash(id, silent_ms);
+                Cause::WorkerCrashed
+            }
+        };
         let Some(worker) = self.workers.remove(id) else { return };
         if worker.available {
             self.available -= 1;
         }
         self.suspects.remove(id);
+        self.failing_workers.remove(id);
         if self.is_in_plan(id, worker.available) {
             self.note(RebalanceReason::PlanInputChanged);
         }
         self.cancel_handovers(id);
         for key in self.index.held_by(id).cloned().collect::<Vec<_>>() {
-            if self.free(at, &key) == Freed::Unassigned {
+            if self.free(at, &key, cause) == Freed::Unassigned {
+                self.reserve(&key);
                 self.note(RebalanceReason::WorkerLost);
             }
         }
     }
 
-    /// Adds a shard. If the shard was deleted but a worker still holds it, the deletion is undone.
-    pub fn add(&mut self, id: &ShardId) {
-        let key = self.plan_key(id);
-        match self.shards.get(&key) {
-            None => self.put(key, Some(Shard::default())),
-            Some(shard) if shard.deleted => self.change(&key, |shard| shard.deleted = false),
-            Some(_) => return,
+    /// Lets a shard wait for the holder that it has just lost, if the set has a rebalance delay. A
+    /// shard that may be the cause of the loss has to go elsewhere.
+    fn reserve(&mut self, key: &PlanKey) {
+        if self.settings.rebalance_delay_ms.is_none() {
+            return;
         }
-        self.note(RebalanceReason::PlanInputChanged);
+        self.change(key, |shard| {
+            let is_suspected = shard.crashes() > 1;
+            shard.last_move.iter_mut().for_each(|last| last.is_reserved = !is_suspected);
+        });
+    }
+
+    /// Adds a shard, or updates its traits. If the shard was deleted but a worker still holds it,
+    /// the deletion is undone.
+    pub fn add(&mut self, id: &ShardId, traits: Traits) {
+        let key = self.plan_key(id);
+        let touched = self.journal.len();
+        let is_reported = self.settings.cost == CostSource::Reported;
+        let describe = |shard: &mut Shard| {
+            shard.cost = if is_reported { shard.cost } else { traits.weight };
+            shard.zone = traits.zone;
+            if std::mem::take(&mut shard.deleted) {
+                cancel_handover(shard);
+            }
+        };
+        if self.shards.contains_key(&key) {
+            self.change(&key, describe);
+        } else {
+            let mut shard = Shard::default();
+            describe(&mut shard);
+            self.put(key, Some(shard));
+        }
+        if self.journal.len() > touched {
+            self.note(RebalanceReason::PlanInputChanged);
+        }
     }
 
     /// Deletes a shard. While a worker still holds it, its record is retained and marked as
     /// deleted.
     pub fn delete(&mut self, id: &ShardId) {
         let key = self.plan_key(id);
+        let time_ms = self.time_ms;
         match self.shards.get(&key) {
             None => return,
             Some(shard) if shard.deleted => return,
             Some(shard) if shard.holder.is_none() => self.put(key, None),
-            Some(_) => self.change(&key, |shard| {
-                shard.deleted = true;
-                shard.next = None;
-            }),
+            Some(_) => self.change(&key, |shard| handover::delete(shard, time_ms)),
         }
         self.note(RebalanceReason::PlanInputChanged);
+    }
+
+    /// Sets the cost of a shard, if the workers of the set report costs.
+    pub fn set_cost(&mut self, id: &ShardId, cost: Cost) {
+        if self.settings.cost == CostSource::Reported {
+            self.change(&self.plan_key(id), |shard| shard.cost = Some(cost));
+            self.note(RebalanceReason::PlanInputChanged);
+        }
     }
 
     /// Records an address change for the instance that the shard `id` represents. If a worker holds
@@ -303,31 +404,10 @@ impl ShardTable {
         }
     }
 
-    /// Releases a shard on behalf of its holder `worker`, or on behalf of an operator if `worker`
-    /// is `None`. Fails if the fencing token is outdated or `worker` is not the holder. The error
-    /// contains the shard's current record, or a default record if the shard is unknown.
-    pub fn release(
-        &mut self,
-        at: Revision,
-        worker: Option<&InstanceId>,
-        shard: &ShardId,
-        fencing_token: Revision,
-    ) -> Result<(), Shard> {
-        let key = self.plan_key(shard);
-        let Some(record) = self.shards.get(&key) else { return Err(Shard::default()) };
-        let is_holder = |holder| worker.is_none_or(|worker| worker == holder);
-        if record.fencing_token != fencing_token || !record.holder.as_ref().is_some_and(is_holder) {
-            return Err(record.clone());
-        }
-        if self.free(at, &key) == Freed::Unassigned {
-            self.note(RebalanceReason::PlanInputChanged);
-        }
-        Ok(())
-    }
-
     /// Computes a balanced assignment (the plan) and applies it. Assigns unassigned shards, starts
     /// handovers for shards that should move, and cancels handovers that are no longer needed.
-    /// Returns whether any shard record changed.
+    /// Before that, ends what has timed out ([`Self::next_due_ms`]). Returns whether any shard
+    /// record changed.
     ///
     /// `elsewhere` shows how far each worker is above or below its exact share in other shard sets
     /// (see [`Surplus`]).
@@ -336,13 +416,16 @@ impl ShardTable {
     /// of shards.
     pub fn rebalance(&mut self, at: Revision, elsewhere: &Surplus) -> bool {
         let touched = self.journal.len();
+        self.fire_timers(at);
         if self.available == 0 {
             // No worker can take shards, so cancel all handovers: each shard stays with its holder.
             let workers: Vec<_> = self.workers.keys().cloned().collect();
             workers.iter().for_each(|worker| self.cancel_handovers(worker));
         } else {
-            for (key, target) in self.replanned(elsewhere).placed {
-                self.assign(at, &key, target);
+            for Placement { key, target, cause } in self.replanned(elsewhere).placed {
+                let Some(shard) = self.shards.get(&key) else { continue };
+                let cause = cause.unwrap_or_else(|| self.cause_of_move(shard));
+                self.assign(at, &key, target, cause);
             }
         }
         self.rebalance_due = None;
@@ -356,6 +439,25 @@ impl ShardTable {
             self.copies = copies;
             self.note(RebalanceReason::PlanInputChanged);
         }
+    }
+
+    /// Changes the settings. If the source of the costs changes, all costs are forgotten, and the
+    /// caller must [`add`](Self::add) the shards again with their new traits.
+    pub fn set_settings(&mut self, settings: Settings) {
+        let before = std::mem::replace(&mut self.settings, settings);
+        if before == settings {
+            return;
+        }
+        // The timers in the index depend on the settings.
+        let due =
+            self.shards.iter().filter_map(|(key, it)| Some((it.due_ms(&settings)?, key.clone())));
+        self.index.due = due.collect();
+        if before.cost != settings.cost {
+            for key in Vec::from_iter(self.shards.keys().cloned()) {
+                self.change(&key, |shard| shard.cost = None);
+            }
+        }
+        self.note(RebalanceReason::PlanInputChanged);
     }
 
     /// Returns the net changes that the current log entry made to the shards, sorted by shard id.
@@ -395,10 +497,10 @@ impl ShardTable {
         let key = self.plan_key(&id);
         let before = self.shards.remove(&key);
         match &before {
-            Some(before) => self.index.remove(&key, before),
+            Some(before) => self.index.remove(&key, before, &self.settings),
             None => self.id_bytes += id.as_str().len(),
         }
-        self.index.insert(&key, &shard);
+        self.index.insert(&key, &shard, &self.settings);
         self.shards.insert(key, shard);
         // Snapshots do not store whether a rebalance was due, so assume that one is.
         self.note(RebalanceReason::PlanInputChanged);
@@ -411,6 +513,11 @@ impl ShardTable {
         self.note(RebalanceReason::PlanInputChanged);
     }
 
+    /// Restores the failures of workers from a snapshot.
+    pub fn set_failing_workers(&mut self, failing_workers: OrdMap<InstanceId, WorkerFailure>) {
+        self.failing_workers = failing_workers;
+    }
+
     // Read-only methods.
 
     pub fn seed(&self) -> u64 {
@@ -419,6 +526,10 @@ impl ShardTable {
 
     pub fn copies(&self) -> u8 {
         self.copies
+    }
+
+    pub fn settings(&self) -> &Settings {
+        &self.settings
     }
 
     /// The log index of the last entry that changed a shard's record, 0 if none did.
@@ -460,6 +571,43 @@ impl ShardTable {
         self.index.deleted.iter()
     }
 
+    /// Returns the quarantined shards.
+    pub fn quarantined(&self) -> impl ExactSizeIterator<Item = &ShardId> {
+        self.index.quarantined.iter().map(|key| &key.id)
+    }
+
+    /// Returns the shards that were in several crashes of workers, but are not quarantined.
+    pub fn crashing(&self) -> impl ExactSizeIterator<Item = &ShardId> {
+        self.index.crashing.iter().map(|key| &key.id)
+    }
+
+    /// Returns the shards that wait for another attempt after their workers have failed.
+    pub fn failed(&self) -> impl ExactSizeIterator<Item = &ShardId> {
+        self.index.failed.iter().map(|key| &key.id)
+    }
+
+    /// Returns the revoked shards that their holders have not released in time.
+    pub fn overdue(&self) -> impl ExactSizeIterator<Item = &ShardId> {
+        self.index.overdue.iter().map(|key| &key.id)
+    }
+
+    /// Returns the workers that get no shards for now, or one on trial, with their last failures.
+    pub fn failing_workers(&self) -> &OrdMap<InstanceId, WorkerFailure> {
+        &self.failing_workers
+    }
+
+    /// Returns the approximate memory that the records of crashes and failures take, in bytes.
+    pub fn trouble_bytes(&self) -> usize {
+        self.index.trouble_bytes
+    }
+
+    /// Returns the cluster time at which a timeout, backoff or delay ends. The leader has to
+    /// propose a rebalance then.
+    pub fn next_due_ms(&self) -> Option<u64> {
+        let of_shards = self.index.due.get_min().map(|(due_ms, _)| *due_ms);
+        self.failing_workers.values().map(|failure| failure.until_ms).chain(of_shards).min()
+    }
+
     pub fn worker(&self, id: &InstanceId) -> Option<&Worker> {
         self.workers.get(id)
     }
@@ -476,26 +624,86 @@ impl ShardTable {
         held
     }
 
+    /// The shards that a worker has to prepare or start while others still hold them, sorted by id.
+    pub fn incoming_of(&self, worker: &InstanceId) -> Vec<&ShardId> {
+        let keys = self.index.worker_shards(worker).into_iter().flat_map(|own| &own.incoming);
+        let is_told =
+            |key: &&PlanKey| self.shards.get(*key).is_some_and(|it| it.incoming().is_some());
+        let mut incoming: Vec<_> = keys.filter(is_told).map(|key| &key.id).collect();
+        incoming.sort_unstable();
+        incoming
+    }
+
     pub fn counts(&self) -> Counts {
         let deleted = self.index.deleted.len();
         let unassigned = self.index.unassigned.len();
         let shards = self.shards.len() - deleted;
+        let suspect: usize = self.shards_of_suspects().map(index::WorkerShards::load).sum();
+        let over_limit = self.settings.max_per_worker.map_or(0, |limit| {
+            let capacity = self.available.saturating_mul(limit as usize);
+            (shards - suspect - self.index.withheld).saturating_sub(capacity)
+        });
         Counts {
             shards,
             assigned: shards - unassigned,
             pending: self.index.pending,
             unassigned,
-            suspect: self.shards_of_suspects().map(index::WorkerShards::load).sum(),
+            suspect,
             deleted,
+            quarantined: self.index.quarantined.len(),
+            failed: self.index.failed.len(),
+            reserved: self.index.reserved,
+            overdue: self.index.overdue.len(),
+            over_limit,
             workers: self.workers.len(),
             available_workers: self.available,
             suspect_workers: self.suspects.len(),
+            failing_workers: self.failing_workers.len(),
         }
+    }
+
+    /// Returns the number of unassigned shards that a plan would assign to a worker with room.
+    pub fn assignable(&self) -> usize {
+        self.index.unassigned.len() - self.index.withheld
     }
 
     /// The number of shards that a worker will have once pending handovers are done.
     pub fn load(&self, worker: &InstanceId) -> usize {
         self.index.worker_shards(worker).map_or(0, index::WorkerShards::planned)
+    }
+
+    /// Returns the cost, in thousandths, with which a shard counts while its own is not known. This
+    /// is the mean of the known costs, or 1 if there are none.
+    pub fn default_cost(&self) -> u64 {
+        let costs = self.index.costs;
+        let known = (self.shards.len() - self.index.deleted.len()) as u64 - costs.unknown;
+        costs.known.checked_div(known).unwrap_or(Cost::UNIT)
+    }
+
+    /// Returns the sum of the costs of all shards, in thousandths.
+    pub fn total_load(&self) -> u64 {
+        self.index.costs.sum(self.default_cost())
+    }
+
+    /// Returns the sum of the costs, in thousandths, of the shards that a worker will have once
+    /// pending handovers are done.
+    pub fn planned_load(&self, worker: &InstanceId) -> u64 {
+        let default_cost = self.default_cost();
+        let zones =
+            self.index.worker_shards(worker).into_iter().flat_map(|own| own.planned.values());
+        zones.map(|costs| costs.sum(default_cost)).sum()
+    }
+
+    /// Returns the planned load of the busiest available worker, divided by its share of their
+    /// total load. 1 is perfectly even. Returns `None` if they have no load.
+    pub fn peak_to_mean(&self) -> Option<f64> {
+        let loads = self.available_workers().map(|(id, it)| (self.planned_load(id), weight(it)));
+        let loads = Vec::from_iter(loads);
+        let total: u64 = loads.iter().map(|(load, _)| load).sum();
+        let weights: u64 = loads.iter().map(|(_, weight)| weight).sum();
+        let peak =
+            loads.iter().map(|(load, weight)| *load as f64 / *weight as f64).reduce(f64::max);
+        Some(peak.filter(|_| total > 0)? * weights as f64 / total as f64)
     }
 
     /// Returns how many shards a worker has in each state. All counts are 0 for an unknown worker.
@@ -514,9 +722,14 @@ impl ShardTable {
     ///
     /// While a shard is being moved, it is counted for the worker that still holds it. The fair
     /// shares exclude the shards of suspect workers, which have expired but are not evicted yet.
+    ///
+    /// Returns 0 for a set that does not [balance counts](Settings::balances_counts).
     pub fn imbalance(&self) -> usize {
+        if !self.settings.balances_counts() {
+            return 0;
+        }
         let staying: usize = self.shards_of_suspects().map(|shards| shards.retained.len()).sum();
-        let shards = (self.counts().shards - staying) as u64;
+        let shards = (self.counts().shards - staying - self.index.withheld) as u64;
         let weights: u64 = self.available_workers().map(|(_, worker)| weight(worker)).sum();
         let distance = |(id, worker): (&InstanceId, &Worker)| {
             let load = self.index.worker_shards(id).map_or(0, index::WorkerShards::load) as u64;
@@ -557,7 +770,7 @@ impl ShardTable {
     pub fn verify(&self) -> Result<(), InconsistentTable> {
         let mut index = Index::default();
         for (key, shard) in &self.shards {
-            index.insert(key, shard);
+            index.insert(key, shard, &self.settings);
             self.verify_record(key, shard)
                 .map_err(|why| InconsistentTable::Record { shard: key.id.clone(), why })?;
         }
@@ -576,6 +789,9 @@ impl ShardTable {
         }
         if self.shards_of_suspects().any(|shards| !shards.incoming.is_empty()) {
             return Err(InconsistentTable::HandoverToSuspect);
+        }
+        if self.failing_workers.keys().any(|id| !self.workers.contains_key(id)) {
+            return Err(InconsistentTable::UnknownFailingWorker);
         }
         if !self.journal.is_empty() {
             return Err(InconsistentTable::UnfinishedEntry);
@@ -602,10 +818,67 @@ impl ShardTable {
         if shard.next.is_some() && shard.next == shard.holder {
             return Err("has a pending handover to the worker that already holds it");
         }
+        if shard.handover.is_some() && shard.next.is_none() && !shard.is_revoking() {
+            return Err("waits for its next worker, but has none");
+        }
+        if shard.holder.is_none() && (shard.handover.is_some() || shard.is_pinned) {
+            return Err("is revoked or pinned, but no worker holds it");
+        }
+        if shard.holder.is_some() && shard.reserved_for().is_some() {
+            return Err("waits for its previous holder although a worker holds it");
+        }
+        if shard.incoming().is_some_and(|(_, next)| next.fencing_token <= shard.fencing_token) {
+            return Err("has a next worker whose fencing token is not above the holder's");
+        }
         Ok(())
     }
 
     // Private helper methods.
+
+    fn now_ms(&self) -> u64 {
+        self.time_ms.unwrap_or(0)
+    }
+
+    /// Returns the number of further shards that the limit allows a worker. It counts the shards
+    /// that the worker has yet to release.
+    fn room(&self, worker: &InstanceId) -> usize {
+        let Share { held, incoming, .. } = self.share(worker);
+        let limit = self.settings.max_per_worker.unwrap_or(u32::MAX);
+        (limit as usize).saturating_sub(held + incoming)
+    }
+
+    /// Ends the timeouts, backoffs and delays that are over.
+    fn fire_timers(&mut self, at: Revision) {
+        let Some(now_ms) = self.time_ms else { return };
+        let is_due = |due_ms: Option<u64>| due_ms.is_some_and(|due_ms| due_ms <= now_ms);
+        let settings = self.settings;
+        let due = self.index.due.iter().take_while(|(due_ms, _)| *due_ms <= now_ms);
+        for key in Vec::from_iter(due.map(|(_, key)| key.clone())) {
+            self.change(&key, |shard| {
+                if is_due(shard.reserved_until_ms(&settings)) {
+                    shard.last_move.iter_mut().for_each(|last| last.is_reserved = false);
+                }
+                match (is_due(shard.trouble_due_ms()), shard.backoff()) {
+                    (true, Some(_)) => shard.change_trouble(|trouble| trouble.backoff = None),
+                    (true, None) => shard.trouble = None,
+                    (false, _) => {}
+                }
+            });
+            if self.shards.get(&key).is_some_and(|shard| is_due(shard.handover_due_ms(&settings))) {
+                self.time_out_handover(at, &key);
+            }
+        }
+        self.advance_failing_workers(now_ms);
+    }
+
+    /// Returns the reason for a move that only the state of the shard and of its holder explains.
+    fn cause_of_move(&self, shard: &Shard) -> Cause {
+        match shard.holder.as_ref().and_then(|holder| self.worker(holder)) {
+            None => shard.last_move.as_ref().map_or(Cause::New, |last| last.cause),
+            Some(holder) if holder.available => Cause::Balance,
+            Some(_) => Cause::WorkerUnavailable,
+        }
+    }
 
     fn plan_key(&self, id: &ShardId) -> PlanKey {
         PlanKey::new(self.seed, id)
@@ -632,6 +905,13 @@ impl ShardTable {
     /// Computes a balanced assignment without applying it, and returns the shards that get a new
     /// worker.
     fn replanned(&self, elsewhere: &Surplus) -> Replanned {
+        let is_uniform = self.settings.balances_counts()
+            && self.settings.max_per_worker.is_none()
+            && self.index.special == 0
+            && self.failing_workers.is_empty();
+        if !is_uniform && self.available > 0 {
+            return balance::replan(self, &self.unplaced());
+        }
         let candidates: Vec<Candidate<'_>> = self
             .available_workers()
             .map(|(id, worker)| {
@@ -662,46 +942,6 @@ impl ShardTable {
             .collect()
     }
 
-    /// Assigns a shard to the `target` worker. If another worker holds the shard, starts a handover
-    /// instead.
-    fn assign(&mut self, at: Revision, key: &PlanKey, target: InstanceId) {
-        self.change(key, |shard| {
-            if shard.holder.is_none() {
-                shard.holder = Some(target);
-                shard.fencing_token = at;
-                shard.next = None;
-            } else if shard.holder.as_ref() == Some(&target) {
-                shard.next = None;
-            } else {
-                shard.next = Some(target);
-            }
-        });
-    }
-
-    /// Cancels the handovers to a worker.
-    fn cancel_handovers(&mut self, worker: &InstanceId) {
-        let incoming = self.index.worker_shards(worker).map(|shards| shards.incoming.clone());
-        for key in incoming.into_iter().flatten() {
-            self.change(&key, |shard| shard.next = None);
-        }
-    }
-
-    fn free(&mut self, at: Revision, key: &PlanKey) -> Freed {
-        let Some(shard) = self.shards.get(key) else { return Freed::Removed };
-        if shard.deleted {
-            self.put(key.clone(), None);
-            return Freed::Removed;
-        }
-        let Some(next) = shard.next.clone() else {
-            self.change(key, |shard| shard.holder = None);
-            return Freed::Unassigned;
-        };
-        self.change(key, |shard| {
-            *shard = Shard { holder: Some(next), fencing_token: at, next: None, deleted: false };
-        });
-        Freed::HandedOver
-    }
-
     /// Changes a shard's record in place.
     fn change(&mut self, key: &PlanKey, change: impl FnOnce(&mut Shard)) {
         let Some(shard) = self.shards.get_mut(key) else { return };
@@ -710,15 +950,15 @@ impl ShardTable {
         if *shard == before {
             return;
         }
-        self.index.remove(key, &before);
-        self.index.insert(key, shard);
+        self.index.remove(key, &before, &self.settings);
+        self.index.insert(key, shard, &self.settings);
         self.journal.push((key.clone(), Some(before)));
     }
 
     /// Inserts or replaces a shard's record, or removes it if `now` is `None`.
     fn put(&mut self, key: PlanKey, now: Option<Shard>) {
         if let Some(now) = &now {
-            self.index.insert(&key, now);
+            self.index.insert(&key, now, &self.settings);
             self.id_bytes += key.id.as_str().len();
         }
         let before = match now {
@@ -726,19 +966,11 @@ impl ShardTable {
             None => self.shards.remove(&key),
         };
         if let Some(before) = &before {
-            self.index.remove(&key, before);
+            self.index.remove(&key, before, &self.settings);
             self.id_bytes -= key.id.as_str().len();
         }
         self.journal.push((key, before));
     }
-}
-
-/// The state of a shard after its holder lost it.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Freed {
-    HandedOver,
-    Unassigned,
-    Removed,
 }
 
 fn weight(worker: &Worker) -> u64 {

@@ -7,3 +7,4 @@ pub mod limits;
 pub mod names;
 pub mod quota;
 pub mod ring;
+pub mod shard;

@@ -224,6 +224,15 @@ pub const SHARD_SET_APPS_MAX: usize = 1_000;
 /// Maximum number of shards that one request may release. Error if exceeded: `too-large`.
 pub const RELEASES_MAX: usize = 10_000;
 
+/// Maximum cost of one shard. Error if exceeded: `invalid-costs` or `invalid-weights`.
+pub const SHARD_COST_MAX: u32 = 1_000_000;
+
+/// Maximum length of the error with which a worker releases a shard. A longer one is truncated.
+pub const SHARD_ERROR_BYTES_MAX: usize = 256;
+
+/// Maximum of a shard set's timeouts and delays. Error if exceeded: `invalid-value`.
+pub const SHARD_DELAY_MS_MAX: u64 = 24 * 60 * 60 * 1_000;
+
 /// Maximum number of steps that one rebalance may spend searching for standbys. A standby is a
 /// worker that is prepared to take over a shard.
 ///

@@ -31,6 +31,14 @@ impl Catalog {
             }
             Command::PutShardSet(c) => (c.set.to_smolstr(), "set this shard set".into()),
             Command::DeleteShardSet(c) => (c.set.to_smolstr(), "deleted this shard set".into()),
+            Command::MoveShards(c) => {
+                let what = match &c.to {
+                    Some(to) => format_smolstr!("moved shards of this set to worker {to}"),
+                    None => "unpinned shards of this set".into(),
+                };
+                (c.set.to_smolstr(), what)
+            }
+            Command::RetryShards(c) => (c.set.to_smolstr(), "retried shards of this set".into()),
             Command::PutOverride(c) if self.instance(&c.key).is_none() => {
                 (c.key.to_smolstr(), "set an override for this absent instance".into())
             }

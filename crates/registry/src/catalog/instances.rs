@@ -287,7 +287,7 @@ impl Catalog {
             self.remove_override(key);
         }
         self.update_ring_member(key);
-        let held = self.remove_from_shard_sets(at, key, &removed.profile);
+        let held = self.remove_from_shard_sets(at, key, &removed.profile, reason);
         let empty = self.apps.get(&key.app).is_some_and(|app| app.instances.is_empty());
         let now = self.clock.cluster_ms;
         self.change_app(&key.app, |record| {

@@ -12,6 +12,7 @@
 
 use std::sync::Arc;
 
+use imbl::OrdMap;
 use roster_probes::sometimes;
 use serde::{Deserialize, Serialize};
 
@@ -229,13 +230,14 @@ impl Restorer {
                 Record::Ring { app, value: Arc::new(ring) }
             }
             Record::ShardSet { set, value } => {
-                let value = ShardSetRecord { revision, epoch: revision, ..value };
+                let failing_workers = OrdMap::new();
+                let value = ShardSetRecord { revision, epoch: revision, failing_workers, ..value };
                 Record::ShardSet { set, value }
             }
             Record::Shard { value, .. } if value.deleted => return None,
             // The shard may have gone to another worker after the backup.
-            Record::Shard { set, shard, .. } => {
-                Record::Shard { set, shard, value: Shard::default() }
+            Record::Shard { set, shard, value: Shard { cost, zone, .. } } => {
+                Record::Shard { set, shard, value: Shard { cost, zone, ..Shard::default() } }
             }
             Record::LockRequest { value, .. } => {
                 let ttl_ms = self.sessions[self.position(value.by.session)?].1.ttl_ms();

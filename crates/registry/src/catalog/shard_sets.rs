@@ -9,20 +9,26 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use imbl::OrdMap;
 use roster_probes::sometimes;
+use smol_str::SmolStr;
 
 use super::apps::check;
+use super::shard_events::{EventContext, add_moved};
 use super::{ApplyResult, At, Catalog, Instance, Session, ShardSet, ShardSetRecord, State};
 use crate::command::{
-    CoveredApps, DeleteShardSet, Each, Put, PutShardSet, Rebalance, Rebalanced, Rejection, Release,
-    ReleasedBy, ShardSetConfig,
+    CoveredApps, DeleteShardSet, Each, MoveShards, Put, PutShardSet, ReadyShards, Rebalance,
+    Rebalanced, Rejection, Release, ReleasedBy, Retried, RetryShards, SHARD_SETTINGS_SINCE,
+    SetCosts, ShardSetConfig,
 };
 use crate::events::{Address, Event, Reason, ShardHolder};
 use crate::instance_profile::PackedProfile;
 use crate::limits::SHARD_SETS_MAX;
-use crate::names::{AppName, InstanceId, InstanceKey, Revision, ShardId, ShardSetName};
+use crate::names::{AppName, InstanceId, InstanceKey, ShardId, ShardSetName};
 use crate::shards::scaling;
-use crate::shards::{Changed, Shard, ShardTable, Surplus, Worker};
+use crate::shards::{
+    Changed, Cost, CostSource, Departure, MoveError, Shard, ShardTable, Surplus, Traits, Worker,
+};
 
 /// Seed for hashing shard and worker ids. All shard sets use the same seed.
 const SEED: u64 = 0;
@@ -50,6 +56,7 @@ impl Catalog {
                 scaling: None,
                 without_workers_since_ms: None,
                 token: self.touched.author.clone(),
+                failing_workers: OrdMap::new(),
             };
             let table = self.new_shard_table(&record);
             self.insert_shard_set(c.set.clone(), record, table);
@@ -79,17 +86,12 @@ impl Catalog {
         let Some(deleted) = self.remove_shard_set(&c.set) else {
             return Ok(());
         };
+        let app = &deleted.record.config.workers;
+        let context =
+            EventContext { set: &c.set, app_before: app, app, why: &|_| Reason::Operator };
         for (shard, value) in deleted.table.shards() {
-            if let Some(worker) = &value.holder {
-                events.push(Event::AssignmentEnded {
-                    set: c.set.clone(),
-                    app: deleted.record.config.workers.clone(),
-                    worker: worker.clone(),
-                    shard: shard.clone(),
-                    fencing_token: value.fencing_token,
-                    reason: Reason::Operator,
-                });
-            }
+            let change = Changed { shard: shard.clone(), before: Some(value.clone()), now: None };
+            context.emit(&change, None, false, events);
         }
         Ok(())
     }
@@ -103,15 +105,75 @@ impl Catalog {
         };
         self.update_shard_table(&c.set, |table| {
             for (shard, fencing_token) in &c.shards {
-                let released = table.release(at.revision, worker, shard, *fencing_token);
+                let error = c.errors.get(shard).map(SmolStr::as_str);
+                let released = table.release(at.revision, worker, shard, *fencing_token, error);
                 sometimes!(released.is_err(), "a shard was released with an outdated token");
-                each.push(released.map_err(|current| Rejection::StaleToken {
-                    current: current.fencing_token,
-                    holder: current.holder,
-                }));
+                each.push(released.map_err(|current| stale_token(*current)));
             }
         });
         Ok(each)
+    }
+
+    pub(super) fn ready_shards(&mut self, c: &ReadyShards) -> ApplyResult<Each<()>> {
+        self.known_shard_set(&c.set)?;
+        let mut each = Vec::with_capacity(c.shards.len());
+        self.update_shard_table(&c.set, |table| {
+            for (shard, fencing_token) in &c.shards {
+                let ready = table.ready(&c.worker, shard, *fencing_token, c.delay_ms);
+                each.push(ready.map_err(|current| stale_token(*current)));
+            }
+        });
+        Ok(each)
+    }
+
+    pub(super) fn move_shards(&mut self, at: At, c: &MoveShards) -> ApplyResult<()> {
+        let table = self.table_with(&c.set, &c.shards)?;
+        let Some(worker) = &c.to else {
+            self.update_shard_table(&c.set, |table| c.shards.iter().for_each(|it| table.unpin(it)));
+            return Ok(());
+        };
+        if let Some(left_ms) = self.grace_left_ms() {
+            return Err(Rejection::ShardsInGracePeriod { left_ms });
+        }
+        table.check_pins(c.shards.iter(), worker).map_err(|why| match why {
+            MoveError::Unavailable => Rejection::WorkerUnavailable { worker: worker.clone() },
+            MoveError::Full { limit } => Rejection::WorkerFull { worker: worker.clone(), limit },
+        })?;
+        self.update_shard_table(&c.set, |table| {
+            c.shards.iter().for_each(|shard| table.pin(at.revision, shard, worker));
+        });
+        Ok(())
+    }
+
+    pub(super) fn retry_shards(&mut self, c: &RetryShards) -> ApplyResult<Retried> {
+        self.table_with(&c.set, c.shards.iter().flatten())?;
+        let mut retried = 0;
+        self.update_shard_table(&c.set, |table| {
+            retried = match &c.shards {
+                Some(shards) => shards.iter().filter(|shard| table.retry(shard)).count(),
+                None => table.retry_all(),
+            };
+        });
+        Ok(retried as u64)
+    }
+
+    pub(super) fn set_costs(&mut self, c: &SetCosts) {
+        self.update_shard_table(&c.set, |table| {
+            c.costs.iter().for_each(|(shard, cost)| table.set_cost(shard, *cost));
+        });
+    }
+
+    /// Returns the table of a set, after checking that it has all of `shards`.
+    fn table_with<'a>(
+        &self,
+        set: &ShardSetName,
+        shards: impl IntoIterator<Item = &'a ShardId>,
+    ) -> ApplyResult<&ShardTable> {
+        let table = &self.known_shard_set(set)?.table;
+        match shards.into_iter().find(|id| table.shard(id).is_none_or(|shard| shard.deleted)) {
+            Some(shard) => Err(Rejection::UnknownShard { set: set.clone(), shard: shard.clone() }),
+            None => Ok(table),
+        }
     }
 
     pub(super) fn rebalance(&mut self, at: At, c: &Rebalance) -> Rebalanced {
@@ -150,15 +212,36 @@ impl Catalog {
     /// worker.
     pub(super) fn add_to_shard_sets(&mut self, key: &InstanceKey, profile: &PackedProfile) {
         for set in self.sets_that(|config| config.covers(&key.app) && config.selects(profile)) {
-            self.update_shard_table(&set, |table| table.add(&ShardId::from(key)));
+            self.add_instance_shard(&set, &ShardId::from(key), profile);
         }
         self.update_in_shard_sets(key);
+    }
+
+    /// Adds the shard of an instance to a set, or updates its weight and zone.
+    fn add_instance_shard(&mut self, set: &ShardSetName, shard: &ShardId, profile: &PackedProfile) {
+        let Some(existing) = self.shard_sets.get(set) else { return };
+        let traits = instance_traits(&existing.record.config, profile);
+        self.update_shard_table(set, |table| table.add(shard, traits));
+    }
+
+    /// Returns the weight and the zone that a shard has in a set with the given configuration.
+    pub(super) fn traits_of(&self, config: &ShardSetConfig, shard: &ShardId) -> Traits {
+        if config.settings.balances_counts() {
+            return Traits::default();
+        }
+        if let Some(instance) = shard.key().and_then(|key| self.instance(&key)) {
+            return instance_traits(config, &instance.profile);
+        }
+        let weight = config.weights.get(shard).copied().unwrap_or(Cost::saturating(Cost::UNIT));
+        let weight = (config.settings.cost == CostSource::Weight).then_some(weight);
+        Traits { weight, zone: SmolStr::default() }
     }
 
     /// Updates the shard sets after an instance's profile (address, metadata and so on) has
     /// changed. This affects sets that have one shard for each instance that matches their
     /// selector. If the metadata changed, the instance may start or stop matching, so its shard is
-    /// added or removed. If the address changed, the worker that holds the shard is notified.
+    /// added or removed. If the address changed, the worker that holds the shard is notified. A new
+    /// weight or zone may move the shard.
     pub(super) fn change_shard(
         &mut self,
         key: &InstanceKey,
@@ -166,21 +249,22 @@ impl Catalog {
         now: &PackedProfile,
     ) {
         let has_moved = (before.ip(), before.port()) != (now.ip(), now.port());
-        let differs =
-            |config: &ShardSetConfig| has_moved || config.selects(before) != config.selects(now);
+        let differs = |config: &ShardSetConfig| {
+            has_moved
+                || config.selects(before) != config.selects(now)
+                || instance_traits(config, before) != instance_traits(config, now)
+        };
         let sets = self.sets_that(|config| config.covers(&key.app) && differs(config));
         for set in sets {
             let shard = ShardId::from(key);
             let is_selected = |set: &Arc<ShardSet>| set.record.config.selects(now);
             let is_selected = self.shard_sets.get(&set).is_some_and(is_selected);
-            self.update_shard_table(&set, |table| {
-                if is_selected {
-                    table.add(&shard);
-                    table.readdress(&shard);
-                } else {
-                    table.delete(&shard);
-                }
-            });
+            if is_selected {
+                self.add_instance_shard(&set, &shard, now);
+                self.update_shard_table(&set, |table| table.readdress(&shard));
+            } else {
+                self.update_shard_table(&set, |table| table.delete(&shard));
+            }
             self.remember_address(key, before);
         }
     }
@@ -222,6 +306,7 @@ impl Catalog {
         at: At,
         key: &InstanceKey,
         profile: &PackedProfile,
+        reason: &Reason,
     ) -> Vec<ShardHolder> {
         let shard = ShardId::from(key);
         let mut held = Vec::new();
@@ -234,8 +319,15 @@ impl Catalog {
             });
             self.update_shard_table(&set, |table| table.delete(&shard));
         }
+        let departure = match reason {
+            Reason::Expired { silent_ms } => Departure::Crashed { silent_ms: *silent_ms },
+            Reason::Replaced { .. } => Departure::Crashed { silent_ms: 0 },
+            _ => Departure::Left,
+        };
         for set in self.sets_that(|config| config.workers == key.app) {
-            self.update_shard_table(&set, |table| table.remove_worker(at.revision, &key.id));
+            self.update_shard_table(&set, |table| {
+                table.remove_worker(at.revision, &key.id, departure)
+            });
             self.touched.ended.insert((set, key.id.clone()));
         }
         held
@@ -244,10 +336,11 @@ impl Catalog {
     /// Called at the end of a log entry to process the shard sets that the entry changed. Compares
     /// each changed shard with its previous state, and emits events for the differences. Also
     /// updates each set's epoch, which is the revision at which its assignments last changed.
+    /// `release_reason` is the reason why a worker that stays in its set has lost a shard.
     pub(super) fn finish_shard_set_changes(
         &mut self,
         at: At,
-        by_operator: bool,
+        release_reason: &Reason,
         events: &mut Vec<Event>,
     ) {
         let ended = std::mem::take(&mut self.touched.ended);
@@ -260,36 +353,42 @@ impl Catalog {
             add_moved(&mut changes, &moved, &set.table);
             let epoch = set.table.epoch();
             let counts = set.table.counts();
-            let has_no_workers =
-                counts.suspect > 0 || (counts.unassigned > 0 && counts.available_workers == 0);
+            let has_no_workers = counts.suspect > 0
+                || counts.over_limit > 0
+                || (set.table.assignable() > 0 && counts.available_workers == 0);
+            let failing_workers = set.table.failing_workers().clone();
             let workers = set.record.config.workers.clone();
             for Changed { shard, before, now } in &changes {
                 self.rehash_shard(&name, shard, before.as_ref(), now.as_ref());
             }
-            let by_operator = by_operator || previous_workers.contains_key(&name);
+            let app_before = previous_workers.get(&name);
             sometimes!(counts.suspect > 0, "the holder of a shard was suspect");
             sometimes!(counts.pending > 0, "a shard waited for its holder's release");
             let why = |worker: &InstanceId| {
                 if ended.contains(&(name.clone(), worker.clone())) {
                     Reason::WorkerLeft
-                } else if by_operator {
+                } else if app_before.is_some() {
                     Reason::Operator
                 } else {
-                    Reason::Released
+                    release_reason.clone()
                 }
             };
-            let before = previous_workers.get(&name).unwrap_or(&workers);
-            for change in changes {
-                let address = self.address_of(&change);
-                let has_moved = moved.contains(&change.shard);
-                let apps = (before, &workers);
-                emit_assignment_changes(&name, apps, change, address, has_moved, why, events);
+            let app_before = app_before.unwrap_or(&workers);
+            let context = EventContext { set: &name, app_before, app: &workers, why: &why };
+            for change in &changes {
+                context.emit(
+                    change,
+                    self.address_of(change),
+                    moved.contains(&change.shard),
+                    events,
+                );
             }
             let scaling = self.scaled(&name);
             let now_ms = self.clock.wall_ms;
             self.change_shard_set(&name, |record| {
                 record.epoch = epoch;
                 record.scaling = scaling;
+                record.failing_workers = failing_workers;
                 let since_ms = record.without_workers_since_ms.unwrap_or(now_ms);
                 record.without_workers_since_ms = has_no_workers.then_some(since_ms);
             });
@@ -311,8 +410,8 @@ impl Catalog {
     fn scaled(&self, set: &ShardSetName) -> Option<scaling::ScalingState> {
         let set = self.shard_sets.get(set)?;
         let policy = set.record.config.scaling.as_ref()?;
-        let shards = set.table.counts().shards as u64;
-        Some(scaling::next(policy, set.record.scaling.as_ref(), shards, self.clock.cluster_ms))
+        let demand = policy.demand(&set.table);
+        Some(scaling::next(policy, set.record.scaling.as_ref(), demand, self.clock.cluster_ms))
     }
 
     /// Makes [`Self::finish_shard_set_changes`] process the set at the end of the current log
@@ -321,8 +420,8 @@ impl Catalog {
         self.touched.shard_sets.insert(set.clone());
     }
 
-    /// Applies a changed configuration to the set's shard table: the number of workers per shard
-    /// (`copies`), and the app that provides the workers.
+    /// Applies a changed configuration to the set's shard table: its settings, the number of
+    /// workers per shard (`copies`), and the app that provides the workers.
     fn reconfigure(
         &mut self,
         at: At,
@@ -330,14 +429,19 @@ impl Catalog {
         old: &ShardSetConfig,
         new: &ShardSetConfig,
     ) {
-        self.update_shard_table(set, |table| table.set_copies(new.copies));
+        self.update_shard_table(set, |table| {
+            table.set_copies(new.copies);
+            table.set_settings(new.settings);
+        });
         if old.workers == new.workers {
             return;
         }
         let workers = self.workers_in(&new.workers);
         self.update_shard_table(set, |table| {
             let previous_workers: Vec<_> = table.workers().map(|(id, _)| id.clone()).collect();
-            previous_workers.iter().for_each(|id| table.remove_worker(at.revision, id));
+            previous_workers
+                .iter()
+                .for_each(|id| table.remove_worker(at.revision, id, Departure::Left));
             workers.iter().for_each(|(id, worker)| table.put_worker(id, worker.clone()));
         });
         self.touched.previous_workers.insert(set.clone(), old.workers.clone());
@@ -348,9 +452,14 @@ impl Catalog {
     fn cover(&mut self, set: &ShardSetName, old: Option<&ShardSetConfig>, new: &ShardSetConfig) {
         let mut apps: Vec<_> = self.covered_by(new);
         let mut left = old.map_or_else(Vec::new, |old| self.covered_by(old));
+        let has_same_traits = old.is_some_and(|old| {
+            old.settings.cost == new.settings.cost
+                && old.settings.zone_affinity == new.settings.zone_affinity
+                && old.weights == new.weights
+        });
         // Skip the apps that both configurations cover: unless the metadata filter changed, their
         // shards stay the same.
-        if let Some(old) = old.filter(|old| old.metadata == new.metadata) {
+        if let Some(old) = old.filter(|old| old.metadata == new.metadata && has_same_traits) {
             left.retain(|app| !new.covers(app));
             apps.retain(|app| !old.covers(app));
         }
@@ -361,11 +470,12 @@ impl Catalog {
         let mut deleted = self.shards_in(&left, |key, instance| !is_in(key, instance));
         let before: BTreeSet<_> = old.into_iter().flat_map(ShardSetConfig::static_shards).collect();
         let now: BTreeSet<_> = new.static_shards().collect();
-        added.extend(now.difference(&before).cloned());
+        added.extend(now.iter().filter(|it| !has_same_traits || !before.contains(*it)).cloned());
         deleted.extend(before.difference(&now).cloned());
+        let added = Vec::from_iter(added.iter().map(|shard| (shard, self.traits_of(new, shard))));
         self.update_shard_table(set, |table| {
             deleted.iter().for_each(|shard| table.delete(shard));
-            added.iter().for_each(|shard| table.add(shard));
+            added.into_iter().for_each(|(shard, traits)| table.add(shard, traits));
         });
     }
 
@@ -416,6 +526,7 @@ impl Catalog {
             available: self.state_of(key) == State::Up,
             // An override hides the state `suspect`, but the worker has still stopped.
             suspect: self.is_suspect(key),
+            registered_at_ms: instance.registered_at_ms,
         })
     }
 
@@ -425,6 +536,8 @@ impl Catalog {
         for (id, worker) in self.workers_in(&record.config.workers) {
             table.put_worker(&id, worker);
         }
+        table.set_settings(record.config.settings);
+        table.set_failing_workers(record.failing_workers.clone());
         table.set_epoch(record.epoch);
         table
     }
@@ -441,7 +554,7 @@ impl Catalog {
                 set.table.workers().map(|(id, _)| id).filter(|id| !workers.contains_key(*id));
             for id in Vec::from_iter(others.cloned()) {
                 let table = &mut Arc::make_mut(&mut set).table;
-                table.remove_worker(table.epoch(), &id);
+                table.remove_worker(table.epoch(), &id, Departure::Left);
             }
             self.shard_sets.insert(name, set);
         }
@@ -464,7 +577,11 @@ impl Catalog {
 
     fn update_shard_table(&mut self, set: &ShardSetName, change: impl FnOnce(&mut ShardTable)) {
         if let Some(existing) = self.shard_sets.get_mut(set) {
-            change(&mut Arc::make_mut(existing).table);
+            let table = &mut Arc::make_mut(existing).table;
+            if self.clock.cluster_version >= SHARD_SETTINGS_SINCE {
+                table.set_time(self.clock.cluster_ms, self.clock.wall_ms);
+            }
+            change(table);
             self.touch_shard_set(set);
         }
     }
@@ -500,80 +617,13 @@ impl Catalog {
     }
 }
 
-/// Returns a shard's current assignment, or `None` if the shard is unassigned. The tuple contains:
-///
-/// - the worker that holds the shard,
-/// - the fencing token,
-/// - whether the shard is being revoked,
-/// - whether the shard has lost its address. A shard that was created for an instance loses the
-///   instance's address when the shard is deleted.
-fn assignment<'a>(
-    id: &ShardId,
-    shard: Option<&'a Shard>,
-) -> Option<(&'a InstanceId, Revision, bool, bool)> {
-    let shard = shard?;
-    let revoking = shard.next.is_some() || shard.deleted;
-    // A static shard has no address to lose.
-    let has_lost_address = shard.deleted && id.key().is_some();
-    Some((shard.holder.as_ref()?, shard.fencing_token, revoking, has_lost_address))
+fn instance_traits(config: &ShardSetConfig, profile: &PackedProfile) -> Traits {
+    let is_weighted = config.settings.cost == CostSource::Weight;
+    let weight = is_weighted.then(|| Cost::saturating(u64::from(profile.weight()) * Cost::UNIT));
+    let zone = if config.settings.zone_affinity { profile.zone() } else { "" };
+    Traits { weight, zone: zone.into() }
 }
 
-/// Extends `changes` with the shards whose instances have a new address, so that the workers
-/// holding those shards are notified. Skips shards that are already in `changes`, which must be
-/// sorted by shard id.
-fn add_moved(changes: &mut Vec<Changed>, moved: &BTreeSet<ShardId>, table: &ShardTable) {
-    let is_unchanged =
-        |shard: &&ShardId| changes.binary_search_by(|change| change.shard.cmp(shard)).is_err();
-    let moved = moved.iter().filter(is_unchanged).filter_map(|shard| {
-        let record = table.shard(shard).filter(|record| !record.deleted)?;
-        let before = Some(record.clone());
-        let now = Some(record.clone());
-        Some(Changed { shard: shard.clone(), before, now })
-    });
-    let moved: Vec<_> = moved.collect();
-    changes.extend(moved);
-}
-
-/// Emits events for the workers that lose or gain a shard when the shard's record changes.
-///
-/// A set's workers are the instances of one app. `app_before` provided the workers before this log
-/// entry, and `app` provides them now. The two differ only if the entry switched the set to another
-/// app.
-fn emit_assignment_changes(
-    set: &ShardSetName,
-    (app_before, app): (&AppName, &AppName),
-    change: Changed,
-    address: Option<Arc<Address>>,
-    has_moved: bool,
-    why: impl Fn(&InstanceId) -> Reason,
-    events: &mut Vec<Event>,
-) {
-    let Changed { shard, before, now } = change;
-    let [before, now] = [&before, &now].map(|record| assignment(&shard, record.as_ref()));
-    if before == now && !has_moved {
-        return;
-    }
-    if let Some((worker, fencing_token, ..)) = before
-        && now.is_none_or(|(holder, ..)| holder != worker)
-    {
-        events.push(Event::AssignmentEnded {
-            set: set.clone(),
-            app: app_before.clone(),
-            worker: worker.clone(),
-            shard: shard.clone(),
-            fencing_token,
-            reason: why(worker),
-        });
-    }
-    if let Some((worker, fencing_token, revoking, _)) = now {
-        events.push(Event::AssignmentPut {
-            set: set.clone(),
-            app: app.clone(),
-            worker: worker.clone(),
-            shard,
-            fencing_token,
-            revoking,
-            address,
-        });
-    }
+fn stale_token(current: Shard) -> Rejection {
+    Rejection::StaleToken { current: current.fencing_token, holder: current.holder }
 }

@@ -133,7 +133,8 @@ impl Usage {
     fn of_shard_set(set: &ShardSet) -> Self {
         let shards = set.table.shard_count();
         let workers = set.table.worker_count();
-        let rows = (shards + workers) * SHARD_BYTES + set.table.id_bytes();
+        let rows =
+            (shards + workers) * SHARD_BYTES + set.table.id_bytes() + set.table.trouble_bytes();
         // A worker with shards has an index of its own.
         let bytes = (rows + workers.min(shards) * CONTAINER_BYTES) as u64;
         Self { objects: 1, bytes, shard_sets: 1, response_bytes: 0 }

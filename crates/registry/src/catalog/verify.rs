@@ -12,6 +12,7 @@ use crate::limits::RING_SLOTS_MAX;
 use crate::names::{AppName, InstanceKey, SessionId, ShardId, ShardSetName};
 use crate::quota::Usage;
 use crate::ring::Ring;
+use crate::shards::{CostSource, Shard};
 
 impl Catalog {
     /// Checks the derived data and the references between records. Meant for tests, since it
@@ -192,6 +193,24 @@ impl Catalog {
         let workers = self.new_shard_table(record);
         check(workers.workers().eq(table.workers()), || {
             format!("the workers of shard set {name} do not match the worker app's instances")
+        })?;
+        check(
+            *table.settings() == record.config.settings
+                && *table.failing_workers() == record.failing_workers,
+            || {
+                format!(
+                    "the settings or failing workers of shard set {name} differ from its record"
+                )
+            },
+        )?;
+        let is_described = |(id, shard): (&ShardId, &Shard)| {
+            let traits = self.traits_of(&record.config, id);
+            let is_reported = record.config.settings.cost == CostSource::Reported;
+            shard.deleted
+                || (shard.zone == traits.zone && (is_reported || shard.cost == traits.weight))
+        };
+        check(table.shards().all(is_described), || {
+            format!("a shard of set {name} has an outdated weight or zone")
         })?;
         let live: BTreeSet<_> = self
             .apps

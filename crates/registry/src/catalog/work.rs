@@ -61,6 +61,8 @@ impl Catalog {
                 1 + searched / HOLDERS_PER_RECORD + queue.waiting_to_share()
             }),
             Command::Release(c) => c.shards.len() + self.work_in_set(&c.set),
+            Command::ReadyShards(c) => c.shards.len() + self.work_in_set(&c.set),
+            Command::SetCosts(c) => c.costs.len() + self.work_in_set(&c.set),
             Command::PutDocument(c) => 1 + c.value.len() / BYTES_PER_RECORD,
             Command::DeleteDocument(_) => 1,
             Command::PutApp(c) if !c.policy.metrics => 1,
@@ -137,9 +139,11 @@ impl Catalog {
 
     /// Estimates the cost of applying one change to a shard set. The cost grows with the number of
     /// suspect workers (expired but not evicted yet), because their shards are recounted after
-    /// every change.
+    /// every change, and with the number of failing workers, which are hashed together.
     fn work_in_set(&self, set: &ShardSetName) -> usize {
-        1 + self.shard_set(set).map_or(0, |set| set.table.suspect_count())
+        1 + self
+            .shard_set(set)
+            .map_or(0, |set| set.table.suspect_count() + set.table.failing_workers().len())
     }
 
     /// Estimates how many records change when a session is renewed. The result is zero unless the

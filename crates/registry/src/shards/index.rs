@@ -1,10 +1,17 @@
 //! Indexes over a shard set's records, so that no operation has to scan all records.
 
-use imbl::{OrdMap, OrdSet};
+use std::ops::{AddAssign, SubAssign};
 
-use super::Shard;
+use imbl::{OrdMap, OrdSet};
+use smol_str::SmolStr;
+
+use super::crashes::CRASHES_MIN;
 use super::plan::PlanKey;
+use super::{Settings, Shard};
 use crate::names::{InstanceId, ShardId};
+
+/// The approximate memory of a shard's trouble and its timer, without the error, in bytes.
+const TROUBLE_BYTES: usize = 192;
 
 /// The shards of a shard set, grouped by worker and by state.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -16,6 +23,73 @@ pub(super) struct Index {
     pub(super) deleted: OrdSet<ShardId>,
     /// The number of shards that wait for a handover from their holder to another worker.
     pub(super) pending: usize,
+    /// The shards whose holders have not released them in time.
+    pub(super) overdue: OrdSet<PlanKey>,
+    pub(super) quarantined: OrdSet<PlanKey>,
+    /// The shards that wait for another attempt after their workers have failed.
+    pub(super) failed: OrdSet<PlanKey>,
+    /// The shards that were in enough crashes for a quarantine, but are not quarantined.
+    pub(super) crashing: OrdSet<PlanKey>,
+    /// The number of unassigned shards that wait for their previous holder.
+    pub(super) reserved: usize,
+    /// The number of unassigned shards that are reserved or in a backoff.
+    pub(super) withheld: usize,
+    /// The number of shards for which [`Shard::is_special`] is true.
+    pub(super) special: usize,
+    /// The sum of [`Shard::crashes`].
+    pub(super) crashes: u64,
+    /// The approximate memory that the shards' [`Trouble`](super::Trouble) takes, in bytes.
+    pub(super) trouble_bytes: usize,
+    /// The costs of all shards except deleted ones.
+    pub(super) costs: Costs,
+    /// The records that will change by themselves, by [`Shard::due_ms`].
+    pub(super) due: OrdSet<(u64, PlanKey)>,
+}
+
+/// The costs of some shards.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub(super) struct Costs {
+    /// The sum of the known costs, in thousandths.
+    pub(super) known: u64,
+    /// The number of shards whose cost is not known.
+    pub(super) unknown: u64,
+}
+
+impl Costs {
+    /// Returns the sum of the costs in thousandths, with `default_cost` for each unknown one.
+    pub(super) fn sum(self, default_cost: u64) -> u64 {
+        self.known + self.unknown * default_cost
+    }
+
+    fn count(&mut self, shard: &Shard, sign: Sign) {
+        match shard.cost {
+            Some(cost) => sign.add(&mut self.known, cost.thousandths()),
+            None => sign.add(&mut self.unknown, 1),
+        }
+    }
+}
+
+/// Whether a record enters or leaves the index.
+#[derive(Clone, Copy)]
+enum Sign {
+    Insert,
+    Remove,
+}
+
+impl Sign {
+    fn add<T: AddAssign + SubAssign>(self, sum: &mut T, number: T) {
+        match self {
+            Self::Insert => *sum += number,
+            Self::Remove => *sum -= number,
+        }
+    }
+
+    fn put<T: Ord + Clone>(self, set: &mut OrdSet<T>, item: &T) {
+        match self {
+            Self::Insert => set.insert(item.clone()),
+            Self::Remove => set.remove(item),
+        };
+    }
 }
 
 /// The shards of one worker.
@@ -29,6 +103,8 @@ pub(super) struct WorkerShards {
     pub(super) deleted: OrdSet<PlanKey>,
     /// Shards that another worker holds and must hand over to this worker.
     pub(super) incoming: OrdSet<PlanKey>,
+    /// The costs of `retained` and `incoming`, by [`Shard::zone`].
+    pub(super) planned: OrdMap<SmolStr, Costs>,
 }
 
 impl WorkerShards {
@@ -48,6 +124,14 @@ impl WorkerShards {
             &mut self.leaving
         } else {
             &mut self.retained
+        }
+    }
+
+    fn count_planned(&mut self, shard: &Shard, sign: Sign) {
+        let costs = self.planned.entry(shard.zone.clone()).or_default();
+        costs.count(shard, sign);
+        if *costs == Costs::default() {
+            self.planned.remove(&shard.zone);
         }
     }
 
@@ -79,43 +163,62 @@ impl Index {
         worker_shards.flat_map(|own| own.retained.iter().chain(&own.leaving).chain(&own.deleted))
     }
 
-    pub(super) fn insert(&mut self, key: &PlanKey, shard: &Shard) {
-        match &shard.holder {
-            None => {
-                self.unassigned.insert(key.clone());
-            }
-            Some(holder) => {
-                let worker_shards = self.by_worker.entry(holder.clone()).or_default();
-                worker_shards.set_for(shard).insert(key.clone());
-            }
-        }
-        if let Some(next) = &shard.next {
-            self.by_worker.entry(next.clone()).or_default().incoming.insert(key.clone());
-            self.pending += 1;
-        }
-        if shard.deleted {
-            self.deleted.insert(key.id.clone());
-        }
+    pub(super) fn insert(&mut self, key: &PlanKey, shard: &Shard, settings: &Settings) {
+        self.count(key, shard, settings, Sign::Insert);
     }
 
-    pub(super) fn remove(&mut self, key: &PlanKey, shard: &Shard) {
+    /// Undoes [`Self::insert`], which must have had the same arguments.
+    pub(super) fn remove(&mut self, key: &PlanKey, shard: &Shard, settings: &Settings) {
+        self.count(key, shard, settings, Sign::Remove);
+    }
+
+    fn count(&mut self, key: &PlanKey, shard: &Shard, settings: &Settings, sign: Sign) {
         match &shard.holder {
-            None => {
-                self.unassigned.remove(key);
-            }
-            Some(holder) => self.change_worker_shards(holder, |worker_shards| {
-                worker_shards.set_for(shard).remove(key);
+            None => sign.put(&mut self.unassigned, key),
+            Some(holder) => self.change_worker_shards(holder, |own| {
+                sign.put(own.set_for(shard), key);
+                if shard.next.is_none() && !shard.deleted {
+                    own.count_planned(shard, sign);
+                }
             }),
         }
         if let Some(next) = &shard.next {
-            self.change_worker_shards(next, |worker_shards| {
-                worker_shards.incoming.remove(key);
+            self.change_worker_shards(next, |own| {
+                sign.put(&mut own.incoming, key);
+                own.count_planned(shard, sign);
             });
-            self.pending -= 1;
+            sign.add(&mut self.pending, 1);
         }
         if shard.deleted {
-            self.deleted.remove(&key.id);
+            sign.put(&mut self.deleted, &key.id);
+        } else {
+            self.costs.count(shard, sign);
         }
+        if shard.is_overdue() {
+            sign.put(&mut self.overdue, key);
+        }
+        if let Some(due_ms) = shard.due_ms(settings) {
+            sign.put(&mut self.due, &(due_ms, key.clone()));
+        }
+        let is_reserved = shard.reserved_for().is_some();
+        let is_withheld = is_reserved || (shard.holder.is_none() && shard.backoff().is_some());
+        sign.add(&mut self.reserved, is_reserved.into());
+        sign.add(&mut self.withheld, is_withheld.into());
+        sign.add(&mut self.special, shard.is_special().into());
+        self.count_trouble(key, shard, sign);
+    }
+
+    fn count_trouble(&mut self, key: &PlanKey, shard: &Shard, sign: Sign) {
+        let Some(trouble) = &shard.trouble else { return };
+        match trouble.backoff {
+            Some(backoff) if backoff.is_quarantine => sign.put(&mut self.quarantined, key),
+            Some(_) => sign.put(&mut self.failed, key),
+            None if trouble.crashes >= CRASHES_MIN => sign.put(&mut self.crashing, key),
+            None => {}
+        }
+        sign.add(&mut self.crashes, trouble.crashes.into());
+        let error_bytes = trouble.error.as_ref().map_or(0, SmolStr::len);
+        sign.add(&mut self.trouble_bytes, TROUBLE_BYTES + error_bytes);
     }
 
     fn change_worker_shards(
@@ -123,11 +226,10 @@ impl Index {
         worker: &InstanceId,
         change: impl FnOnce(&mut WorkerShards),
     ) {
-        if let Some(worker_shards) = self.by_worker.get_mut(worker) {
-            change(worker_shards);
-            if worker_shards.is_empty() {
-                self.by_worker.remove(worker);
-            }
+        let worker_shards = self.by_worker.entry(worker.clone()).or_default();
+        change(worker_shards);
+        if worker_shards.is_empty() {
+            self.by_worker.remove(worker);
         }
     }
 }

@@ -1,9 +1,12 @@
 //! Decides which worker should have each shard. Each worker gets its share by weight, rounded down
 //! or up, with as few moves as possible. A pure, deterministic function.
+//!
+//! This is the plan of a set in which all shards are alike. [`super::balance`] plans the others.
 
 use imbl::OrdSet;
 
 use super::ranking::{Ranking, hash};
+use super::record::Cause;
 use crate::limits::STANDBY_SEARCH_STEPS_MAX;
 use crate::names::{InstanceId, ShardId};
 
@@ -68,13 +71,21 @@ pub(super) fn ranking<'a>(workers: &[Candidate<'a>]) -> Ranking<'a> {
 /// The difference between a new assignment of shards to workers and the previous one.
 pub(super) struct Replanned {
     /// The shards that are assigned for the first time or move to another worker.
-    pub(super) placed: Vec<(PlanKey, InstanceId)>,
+    pub(super) placed: Vec<Placement>,
     /// The number of shards in `placed` that are taken from an available worker only to even out
     /// the load.
     pub(super) voluntary: usize,
     /// The minimum number of shards that any plan would have to move to balance the load equally
-    /// well. This is a lower bound for the `voluntary` field.
+    /// well, or 0 if that is not known. This is a lower bound for the `voluntary` field.
     pub(super) fewest: usize,
+}
+
+/// The worker that a plan has chosen for a shard.
+pub(super) struct Placement {
+    pub(super) key: PlanKey,
+    pub(super) target: InstanceId,
+    /// The reason for the move, unless the shard's record and its holder's state tell it.
+    pub(super) cause: Option<Cause>,
 }
 
 /// Assigns the `unplaced` shards to workers, and moves other shards to balance the load. Shards
@@ -97,7 +108,8 @@ pub(super) fn replan(
     }
     let voluntary = unplaced.len() - unplaced_before;
     unplaced.sort_unstable();
-    let placed = place(workers, unplaced, capacity, copies);
+    let placed = place(workers, unplaced, capacity, copies).into_iter();
+    let placed = placed.map(|(key, target)| Placement { key, target, cause: None }).collect();
     Replanned { placed, voluntary, fewest: planned - shares.retained_max }
 }
 
@@ -180,8 +192,7 @@ fn place(
     let unplaced = if copies > 1 && !unplaced.is_empty() {
         let standbys = usize::from(copies) - 1;
         let weights: u64 = workers.iter().map(|worker| u64::from(worker.weight)).sum();
-        let ranked =
-            STANDBY_SEARCH_STEPS_MAX / (weights + (workers.len() * standbys * standbys) as u64);
+        let ranked = standby_searches(weights, workers.len(), standbys);
         let ranking = ranking(if ranked == 0 { &[] } else { workers });
         let mut unplaced = unplaced.into_iter();
         let mut left = Vec::new();
@@ -206,4 +217,10 @@ fn place(
         .flat_map(|(worker, capacity)| std::iter::repeat_n(worker.id, capacity));
     placed.extend(unplaced.into_iter().zip(free.cloned()));
     placed
+}
+
+/// Returns the number of shards whose standbys one plan may look up.
+pub(super) fn standby_searches(weights: u64, workers: usize, standbys: usize) -> u64 {
+    let steps = weights + (workers * standbys * standbys) as u64;
+    if standbys == 0 { 0 } else { STANDBY_SEARCH_STEPS_MAX / steps }
 }

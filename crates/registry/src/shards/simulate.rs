@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{Changed, Shard, ShardTable, Surplus, Worker};
+use super::{Changed, Departure, Shard, ShardTable, Surplus, Worker};
 use crate::names::{InstanceId, ShardId};
 
 /// The result of a dry run that shows how shards would move if the set of workers changed.
@@ -15,7 +15,8 @@ pub struct Simulation {
     /// from available workers, but not the shards of workers that leave.
     pub voluntary: usize,
     /// The minimum number of load-balancing moves needed to spread the shards as evenly as the
-    /// simulated assignment does. This is a lower bound for the `voluntary` field.
+    /// simulated assignment does, or 0 if that is not known. This is a lower bound for the
+    /// `voluntary` field.
     pub fewest: usize,
     /// The number of shards of each worker before and after the change, sorted by worker id.
     pub loads: Vec<LoadChange>,
@@ -37,6 +38,9 @@ pub struct LoadChange {
     pub worker: InstanceId,
     pub before: usize,
     pub after: usize,
+    /// The sums of the costs of these shards, in thousandths.
+    pub cost_before: u64,
+    pub cost_after: u64,
 }
 
 impl ShardTable {
@@ -52,8 +56,10 @@ impl ShardTable {
     ) -> Simulation {
         let at = self.epoch();
         let mut after = self.clone();
+        // Without a time, no timer fires, and no shard waits for a worker that leaves.
+        after.time_ms = None;
         for worker in leave {
-            after.remove_worker(at, worker);
+            after.remove_worker(at, worker, Departure::Left);
         }
         for (id, worker) in join {
             after.put_worker(id, worker.clone());
@@ -70,11 +76,13 @@ impl ShardTable {
     }
 
     /// Returns the `count` workers to stop when scaling down. Unavailable workers are chosen first,
-    /// followed by the workers with the fewest shards. Shards are counted as if all pending
+    /// followed by the workers with the least load. Shards are counted as if all pending
     /// handovers had completed. Ties are broken by worker id.
     pub fn victims(&self, count: usize) -> Vec<InstanceId> {
-        let mut workers: Vec<(bool, usize, &InstanceId)> =
-            self.workers().map(|(id, worker)| (worker.available, self.load(id), id)).collect();
+        let mut workers: Vec<(bool, u64, &InstanceId)> = self
+            .workers()
+            .map(|(id, worker)| (worker.available, self.planned_load(id), id))
+            .collect();
         workers.sort_unstable();
         workers.into_iter().take(count).map(|(_, _, id)| id.clone()).collect()
     }
@@ -92,6 +100,12 @@ fn load_changes(before: &ShardTable, after: &ShardTable) -> Vec<LoadChange> {
         before.workers().chain(after.workers()).map(|(id, _)| id).collect();
     workers
         .into_iter()
-        .map(|id| LoadChange { worker: id.clone(), before: before.load(id), after: after.load(id) })
+        .map(|id| LoadChange {
+            worker: id.clone(),
+            before: before.load(id),
+            after: after.load(id),
+            cost_before: before.planned_load(id),
+            cost_after: after.planned_load(id),
+        })
         .collect()
 }

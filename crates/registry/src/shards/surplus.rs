@@ -23,7 +23,7 @@ impl Surplus {
     /// worker's shard count and its exact (fractional) share of the set.
     ///
     /// A set is skipped if it is unbalanced or has unassigned shards, because the next rebalance
-    /// will change the shard counts anyway.
+    /// will change the shard counts anyway. So is a set that does not balance counts.
     pub fn add(&mut self, table: &ShardTable) {
         self.count(table, 1);
     }
@@ -38,6 +38,9 @@ impl Surplus {
     }
 
     fn count(&mut self, table: &ShardTable, sign: i64) {
+        if !table.settings.balances_counts() {
+            return;
+        }
         let workers = table.available_workers();
         let workers =
             workers.map(|(id, worker)| (id, table.load(id) as i64, weight(worker) as i64));

@@ -237,7 +237,13 @@ fn put_ring() -> PutRing {
 /// instance is both a shard and a worker.
 fn put_shard_set() -> PutShardSet {
     let apps = CoveredApps::Apps([app()].into());
-    let scaling = ScalingPolicy { shards_per_worker: 300, min: 1, max: 9, cooldown_ms: 60_000 };
+    let scaling = ScalingPolicy {
+        shards_per_worker: 300,
+        min: 1,
+        max: 9,
+        cooldown_ms: 60_000,
+        load_per_worker: None,
+    };
     let config = ShardSetConfig {
         shards: None,
         workers: app(),
@@ -245,6 +251,8 @@ fn put_shard_set() -> PutShardSet {
         copies: 2,
         scaling: Some(scaling),
         metadata: Default::default(),
+        settings: Default::default(),
+        weights: Default::default(),
     };
     PutShardSet { set: set(), config, condition: Condition::Absent }
 }
@@ -254,8 +262,16 @@ fn ring_and_shard_set_commands() -> Vec<Command> {
     let all = CoveredApps::All;
     let scaling = None;
     let metadata = [("app_type".into(), None), ("tier".into(), Some("gold".into()))].into();
-    let all =
-        ShardSetConfig { shards: None, workers: app(), apps: all, copies: 1, scaling, metadata };
+    let all = ShardSetConfig {
+        shards: None,
+        workers: app(),
+        apps: all,
+        copies: 1,
+        scaling,
+        metadata,
+        settings: Default::default(),
+        weights: Default::default(),
+    };
     let shards = vec![(shard(), Revision(9))];
     let by = ReleasedBy::Worker(worker());
     vec![
@@ -265,8 +281,18 @@ fn ring_and_shard_set_commands() -> Vec<Command> {
         Command::PutShardSet(put_shard_set()),
         Command::PutShardSet(PutShardSet { set: set(), config: all, condition }),
         Command::DeleteShardSet(DeleteShardSet { set: set(), condition }),
-        Command::Release(Release { set: set(), by, shards: shards.clone() }),
-        Command::Release(Release { set: set(), by: ReleasedBy::Operator, shards }),
+        Command::Release(Release {
+            set: set(),
+            by,
+            shards: shards.clone(),
+            errors: Default::default(),
+        }),
+        Command::Release(Release {
+            set: set(),
+            by: ReleasedBy::Operator,
+            shards,
+            errors: Default::default(),
+        }),
         Command::Rebalance(Rebalance { sets: vec![set()] }),
     ]
 }

@@ -16,11 +16,12 @@ use roster_registry::command::{
     AcquireLock, AppPolicy, Batch, BatchItem, BreakLock, CLUSTER_VERSION, ClearEvictionOverride,
     ClearOverride, CloseSession, Command, CompactRing, Condition, CoveredApps, DeleteApp,
     DeleteDocument, DeleteRing, DeleteShardSet, DeleteToken, Deregister, EncodedCommand, Evict,
-    Eviction, LeaveQueue, MetadataPatch, OpenSession, OverrideState, Patch, Profile, PutApp,
-    PutDocument, PutEvictionOverride, PutOverride, PutRing, PutShardSet, PutToken,
-    RaiseClusterVersion, Rebalance, Register, Release, ReleaseLock, ReleasedBy, Request,
-    SelfPreservationChange, SelfPreservationEnd, SetSelfPreservation, SetVoters, ShardSetConfig,
-    Stamp, StaticShards, Suspect, SuspectChange,
+    Eviction, LeaveQueue, MetadataPatch, MoveShards, OpenSession, OverrideState, Patch, Profile,
+    PutApp, PutDocument, PutEvictionOverride, PutOverride, PutRing, PutShardSet, PutToken,
+    RaiseClusterVersion, ReadyShards, Rebalance, Register, Release, ReleaseLock, ReleasedBy,
+    Request, RetryShards, SHARD_SETTINGS_SINCE, SelfPreservationChange, SelfPreservationEnd,
+    SetCosts, SetSelfPreservation, SetVoters, ShardSetConfig, Stamp, StaticShards, Suspect,
+    SuspectChange,
 };
 use roster_registry::eviction::{EvictionMode, Scope};
 use roster_registry::health::{Health, HealthStatus};
@@ -32,8 +33,8 @@ use roster_registry::names::{
     SessionId, ShardId, ShardSetName, TokenName,
 };
 use roster_registry::quota::Quotas;
-use roster_registry::shards::Shard;
 use roster_registry::shards::scaling::ScalingPolicy;
+use roster_registry::shards::{Cost, CostSource, HandoverMode, Settings, Shard};
 use smol_str::SmolStr;
 
 const APPS: [&str; 2] = ["pay", "pay/eu"];
@@ -122,6 +123,12 @@ enum Kind {
         /// If true, selects only shards that their holder must release: moving or deleted ones.
         waiting: bool,
         shards: Vec<(u8, Pick)>,
+    },
+    /// Does something with the `n`th of the shards for which it makes sense.
+    OnShard {
+        set: ShardSetName,
+        n: u8,
+        action: ShardAction,
     },
     Rebalance {
         sets: Vec<ShardSetName>,
@@ -328,7 +335,10 @@ impl World {
                 let condition = self.ring_condition(&app, condition);
                 Command::CompactRing(CompactRing { app, condition })
             }
-            Kind::PutShardSet { set, config, condition } => {
+            Kind::PutShardSet { set, mut config, condition } => {
+                if !self.may_use_settings() {
+                    config.settings = Settings::default();
+                }
                 let condition = self.shard_set_condition(&set, condition);
                 Command::PutShardSet(PutShardSet { set, config, condition })
             }
@@ -339,6 +349,7 @@ impl World {
             Kind::Release { set, worker, waiting, shards } => {
                 Command::Release(self.release(set, worker, waiting, &shards))
             }
+            Kind::OnShard { set, n, action } => self.on_shard(set, n.into(), action),
             Kind::Rebalance { sets } => Command::Rebalance(Rebalance { sets }),
             Kind::Open { request } => Command::OpenSession(OpenSession {
                 name: "host".into(),
@@ -556,7 +567,7 @@ impl World {
             .into_iter()
             .flat_map(|table| table.shards())
             .filter(|(_, shard)| may_release(&by, shard))
-            .filter(|(_, shard)| !waiting || shard.next.is_some() || shard.deleted)
+            .filter(|(_, shard)| !waiting || shard.is_revoking())
             .collect();
         let named = |(n, fencing_token): &(u8, Pick)| match candidates
             .get(usize::from(*n) % candidates.len().max(1))
@@ -569,7 +580,53 @@ impl World {
                 }
             },
         };
-        Release { shards: shards.iter().map(named).collect(), set, by }
+        Release { shards: shards.iter().map(named).collect(), set, by, errors: [].into() }
+    }
+
+    fn on_shard(&self, set: ShardSetName, n: usize, action: ShardAction) -> Command {
+        let Some(known) = self.catalog.shard_set(&set) else { return Command::Tick };
+        let is_about_next = matches!(action, ShardAction::Ready { .. } | ShardAction::FailNext);
+        let worker_of = |shard: &Shard| match shard.incoming() {
+            Some((next, incoming)) if is_about_next => Some((next.clone(), incoming.fencing_token)),
+            _ if is_about_next => None,
+            _ => Some((shard.holder.clone().unwrap_or_else(|| id("a")), shard.fencing_token)),
+        };
+        let candidates =
+            known.table.shards().filter_map(|(id, it)| Some((id.clone(), worker_of(it)?)));
+        let candidates = Vec::from_iter(candidates);
+        let Some((shard, (worker, token))) = candidates.get(n % candidates.len().max(1)).cloned()
+        else {
+            return Command::Tick;
+        };
+        let command = match action {
+            ShardAction::Ready { delay_ms } => {
+                ReadyShards { set, worker, shards: vec![(shard, token)], delay_ms }.into()
+            }
+            ShardAction::FailHolder | ShardAction::FailNext => {
+                let errors = [(shard.clone(), "no disk".into())].into();
+                Release {
+                    set,
+                    by: ReleasedBy::Worker(worker),
+                    shards: vec![(shard, token)],
+                    errors,
+                }
+                .into()
+            }
+            ShardAction::Move(to) => {
+                MoveShards { set, shards: [shard].into(), to: to.map(id) }.into()
+            }
+            ShardAction::Retry { all } => {
+                RetryShards { set, shards: (!all).then(|| [shard].into()) }.into()
+            }
+            ShardAction::Cost(cost) => {
+                SetCosts { set, costs: vec![(shard, Cost::saturating(cost))] }.into()
+            }
+        };
+        if self.may_use_settings() { command } else { Command::Tick }
+    }
+
+    fn may_use_settings(&self) -> bool {
+        self.catalog.clock().cluster_version >= SHARD_SETTINGS_SINCE
     }
 
     fn expiry(&self, pick: Pick, late: bool) -> Eviction {
@@ -653,8 +710,11 @@ pub fn actions(most: usize) -> impl Strategy<Value = Vec<Action>> {
     let remaining = most.saturating_sub(setup_actions().len()).max(1);
     let with_workers =
         vec(action(prop_oneof![1 => kind(), 3 => kind_of_rings_and_shard_sets()]), 0..remaining);
-    let with_workers =
-        with_workers.prop_map(|actions| setup_actions().into_iter().chain(actions).collect());
+    // In half of the runs, the shard sets can have settings.
+    let with_workers = (with_workers, prop::bool::ANY).prop_map(|(actions, is_upgraded)| {
+        let upgrade = is_upgraded.then(|| alone(Kind::RaiseClusterVersion));
+        upgrade.into_iter().chain(setup_actions()).chain(actions).collect()
+    });
     let sessions = || (0..4).map(|_| alone(Kind::Open { request: None }));
     let locked = vec(
         action(prop_oneof![1 => kind(), 4 => kind_of_locks()]),
@@ -699,6 +759,8 @@ fn setup_actions() -> Vec<Action> {
             copies: 2,
             scaling: None,
             metadata: Default::default(),
+            settings: Default::default(),
+            weights: Default::default(),
         };
         kinds.push(Kind::PutRing { app, seed: 0, replicas: 1, condition: Pick::None });
         kinds.push(Kind::PutShardSet { set: set.clone(), config, condition: Pick::None });
@@ -745,6 +807,7 @@ fn kind() -> impl Strategy<Value = Kind> {
             |(set, worker, waiting, shards)| Kind::Release { set, worker, waiting, shards }
         ),
         6 => vec(set(), 1..3).prop_map(|sets| Kind::Rebalance { sets }),
+        3 => on_shard(),
         3 => request().prop_map(|request| Kind::Open { request }),
         1 => pick().prop_map(|session| Kind::Close { session }),
         4 => (vec(item(), 0..6), request())
@@ -792,6 +855,7 @@ fn kind_of_rings_and_shard_sets() -> impl Strategy<Value = Kind> {
             |(set, worker, waiting, shards)| Kind::Release { set, worker, waiting, shards }
         ),
         8 => vec(set(), 1..3).prop_map(|sets| Kind::Rebalance { sets }),
+        8 => on_shard(),
     ]
 }
 
@@ -950,6 +1014,48 @@ fn set() -> impl Strategy<Value = ShardSetName> {
     select(SETS.to_vec()).prop_map(|name| name.parse().expect("a name"))
 }
 
+#[derive(Clone, Copy, Debug)]
+pub enum ShardAction {
+    Ready { delay_ms: u64 },
+    FailHolder,
+    FailNext,
+    Move(Option<&'static str>),
+    Retry { all: bool },
+    Cost(u64),
+}
+
+fn on_shard() -> impl Strategy<Value = Kind> {
+    let action = prop_oneof![
+        4 => select(vec![0, 0, 5_000]).prop_map(|delay_ms| ShardAction::Ready { delay_ms }),
+        2 => Just(ShardAction::FailHolder),
+        1 => Just(ShardAction::FailNext),
+        2 => prop::option::of(select(IDS.to_vec())).prop_map(ShardAction::Move),
+        1 => any::<bool>().prop_map(|all| ShardAction::Retry { all }),
+        2 => (1..10_000_u64).prop_map(ShardAction::Cost),
+    ];
+    (set(), any::<u8>(), action).prop_map(|(set, n, action)| Kind::OnShard { set, n, action })
+}
+
+fn settings() -> impl Strategy<Value = Settings> {
+    let delay = || prop::option::of(select(vec![1_000, 60_000]));
+    let limit = prop::option::weighted(0.3, 1..5_u32);
+    let choices = (select(CostSource::ALL.to_vec()), select(HandoverMode::ALL.to_vec()));
+    (choices, limit, any::<bool>(), [delay(), delay(), delay()]).prop_map(
+        |((cost, handover), max_per_worker, zone_affinity, delays)| {
+            let [prepare_timeout_ms, release_timeout_ms, rebalance_delay_ms] = delays;
+            Settings {
+                cost,
+                max_per_worker,
+                zone_affinity,
+                handover,
+                prepare_timeout_ms,
+                release_timeout_ms,
+                rebalance_delay_ms,
+            }
+        },
+    )
+}
+
 fn config() -> impl Strategy<Value = ShardSetConfig> {
     let covered = vec![vec!["pay"], vec!["pay/eu"], vec!["pay", "pay/eu"]];
     let covered = select(covered)
@@ -960,19 +1066,22 @@ fn config() -> impl Strategy<Value = ShardSetConfig> {
     let scaling = prop::option::of((1..3_u32, 0..3_u32, 1..4_u32, select(vec![0, 5_000, 30_000])));
     let scaling = scaling.prop_map(|policy| {
         let (shards_per_worker, min, max, cooldown_ms) = policy?;
-        Some(ScalingPolicy { shards_per_worker, min, max, cooldown_ms })
+        Some(ScalingPolicy { shards_per_worker, min, max, cooldown_ms, load_per_worker: None })
     });
     let version =
         [vec![], vec![("version".into(), None)], vec![("version".into(), Some("2".into()))]];
     let metadata = select(version.to_vec()).prop_map(|entries| entries.into_iter().collect());
-    (app(), apps, 1..3_u8, scaling, metadata).prop_map(
-        |(workers, (apps, shards), copies, scaling, metadata)| ShardSetConfig {
+    let settings = prop_oneof![1 => Just(Settings::default()), 3 => settings()];
+    (app(), apps, 1..3_u8, scaling, metadata, settings).prop_map(
+        |(workers, (apps, shards), copies, scaling, metadata, settings)| ShardSetConfig {
             shards,
             workers,
             apps,
             copies,
             scaling,
             metadata,
+            settings,
+            weights: Default::default(),
         },
     )
 }

@@ -219,6 +219,8 @@ fn shard_set(name: &str) -> PutShardSet {
             copies: 1,
             scaling: None,
             metadata: Default::default(),
+            settings: Default::default(),
+            weights: Default::default(),
         },
         condition: Condition::Any,
     }

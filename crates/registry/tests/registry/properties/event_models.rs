@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use roster_registry::catalog::{At, Catalog, Document};
-use roster_registry::events::{Address, Event, InstanceState};
+use roster_registry::events::{Address, Event, InstanceState, Reason};
 use roster_registry::eviction::{Scope, SelfPreservation};
 use roster_registry::lock::{LockQueue, LockRequest, Mode};
 use roster_registry::names::{
@@ -15,7 +15,7 @@ use roster_registry::names::{
     ShardId, ShardSetName,
 };
 use roster_registry::ring::Ring;
-use roster_registry::shards::Shard;
+use roster_registry::shards::{Incoming, Shard};
 
 /// The documents, reconstructed from events.
 pub type Documents = BTreeMap<(AppName, DocumentName), Arc<Document>>;
@@ -194,6 +194,8 @@ struct Task {
 #[derive(Default)]
 pub struct Work {
     tasks: BTreeMap<(ShardSetName, ShardId), Task>,
+    /// The shards that their next workers have been told of.
+    incoming: BTreeMap<(ShardSetName, ShardId), Task>,
     /// The last fencing token of each shard. Retained after the assignment ends.
     fencing_tokens: BTreeMap<(ShardSetName, ShardId), Revision>,
     /// The last epoch (version) of each shard set, and its shards at that epoch. Retained after the
@@ -204,8 +206,33 @@ pub struct Work {
 impl Work {
     /// Updates the model with the events of one log entry, `at`.
     pub fn apply_events(&mut self, at: At, events: &[Event]) {
+        // The fencing tokens of the handovers that this entry completes.
+        let mut granted = BTreeMap::new();
         for event in events {
             match event {
+                Event::HandoverPut { set, app, worker, shard, fencing_token, address, .. } => {
+                    let task = Task {
+                        app: app.clone(),
+                        worker: worker.clone(),
+                        fencing_token: *fencing_token,
+                        revoking: false,
+                        address: address.as_deref().cloned(),
+                    };
+                    let known = self.incoming.insert((set.clone(), shard.clone()), task);
+                    assert_eq!(
+                        known.map_or(at.revision, |it| it.fencing_token),
+                        *fencing_token,
+                        "{shard}"
+                    );
+                }
+                Event::HandoverEnded { set, worker, shard, fencing_token, reason, .. } => {
+                    let known = self.incoming.remove(&(set.clone(), shard.clone()));
+                    let known = known.unwrap_or_else(|| panic!("no handover of {shard} of {set}"));
+                    assert_eq!((&known.worker, &known.fencing_token), (worker, fencing_token));
+                    if *reason == Reason::HandedOver {
+                        granted.insert((set, shard, worker), *fencing_token);
+                    }
+                }
                 Event::AssignmentPut {
                     set,
                     app,
@@ -222,7 +249,8 @@ impl Work {
                         revoking: *revoking,
                         address: address.as_deref().cloned(),
                     };
-                    self.put(at, (set.clone(), shard.clone()), task);
+                    let new_token = granted.remove(&(set, shard, worker)).unwrap_or(at.revision);
+                    self.put(new_token, (set.clone(), shard.clone()), task);
                 }
                 Event::AssignmentEnded { set, app, worker, shard, fencing_token, .. } => {
                     let known = self.tasks.remove(&(set.clone(), shard.clone()));
@@ -233,18 +261,19 @@ impl Work {
                 _ => {}
             }
         }
+        assert!(granted.is_empty(), "completed without an assignment: {granted:?}");
     }
 
     /// Records an assignment. Checks that a shard has one holder at a time, and that each new
-    /// holder gets a higher fencing token.
-    fn put(&mut self, at: At, key: (ShardSetName, ShardId), task: Task) {
+    /// holder gets a higher fencing token, which is `new_token`.
+    fn put(&mut self, new_token: Revision, key: (ShardSetName, ShardId), task: Task) {
         let known = self.tasks.get(&key);
         assert_ne!(known, Some(&task), "duplicate event for {key:?}");
         if let Some(known) = known {
             assert_eq!((&known.app, &known.worker), (&task.app, &task.worker), "{key:?}");
         }
         if known.is_none_or(|known| known.fencing_token != task.fencing_token) {
-            assert_eq!(task.fencing_token, at.revision, "the token of {key:?} is its revision");
+            assert_eq!(task.fencing_token, new_token, "the token of {key:?}");
             let last = self.fencing_tokens.insert(key.clone(), task.fencing_token);
             assert!(last < Some(task.fencing_token), "the grant of {key:?} did not rise");
         }
@@ -256,28 +285,37 @@ impl Work {
     /// raises the set's version (epoch).
     pub fn assert_matches(&mut self, at: At, catalog: &Catalog) {
         let mut tasks = BTreeMap::new();
+        let mut incoming = BTreeMap::new();
         for (name, set) in catalog.shard_sets() {
             let app = &set.record.config.workers;
             for (shard, value) in set.table.shards() {
                 let Some(worker) = &value.holder else { continue };
                 let key = InstanceKey::new(app.clone(), worker.clone());
                 assert!(catalog.instance(&key).is_some(), "{key} holds {shard} of {name}");
-                let revoking = value.next.is_some() || value.deleted;
+                let revoking = value.is_revoking();
                 let app = app.clone();
                 let worker = worker.clone();
                 let fencing_token = value.fencing_token;
                 let live = shard.key().filter(|_| !value.deleted);
                 let live = live.and_then(|key| catalog.instance(&key));
                 let address = live.map(|live| Address::of(&live.profile));
-                tasks.insert(
-                    (name.clone(), shard.clone()),
-                    Task { app, worker, fencing_token, revoking, address },
-                );
+                let task = Task { app, worker, fencing_token, revoking, address };
+                if let Some((next, Incoming { fencing_token, .. })) = value.incoming() {
+                    let task = Task {
+                        worker: next.clone(),
+                        fencing_token,
+                        revoking: false,
+                        ..task.clone()
+                    };
+                    incoming.insert((name.clone(), shard.clone()), task);
+                }
+                tasks.insert((name.clone(), shard.clone()), task);
             }
             let shards = set.table.shards().map(|(id, shard)| (id.clone(), shard.clone()));
             self.assigned(at, name, (set.record.epoch, shards.collect()));
         }
         assert_eq!(self.tasks, tasks);
+        assert_eq!(self.incoming, incoming);
     }
 
     fn assigned(&mut self, at: At, set: &ShardSetName, now: (Revision, Vec<(ShardId, Shard)>)) {

@@ -16,8 +16,13 @@
 //! delete-ring APP [CONDITION]
 //! compact-ring APP [CONDITION]
 //! shard-set SET workers=APP apps=A,B|* [copies=] [meta.KEY] [meta.KEY=VALUE] [SCALING] [CONDITION]
+//!     [SETTINGS]
 //! delete-shard-set SET [CONDITION]
-//! release SET worker=W|operator SHARD=TOKEN …
+//! release SET worker=W|operator [error=] SHARD=TOKEN …
+//! ready SET worker=W [delay=5s] SHARD=TOKEN …
+//! move-shards SET [to=W] SHARD …
+//! retry-shards SET [SHARD …]
+//! costs SET SHARD=COST …
 //! rebalance SET …
 //! open [ttl=] [name=] [host=NAME [ip=] [version=] [resumes=1]] [REQUEST]
 //! drain-host NAME [reason=] [force]
@@ -54,10 +59,12 @@
 //! PROFILE:   ip= hostname= port= version= zone= weight= meta.KEY=VALUE
 //! CONDITION: absent (If-None-Match: *) or if=r3 (If-Match)
 //! REQUEST:   key=K [body=1] [part=0]
-//! SCALING:   per_worker=2 [min=1] [max=10] [cooldown=60s]
+//! SCALING:   per_worker=2 | load_per_worker=2 [min=1] [max=10] [cooldown=60s]
+//! SETTINGS:  cost=weight max_per_worker=2 zone_affinity handover=prepare prepare_timeout=5s
+//!            release_timeout=5s rebalance_delay=5s weight.SHARD=2
 //! ```
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::str::FromStr;
 use std::sync::Arc;
 
@@ -67,20 +74,22 @@ use roster_registry::command::{
     AcquireLock, AppPolicy, Batch, BatchItem, BreakLock, ClearEvictionOverride, ClearOverride,
     CloseSession, Command, CompactRing, Condition, CoveredApps, DeleteApp, DeleteDocument,
     DeleteRing, DeleteShardSet, DeleteToken, Deregister, Displace, DrainHost, Evict, Eviction,
-    LeaveQueue, MetadataPatch, OpenSession, OverrideState, Patch, Profile, PutApp, PutDocument,
-    PutEvictionOverride, PutOverride, PutRing, PutShardSet, PutToken, RaiseClusterVersion,
-    Rebalance, Register, Release, ReleaseLock, ReleasedBy, Request, ResumeHost,
-    SelfPreservationChange, SelfPreservationEnd, SetSelfPreservation, SetVoters, ShardSetConfig,
-    StaticShards, Suspect, SuspectChange, TransferHost,
+    LeaveQueue, MetadataPatch, MoveShards, OpenSession, OverrideState, Patch, Profile, PutApp,
+    PutDocument, PutEvictionOverride, PutOverride, PutRing, PutShardSet, PutToken,
+    RaiseClusterVersion, ReadyShards, Rebalance, Register, Release, ReleaseLock, ReleasedBy,
+    Request, ResumeHost, RetryShards, SelfPreservationChange, SelfPreservationEnd, SetCosts,
+    SetSelfPreservation, SetVoters, ShardSetConfig, StaticShards, Suspect, SuspectChange,
+    TransferHost,
 };
 use roster_registry::eviction::{EvictionMode, Scope};
 use roster_registry::health::{Health, HealthStatus};
 use roster_registry::lock::{LockOwner, Mode};
 use roster_registry::names::{
-    AppName, DocumentName, HostName, InstanceKey, LockKey, LockKind, Revision, TokenName,
+    AppName, DocumentName, HostName, InstanceKey, LockKey, LockKind, Revision, ShardId, TokenName,
 };
 use roster_registry::quota::Quotas;
 use roster_registry::shards::scaling::ScalingPolicy;
+use roster_registry::shards::{Cost, CostSource, HandoverMode, Settings};
 use smol_str::SmolStr;
 
 pub enum Action {
@@ -212,6 +221,25 @@ impl<'a> Words<'a> {
                 condition: self.condition()?,
             }),
             "release" => Command::Release(self.release()?),
+            "ready" => Command::ReadyShards(ReadyShards {
+                set: parsed(self.first()?)?,
+                worker: parsed(self.needed("worker")?)?,
+                shards: self.shard_pairs()?,
+                delay_ms: self.ms("delay")?.unwrap_or(0),
+            }),
+            "move-shards" => Command::MoveShards(MoveShards {
+                set: parsed(self.first()?)?,
+                shards: self.shard_names()?,
+                to: self.value("to").map(parsed).transpose()?,
+            }),
+            "retry-shards" => Command::RetryShards(RetryShards {
+                set: parsed(self.first()?)?,
+                shards: Some(self.shard_names()?).filter(|names| !names.is_empty()),
+            }),
+            "costs" => Command::SetCosts(SetCosts {
+                set: parsed(self.first()?)?,
+                costs: self.shard_pairs()?,
+            }),
             "rebalance" => Command::Rebalance(Rebalance {
                 sets: self.plain.iter().map(|set| parsed(set)).collect::<Result<_, _>>()?,
             }),
@@ -450,6 +478,9 @@ impl<'a> Words<'a> {
                 text.split(',').map(parsed).collect::<Result<_, _>>().map(StaticShards::Names)
             }
         });
+        let weights =
+            self.pairs.iter().filter_map(|(name, it)| Some((name.strip_prefix("weight.")?, it)));
+        let weights = weights.map(|(shard, cost)| Ok((parsed(shard)?, parsed(cost)?)));
         let config = ShardSetConfig {
             workers: parsed(self.needed("workers")?)?,
             apps,
@@ -457,17 +488,50 @@ impl<'a> Words<'a> {
             copies: self.number("copies")?.unwrap_or(1),
             scaling: self.scaling()?,
             metadata: self.metadata().collect(),
+            settings: self.shard_settings()?,
+            weights: weights.collect::<Result<_, String>>()?,
         };
         Ok(PutShardSet { set: parsed(self.first()?)?, config, condition: self.condition()? })
     }
 
+    fn shard_settings(&self) -> Result<Settings, String> {
+        let cost = CostSource::ALL.into_iter().find(|it| self.value("cost") == Some(it.as_str()));
+        let handover =
+            HandoverMode::ALL.into_iter().find(|it| self.value("handover") == Some(it.as_str()));
+        Ok(Settings {
+            cost: cost.unwrap_or_default(),
+            max_per_worker: self.number("max_per_worker")?,
+            zone_affinity: self.has("zone_affinity"),
+            handover: handover.unwrap_or_default(),
+            prepare_timeout_ms: self.ms("prepare_timeout")?,
+            release_timeout_ms: self.ms("release_timeout")?,
+            rebalance_delay_ms: self.ms("rebalance_delay")?,
+        })
+    }
+
+    /// Parses the plain words after the name of the set.
+    fn shard_names(&self) -> Result<BTreeSet<ShardId>, String> {
+        self.plain.iter().skip(1).map(|shard| parsed(shard)).collect()
+    }
+
+    /// Parses the pairs `SHARD=VALUE`.
+    fn shard_pairs<T: FromStr<Err: std::fmt::Display>>(&self) -> Result<Vec<(ShardId, T)>, String> {
+        let pairs =
+            self.pairs.iter().filter(|(name, _)| !["worker", "error", "delay"].contains(name));
+        pairs.map(|(shard, value)| Ok((parsed(shard)?, parsed(value)?))).collect()
+    }
+
     fn scaling(&self) -> Result<Option<ScalingPolicy>, String> {
-        let Some(shards_per_worker) = self.number("per_worker")? else { return Ok(None) };
+        let load = self.value("load_per_worker").map(parsed::<Cost>).transpose()?;
+        let Some(shards_per_worker) = self.number("per_worker")?.or(load.map(|_| 0)) else {
+            return Ok(None);
+        };
         Ok(Some(ScalingPolicy {
             shards_per_worker,
             min: self.number("min")?.unwrap_or(0),
             max: self.number("max")?.unwrap_or(100),
             cooldown_ms: self.ms("cooldown")?.unwrap_or(60_000),
+            load_per_worker: load.map(Cost::thousandths),
         }))
     }
 
@@ -477,14 +541,10 @@ impl<'a> Words<'a> {
             None if self.has("operator") => ReleasedBy::Operator,
             None => return Err("a release needs worker= or operator".into()),
         };
-        let shards = self.pairs.iter().filter(|(name, _)| *name != "worker");
-        let shards =
-            shards.map(|(shard, fencing_token)| Ok((parsed(shard)?, parsed(fencing_token)?)));
-        Ok(Release {
-            set: parsed(self.first()?)?,
-            by,
-            shards: shards.collect::<Result<_, String>>()?,
-        })
+        let shards = self.shard_pairs()?;
+        let errors =
+            shards.iter().filter_map(|(id, _)| Some((id.clone(), self.value("error")?.into())));
+        Ok(Release { set: parsed(self.first()?)?, by, errors: errors.collect(), shards })
     }
 
     fn lock_request(&self) -> Result<AcquireLock, String> {

@@ -25,7 +25,12 @@ pub fn format_result(revision: Revision, outcome: &Outcome, events: &[Event]) ->
     text.push('\n');
     let items: Vec<String> = match &outcome.result {
         Ok(Reply::Batch(items)) => items.iter().map(format_item).collect(),
-        Ok(Reply::Release(items)) => items.iter().map(format_release).collect(),
+        Ok(Reply::Release(items)) => {
+            items.iter().map(|it| format_shard_result("released", it)).collect()
+        }
+        Ok(Reply::ReadyShards(items)) => {
+            items.iter().map(|it| format_shard_result("ready", it)).collect()
+        }
         Ok(_) | Err(_) => Vec::new(),
     };
     for item in items {
@@ -80,6 +85,10 @@ fn format_response(result: &Result<Reply, Rejection>) -> String {
         Ok(Reply::PutShardSet(Put { created: false })) => "shard set changed".into(),
         Ok(Reply::DeleteShardSet(())) => "shard set deleted".into(),
         Ok(Reply::Release(items)) => format!("release of {}", items.len()),
+        Ok(Reply::ReadyShards(items)) => format!("ready for {}", items.len()),
+        Ok(Reply::MoveShards(())) => "shards moved".into(),
+        Ok(Reply::RetryShards(retried)) => format!("shards retried={retried}"),
+        Ok(Reply::SetCosts(())) => "costs set".into(),
         Ok(Reply::Rebalance(changed)) => format!("rebalanced changed={changed}"),
         Ok(Reply::OpenSession(SessionOpened { session, ttl_ms })) => {
             format!("opened session={session} ttl={ttl_ms}ms")
@@ -139,9 +148,9 @@ fn format_item(item: &Result<ItemReply, Rejection>) -> String {
     }))
 }
 
-fn format_release(item: &Result<(), Rejection>) -> String {
+fn format_shard_result(success: &str, item: &Result<(), Rejection>) -> String {
     match item {
-        Ok(()) => "released".into(),
+        Ok(()) => success.into(),
         Err(rejection) => format!("rejected: {rejection}"),
     }
 }
@@ -192,6 +201,16 @@ fn format_event(event: &Event) -> String {
         Event::AssignmentEnded { set, app, worker, shard, fencing_token, reason } => {
             let why = why(reason);
             format!("assignment {app}/{worker} ended {shard} of {set} token={fencing_token}: {why}")
+        }
+        Event::HandoverPut { set, app, worker, shard, fencing_token, mode, .. } => {
+            format!(
+                "handover {app}/{worker} put {shard} of {set} token={fencing_token}, {}",
+                mode.as_str()
+            )
+        }
+        Event::HandoverEnded { set, app, worker, shard, fencing_token, reason } => {
+            let why = why(reason);
+            format!("handover {app}/{worker} ended {shard} of {set} token={fencing_token}: {why}")
         }
         Event::LockRequestPut { lock, lock_request } => {
             format!("{lock} requested by {}", format_lock_request(lock_request))
@@ -383,19 +402,48 @@ fn format_shard_set(name: &ShardSetName, set: &ShardSet) -> String {
     );
     let mut shards: Vec<_> = set.table.shards().collect();
     shards.sort_by_key(|(shard, _)| shard.as_str());
-    for (shard, Shard { holder, fencing_token, next, deleted }) in shards {
+    for (shard, record) in shards {
+        let Shard { holder, fencing_token, next, deleted, .. } = record;
         let _ = write!(text, "= {shard} of {name}");
         let _ = match holder {
             Some(holder) => write!(text, " held by {holder} token={fencing_token}"),
             None => write!(text, " held by nobody, last token={fencing_token}"),
         };
         let next = next.as_ref().map_or("".into(), |next| format!(" next={next}"));
-        let _ = writeln!(text, "{next}{}", if *deleted { " deleted" } else { "" });
+        let _ = writeln!(
+            text,
+            "{next}{}{}",
+            if *deleted { " deleted" } else { "" },
+            format_details(record)
+        );
+    }
+    for (worker, failure) in set.table.failing_workers() {
+        let state = if failure.trial_shards.is_some() { "is on trial" } else { "backs off" };
+        let _ = writeln!(text, "= {worker} of {name} {state} until={}ms", failure.until_ms);
     }
     if counts.suspect > 0 {
         let _ = writeln!(text, "= suspects hold {} shards of {name}", counts.suspect);
     }
     text
+}
+
+/// Formats the parts of a shard's record that the first cluster version does not have.
+fn format_details(shard: &Shard) -> String {
+    let details = [
+        shard.cost.map(|cost| format!(" cost={cost}")),
+        (!shard.zone.is_empty()).then(|| format!(" zone={}", shard.zone)),
+        shard.last_move.as_ref().map(|last| format!(" moved={}", last.cause.as_str())),
+        shard.handover.as_ref().map(|handover| format!(" step={:?}", handover.step)),
+        shard.is_pinned.then(|| " pinned".into()),
+        shard.reserved_for().map(|worker| format!(" reserved={worker}")),
+        shard
+            .trouble
+            .as_ref()
+            .map(|it| format!(" crashes={} failures={}", it.crashes, it.failures)),
+        shard.backoff().map(|backoff| format!(" retry={}ms", backoff.until_ms)),
+        shard.is_quarantined().then(|| " quarantined".into()),
+    ];
+    details.into_iter().flatten().collect()
 }
 
 /// Formats all locks and elections: the holders and waiters in queue order, each with the id of its

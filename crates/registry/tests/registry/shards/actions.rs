@@ -3,7 +3,7 @@
 
 use proptest::prelude::*;
 use roster_registry::names::{InstanceId, Revision, ShardId};
-use roster_registry::shards::{ShardTable, Surplus, Worker};
+use roster_registry::shards::{Departure, ShardTable, Surplus, Traits, Worker};
 
 /// An operation of a shard set.
 #[derive(Clone, Debug)]
@@ -22,15 +22,15 @@ impl Op {
     pub fn apply_op(&self, table: &mut ShardTable, at: Revision) {
         match self {
             Self::Up(id, worker) => table.put_worker(id, worker.clone()),
-            Self::Down(id) => table.remove_worker(at, id),
-            Self::Add(id) => table.add(id),
+            Self::Down(id) => table.remove_worker(at, id, Departure::Left),
+            Self::Add(id) => table.add(id, Traits::default()),
             Self::Del(id) => table.delete(id),
             Self::Release(worker, shard, fencing_token) => {
-                let _ = table.release(at, Some(worker), shard, *fencing_token);
+                let _ = table.release(at, Some(worker), shard, *fencing_token, None);
             }
             Self::Force(id) => {
                 let fencing_token = table.shard(id).map_or(Revision(0), |s| s.fencing_token);
-                let _ = table.release(at, None, id, fencing_token);
+                let _ = table.release(at, None, id, fencing_token, None);
             }
             Self::Copies(copies) => table.set_copies(*copies),
             Self::Rebalance => {
@@ -61,7 +61,7 @@ pub fn up() -> impl Strategy<Value = Op> {
     let state =
         prop_oneof![8 => Just((true, false)), 2 => Just((false, false)), 1 => Just((false, true))];
     (some_worker(), 1..=3_u16, zone, state).prop_map(|(id, weight, zone, (available, suspect))| {
-        Op::Up(id, Worker { weight, zone: zone.into(), available, suspect })
+        Op::Up(id, Worker { weight, zone: zone.into(), available, suspect, ..Worker::default() })
     })
 }
 

@@ -45,7 +45,13 @@ pub fn plan(input: &Input) -> BTreeMap<ShardId, InstanceId> {
     let draining: InstanceId = "draining".parse().expect("a worker id");
     table.put_worker(
         &draining,
-        Worker { weight: 1, zone: "".into(), available: false, suspect: false },
+        Worker {
+            weight: 1,
+            zone: "".into(),
+            available: false,
+            suspect: false,
+            ..Worker::default()
+        },
     );
     for shard in &input.shards {
         let planned = input.planned.get(shard).filter(|id| input.workers.contains_key(*id));
@@ -79,7 +85,13 @@ impl Input {
         for (id, Member { weight, zone }) in &self.workers {
             table.put_worker(
                 id,
-                Worker { weight: *weight, zone: zone.clone(), available: true, suspect: false },
+                Worker {
+                    weight: *weight,
+                    zone: zone.clone(),
+                    available: true,
+                    suspect: false,
+                    ..Worker::default()
+                },
             );
         }
         table

@@ -2,6 +2,9 @@
 //! rebalancing plans and of random sequences of operations, and hand-written scenarios.
 
 mod actions;
+mod balance;
+mod crashes;
+mod fleet;
 mod input;
 mod plans;
 mod reference;

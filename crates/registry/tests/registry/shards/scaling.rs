@@ -7,12 +7,24 @@ use roster_registry::shards::scaling::{ScalingPolicy, ScalingState, due_ms, next
 const COOLDOWN_MS: u64 = 300_000;
 
 fn policy() -> ScalingPolicy {
-    ScalingPolicy { shards_per_worker: 100, min: 2, max: 20, cooldown_ms: COOLDOWN_MS }
+    ScalingPolicy {
+        shards_per_worker: 100,
+        min: 2,
+        max: 20,
+        cooldown_ms: COOLDOWN_MS,
+        load_per_worker: None,
+    }
 }
 
 fn some_policy() -> impl Strategy<Value = ScalingPolicy> {
     (1..50_u32, 0..10_u32, 0..40_u32, 0..100_000_u64).prop_map(|(per, min, more, cooldown_ms)| {
-        ScalingPolicy { shards_per_worker: per, min, max: min + more, cooldown_ms }
+        ScalingPolicy {
+            shards_per_worker: per,
+            min,
+            max: min + more,
+            cooldown_ms,
+            load_per_worker: None,
+        }
     })
 }
 
@@ -119,7 +131,7 @@ proptest! {
     #[test]
     fn every_state_has_an_explanation(policy: (u32, u32, u32, u64), shards: u64, times: [u64; 3]) {
         let (shards_per_worker, min, max, cooldown_ms) = policy;
-        let policy = ScalingPolicy { shards_per_worker, min, max, cooldown_ms };
+        let policy = ScalingPolicy { shards_per_worker, min, max, cooldown_ms, load_per_worker: None};
         let state = next(&policy, None, shards, times[0]);
         let state = next(&policy, Some(&state), shards / 2, times[1]);
         due_ms(&policy, &state);

@@ -1,7 +1,9 @@
 //! Scenarios that combine handovers, lost workers and deletions.
 
 use roster_registry::names::{InstanceId, Revision, ShardId};
-use roster_registry::shards::{RebalanceReason, Shard, ShardTable, Surplus, Worker};
+use roster_registry::shards::{
+    Departure, RebalanceReason, Shard, ShardTable, Surplus, Traits, Worker,
+};
 
 fn id(text: &str) -> InstanceId {
     text.parse().expect("a worker id")
@@ -9,10 +11,6 @@ fn id(text: &str) -> InstanceId {
 
 fn shard(text: &str) -> ShardId {
     text.parse().expect("a shard id")
-}
-
-fn worker() -> Worker {
-    Worker { weight: 1, zone: "".into(), available: true, suspect: false }
 }
 
 /// A shard set under test: its table, and the index of the last log entry applied to it.
@@ -27,13 +25,13 @@ impl Set {
     fn with_a_pending_move() -> Self {
         let mut set = Self { table: ShardTable::new(0, 1), at: 0 };
         set.entry(|table, at| {
-            table.put_worker(&id("a"), worker());
-            table.add(&shard("pay/1"));
-            table.add(&shard("pay/2"));
+            table.put_worker(&id("a"), Worker::default());
+            table.add(&shard("pay/1"), Traits::default());
+            table.add(&shard("pay/2"), Traits::default());
             table.rebalance(at, &Surplus::default());
         });
         set.entry(|table, at| {
-            table.put_worker(&id("b"), worker());
+            table.put_worker(&id("b"), Worker::default());
             table.rebalance(at, &Surplus::default());
         });
         assert_eq!(set.table.counts().pending, 1);
@@ -68,7 +66,7 @@ fn held(holder: &str, fencing_token: u64, next: Option<&str>) -> Shard {
         holder: Some(id(holder)),
         fencing_token: Revision(fencing_token),
         next: next.map(id),
-        deleted: false,
+        ..Shard::default()
     }
 }
 
@@ -77,7 +75,8 @@ fn a_release_hands_the_shard_over_with_a_new_fencing_token() {
     let mut set = Set::with_a_pending_move();
     let moving = set.pending();
     assert_eq!(set.record(&moving), held("a", 1, Some("b")));
-    let released = set.entry(|table, at| table.release(at, Some(&id("a")), &moving, Revision(1)));
+    let released =
+        set.entry(|table, at| table.release(at, Some(&id("a")), &moving, Revision(1), None));
     assert_eq!(released, Ok(()));
     assert_eq!(set.record(&moving), held("b", 3, None));
     assert_eq!(set.table.epoch(), Revision(3));
@@ -88,14 +87,15 @@ fn a_release_hands_the_shard_over_with_a_new_fencing_token() {
 fn a_release_with_a_stale_token_changes_nothing_and_returns_the_holder() {
     let mut set = Set::with_a_pending_move();
     let moving = set.pending();
-    set.entry(|table, at| table.release(at, Some(&id("a")), &moving, Revision(1)))
+    set.entry(|table, at| table.release(at, Some(&id("a")), &moving, Revision(1), None))
         .expect("it is held");
-    let again = set.entry(|table, at| table.release(at, Some(&id("a")), &moving, Revision(1)));
-    assert_eq!(again, Err(held("b", 3, None)));
+    let again =
+        set.entry(|table, at| table.release(at, Some(&id("a")), &moving, Revision(1), None));
+    assert_eq!(again, Err(Box::new(held("b", 3, None))));
     assert_eq!(set.record(&moving), held("b", 3, None));
-    let unknown =
-        set.entry(|table, at| table.release(at, Some(&id("a")), &shard("pay/9"), Revision(1)));
-    assert_eq!(unknown, Err(Shard::default()));
+    let unknown = set
+        .entry(|table, at| table.release(at, Some(&id("a")), &shard("pay/9"), Revision(1), None));
+    assert_eq!(unknown, Err(Box::new(Shard::default())));
 }
 
 #[test]
@@ -112,13 +112,13 @@ fn a_new_worker_gets_a_pending_shard_rather_than_one_that_is_held() {
     let mut set = Set::with_a_pending_move();
     let moving = set.pending();
     set.entry(|table, at| {
-        table.add(&shard("pay/3"));
-        table.add(&shard("pay/4"));
+        table.add(&shard("pay/3"), Traits::default());
+        table.add(&shard("pay/4"), Traits::default());
         table.rebalance(at, &Surplus::default());
     });
     assert_eq!((set.table.of_worker(&id("b")).len(), set.table.load(&id("b"))), (1, 2));
     set.entry(|table, at| {
-        table.put_worker(&id("c"), worker());
+        table.put_worker(&id("c"), Worker::default());
         table.rebalance(at, &Surplus::default());
     });
     assert_eq!(set.record(&moving), held("a", 1, Some("c")));
@@ -129,7 +129,7 @@ fn a_new_worker_gets_a_pending_shard_rather_than_one_that_is_held() {
 fn the_death_of_the_holder_completes_a_pending_handover_immediately() {
     let mut set = Set::with_a_pending_move();
     let moving = set.pending();
-    set.entry(|table, at| table.remove_worker(at, &id("a")));
+    set.entry(|table, at| table.remove_worker(at, &id("a"), Departure::Left));
     assert_eq!(set.record(&moving), held("b", 3, None));
     assert_eq!(
         set.table.rebalance_due(),
@@ -146,7 +146,7 @@ fn the_death_of_the_holder_completes_a_pending_handover_immediately() {
 fn the_death_of_the_next_holder_cancels_a_pending_handover() {
     let mut set = Set::with_a_pending_move();
     let moving = set.pending();
-    set.entry(|table, at| table.remove_worker(at, &id("b")));
+    set.entry(|table, at| table.remove_worker(at, &id("b"), Departure::Left));
     assert_eq!(set.record(&moving), held("a", 1, None));
     assert_eq!(
         set.table.rebalance_due(),
@@ -160,8 +160,9 @@ fn the_death_of_the_next_holder_cancels_a_pending_handover() {
 fn a_release_after_a_cancelled_handover_counts_and_the_shard_is_assigned_again() {
     let mut set = Set::with_a_pending_move();
     let moving = set.pending();
-    set.entry(|table, at| table.remove_worker(at, &id("b")));
-    let released = set.entry(|table, at| table.release(at, Some(&id("a")), &moving, Revision(1)));
+    set.entry(|table, at| table.remove_worker(at, &id("b"), Departure::Left));
+    let released =
+        set.entry(|table, at| table.release(at, Some(&id("a")), &moving, Revision(1), None));
     assert_eq!(released, Ok(()));
     assert_eq!(set.record(&moving).holder, None);
     assert!(set.rebalance());
@@ -172,12 +173,13 @@ fn a_release_after_a_cancelled_handover_counts_and_the_shard_is_assigned_again()
 fn a_duplicate_release_does_not_affect_the_new_assignment() {
     let mut set = Set::with_a_pending_move();
     let moving = set.pending();
-    set.entry(|table, at| table.remove_worker(at, &id("b")));
-    set.entry(|table, at| table.release(at, Some(&id("a")), &moving, Revision(1)))
+    set.entry(|table, at| table.remove_worker(at, &id("b"), Departure::Left));
+    set.entry(|table, at| table.release(at, Some(&id("a")), &moving, Revision(1), None))
         .expect("it is held");
     set.rebalance();
-    let again = set.entry(|table, at| table.release(at, Some(&id("a")), &moving, Revision(1)));
-    assert_eq!(again, Err(held("a", 5, None)));
+    let again =
+        set.entry(|table, at| table.release(at, Some(&id("a")), &moving, Revision(1), None));
+    assert_eq!(again, Err(Box::new(held("a", 5, None))));
     assert_eq!(set.record(&moving), held("a", 5, None));
 }
 
@@ -190,7 +192,7 @@ fn a_shard_deleted_during_a_handover_stays_with_its_holder_until_released() {
     assert_eq!(set.table.counts().shards, 1);
     assert!(set.table.deleted().eq([&moving]));
     assert!(set.table.of_worker(&id("a")).contains(&&moving), "it must see the deletion");
-    set.entry(|table, at| table.release(at, Some(&id("a")), &moving, Revision(1)))
+    set.entry(|table, at| table.release(at, Some(&id("a")), &moving, Revision(1), None))
         .expect("it is held");
     assert_eq!(set.table.shard(&moving), None);
 }
@@ -200,7 +202,7 @@ fn a_shard_restored_during_its_deletion_keeps_its_holder() {
     let mut set = Set::with_a_pending_move();
     let moving = set.pending();
     set.entry(|table, _| table.delete(&moving));
-    set.entry(|table, _| table.add(&moving));
+    set.entry(|table, _| table.add(&moving, Traits::default()));
     assert_eq!(set.record(&moving), held("a", 1, None), "the fencing token is the same");
     assert!(set.rebalance());
     assert_eq!(set.table.counts().pending, 1);
@@ -213,7 +215,7 @@ fn a_shard_deleted_and_added_in_one_entry_changes_only_the_epoch() {
     let at = Revision(set.at + 1);
     let before = set.table.shard(&held_shard).cloned();
     set.table.delete(&held_shard);
-    set.table.add(&held_shard);
+    set.table.add(&held_shard, Traits::default());
     let changes = set.table.finish(at);
     let cancelled = before.is_some_and(|shard| shard.next.is_some());
     assert_eq!(changes.len(), usize::from(cancelled));
@@ -224,7 +226,7 @@ fn a_shard_deleted_and_added_in_one_entry_changes_only_the_epoch() {
 fn a_draining_worker_keeps_its_shards_until_it_releases_them() {
     let mut set = Set::with_a_pending_move();
     set.entry(|table, at| {
-        table.put_worker(&id("a"), Worker { available: false, ..worker() });
+        table.put_worker(&id("a"), Worker { available: false, ..Worker::default() });
         table.rebalance(at, &Surplus::default());
     });
     assert_eq!(set.table.of_worker(&id("a")).len(), 2);
@@ -248,8 +250,8 @@ fn a_rebalance_is_due_after_loading_a_snapshot() {
 fn without_available_workers_handovers_are_cancelled() {
     let mut set = Set::with_a_pending_move();
     set.entry(|table, at| {
-        table.put_worker(&id("a"), Worker { available: false, ..worker() });
-        table.put_worker(&id("b"), Worker { available: false, ..worker() });
+        table.put_worker(&id("a"), Worker { available: false, ..Worker::default() });
+        table.put_worker(&id("b"), Worker { available: false, ..Worker::default() });
         table.rebalance(at, &Surplus::default());
     });
     let counts = set.table.counts();
@@ -260,18 +262,19 @@ fn without_available_workers_handovers_are_cancelled() {
 fn an_operator_can_take_a_shard_from_a_worker() {
     let mut set = Set::with_a_pending_move();
     let moving = set.pending();
-    let released = set.entry(|table, at| table.release(at, None, &moving, Revision(1)));
+    let released = set.entry(|table, at| table.release(at, None, &moving, Revision(1), None));
     assert_eq!(released, Ok(()));
     assert_eq!(set.record(&moving), held("b", 3, None));
-    let unknown = set.entry(|table, at| table.release(at, None, &shard("pay/9"), Revision(1)));
-    assert_eq!(unknown, Err(Shard::default()));
+    let unknown =
+        set.entry(|table, at| table.release(at, None, &shard("pay/9"), Revision(1), None));
+    assert_eq!(unknown, Err(Box::new(Shard::default())));
 }
 
 #[test]
 fn a_worker_with_weight_0_counts_as_weight_1() {
     let mut set = Set::with_a_pending_move();
     set.entry(|table, at| {
-        table.put_worker(&id("b"), Worker { weight: 0, ..worker() });
+        table.put_worker(&id("b"), Worker { weight: 0, ..Worker::default() });
         table.rebalance(at, &Surplus::default());
     });
     assert_eq!(set.table.load(&id("b")), 1);
@@ -281,10 +284,10 @@ fn a_worker_with_weight_0_counts_as_weight_1() {
 fn workers_that_cost_the_fewest_moves_are_stopped_first() {
     let mut set = Set::with_a_pending_move();
     set.entry(|table, at| {
-        table.add(&shard("pay/3"));
+        table.add(&shard("pay/3"), Traits::default());
         table.rebalance(at, &Surplus::default());
-        table.put_worker(&id("c"), Worker { available: false, ..worker() });
-        table.put_worker(&id("d"), worker());
+        table.put_worker(&id("c"), Worker { available: false, ..Worker::default() });
+        table.put_worker(&id("d"), Worker::default());
     });
     assert_eq!(set.table.victims(3), [id("c"), id("d"), id("b")]);
     assert_eq!(set.table.victims(9).len(), 4);

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use proptest::collection::vec;
 use proptest::prelude::*;
 use roster_registry::names::{InstanceId, Revision, ShardId};
-use roster_registry::shards::{Changed, Shard, ShardTable, Surplus, Worker};
+use roster_registry::shards::{Changed, Departure, Shard, ShardTable, Surplus, Traits, Worker};
 
 use super::actions::{Op, decision, shard, some_shard, some_worker, up, worker};
 use super::reference::{Reference, records};
@@ -113,7 +113,7 @@ fn release_all(table: &mut ShardTable, at: Revision) {
         table.shards().filter(leaving).map(|(id, s)| (id.clone(), s.clone())).collect();
     for (id, shard) in pending {
         let holder = shard.holder.expect("a shard to release has a holder");
-        table.release(at, Some(&holder), &id, shard.fencing_token).expect("it is held");
+        table.release(at, Some(&holder), &id, shard.fencing_token, None).expect("it is held");
     }
 }
 
@@ -238,9 +238,9 @@ proptest! {
                 let zone = ["", "a", "b"][n % 3].into();
                 let weight = 1 + u16::try_from(n % 4).expect("small");
                 if *n < 8 {
-                    table.put_worker(&worker(*n), Worker { weight, zone, available: n % 5 != 0, suspect: false });
+                    table.put_worker(&worker(*n), Worker { weight, zone, available: n % 5 != 0, suspect: false, ..Worker::default()});
                 } else {
-                    table.add(&shard(*n));
+                    table.add(&shard(*n), Traits::default());
                 }
             }
             table.rebalance(Revision(1), &Surplus::default());
@@ -285,7 +285,7 @@ proptest! {
 
         let before = records(&table);
         for id in &leave {
-            table.remove_worker(at, id);
+            table.remove_worker(at, id, Departure::Left);
         }
         for op in &join {
             op.apply_op(&mut table, at);

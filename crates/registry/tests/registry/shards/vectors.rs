@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use roster_registry::names::{InstanceId, Revision, ShardId};
-use roster_registry::shards::{Shard, ShardTable, Surplus, Worker};
+use roster_registry::shards::{Departure, Shard, ShardTable, Surplus, Traits, Worker};
 use serde::Deserialize;
 
 use super::input::{Input, Member, plan, standbys};
@@ -99,14 +99,20 @@ fn apply_op(table: &mut ShardTable, at: Revision, op: &serde_json::Value) {
             let weight = u16::try_from(number(2)).expect("a weight");
             table.put_worker(
                 &worker(1),
-                Worker { weight, zone: text(3).into(), available: true, suspect: false },
+                Worker {
+                    weight,
+                    zone: text(3).into(),
+                    available: true,
+                    suspect: false,
+                    ..Worker::default()
+                },
             );
         }
-        "down" => table.remove_worker(at, &worker(1)),
-        "add" => table.add(&shard(1)),
+        "down" => table.remove_worker(at, &worker(1), Departure::Left),
+        "add" => table.add(&shard(1), Traits::default()),
         "del" => table.delete(&shard(1)),
         "release" => {
-            let _ = table.release(at, Some(&worker(1)), &shard(2), Revision(number(3)));
+            let _ = table.release(at, Some(&worker(1)), &shard(2), Revision(number(3)), None);
         }
         "rebalance" => {
             table.rebalance(at, &Surplus::default());

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use proptest::collection::vec;
 use proptest::prelude::*;
 use roster_registry::names::{InstanceId, Revision, ShardId};
-use roster_registry::shards::{ShardTable, Worker};
+use roster_registry::shards::{Departure, ShardTable, Worker};
 
 use super::actions::{Op, decision, some_worker, up, worker};
 
@@ -83,7 +83,7 @@ impl World {
                 self.running.remove(&id);
             }
             Action::Declare(id) if !self.running.contains_key(&id) => {
-                self.entry(|table, at| table.remove_worker(at, &id));
+                self.entry(|table, at| table.remove_worker(at, &id, Departure::Left));
             }
             Action::Declare(_) => {}
             Action::Decide(op) => self.entry(|table, at| op.apply_op(table, at)),
@@ -122,7 +122,7 @@ impl World {
         let message = self.in_flight.remove(n % self.in_flight.len());
         self.entry(|table, at| {
             for (shard, fencing_token) in &message.released {
-                let _ = table.release(at, Some(&message.from), shard, *fencing_token);
+                let _ = table.release(at, Some(&message.from), shard, *fencing_token, None);
             }
         });
         if again {
