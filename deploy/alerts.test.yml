@@ -189,9 +189,32 @@ tests:
             exp_annotations:
               summary: No worker holds 6 shards of Roster cluster c
               description: >-
-                Their shard set has no worker in service. `roster shards sets` shows which set that is and the app of its
-                workers. Start an instance of that app, or put one that is draining or in maintenance back into service
-                with `roster instance resume`.
+                No worker of their set is in service or has room, or they are quarantined. `roster cluster show` names the
+                set, and says what to do.
+
+  # A quarantined shard is retried for a moment, and a worker keeps failing.
+  - interval: 15s
+    input_series:
+      - { series: 'roster_troubled_shards{job="roster", cluster="c", instance="a", state="quarantined"}', values: "1x8 0 1x20" }
+      - { series: 'roster_failing_shard_workers{job="roster", cluster="c", instance="a"}', values: "2x30" }
+    alert_rule_test:
+      - eval_time: 4m
+        alertname: RosterShardsTroubled
+        exp_alerts:
+          - exp_labels: { severity: warning, job: roster, cluster: c, state: quarantined }
+            exp_annotations:
+              summary: 1 shards of Roster cluster c are quarantined
+              description: >-
+                `roster cluster show` names their set, and `roster shards list SET --state quarantined` shows the cause.
+      - eval_time: 4m
+        alertname: RosterShardWorkersFailing
+        exp_alerts:
+          - exp_labels: { severity: warning, job: roster, cluster: c }
+            exp_annotations:
+              summary: 2 workers of Roster cluster c cannot run their shards
+              description: >-
+                The other workers have their shards. `roster cluster show` names the set, and `roster shards workers SET` shows
+                the errors.
 
   # Suspect workers keep their shards.
   - interval: 15s

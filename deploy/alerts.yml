@@ -150,9 +150,27 @@ groups:
         annotations:
           summary: "No worker holds {{ $value }} shards of Roster cluster {{ $labels.cluster }}"
           description: >-
-            Their shard set has no worker in service. `roster shards sets` shows which set that is and the app of its workers.
-            Start an instance of that app, or put one that is draining or in maintenance back into service with
-            `roster instance resume`.
+            No worker of their set is in service or has room, or they are quarantined. `roster cluster show` names the set,
+            and says what to do.
+
+      - alert: RosterShardsTroubled
+        # A shard leaves its quarantine for each retry, so this alert looks back.
+        expr: max by (cluster, job, state) (max_over_time(roster_troubled_shards[2m])) > 0
+        for: 3m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $value }} shards of Roster cluster {{ $labels.cluster }} are {{ $labels.state }}"
+          description: >-
+            `roster cluster show` names their set, and `roster shards list SET --state {{ $labels.state }}` shows the cause.
+
+      - alert: RosterShardWorkersFailing
+        expr: max by (cluster, job) (roster_failing_shard_workers) > 0
+        for: 3m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $value }} workers of Roster cluster {{ $labels.cluster }} cannot run their shards"
+          description: >-
+            The other workers have their shards. `roster cluster show` names the set, and `roster shards workers SET` shows the errors.
 
       - alert: RosterShardsSuspect
         expr: max by (cluster, job) (roster_suspect_shards) > 0

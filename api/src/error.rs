@@ -566,6 +566,10 @@ impl From<Rejection> for ApiError {
             Rejection::KeyReused => Code::KeyReused,
             Rejection::NoRing(_) => Code::NoRing,
             Rejection::UnknownShardSet(_) => Code::UnknownShardSet,
+            Rejection::UnknownShard { .. } => Code::UnknownShard,
+            Rejection::WorkerUnavailable { .. }
+            | Rejection::WorkerFull { .. }
+            | Rejection::ShardsInGracePeriod { .. } => Code::WorkerUnavailable,
             Rejection::RingExists(_) => Code::RingExists,
             Rejection::ShardSetExists(_) => Code::ShardSetExists,
             Rejection::RingSeedFixed { .. } => return invalid("seed"),

@@ -13,8 +13,10 @@ use roster_registry::access::{Access, Author};
 use roster_registry::command::{Command, Outcome, TooLarge};
 use roster_registry::events::{Change, EventFilter, Kinds};
 use roster_registry::names::{
-    AppName, Incarnation, InstanceKey, NodeId, Revision, SessionId, ShardSetName, TokenName,
+    AppName, Incarnation, InstanceKey, NodeId, Revision, SessionId, ShardId, ShardSetName,
+    TokenName,
 };
+use roster_registry::shards::Cost;
 use roster_registry::version::Version;
 pub use roster_wire::cluster::Role;
 pub use roster_wire::error::CheckName;
@@ -94,13 +96,21 @@ pub trait Store: Send + Sync {
     fn access(&self) -> Option<Arc<Access>>;
 }
 
-/// Renews sessions on the leader.
+/// Passes on what the leader keeps in memory: that sessions are alive, and what shards cost.
 #[async_trait]
 pub trait Heartbeats: Send + Sync {
     /// Handles a heartbeat by renewing its session. The leader first confirms that it is still the
     /// leader. This guarantees that the session lives for a full TTL after the heartbeat (invariant
     /// S4 in ARCHITECTURE.md).
     async fn heartbeat(&self, heartbeat: Heartbeat) -> Result<Renewal, Unavailable>;
+
+    /// Adds a worker's report to the leader's averages. The caller has checked that the set uses
+    /// reported costs, and that the worker holds the shards.
+    async fn report_costs(
+        &self,
+        set: ShardSetName,
+        costs: Vec<(ShardId, Cost)>,
+    ) -> Result<(), Unavailable>;
 }
 
 /// Delivers changes, as they happen or from the event history.

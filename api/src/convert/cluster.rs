@@ -4,7 +4,7 @@ use roster_registry::catalog::Catalog;
 use roster_wire::cluster::{AlarmView, ClusterView, MemberView, NodeView, SampleView};
 use roster_wire::scalar::{Hex, Moment};
 
-use super::{self_preservation, shard_set};
+use super::{self_preservation, shard_alarms};
 use crate::registry::{
     Alarm, ClusterNode, ClusterStatus, NodeStatus, Sample, SelfPreservationSettings,
 };
@@ -36,7 +36,7 @@ pub(crate) fn cluster_view(
     catalog: Option<&Catalog>,
     settings: SelfPreservationSettings,
 ) -> ClusterView {
-    let without_workers = catalog.into_iter().flat_map(shard_set::alarms);
+    let of_shard_sets = catalog.into_iter().flat_map(shard_alarms::alarms);
     let preserved_scopes = catalog.into_iter().flat_map(self_preservation::alarms);
     let responses = cluster.nodes.iter().filter_map(|node| node.response.as_ref());
     let commit = responses.map(|response| response.commit).max().unwrap_or(0);
@@ -45,7 +45,7 @@ pub(crate) fn cluster_view(
     let lowest = cluster_versions.min().unwrap_or(0);
     let view = |node: &ClusterNode| member_view(node, commit, cluster.may_stop(node.id));
     let nodes = cluster.nodes.iter().map(view).collect();
-    let alarms = cluster.alarms.into_iter().chain(without_workers).chain(preserved_scopes);
+    let alarms = cluster.alarms.into_iter().chain(of_shard_sets).chain(preserved_scopes);
     let alarms = alarms.chain(catalog.and_then(grace_period_alarm));
     ClusterView {
         cluster_id: cluster.cluster_id,

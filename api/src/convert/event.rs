@@ -94,7 +94,8 @@ fn event_view(
         Event::RingPut { app, ring } => {
             value = Some(EventValue::Ring(ring.description(app.as_str())));
         }
-        Event::AssignmentPut { set, worker, shard, fencing_token, revoking, address, .. } => {
+        Event::AssignmentPut { set, worker, shard, fencing_token, address, .. }
+        | Event::HandoverPut { set, worker, shard, fencing_token, address, .. } => {
             let (app, instance) =
                 shard.key().map(|key| (key.app.to_string(), key.id.to_string())).unzip();
             let assignment = AssignmentView {
@@ -106,13 +107,19 @@ fn event_view(
                 ip: address.as_ref().map(|address| address.ip.as_str().into()),
                 port: address.as_ref().map(|address| address.port),
                 fencing_token: *fencing_token,
-                revoking: *revoking,
+                revoking: matches!(event, Event::AssignmentPut { revoking: true, .. }),
+                handover: if let Event::HandoverPut { mode, .. } = event {
+                    Some(*mode)
+                } else {
+                    None
+                },
             };
             view.set = Some(set.to_string());
             view.shard = Some(shard.to_string());
             value = Some(EventValue::Work(assignment));
         }
-        Event::AssignmentEnded { set, shard, fencing_token, .. } => {
+        Event::AssignmentEnded { set, shard, fencing_token, .. }
+        | Event::HandoverEnded { set, shard, fencing_token, .. } => {
             view.set = Some(set.to_string());
             view.shard = Some(shard.to_string());
             view.fencing_token = Some(*fencing_token);
@@ -196,6 +203,7 @@ fn reason(event: &Event) -> Option<&Reason> {
         | Event::DocumentDeleted { reason, .. }
         | Event::RingDeleted { reason, .. }
         | Event::AssignmentEnded { reason, .. }
+        | Event::HandoverEnded { reason, .. }
         | Event::LockRequestEnded { reason, .. }
         | Event::AlarmEnded { reason, .. }
         | Event::TokenDeleted { reason, .. }

@@ -4,7 +4,7 @@
 //! `roster_wire` instead.
 
 pub(crate) mod app;
-pub(crate) mod assignment;
+pub mod assignment;
 pub(crate) mod batch;
 pub(crate) mod cluster;
 pub(crate) mod document;
@@ -15,5 +15,6 @@ pub(crate) mod ring;
 pub mod scalar;
 pub(crate) mod self_preservation;
 pub(crate) mod session;
+pub(crate) mod shard_alarms;
 pub(crate) mod shard_set;
 pub(crate) mod token;

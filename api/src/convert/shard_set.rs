@@ -1,14 +1,15 @@
-//! Validates shard set configurations. Also builds the alarms and scaling recommendations for shard
-//! sets.
+//! Validates shard set configurations. Also builds the scaling recommendations for shard sets.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use roster_registry::catalog::{Catalog, ShardSet};
 use roster_registry::command::{Condition, CoveredApps, PutShardSet, ShardSetConfig, StaticShards};
-use roster_registry::limits::{SHARD_COPIES_MAX, SHARD_SET_APPS_MAX, STATIC_SHARDS_MAX};
+use roster_registry::limits::{
+    SHARD_COPIES_MAX, SHARD_DELAY_MS_MAX, SHARD_SET_APPS_MAX, STATIC_SHARDS_MAX,
+};
 use roster_registry::names::{AppName, InstanceId, ShardId, ShardSetName};
 use roster_registry::shards::scaling::{ScalingPolicy, ScalingState, reason};
-use roster_registry::shards::{Counts, ShardTable, Simulation, Worker};
+use roster_registry::shards::{Cost, CostSource, Counts, Settings, ShardTable, Simulation, Worker};
 use roster_wire::scalar::{Integer, Millis, Moment};
 use roster_wire::shard_set::{
     ALL, DesiredView, JoiningWorker, PlanBody, ScalingBody, ScalingView, ShardSetBody, Shards,
@@ -18,17 +19,24 @@ use smol_str::SmolStr;
 use super::ring::SIMULATED_MAX;
 use super::scalar::{metadata_within, short_text, weight};
 use crate::error::{ApiError, Invalid};
-use crate::registry::{Alarm, DesiredWorkers};
+use crate::registry::DesiredWorkers;
 
 /// Default scale-down cooldown. Demand must stay low for this long before the desired number of
 /// workers is reduced.
 const COOLDOWN: Millis = Millis(5 * 60 * 1000);
+
+/// Minimum of a set's timeouts and delays.
+const DELAY_MIN: Millis = Millis(1_000);
+
+/// Maximum of `load_per_worker`.
+const LOAD_PER_WORKER_MAX: f64 = 1e12;
 
 pub(crate) fn put_shard_set(
     body: ShardSetBody,
     set: ShardSetName,
     condition: Condition,
 ) -> Result<PutShardSet, Invalid> {
+    let settings = settings(&body)?;
     let metadata = body.metadata.unwrap_or_default();
     let entries = metadata.iter();
     metadata_within(entries.map(|(k, v)| (k.as_str(), v.as_deref().unwrap_or_default())))?;
@@ -43,7 +51,13 @@ pub(crate) fn put_shard_set(
             return Err(Invalid::new("shards", why));
         }
     };
+    if settings.zone_affinity && shards.is_some() {
+        let why = "needs apps instead of shards: only the shard of an instance has a zone";
+        return Err(Invalid::new("zone_affinity", why));
+    }
     let config = ShardSetConfig {
+        weights: weights(body.weights.unwrap_or_default(), &settings, shards.as_ref())?,
+        settings,
         workers: body.workers,
         apps,
         shards,
@@ -52,6 +66,59 @@ pub(crate) fn put_shard_set(
         metadata,
     };
     Ok(PutShardSet { set, config, condition })
+}
+
+fn settings(body: &ShardSetBody) -> Result<Settings, Invalid> {
+    let settings = Settings {
+        cost: body.cost.unwrap_or_default(),
+        max_per_worker: body.max_per_worker.map(|Integer(limit)| limit),
+        zone_affinity: body.zone_affinity.unwrap_or_default(),
+        handover: body.handover.unwrap_or_default(),
+        prepare_timeout_ms: delay("prepare_timeout", body.prepare_timeout)?,
+        release_timeout_ms: delay("release_timeout", body.release_timeout)?,
+        rebalance_delay_ms: delay("rebalance_delay", body.rebalance_delay)?,
+    };
+    if settings.max_per_worker == Some(0) {
+        return Err(Invalid::new("max_per_worker", "must be at least 1; omit it for no limit"));
+    }
+    Ok(settings)
+}
+
+fn delay(field: &'static str, given: Option<Millis>) -> Result<Option<u64>, Invalid> {
+    match given {
+        Some(Millis(ms)) if !(DELAY_MIN.0..=SHARD_DELAY_MS_MAX).contains(&ms) => {
+            let max = Millis(SHARD_DELAY_MS_MAX);
+            Err(Invalid::new(field, format!("must be between {DELAY_MIN} and {max}")))
+        }
+        given => Ok(given.map(|Millis(ms)| ms)),
+    }
+}
+
+fn weights(
+    given: BTreeMap<ShardId, f64>,
+    settings: &Settings,
+    shards: Option<&StaticShards>,
+) -> Result<BTreeMap<ShardId, Cost>, Invalid> {
+    let invalid = |why: String| Err(Invalid::new("weights", why));
+    if !given.is_empty() && settings.cost != CostSource::Weight {
+        return invalid("need \"cost\":\"weight\"".into());
+    }
+    if let Some(id) = given.keys().find(|id| !shards.is_some_and(|shards| shards.contains(id))) {
+        return invalid(format!("contain {id:?}, which is not a static shard of the set"));
+    }
+    costs("weights", given)
+}
+
+/// Checks the costs that a request gives for shards.
+pub(crate) fn costs<T: FromIterator<(ShardId, Cost)>>(
+    field: &'static str,
+    given: BTreeMap<ShardId, f64>,
+) -> Result<T, Invalid> {
+    let checked = given.into_iter().map(|(id, number)| match Cost::new(number) {
+        Ok(cost) => Ok((id, cost)),
+        Err(why) => Err(Invalid::new(field, format!("has {number:?} for {id:?}, which {why}"))),
+    });
+    checked.collect()
 }
 
 fn covered(apps: Vec<SmolStr>) -> Result<CoveredApps, Invalid> {
@@ -110,46 +177,29 @@ fn copies(number: u64) -> Result<u8, Invalid> {
 
 fn scaling_policy(body: ScalingBody) -> Result<ScalingPolicy, Invalid> {
     let invalid = |why| Invalid::new("scaling", why);
+    let (shards_per_worker, load_per_worker) = match (body.shards_per_worker, body.load_per_worker)
+    {
+        (Some(Integer(0)), None) => {
+            return Err(invalid("must set `shards_per_worker` to at least 1"));
+        }
+        (Some(Integer(shards)), None) => (shards, None),
+        (None, Some(load)) if (0.001..=LOAD_PER_WORKER_MAX).contains(&load) => {
+            (0, Some((load * Cost::UNIT as f64).round() as u64))
+        }
+        (None, Some(_)) => return Err(invalid("must set `load_per_worker` to 0.001 to 1e12")),
+        _ => return Err(invalid("needs either shards_per_worker or load_per_worker")),
+    };
     let policy = ScalingPolicy {
-        shards_per_worker: body.shards_per_worker.ok_or(invalid("needs shards_per_worker"))?.0,
+        shards_per_worker,
+        load_per_worker,
         min: body.min.unwrap_or(Integer(1)).0,
         max: body.max.ok_or(invalid("must include `max`, the maximum number of workers"))?.0,
         cooldown_ms: body.cooldown.unwrap_or(COOLDOWN).0,
     };
-    if policy.shards_per_worker == 0 {
-        return Err(invalid("must set `shards_per_worker` to at least 1"));
-    }
     if policy.max == 0 || policy.min > policy.max {
         return Err(invalid("must set `max` to at least 1 and no less than `min`"));
     }
     Ok(policy)
-}
-
-/// Returns an alarm for each shard set that has shards without a live worker.
-pub(crate) fn alarms(catalog: &Catalog) -> impl Iterator<Item = Alarm> {
-    catalog.shard_sets().filter_map(|(name, set)| {
-        let since_ms = set.record.without_workers_since_ms?;
-        let Counts { unassigned, suspect, available_workers, .. } = set.table.counts();
-        let workers = &set.record.config.workers;
-        let mut causes = Vec::new();
-        if unassigned > 0 && available_workers == 0 {
-            causes.push(format!(
-                "(unassigned: {unassigned}), because no instance of app {workers} is up. Start one, \
-                 or put one that is draining or in maintenance back into service (roster instance \
-                 resume)"
-            ));
-        }
-        if suspect > 0 {
-            causes.push(format!(
-                "(suspect: {suspect}), because their holders have stopped sending heartbeats but are not \
-                 evicted yet. If they are really gone, run `roster cluster evictions allow --app \
-                 {workers}`"
-            ));
-        }
-        let causes = causes.iter().map(|why| format!("shard set {name} has unprocessed shards {why}"));
-        let causes = causes.reduce(|first, second| format!("{first}. In addition, {second}"))?;
-        Some(Alarm::new("no-workers", since_ms, format!("workers are missing: {causes}")))
-    })
 }
 
 /// Builds the response that reports a shard set's desired number of workers. `now_ms` is cluster
@@ -175,7 +225,7 @@ pub(crate) fn scaling_view(
         current,
         min: policy.min,
         max: policy.max,
-        reason: reason(policy, state, shards as u64, now_ms),
+        reason: reason(policy, state, policy.demand(table), now_ms),
         victims,
         shards,
         history: history
@@ -211,5 +261,5 @@ pub(crate) fn simulate(
 
 fn worker(body: JoiningWorker) -> Result<(InstanceId, Worker), Invalid> {
     let zone = short_text("zone", body.zone.unwrap_or_default())?;
-    Ok((body.id, Worker { weight: weight(body.weight)?, zone, available: true, suspect: false }))
+    Ok((body.id, Worker { weight: weight(body.weight)?, zone, ..Worker::default() }))
 }

@@ -22,8 +22,9 @@ use roster_registry::access::{
 use roster_registry::command::{Command, LeaveQueue, Operation, Outcome, QueueExit, Rejection};
 use roster_registry::events::{EventFilter, Kinds};
 use roster_registry::names::{
-    AppName, InstanceKey, LockKey, NodeId, Revision, SessionId, ShardSetName, TokenName,
+    AppName, InstanceKey, LockKey, NodeId, Revision, SessionId, ShardId, ShardSetName, TokenName,
 };
+use roster_registry::shards::Cost;
 use roster_registry::version::Version;
 use roster_wire::query::ReadParams;
 use roster_wire::token::PREFIX;
@@ -607,6 +608,17 @@ impl GuardedRegistry {
     pub async fn cluster(&self) -> ClusterStatus {
         let _seat = self.budget.seat(Work::Call).await;
         self.registry.cluster().await
+    }
+
+    /// See [`crate::registry::Heartbeats::report_costs`].
+    pub async fn report_costs(
+        &self,
+        set: ShardSetName,
+        costs: Vec<(ShardId, Cost)>,
+    ) -> Result<(), ApiError> {
+        self.check_grants(|grants| grants.require(Level::Join, set.as_str()))?;
+        let _seat = self.budget.seat(Work::Call).await;
+        self.registry.report_costs(set, costs).await.map_err(ApiError::of_read)
     }
 
     /// See [`crate::registry::Monitoring::last_heard`].

@@ -541,8 +541,11 @@ pub(super) fn quoted_after(text: &str, before: &str) -> Option<String> {
     rest.split_once('`').map(|(name, _)| name.to_owned())
 }
 
+/// The fields whose keys are never reported as field names.
+const OPAQUE_FIELDS: [&str; 5] = ["metadata", "scaling", "settling", "costs", "weights"];
+
 /// Returns the name of the innermost field that contains a parse error. Does not descend into
-/// `metadata`, `scaling` or `settling`, so their keys are never reported as field names.
+/// [`OPAQUE_FIELDS`].
 fn last_name(path: &serde_path_to_error::Path) -> Option<String> {
     let mut name = None;
     for segment in path.iter() {
@@ -550,7 +553,7 @@ fn last_name(path: &serde_path_to_error::Path) -> Option<String> {
             && !key.is_empty()
         {
             name = Some(key.clone());
-            if ["metadata", "scaling", "settling"].contains(&key.as_str()) {
+            if OPAQUE_FIELDS.contains(&key.as_str()) {
                 break;
             }
         }

@@ -1,16 +1,18 @@
 //! Implements drains. A drain waits until a change has reached all subscribers of an app (the
-//! clients that watch it), on all nodes. See invariant S20 in `ARCHITECTURE.md`.
+//! clients that watch it), on all nodes. See invariant S20 in `ARCHITECTURE.md`. It also waits until
+//! drained workers have handed over their shards.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use roster_probes::sometimes;
+use roster_registry::catalog::Catalog;
 use roster_registry::events::{EventFilter, Kind};
 use roster_registry::limits::SETTLE_MS_MAX;
-use roster_registry::names::{AppName, InstanceId, NodeId, Revision};
+use roster_registry::names::{AppName, Incarnation, InstanceId, InstanceKey, NodeId, Revision};
 use roster_wire::query::{Consistency, DrainWaitParams, ReadParams};
 use roster_wire::scalar::Millis;
-use roster_wire::subscriber::{DrainView, SubscriberView};
+use roster_wire::subscriber::{DrainView, DrainingWorker, SubscriberView};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use crate::convert::scalar;
@@ -30,7 +32,7 @@ const PAUSE_MAX: Duration = Duration::from_millis(40);
 /// shorter.
 const FIRST_ROUND_MIN: Duration = Duration::from_secs(1);
 
-/// Maximum number of lagging subscribers that a drain's response lists.
+/// Maximum number of lagging subscribers, and of workers, that a drain's response lists.
 const NAMED_MAX: usize = 100;
 
 /// A pending wait for an app's subscribers to receive a change. It counts as one watch against the
@@ -55,9 +57,41 @@ impl Drain {
         ReadParams { consistency: Consistency::Stale, min_revision: Some(written) }
     }
 
-    /// Like [`Self::wait_for_all`], for one app.
-    pub async fn wait(self, api: &Api, app: &AppName, written: Revision) -> DrainView {
-        self.wait_for_all(api, [app.clone()].into(), written).await
+    /// Waits until the changes of `instances` up to revision `written` have taken effect: all
+    /// subscribers of their apps have them, and those that are out of service hold no shards.
+    pub async fn wait(self, api: &Api, instances: &[InstanceKey], written: Revision) -> DrainView {
+        let apps = instances.iter().map(|key| key.app.clone()).collect();
+        let view = self.wait_for_subscribers(api, apps, written).await;
+        let (workers, is_known) = self.wait_for_handovers(api, instances, written).await;
+        DrainView { complete: view.complete && is_known && workers.is_empty(), workers, ..view }
+    }
+
+    /// Waits until those of `instances` that are out of service after revision `written` have
+    /// no shards. Returns the workers that still have some, and false if this node cannot tell.
+    async fn wait_for_handovers(
+        &self,
+        api: &Api,
+        instances: &[InstanceKey],
+        written: Revision,
+    ) -> (Vec<DrainingWorker>, bool) {
+        let Ok(version) = api.registry.read(Subject::Node, Self::reading(written)).await else {
+            return (Vec::new(), false);
+        };
+        let catalog = &version.catalog;
+        let drained = instances.iter().filter(|key| !catalog.state_of(key).is_in_service());
+        let drained =
+            drained.filter(|key| catalog.app(&key.app).is_some_and(|it| it.worker_sets > 0));
+        let drained = drained.filter_map(|key| Some((key, catalog.instance(key)?.incarnation)));
+        let drained = Vec::from_iter(drained);
+        drop(version);
+        loop {
+            let workers = workers_with_shards(&api.registry.newest().catalog, &drained);
+            if workers.is_empty() || Instant::now() >= self.deadline {
+                return (workers, true);
+            }
+            sometimes!("a drain waited for a handover");
+            sleep_until(self.deadline.min(Instant::now() + PAUSE_MAX)).await;
+        }
     }
 
     /// Waits until all subscribers of the given apps have received the changes up to revision
@@ -66,8 +100,8 @@ impl Drain {
     ///
     /// Each round polls all nodes, until no node reports a lagging subscriber. A node's response
     /// from an earlier round cannot be reused, because subscribers move between nodes.
-    pub async fn wait_for_all(
-        self,
+    pub async fn wait_for_subscribers(
+        &self,
         api: &Api,
         names: BTreeSet<AppName>,
         written: Revision,
@@ -128,8 +162,35 @@ impl Drain {
             omitted,
             unresponsive_nodes,
             settling: settling.map(Millis::from),
+            workers: Vec::new(),
         }
     }
+}
+
+/// Returns those of the `drained` registrations that still hold shards, or are about to get some.
+fn workers_with_shards(
+    catalog: &Catalog,
+    drained: &[(&InstanceKey, Incarnation)],
+) -> Vec<DrainingWorker> {
+    let is_live = |(key, incarnation): &&(&InstanceKey, Incarnation)| {
+        catalog.instance(key).is_some_and(|live| live.incarnation == *incarnation)
+    };
+    let workers = drained.iter().filter(is_live).flat_map(|(key, _)| {
+        let sets = catalog.shard_sets().filter(|(_, set)| set.record.config.workers == key.app);
+        sets.filter_map(|(name, set)| {
+            let share = set.table.share(&key.id);
+            let shards = share.held + share.incoming;
+            (shards > 0).then(|| DrainingWorker {
+                app: key.app.to_string(),
+                id: key.id.to_string(),
+                set: name.to_string(),
+                shards,
+                // Until the next plan, it is not known where the shards go.
+                moving: share.revoking > 0 || set.table.rebalance_due().is_some(),
+            })
+        })
+    });
+    workers.take(NAMED_MAX).collect()
 }
 
 /// A timer for the settling time. Some clients cannot acknowledge changes, so they are given this

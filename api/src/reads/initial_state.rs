@@ -13,6 +13,7 @@ use roster_registry::names::{
     AppName, DocumentName, InstanceId, InstanceKey, LockKey, Revision, ShardId, ShardSetName,
     TokenName,
 };
+use roster_registry::shards::Incoming;
 use roster_registry::version::Version;
 use roster_wire::name_watch::NamesView;
 use smol_str::SmolStr;
@@ -422,7 +423,9 @@ impl<'a> Writer<'a> {
 
     /// Writes the next shard assigned to one of the app's workers; returns false if there is none.
     fn write_next_assignment(&mut self) -> bool {
-        if !self.wants(Kind::Worker) {
+        let wants_held = self.wants(Kind::Worker);
+        let wants_incoming = self.wants(Kind::Handover);
+        if !wants_held && !wants_incoming {
             return false;
         }
         let Some(app) = &self.position.app else { return false };
@@ -434,20 +437,42 @@ impl<'a> Writer<'a> {
                 (set, &work.worker, work.shards.pop_front())
             {
                 let Some(value) = set.table.shard(&shard) else { continue };
-                let fencing_token = value.fencing_token;
                 let live = shard.key().filter(|_| !value.deleted);
                 let live = live.and_then(|key| self.catalog.instance(&key));
                 let address = live.map(|live| Arc::new(Address::of(&live.profile)));
-                let put = Event::AssignmentPut {
-                    set: name.clone(),
-                    app: app.clone(),
-                    worker: worker.clone(),
-                    shard,
-                    fencing_token,
-                    revoking: value.next.is_some() || value.deleted,
-                    address,
-                };
-                self.frames.initial_event(fencing_token, Kind::Worker, &put);
+                let set = name.clone();
+                let app = app.clone();
+                let incoming = value.incoming().filter(|(next, _)| *next == worker);
+                let worker = worker.clone();
+                match incoming {
+                    Some((_, Incoming { mode, fencing_token })) if wants_incoming => {
+                        let put = Event::HandoverPut {
+                            set,
+                            app,
+                            worker,
+                            shard,
+                            fencing_token,
+                            mode,
+                            address,
+                        };
+                        self.frames.initial_event(fencing_token, Kind::Handover, &put);
+                    }
+                    None if wants_held => {
+                        let fencing_token = value.fencing_token;
+                        let revoking = value.is_revoking();
+                        let put = Event::AssignmentPut {
+                            set,
+                            app,
+                            worker,
+                            shard,
+                            fencing_token,
+                            revoking,
+                            address,
+                        };
+                        self.frames.initial_event(fencing_token, Kind::Worker, &put);
+                    }
+                    Some(_) | None => continue,
+                }
                 return true;
             }
             if !work.advance(self.options, self.catalog, app) {
@@ -478,7 +503,8 @@ impl Work {
         self.claim = None;
         let set = self.set.as_ref().and_then(|name| catalog.shard_set(name));
         if let (Some(set), Some(worker)) = (set, self.workers.pop_front()) {
-            self.shards = set.table.of_worker(&worker).into_iter().cloned().collect();
+            let held = set.table.of_worker(&worker).into_iter();
+            self.shards = held.chain(set.table.incoming_of(&worker)).cloned().collect();
             self.worker = Some(worker);
             return true;
         }

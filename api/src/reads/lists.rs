@@ -20,6 +20,7 @@ use roster_registry::names::{
     TokenName,
 };
 use roster_registry::version::Version;
+use roster_wire::assignment::ShardState;
 use roster_wire::instance::InstanceView;
 use roster_wire::query::{LIMIT_DEFAULT, LIMIT_MAX, LongPageParams, PageParams, ReadParams};
 use roster_world::wall_ms;
@@ -83,6 +84,8 @@ pub(crate) struct ListId {
     pub shard: Option<ShardId>,
     /// Includes deleted shards.
     pub deleted: bool,
+    /// Restricts the list to the shards in this state.
+    pub shard_state: Option<ShardState>,
 }
 
 impl ListId {

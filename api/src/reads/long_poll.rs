@@ -325,10 +325,9 @@ pub fn in_app<const N: usize>(app: &AppName, kinds: [Kind; N], id: Option<&str>)
 /// assigns or unassigns a shard in the set, or adds or removes an instance.
 pub(crate) fn changes_worker(event: &Event, set: &ShardSetName) -> bool {
     match event {
-        Event::AssignmentPut { set: of, .. } | Event::AssignmentEnded { set: of, .. } => of == set,
         Event::InstancePut { before, .. } => before.is_none(),
         Event::InstanceDeleted { .. } => true,
-        _ => false,
+        _ => event.shard_set() == Some(set),
     }
 }
 

@@ -37,10 +37,6 @@ impl WatchOptions {
     /// Returns whether an event passes the watch's shard set filter. If the watch is restricted to
     /// a set, only shard assignments in that set pass. Otherwise all events pass.
     pub fn is_of_set(&self, event: &Event) -> bool {
-        let Some(wanted) = &self.set else { return true };
-        matches!(
-            event,
-            Event::AssignmentPut { set, .. } | Event::AssignmentEnded { set, .. } if set == wanted
-        )
+        self.set.as_ref().is_none_or(|wanted| event.shard_set() == Some(wanted))
     }
 }

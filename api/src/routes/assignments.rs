@@ -1,27 +1,26 @@
 //! Handlers for `/v1/shard-sets/{set}/shards` and `/v1/shard-sets/{set}/workers`. Clients use these
-//! routes to see which worker holds each shard, and to release shards.
+//! routes to see which worker holds each shard, and a worker to read its own. The
+//! routes that change them are in [`super::shard_actions`].
 
-use roster_probes::limit;
+use std::cmp::Reverse;
+
 use roster_registry::catalog::{App, Catalog, ShardSet};
-use roster_registry::command::{CoveredApps, Rejection, Release, ReleasedBy};
+use roster_registry::command::{CoveredApps, Rejection};
 use roster_registry::events::Kind;
-use roster_registry::limits::{COMMAND_BYTES_MAX, RELEASES_MAX};
 use roster_registry::names::{
     AppName, Incarnation, InstanceId, InstanceKey, Revision, ShardId, ShardSetName,
 };
-use roster_registry::shards::ShardTable;
+use roster_registry::shards::{Cost, ShardTable};
 use roster_registry::version::Version;
-use roster_wire::assignment::{ReleaseBody, ReleaseView, SetShardView, WorkerLine, WorkerView};
+use roster_wire::assignment::{SetShardView, ShardState, WorkerLine, WorkerView};
 use roster_wire::list::{SetShardList, WorkerList};
 use roster_wire::query::{
     IncarnationParams, ListAssignmentsParams, LongPageParams, PageParams, PollParams, ReadParams,
 };
 
-use super::batch::propose_sequentially;
 use super::shard_sets::find_shard_set;
-use crate::convert::assignment::released_view;
-use crate::error::{ApiError, Code};
-use crate::http::extract::{Content, Set, SetWorker};
+use crate::error::{ApiError, Code, Invalid};
+use crate::http::extract::{Set, SetWorker};
 use crate::http::query::Query;
 use crate::http::response::{ApiResponse, HandlerResult};
 use crate::reads::background::YieldTimer;
@@ -32,21 +31,14 @@ use crate::state::Api;
 
 #[cfg(feature = "openapi")]
 use crate::openapi::rejections::{
-    BODY, LIST, READ, Rejected, STALE_INCARNATION, TOO_LARGE, UNKNOWN_INSTANCE, UNKNOWN_SHARD_SET,
-    WRITE,
+    LIST, READ, Rejected, STALE_INCARNATION, TOO_LARGE, UNKNOWN_INSTANCE, UNKNOWN_SHARD_SET,
 };
-
-/// Bytes to reserve in each log entry for the fields other than the shards, such as the names of
-/// the shard set and of the worker.
-const OVERHEAD_BYTES: usize = 4 * 1024;
 
 pub(super) fn routes() -> Routes {
     routes! {
         GET "/v1/shard-sets/{set}/shards" => shards;
         GET "/v1/shard-sets/{set}/workers" => workers;
         GET "/v1/shard-sets/{set}/workers/{id}" => worker;
-        POST "/v1/shard-sets/{set}/workers/{id}/release" => release_by_worker [is_priority];
-        POST "/v1/shard-sets/{set}/release" => release_by_operator;
     }
 }
 
@@ -67,33 +59,54 @@ async fn shards(
     Set(name): Set,
     Query((reading, paging, params)): Query<(ReadParams, PageParams, ListAssignmentsParams)>,
 ) -> HandlerResult {
-    let ListAssignmentsParams { after, app, worker, shard, deleted, standbys } = params;
+    let ListAssignmentsParams { after, app, worker, shard, deleted, standbys, state, heaviest } =
+        params;
+    if heaviest && (after.is_some() || paging.cursor.is_some()) {
+        return Err(Invalid::new("heaviest", "has only one page; raise `limit` instead").into());
+    }
+    // A deleted shard is in one of these states.
+    let deleted = deleted || matches!(state, Some(ShardState::Deleted | ShardState::Overdue));
     let mut paging = Paging::new(paging)?;
     paging.start_after(after.map(|shard| shard.as_str().to_owned()))?;
-    let listed =
-        ListId { set: Some(name.clone()), worker, shard, deleted, ..ListId::new("work", app) };
+    let listed = ListId {
+        set: Some(name.clone()),
+        worker,
+        shard,
+        deleted,
+        shard_state: state,
+        ..ListId::new("work", app)
+    };
     let page = api.page(listed, reading, paging).await?;
-    api.run_in_background(async move { render_shards(&page, &name, standbys).await }).await?
+    api.run_in_background(async move { render_shards(&page, &name, standbys, heaviest).await })
+        .await?
 }
 
-async fn render_shards(page: &Page, name: &ShardSetName, with_standbys: bool) -> HandlerResult {
+async fn render_shards(
+    page: &Page,
+    name: &ShardSetName,
+    with_standbys: bool,
+    is_by_cost: bool,
+) -> HandlerResult {
     let set = find_shard_set(&page.version, name)?;
     if let Some(worker) = &page.listed.worker {
         is_worker(page.catalog(), set, worker)?;
     }
     let after = page.after(ShardId::new)?;
-    let (found, next_cursor) = page.take(
-        ids(page.catalog(), set, &page.listed, after.as_ref()).map(|id| (id.key(), id)),
-        |(_, id)| id.as_str(),
-    );
-    let mut views: Vec<_> = found
-        .iter()
-        .filter_map(|(key, shard)| {
-            let instance = key.as_ref().and_then(|key| page.catalog().instance(key));
-            let record = set.table.shard(shard)?;
-            Some(SetShardView::new(shard, key.as_ref(), instance.map(|i| &**i), record))
-        })
-        .collect();
+    let is_in_state =
+        |record| page.listed.shard_state.is_none_or(|it| it == ShardState::of(&set.table, record));
+    let records = ids(page.catalog(), set, &page.listed, after.as_ref())
+        .filter_map(|id| Some((set.table.shard(&id).filter(|record| is_in_state(record))?, id)));
+    let (found, next_cursor) = if is_by_cost {
+        let mut all = Vec::from_iter(records);
+        let default_cost = set.table.default_cost();
+        all.sort_by_key(|(record, _)| Reverse(record.cost.map_or(default_cost, Cost::thousandths)));
+        all.truncate(page.limit);
+        (all, None)
+    } else {
+        page.take(records, |(_, id)| id.as_str())
+    };
+    let views = found.iter().map(|(record, id)| SetShardView::new(page.catalog(), set, id, record));
+    let mut views = Vec::from_iter(views);
     if with_standbys {
         let standbys = standbys(&set.table, found.iter().map(|(_, shard)| shard)).await?;
         for (view, standbys) in views.iter_mut().zip(standbys) {
@@ -274,7 +287,7 @@ fn worker_line(catalog: &Catalog, set: &ShardSet, id: &InstanceId) -> Option<Wor
     let app = catalog.app(&set.record.config.workers)?;
     let (id, instance) = app.instances.get_key_value(id)?;
     let key = InstanceKey::new(set.record.config.workers.clone(), id.clone());
-    Some(WorkerLine::new(id, instance, catalog.state_of(&key), set.table.share(id)))
+    Some(WorkerLine::new(id, instance, catalog.state_of(&key), &set.table))
 }
 
 /// Reads the shards assigned to a worker, including those that it has to release.
@@ -315,7 +328,8 @@ async fn worker(
                 .or(worker_changed(version, &name, &worker, index))
         };
         let matters = |event: &_| changes_worker(event, &name);
-        let interest = in_app(&app, [Kind::Worker, Kind::Instance], Some(worker.as_str()));
+        let interest =
+            in_app(&app, [Kind::Worker, Kind::Handover, Kind::Instance], Some(worker.as_str()));
         api.await_change(poll, interest, matters, last_change).await?;
     }
     let version = api.read(&name, reading).await?;
@@ -325,7 +339,11 @@ async fn worker(
     Ok(ApiResponse::json(&WorkerView::new(&worker, &set.table, &version.catalog)))
 }
 
-fn is_worker(catalog: &Catalog, set: &ShardSet, id: &InstanceId) -> Result<(), ApiError> {
+pub(super) fn is_worker(
+    catalog: &Catalog,
+    set: &ShardSet,
+    id: &InstanceId,
+) -> Result<(), ApiError> {
     let key = InstanceKey::new(set.record.config.workers.clone(), id.clone());
     match (set.table.worker(id), catalog.instance(&key)) {
         (Some(_), _) => Ok(()),
@@ -360,98 +378,4 @@ fn is_current(
         }
         _ => Ok(()),
     }
-}
-
-/// Releases up to 10,000 shards that a worker holds.
-#[cfg_attr(feature = "openapi", utoipa::path(
-    post,
-    path = "/v1/shard-sets/{set}/workers/{id}/release",
-    operation_id = "releaseByWorker",
-    tag = "shard sets",
-    params(SetWorker),
-    request_body = ReleaseBody,
-    responses(
-        (
-            status = 200,
-            description = "The result for each shard, in order.",
-            body = ReleaseView,
-        ),
-        Rejected::<{ WRITE | BODY | UNKNOWN_SHARD_SET }>,
-    ),
-))]
-async fn release_by_worker(
-    api: Api,
-    SetWorker { set, worker }: SetWorker,
-    _: Query<()>,
-    content: Content,
-) -> HandlerResult {
-    release(&api, set, ReleasedBy::Worker(worker), content.json()?).await
-}
-
-/// Takes shards away from their holders, at the request of an operator.
-#[cfg_attr(feature = "openapi", utoipa::path(
-    post,
-    path = "/v1/shard-sets/{set}/release",
-    operation_id = "releaseByOperator",
-    tag = "shard sets",
-    params(Set),
-    request_body = ReleaseBody,
-    responses(
-        (
-            status = 200,
-            description = "The result for each shard, in order.",
-            body = ReleaseView,
-        ),
-        Rejected::<{ WRITE | BODY | UNKNOWN_SHARD_SET }>,
-    ),
-))]
-async fn release_by_operator(
-    api: Api,
-    Set(set): Set,
-    _: Query<()>,
-    content: Content,
-) -> HandlerResult {
-    release(&api, set, ReleasedBy::Operator, content.json()?).await
-}
-
-async fn release(api: &Api, set: ShardSetName, by: ReleasedBy, body: ReleaseBody) -> HandlerResult {
-    let count = body.shards.len();
-    if count > RELEASES_MAX {
-        let detail = format!("the request has {count} shards; the limit is {RELEASES_MAX}");
-        return Err(ApiError::too_large(detail));
-    }
-    let (shards, tokens): (Vec<_>, Vec<_>) =
-        body.shards.into_iter().map(|item| (item.shard, Revision(item.fencing_token.0))).unzip();
-    let commands = entries(shards.iter().cloned().zip(tokens)).into_iter().map(|shards| {
-        let release = Release { set: set.clone(), by: by.clone(), shards };
-        (release.shards.len(), release)
-    });
-    let (revision, results) = propose_sequentially(api, commands.collect()).await?;
-    let revision = revision.unwrap_or_default();
-    let results = shards.iter().zip(results);
-    let results =
-        results.map(|(shard, result)| released_view(shard, result.map(|(_, released)| released)));
-    let view = ReleaseView { results: results.collect(), revision };
-    Ok(ApiResponse::json(&view).at(revision))
-}
-
-/// Splits the shards to release into groups that each fit into one log entry. Always returns at
-/// least one group, which may be empty.
-fn entries(shards: impl Iterator<Item = (ShardId, Revision)>) -> Vec<Vec<(ShardId, Revision)>> {
-    let mut entries = vec![Vec::new()];
-    let mut bytes = OVERHEAD_BYTES;
-    for item in shards {
-        let item_bytes = rmp_serde::to_vec_named(&item).map_or(COMMAND_BYTES_MAX, |b| b.len());
-        match entries.last_mut() {
-            Some(entry) if entry.is_empty() || bytes + item_bytes <= limit!(COMMAND_BYTES_MAX) => {
-                entry.push(item);
-            }
-            _ => {
-                entries.push(vec![item]);
-                bytes = OVERHEAD_BYTES;
-            }
-        }
-        bytes += item_bytes;
-    }
-    entries
 }

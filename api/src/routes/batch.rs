@@ -151,7 +151,7 @@ fn entries(items: Vec<BatchItem>, request: Option<Request>) -> Vec<(usize, Batch
 }
 
 /// The result of one item of a request, with the revision of the log entry that contained the item.
-type ItemResult<T> = Result<(Revision, T), ItemFailed>;
+pub(super) type ItemResult<T> = Result<(Revision, T), ItemFailed>;
 
 /// Proposes a request's commands one after the other. Each command comes with the number of batch
 /// items that it contains. Returns the last revision and the result of each item.

@@ -1,7 +1,6 @@
 //! Handlers for `/v1/hosts`. A host can run instances of any app, so these routes require a
 //! wildcard grant such as `read *`.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use roster_registry::access::{Level, Missing};
@@ -142,8 +141,8 @@ async fn drain(
     if let Some(drain) = drain {
         let version = api.read(Subject::Everything, Drain::reading(revision)).await?;
         let instances = api.run_when_free(async move { version.catalog.instances_to_drain(&host) });
-        let apps = BTreeSet::from_iter(instances.await?.into_iter().map(|key| key.app));
-        view.drain = Some(drain.wait_for_all(&api, apps, revision).await);
+        let instances = Vec::from_iter(instances.await?);
+        view.drain = Some(drain.wait(&api, &instances, revision).await);
     }
     Ok(ApiResponse::json(&view).at(revision))
 }

@@ -246,7 +246,7 @@ async fn put_health(
     let drain = Drain::from_params(&api, params)?;
     let (mut view, revision) = set_health(&api, &key, incarnation, health).await?;
     if let Some(drain) = drain {
-        view.drain = Some(drain.wait(&api, &key.app, revision).await);
+        view.drain = Some(drain.wait(&api, &[key], revision).await);
     }
     Ok(ApiResponse::json(&view).at(revision))
 }

@@ -20,6 +20,7 @@ mod overrides;
 mod rings;
 mod self_preservation;
 mod sessions;
+mod shard_actions;
 mod shard_sets;
 mod subscribers;
 mod tokens;
@@ -42,6 +43,7 @@ pub fn routes() -> Routes {
         hosts::routes(),
         shard_sets::routes(),
         assignments::routes(),
+        shard_actions::routes(),
         locks::routes(),
         events::routes(),
         changes::routes(),

@@ -133,7 +133,7 @@ async fn put(
     let revision = api.propose_when_allowed(command, drain.as_ref()).await?;
     let mut view = OverrideChanged { state, ..changed(&key, revision) };
     if let Some(drain) = drain {
-        view.drain = Some(drain.wait(&api, &key.app, revision).await);
+        view.drain = Some(drain.wait(&api, &[key], revision).await);
     }
     Ok(ApiResponse::json(&view).at(revision).etag(revision))
 }

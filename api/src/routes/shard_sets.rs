@@ -181,8 +181,8 @@ async fn scaling(api: Api, Set(name): Set, Query(reading): Query<ReadParams>) ->
     let ShardSet { record, table } = &**find_shard_set(&version, &name)?;
     let policy = record.config.scaling.as_ref().ok_or_else(|| ApiError::no_scaling(&name))?;
     let now_ms = version.catalog.clock().cluster_ms;
-    let shards = table.counts().shards as u64;
-    let state = record.scaling.unwrap_or_else(|| scaling::next(policy, None, shards, now_ms));
+    let demand = policy.demand(table);
+    let state = record.scaling.unwrap_or_else(|| scaling::next(policy, None, demand, now_ms));
     let history = api.registry.desired_workers(&name);
     Ok(ApiResponse::json(&scaling_view(table, policy, &state, now_ms, history)))
 }

@@ -56,7 +56,7 @@ async fn list(api: Api, App(app): App, Query(params): Query<DrainWaitParams>) ->
     let mut drain = None;
     if let Some(requested) = Drain::from_params(&api, params)? {
         let revision = api.read(&app, LINEARIZABLE_READ).await?.revision();
-        drain = Some(requested.wait(&api, &app, revision).await);
+        drain = Some(requested.wait_for_subscribers(&api, [app.clone()].into(), revision).await);
     }
     let changed = api.registry.newest().catalog.app(&app).map(|it| it.record.members_changed);
     let reports =

@@ -188,8 +188,12 @@ fn options(
         interest.kinds = this_kind_alone(interest.kinds, Kind::Instance, "filter", why)?;
     }
     if set.is_some() {
-        let why = "applies to the assignments of workers; use it with kind=worker";
-        interest.kinds = this_kind_alone(interest.kinds, Kind::Worker, "set", why)?;
+        let both = Kinds::from_iter([Kind::Worker, Kind::Handover]);
+        // A client that does not ask for handovers would take them for shards that it holds.
+        if ![both, Kind::Handover.into()].contains(&interest.kinds) {
+            let why = "applies to the assignments of workers; use it with kind=worker or handover";
+            interest.kinds = this_kind_alone(interest.kinds, Kind::Worker, "set", why)?;
+        }
     }
     if let Some(id) = id {
         // The ids of all kinds of objects have the same rules, so `InstanceId` checks any of them.
@@ -229,10 +233,10 @@ fn this_kind_alone(
 }
 
 /// Restricts `kinds` to the event kinds that can be filtered by `?id=`: instances, shards,
-/// documents and workers. Fails if no kind remains.
+/// documents, workers and handovers. Fails if no kind remains.
 fn kinds_with_ids(kinds: Kinds) -> Result<Kinds, Invalid> {
-    let with_ids = [Kind::Instance, Kind::Shard, Kind::Document, Kind::Worker].into_iter();
-    let kinds: Kinds = with_ids.filter(|kind| kinds.has(*kind)).collect();
+    let with_ids = [Kind::Instance, Kind::Shard, Kind::Document, Kind::Worker, Kind::Handover];
+    let kinds: Kinds = with_ids.into_iter().filter(|kind| kinds.has(*kind)).collect();
     if kinds.is_empty() {
         let why =
             "applies to instances, shards, documents and workers; use it with one of these kinds";

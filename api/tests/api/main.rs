@@ -19,6 +19,7 @@ mod rings;
 mod self_preservation;
 mod sentinel;
 mod shapes;
+mod shard_actions;
 mod shard_sets;
 mod subscribers;
 mod support;

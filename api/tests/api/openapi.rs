@@ -243,7 +243,10 @@ fn probes(document: &Document, schema: &Value) -> Vec<Value> {
     let fields = schema["properties"].as_object().into_iter().flatten();
     for (name, field) in fields.map(|(name, field)| (name.clone(), field)).chain(keys) {
         found.extend(probes(document, field).into_iter().map(|probe| json!({&name: probe})));
-        if field.is_object() && !among("required").any(|required| *required == *name) {
+        // A value in a map of numbers is left out by leaving out its key.
+        let is_in_map = name == "key" && document.resolved(field)["type"] == "number";
+        if field.is_object() && !is_in_map && !among("required").any(|required| *required == *name)
+        {
             let fits = validate(&document.0, field, &Value::Null);
             fits.unwrap_or_else(|why| panic!("{name} is optional, but not null: {why}"));
             found.push(json!({name: null}));

@@ -82,10 +82,10 @@ async fn a_shard_set_is_created_read_changed_and_deleted() {
     assert_eq!((made.status.as_u16(), made.header("etag")), (201, "\"r4\""));
     server.registry.rebalance("main").await;
     let read = server.get(SET).await;
-    insta::assert_snapshot!(read.text(), @r#"{"set":"main","workers":"fetchers","apps":["*"],"copies":2,"scaling":{"shards_per_worker":4,"min":1,"max":9,"cooldown":"5m"},"metadata":{},"counts":{"shards":1,"assigned":1,"pending":0,"unassigned":0,"suspect":0,"deleted":0,"workers":1,"available_workers":1,"suspect_workers":0},"imbalance":0,"epoch":5,"revision":4}"#);
+    insta::assert_snapshot!(read.text(), @r#"{"set":"main","workers":"fetchers","apps":["*"],"copies":2,"scaling":{"shards_per_worker":4,"min":1,"max":9,"cooldown":"5m"},"metadata":{},"cost":"equal","zone_affinity":false,"handover":"stop-first","counts":{"shards":1,"assigned":1,"pending":0,"unassigned":0,"suspect":0,"deleted":0,"quarantined":0,"failed":0,"reserved":0,"overdue":0,"workers":1,"available_workers":1,"suspect_workers":0,"failing_workers":0},"imbalance":0,"total_cost":1.0,"peak_to_mean":1.0,"epoch":5,"revision":4}"#);
     assert_eq!(read.header("etag"), "\"r4\"", "changes of its shards do not change the etag");
     let list = server.get("/v1/shard-sets").await;
-    insta::assert_snapshot!(list.text(), @r#"{"shard_sets":[{"set":"main","workers":"fetchers","apps":["*"],"copies":2,"scaling":{"shards_per_worker":4,"min":1,"max":9,"cooldown":"5m"},"metadata":{},"counts":{"shards":1,"assigned":1,"pending":0,"unassigned":0,"suspect":0,"deleted":0,"workers":1,"available_workers":1,"suspect_workers":0},"imbalance":0,"epoch":5,"revision":4}],"next_cursor":null,"revision":5}"#);
+    insta::assert_snapshot!(list.text(), @r#"{"shard_sets":[{"set":"main","workers":"fetchers","apps":["*"],"copies":2,"scaling":{"shards_per_worker":4,"min":1,"max":9,"cooldown":"5m"},"metadata":{},"cost":"equal","zone_affinity":false,"handover":"stop-first","counts":{"shards":1,"assigned":1,"pending":0,"unassigned":0,"suspect":0,"deleted":0,"quarantined":0,"failed":0,"reserved":0,"overdue":0,"workers":1,"available_workers":1,"suspect_workers":0,"failing_workers":0},"imbalance":0,"total_cost":1.0,"peak_to_mean":1.0,"epoch":5,"revision":4}],"next_cursor":null,"revision":5}"#);
     let body = r#"{"workers":"fetchers","apps":["pay","cart"]}"#;
     let changed = server.call(&format!("PUT {SET}"), body).await;
     assert_eq!((changed.status.as_u16(), changed.header("etag")), (200, "\"r6\""));
@@ -136,7 +136,7 @@ async fn a_worker_reads_the_addresses_of_its_shards() {
     let server = set_of(1, 2).await;
     server.call("DELETE /v1/apps/pay/instances/s1", "").await;
     let view = server.get(&format!("{SET}/workers/f1")).await;
-    insta::assert_snapshot!(view.text(), @r#"{"epoch":7,"worker":"f1","shards":[{"shard":"pay/s1","app":"pay","instance":"s1","ip":null,"port":null,"fencing_token":6,"revoking":true},{"shard":"pay/s2","app":"pay","instance":"s2","ip":"10.0.0.1","port":8719,"fencing_token":6,"revoking":false}]}"#);
+    insta::assert_snapshot!(view.text(), @r#"{"epoch":7,"worker":"f1","shards":[{"shard":"pay/s1","app":"pay","instance":"s1","ip":null,"port":null,"fencing_token":6,"revoking":true},{"shard":"pay/s2","app":"pay","instance":"s2","ip":"10.0.0.1","port":8719,"fencing_token":6,"revoking":false}],"prepare_timeout":"5m"}"#);
     let watched = "GET /v1/events?app=fetchers&kind=worker&order=desc&limit=2";
     let events = server.call(watched, "").await.json()["events"].take();
     let shards = events.as_array().expect("events").iter().map(|event| {
@@ -246,7 +246,7 @@ async fn a_shard_moves_to_its_next_worker_when_its_holder_releases_it() {
     assert_eq!((of_one.len(), leaving.len()), (4, 2), "{of_one:?}");
     assert_eq!(held(&server, "f2").await, []);
     let workers = server.get(&format!("{SET}/workers")).await.text();
-    insta::assert_snapshot!(workers, @r#"{"workers":[{"id":"f1","ip":"10.0.0.1","port":8719,"weight":1,"zone":"z","state":"up","held":4,"incoming":0,"revoking":2,"load":2},{"id":"f2","ip":"10.0.0.1","port":8719,"weight":1,"zone":"z","state":"up","held":0,"incoming":2,"revoking":0,"load":2}],"next_cursor":null,"revision":10}"#);
+    insta::assert_snapshot!(workers, @r#"{"workers":[{"id":"f1","ip":"10.0.0.1","port":8719,"weight":1,"zone":"z","state":"up","held":4,"incoming":0,"revoking":2,"load":2,"total_cost":2.0},{"id":"f2","ip":"10.0.0.1","port":8719,"weight":1,"zone":"z","state":"up","held":0,"incoming":2,"revoking":0,"load":2,"total_cost":2.0}],"next_cursor":null,"revision":10}"#);
 
     let (shard, fencing_token, _) = leaving[0].clone();
     let stale = format!(
@@ -285,7 +285,7 @@ async fn a_deleted_shard_is_listed_until_its_holder_releases_it() {
     server.call("DELETE /v1/apps/pay/instances/s1", "").await;
     assert_eq!(listed(&server, "").await, ["pay/s2"]);
     let deleted = server.get(&format!("{SET}/shards?deleted=true")).await;
-    insta::assert_snapshot!(deleted.text(), @r#"{"shards":[{"shard":"pay/s1","app":"pay","instance":"s1","ip":null,"port":null,"holder":"f1","fencing_token":6,"next":null,"deleted":true},{"shard":"pay/s2","app":"pay","instance":"s2","ip":"10.0.0.1","port":8719,"holder":"f1","fencing_token":6,"next":null,"deleted":false}],"next_cursor":null,"revision":7}"#);
+    insta::assert_snapshot!(deleted.text(), @r#"{"shards":[{"shard":"pay/s1","app":"pay","instance":"s1","ip":null,"port":null,"holder":"f1","fencing_token":6,"next":null,"deleted":true,"state":"deleted","detail":"waits for f1 to release it","cost":1.0},{"shard":"pay/s2","app":"pay","instance":"s2","ip":"10.0.0.1","port":8719,"holder":"f1","fencing_token":6,"next":null,"deleted":false,"state":"held","cost":1.0}],"next_cursor":null,"revision":7}"#);
     assert_eq!(listed(&server, "?worker=f1").await, ["pay/s2"]);
     assert_eq!(listed(&server, "?worker=f1&deleted=true").await, ["pay/s1", "pay/s2"]);
     let of_one = held(&server, "f1").await;
@@ -498,7 +498,7 @@ async fn a_dry_run_predicts_the_plan_and_changes_nothing() {
     let plan = server.call(&format!("POST {SET}/plan"), body).await.json();
     assert_eq!((server.get(SET).await.text(), server.registry.written()), (before, written));
     let nothing = server.call(&format!("POST {SET}/plan"), "").await;
-    insta::assert_snapshot!(nothing.text(), @r#"{"epoch":15,"moves":[],"moves_omitted":0,"voluntary":0,"fewest":0,"loads":[{"worker":"f1","before":3,"after":3},{"worker":"f2","before":3,"after":3},{"worker":"f3","before":3,"after":3}]}"#);
+    insta::assert_snapshot!(nothing.text(), @r#"{"epoch":15,"moves":[],"moves_omitted":0,"voluntary":0,"fewest":0,"loads":[{"worker":"f1","before":3,"after":3,"cost_before":3.0,"cost_after":3.0},{"worker":"f2","before":3,"after":3,"cost_before":3.0,"cost_after":3.0},{"worker":"f3","before":3,"after":3,"cost_before":3.0,"cost_after":3.0}]}"#);
 
     let planned = |list: &Value| -> Vec<(Value, Value)> {
         let shards = list["shards"].as_array().expect("shards").iter();
@@ -522,8 +522,9 @@ async fn a_dry_run_predicts_the_plan_and_changes_nothing() {
     assert_eq!((&plan["moves_omitted"], &plan["voluntary"]), (&json!(0), &plan["fewest"]));
     let load = |moved: &[(Value, Value)], id: &str| moved.iter().filter(|(_, w)| w == id).count();
     for (n, id) in ["f1", "f2", "f3", "f4"].iter().enumerate() {
-        let expected =
-            json!({"worker": id, "before": load(&before, id), "after": load(&after, id)});
+        let (before, after) = (load(&before, id), load(&after, id));
+        let expected = json!({"worker": id, "before": before, "after": after,
+            "cost_before": before as f64, "cost_after": after as f64});
         assert_eq!(plan["loads"][n], expected);
     }
 }

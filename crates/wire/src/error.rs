@@ -116,6 +116,8 @@ codes! {
     NoRing NO_RING = "no-ring", NOT_FOUND;
     /// The shard set does not exist.
     UnknownShardSet UNKNOWN_SHARD_SET = "unknown-shard-set", NOT_FOUND;
+    /// The shard set has no such shard.
+    UnknownShard UNKNOWN_SHARD = "unknown-shard", NOT_FOUND;
     /// The shard set has no scaling policy.
     NoScaling NO_SCALING = "no-scaling", NOT_FOUND;
     /// The lock has neither a holder nor waiters.
@@ -152,6 +154,12 @@ codes! {
     StaleEpoch STALE_EPOCH = "stale-epoch", CONFLICT;
     /// The fencing token is outdated; `fencing_token` holds the current one, if any.
     StaleToken STALE_TOKEN = "stale-fencing-token", CONFLICT;
+    /// The worker cannot take the shards: it is not up, or it would exceed `max_per_worker`.
+    WorkerUnavailable WORKER_UNAVAILABLE = "worker-unavailable", CONFLICT;
+    /// The worker does not hold the shard named in `detail`, so its report was ignored.
+    NotHolder NOT_HOLDER = "not-holder", CONFLICT;
+    /// The request needs a setting that the shard set does not have; `detail` names it.
+    SettingRequired SETTING_REQUIRED = "setting-required", CONFLICT;
     /// The lock was not acquired: another owner holds it, or the request was withdrawn.
     LockHeld LOCK_HELD = "lock-held", CONFLICT;
     /// The cluster would lose quorum after this change, or after one more node fails; see `detail`.
@@ -213,6 +221,7 @@ impl Code {
                 | Self::UnknownOverride
                 | Self::UnknownDocument
                 | Self::UnknownShardSet
+                | Self::UnknownShard
                 | Self::UnknownLock
                 | Self::UnknownElection
                 | Self::UnknownNode

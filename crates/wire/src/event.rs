@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 
 use roster_types::names::{Incarnation, Revision};
 use roster_types::ring::Description;
+use roster_types::shard::HandoverMode;
 use serde::de::DeserializeOwned;
 use serde::de::value::StrDeserializer;
 use serde::{Deserialize, Serialize};
@@ -21,7 +22,10 @@ use crate::self_preservation::AlarmView;
 use crate::shard::ShardView;
 
 #[cfg(feature = "openapi")]
-use {crate::ring::RingDescription, crate::schemas::EventKind};
+use {
+    crate::ring::RingDescription,
+    crate::schemas::{EventKind, HandoverName},
+};
 
 /// A change to one object.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -178,6 +182,10 @@ pub struct AssignmentView {
     pub fencing_token: Revision,
     /// True if the shard is being revoked: the worker has to stop using it and release it.
     pub revoking: bool,
+    /// Only in events of the kind `handover`: with `prepare`, the worker must not start the shard yet.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<HandoverName>))]
+    pub handover: Option<HandoverMode>,
 }
 
 /// A marker line in a watch, which reports the watch's progress or the reason why it ends.

@@ -11,6 +11,7 @@ use roster_types::names::{
 use serde::{Deserialize, Deserializer, Serialize};
 use smol_str::SmolStr;
 
+use crate::assignment::ShardState;
 use crate::scalar::Millis;
 use crate::self_preservation::ScopeKind;
 
@@ -407,6 +408,12 @@ pub struct ListAssignmentsParams {
     /// the workers that are next in line to take over the shard.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub standbys: bool,
+    /// Only shards in this state.
+    #[cfg_attr(feature = "openapi", param(inline))]
+    pub state: Option<ShardState>,
+    /// Lists the `limit` shards with the highest costs, heaviest first, without further pages.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub heaviest: bool,
 }
 
 /// The parameters for checking whether a fencing token is current.

@@ -1,7 +1,7 @@
 //! Builds API messages from the state machine's records, one file per resource.
 
 mod app;
-mod assignment;
+pub mod assignment;
 mod document;
 mod host;
 mod instance;

@@ -6,9 +6,10 @@ use roster_registry::health::HealthStatus;
 use roster_registry::limits::{
     CAMPAIGN_VALUE_BYTES_MAX, HEALTH_DETAIL_BYTES_MAX, ID_BYTES_MAX, OWNER_BYTES_MAX,
     PAYLOAD_BYTES_MAX, REASON_BYTES_MAX, RING_KEY_BYTES_MAX, RING_KEYS_MAX, RING_REPLICAS_MAX,
-    RING_SEED_MAX, SHARD_COPIES_MAX, SHARD_ID_BYTES_MAX, TAGS_MAX, TEXT_BYTES_MAX,
+    RING_SEED_MAX, SHARD_COPIES_MAX, SHARD_COST_MAX, SHARD_ID_BYTES_MAX, TAGS_MAX, TEXT_BYTES_MAX,
     TOKEN_NAME_BYTES_MAX, WEIGHT_MAX,
 };
+use roster_types::shard::{CostSource, HandoverMode};
 use utoipa::openapi::schema::{ArrayBuilder, ObjectBuilder, Type};
 use utoipa::openapi::{RefOr, Schema};
 use utoipa::{PartialSchema, ToSchema};
@@ -132,6 +133,18 @@ described! {
     /// The number of workers per shard, from 1 to 16. One worker holds the shard. The others are
     /// standbys, which can preload the shard's data.
     Copies = integer(1, SHARD_COPIES_MAX.into());
+    /// How much work a shard is, in a unit of your choice: 0 to 1,000,000, rounded to thousandths.
+    ShardCost = ObjectBuilder::new()
+        .schema_type(Type::Number)
+        .minimum(Some(0))
+        .maximum(Some(SHARD_COST_MAX));
+    /// Where the costs of shards come from: all are `equal`, they are the `weight` of each instance
+    /// or static shard, or they are `reported` by the workers.
+    CostName = words(CostSource::ALL.map(CostSource::as_str));
+    /// How a shard passes to the next worker. With `stop-first`, that worker learns of it when the
+    /// holder has stopped. With `prepare`, it loads what it needs before the holder stops. With
+    /// `overlap`, it starts before the holder stops.
+    HandoverName = words(HandoverMode::ALL.map(HandoverMode::as_str));
     /// A number from 0 to 4,294,967,295.
     Count = integer(0, u32::MAX.into());
     /// The state of an instance. The states `up` and `suspect` (expired, but not evicted yet)

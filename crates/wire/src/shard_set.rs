@@ -2,14 +2,15 @@
 
 use std::collections::BTreeMap;
 
-use roster_types::names::{AppName, InstanceId, Revision};
+use roster_types::names::{AppName, InstanceId, Revision, ShardId};
+pub use roster_types::shard::{CostSource, HandoverMode};
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
 use crate::scalar::{Integer, Millis, Moment};
 
 #[cfg(feature = "openapi")]
-use crate::schemas::{Copies, Count, Name, ShortText, Weight};
+use crate::schemas::{Copies, CostName, Count, HandoverName, Name, ShardCost, ShortText, Weight};
 
 /// The wildcard in a shard set's `apps` list. It matches every app except the one in which the
 /// set's workers are registered.
@@ -47,6 +48,57 @@ pub struct ShardSetBody {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<BTreeMap<String, Option<String>>>))]
     pub metadata: Option<BTreeMap<SmolStr, Option<SmolStr>>>,
+    /// What a shard costs, so that workers get equal loads [default: equal].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<CostName>))]
+    pub cost: Option<CostSource>,
+    /// The costs of static shards, with `"cost":"weight"`. The others cost 1.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<BTreeMap<String, ShardCost>>))]
+    pub weights: Option<BTreeMap<ShardId, f64>>,
+    /// A worker with this many shards gets no more. What does not fit stays unassigned.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<Count>))]
+    pub max_per_worker: Option<Integer<u32>>,
+    /// If true, the shard of an instance goes to a worker in that instance's zone, if one has room.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub zone_affinity: Option<bool>,
+    /// How a shard passes from one worker to the next [default: stop-first].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<HandoverName>))]
+    pub handover: Option<HandoverMode>,
+    /// How long a worker may take to become ready for a shard [default: 5m].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub prepare_timeout: Option<Millis>,
+    /// A revoked shard is taken from a holder that has not released it after this time. Only the
+    /// fencing token then protects its data. By default, it is never taken away.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub release_timeout: Option<Millis>,
+    /// How long the shards of a worker that has left wait for its return, unserved.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub rebalance_delay: Option<Millis>,
+}
+
+impl ShardSetBody {
+    /// Returns a configuration with all defaults. It needs `apps` or `shards` to be valid.
+    pub fn new(workers: AppName) -> Self {
+        Self {
+            workers,
+            apps: None,
+            shards: None,
+            copies: None,
+            scaling: None,
+            metadata: None,
+            cost: None,
+            weights: None,
+            max_per_worker: None,
+            zone_affinity: None,
+            handover: None,
+            prepare_timeout: None,
+            release_timeout: None,
+            rebalance_delay: None,
+        }
+    }
 }
 
 /// A fixed set of at most 100,000 shards. Either a count, which creates shards named `0`, `1` and
@@ -70,6 +122,9 @@ pub struct ScalingBody {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<Count>))]
     pub shards_per_worker: Option<Integer<u32>>,
+    /// The sum of costs that one worker can handle, instead of `shards_per_worker`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub load_per_worker: Option<f64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<Count>))]
     pub min: Option<Integer<u32>>,
@@ -110,10 +165,36 @@ pub struct ShardSetView {
     /// these entries. A null value matches any value for that key.
     #[cfg_attr(feature = "openapi", schema(value_type = BTreeMap<String, Option<String>>))]
     pub metadata: BTreeMap<SmolStr, Option<SmolStr>>,
+    #[serde(default)]
+    #[cfg_attr(feature = "openapi", schema(value_type = CostName))]
+    pub cost: CostSource,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[cfg_attr(feature = "openapi", schema(value_type = BTreeMap<String, f64>))]
+    pub weights: BTreeMap<ShardId, f64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub max_per_worker: Option<u32>,
+    #[serde(default)]
+    pub zone_affinity: bool,
+    #[serde(default)]
+    #[cfg_attr(feature = "openapi", schema(value_type = HandoverName))]
+    pub handover: HandoverMode,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub prepare_timeout: Option<Millis>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub release_timeout: Option<Millis>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub rebalance_delay: Option<Millis>,
     pub counts: CountsView,
     /// A measure of imbalance: the largest difference, over all workers, between a worker's shard
-    /// count and its fair share by weight.
+    /// count and its fair share by weight. Always 0 with unequal costs or zone affinity.
     pub imbalance: usize,
+    /// The sum of the costs of all shards.
+    #[serde(default)]
+    pub total_cost: f64,
+    /// The load of the busiest worker divided by its share, once all moves are complete; 1 is
+    /// perfectly even. Absent if no worker that is up has a shard.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub peak_to_mean: Option<f64>,
     /// The revision of the last change to the set's assignments.
     #[cfg_attr(feature = "openapi", schema(value_type = u64))]
     pub epoch: Revision,
@@ -124,7 +205,10 @@ pub struct ShardSetView {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct PolicyView {
-    pub shards_per_worker: u32,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub shards_per_worker: Option<u32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub load_per_worker: Option<f64>,
     pub min: u32,
     pub max: u32,
     pub cooldown: Millis,
@@ -140,8 +224,7 @@ pub struct CountsView {
     pub shards: usize,
     /// Shards held by a worker.
     pub assigned: usize,
-    /// Shards that are moving to another worker and are waiting for their current holder to release
-    /// them.
+    /// Shards that are moving to another worker, and that their holder has not released yet.
     pub pending: usize,
     /// Shards without a holder.
     pub unassigned: usize,
@@ -151,11 +234,26 @@ pub struct CountsView {
     /// Deleted shards that have not been released by their holders yet. These shards are not
     /// included in the other counts.
     pub deleted: usize,
+    /// Shards that go to no further worker for now, because they crash their workers.
+    #[serde(default)]
+    pub quarantined: usize,
+    /// Shards that wait for another attempt, because their workers have reported failures.
+    #[serde(default)]
+    pub failed: usize,
+    /// Unassigned shards that wait for their previous holder to return.
+    #[serde(default)]
+    pub reserved: usize,
+    /// Revoked shards that their holders have not released within 30 s.
+    #[serde(default)]
+    pub overdue: usize,
     pub workers: usize,
     /// Workers that are up.
     pub available_workers: usize,
     /// Workers whose TTL has passed, but that are not evicted yet. They get no new shards.
     pub suspect_workers: usize,
+    /// Workers that get no shards for now, or one on trial, because they have failed with a shard.
+    #[serde(default)]
+    pub failing_workers: usize,
 }
 
 /// The desired number of workers, with an explanation. An autoscaler only needs to read `desired`.
@@ -169,7 +267,7 @@ pub struct ScalingView {
     pub max: u32,
     /// A human-readable explanation of `desired`.
     pub reason: String,
-    /// The workers to stop if `current` exceeds `desired`. Workers with the fewest shards come
+    /// The workers to stop if `current` exceeds `desired`. Workers with the least load come
     /// first.
     #[cfg_attr(feature = "openapi", schema(value_type = Vec<Name>))]
     pub victims: Vec<InstanceId>,
@@ -226,6 +324,7 @@ pub struct PlanView {
     pub voluntary: usize,
     /// A lower bound for the `voluntary` field. To distribute the shards as evenly as this plan
     /// does, any plan must move at least this many shards away from workers that remain in the set.
+    /// 0 if the plan depends on more than the numbers of shards.
     pub fewest: usize,
     pub loads: Vec<LoadView>,
 }
@@ -249,4 +348,9 @@ pub struct LoadView {
     pub worker: String,
     pub before: usize,
     pub after: usize,
+    /// The sums of the costs of these shards.
+    #[serde(default)]
+    pub cost_before: f64,
+    #[serde(default)]
+    pub cost_after: f64,
 }

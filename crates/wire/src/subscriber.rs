@@ -99,11 +99,12 @@ pub struct SubscriberList {
     pub drain: Option<DrainView>,
 }
 
-/// The result of waiting for an app's subscribers to receive a change.
+/// The result of waiting for an app's subscribers to receive a change, and for workers that are out
+/// of service to hand over their shards.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct DrainView {
-    /// True if there are no more subscribers to wait for; false if the wait timed out first.
+    /// True if there is nothing more to wait for; false if the wait timed out first.
     pub complete: bool,
     /// Up to 100 subscribers (clients that watch the app) that have not yet received the change
     /// that takes instances out of service. A drain does not wait for stalled subscribers. If
@@ -120,11 +121,27 @@ pub struct DrainView {
     /// elapsed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub settling: Option<Millis>,
+    /// Up to 100 workers that are out of service, but still have shards.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub workers: Vec<DrainingWorker>,
+}
+
+/// A worker that has not handed over all its shards of one set yet.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct DrainingWorker {
+    pub app: String,
+    pub id: String,
+    pub set: String,
+    pub shards: usize,
+    /// False if none of the shards is moving: no other worker is up and has room, or the others
+    /// have failed with them.
+    pub moving: bool,
 }
 
 impl DrainView {
     /// Returns a human-readable list of the subscribers that have not received the change, using
-    /// their self-reported names.
+    /// their self-reported names, and of the workers that still have shards.
     pub fn describe(&self) -> String {
         let subscribers = self.lagging.iter().map(|it| {
             let of_app = it.app.as_ref().map(|app| format!(" of app {app}")).unwrap_or_default();
@@ -143,7 +160,14 @@ impl DrainView {
                 "subscribers that cannot acknowledge changes (the wait for them ends in {left})"
             )
         });
-        Vec::from_iter(subscribers.chain(more).chain(nodes).chain(settling)).join(", ")
+        let workers =
+            self.workers.iter().map(|DrainingWorker { id, set, shards, moving, .. }| {
+                let noun = if *shards == 1 { "shard" } else { "shards" };
+                let remark = if *moving { "" } else { " (no other worker can take over)" };
+                format!("the handover of {shards} {noun} of set {set} from worker {id}{remark}")
+            });
+        Vec::from_iter(subscribers.chain(more).chain(nodes).chain(settling).chain(workers))
+            .join(", ")
     }
 }
 

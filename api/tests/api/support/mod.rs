@@ -30,7 +30,10 @@ use roster_registry::command::{
     Stamp,
 };
 use roster_registry::events::{Change, EventFilter, Kinds, WatchCache, WatchCacheLimits};
-use roster_registry::names::{AppName, NodeId, Revision, SessionId, ShardSetName, TokenName};
+use roster_registry::names::{
+    AppName, NodeId, Revision, SessionId, ShardId, ShardSetName, TokenName,
+};
+use roster_registry::shards::Cost;
 use roster_registry::version::Version;
 use serde_json::Value;
 use tokio::sync::Notify;
@@ -61,6 +64,7 @@ pub struct SingleNode {
     version: Mutex<Arc<Version>>,
     heard: Mutex<BTreeMap<SessionId, LastHeartbeat>>,
     pub commands: Mutex<Vec<Command>>,
+    pub reported_costs: Mutex<Vec<(ShardId, Cost)>>,
     pub fail: Mutex<Option<Unavailable>>,
     /// Number of written commands after which further commands fail with the error in `fail`.
     pub fail_after: AtomicU64,
@@ -342,6 +346,16 @@ impl Store for SingleNode {
 
 #[async_trait]
 impl Heartbeats for SingleNode {
+    async fn report_costs(
+        &self,
+        _: ShardSetName,
+        costs: Vec<(ShardId, Cost)>,
+    ) -> Result<(), Unavailable> {
+        self.check()?;
+        self.reported_costs.lock().extend(costs);
+        Ok(())
+    }
+
     async fn heartbeat(&self, heartbeat: Heartbeat) -> Result<Renewal, Unavailable> {
         self.check()?;
         let version = self.version();

@@ -199,6 +199,18 @@ impl Forward {
         &self.router.forwarded
     }
 
+    /// Passes a worker's costs on to the leader. If they arrive twice, they count as two reports.
+    pub async fn report_costs(&self, report: &rpc::CostReport) -> Result<(), Unavailable> {
+        let router = &*self.router;
+        let ask = |leader, limit| async move {
+            if leader == router.id {
+                return Ok(router.leader.report_costs(report));
+            }
+            router.read(leader, path::COSTS, report, limit).await
+        };
+        router.ask_leader(router.deadline(), ask).await
+    }
+
     pub async fn last_heard(
         &self,
         sessions: Vec<SessionId>,

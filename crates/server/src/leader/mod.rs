@@ -4,6 +4,7 @@
 
 pub mod batcher;
 mod check_ins;
+mod costs;
 mod evictor;
 mod expired;
 pub mod expiry_loop;
@@ -138,6 +139,7 @@ pub struct Leader {
     pub transfers: Transfers,
     lease: Duration,
     check_ins: Mutex<check_ins::CheckIns>,
+    costs: Mutex<costs::Reports>,
     connectivity: Mutex<Connectivity>,
 }
 
@@ -180,6 +182,7 @@ impl Leader {
             lease_reads,
             lease,
             check_ins: Mutex::default(),
+            costs: Mutex::default(),
             connectivity: Mutex::default(),
         }
     }

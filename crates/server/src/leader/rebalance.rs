@@ -1,4 +1,5 @@
-//! Runs on the leader, and proposes a rebalance of a shard set when its workers or shards changed.
+//! Runs on the leader, and proposes a rebalance of a shard set when its workers, shards or costs
+//! have changed, or one of its timeouts has ended.
 //! A rebalance computes a new assignment of the shards to the workers.
 //!
 //! Rebalances are debounced, so that a thousand registrations cause only one. The delay is shorter
@@ -12,10 +13,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use roster_probes::sometimes;
-use roster_registry::command::Rebalance;
+use roster_registry::catalog::Catalog;
+use roster_registry::command::{Rebalance, SHARD_SETTINGS_SINCE};
 use roster_registry::names::{ShardSetName, TokenName};
-use roster_registry::shards::RebalanceReason;
-use tokio::time::{Instant, sleep};
+use roster_registry::shards::{RebalanceReason, ShardTable};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::Leader;
 
@@ -49,6 +51,9 @@ const SHARDS_PER_REBALANCE: usize = 20_000;
 /// is pending.
 const CHECK_EVERY: Duration = Duration::from_millis(20);
 
+/// Interval at which the averages of reported costs are compared with those in the log.
+const LOG_COSTS_EVERY: Duration = Duration::from_secs(10);
+
 /// Runs the task that proposes commands to rebalance shard sets. The task is active only while this
 /// node is the leader, and exits when the node stops.
 pub async fn run(leader: Arc<Leader>) {
@@ -61,19 +66,36 @@ async fn lead(leader: &Leader, term: u64) {
     let mut waiting = Waiting::default();
     let mut changes = leader.changes();
     changes.mark_changed();
+    // Reports from an earlier term are outdated.
+    leader.costs.lock().clear();
+    let mut costs_due_at = Instant::now() + LOG_COSTS_EVERY;
+    let mut next_timer = Duration::MAX;
     while leader.raft.leading_term() == Some(term) {
         if waiting.due_at.is_empty() {
-            changes.next().await;
+            let idle = next_timer.min(costs_due_at.saturating_duration_since(Instant::now()));
+            let _ = timeout(idle, changes.next()).await;
         }
         sleep(CHECK_EVERY).await;
-        let version = leader.published.load();
-        if version.catalog.grace_left_ms().is_some() {
-            continue;
+        if costs_due_at <= Instant::now() {
+            leader.log_costs(term).await;
+            costs_due_at = Instant::now() + LOG_COSTS_EVERY;
         }
+        let version = leader.published.load();
+        let Some(stamp) = leader.stamp().filter(|_| version.catalog.grace_left_ms().is_none())
+        else {
+            next_timer = Duration::MAX;
+            continue;
+        };
+        let timer_of = |table| time_to_timer(&version.catalog, table, stamp.cluster_ms);
+        let timers = version.catalog.shard_sets().map(|(_, set)| timer_of(&set.table));
+        next_timer = timers.min().unwrap_or(Duration::MAX);
         let pending = version.catalog.shard_sets().filter_map(|(name, set)| {
             let token = set.record.token.clone();
             let shards = set.table.shard_count();
-            Some(Pending { name: name.clone(), token, shards, reason: set.table.rebalance_due()? })
+            let has_timer = timer_of(&set.table).is_zero();
+            let reason =
+                set.table.rebalance_due().max(has_timer.then_some(RebalanceReason::WorkerLost))?;
+            Some(Pending { name: name.clone(), token, shards, reason })
         });
         let due = waiting.due(Instant::now(), pending);
         // Drop the version now. Otherwise this thread would have to free all the data that the
@@ -90,6 +112,13 @@ async fn lead(leader: &Leader, term: u64) {
             changes.mark_changed();
         }
     }
+}
+
+/// Returns the time until a timeout of the table ends; zero if one has ended.
+fn time_to_timer(catalog: &Catalog, table: &ShardTable, now_ms: u64) -> Duration {
+    let due_ms =
+        table.next_due_ms().filter(|_| catalog.clock().cluster_version >= SHARD_SETTINGS_SINCE);
+    due_ms.map_or(Duration::MAX, |due_ms| Duration::from_millis(due_ms.saturating_sub(now_ms)))
 }
 
 /// A shard set that needs a rebalance.

@@ -6,7 +6,6 @@ use std::fmt::Error;
 
 use openraft::async_runtime::WatchReceiver;
 use roster_registry::catalog::{Catalog, Counts, State};
-use roster_registry::shards;
 use roster_registry::version::Version;
 
 use super::encoder::{Families, NANOSECONDS, family};
@@ -278,60 +277,11 @@ fn state(catalog: Option<&Catalog>, to: &mut Families<'_>) -> Result<(), Error> 
         ),
         number(|c| c.override_count() as f64),
     )?;
-    let sets = catalog.map(shard_counts);
-    to.gauge(
-        family("shard_sets", "Number of shard sets."),
-        number(|c| c.shard_sets().count() as f64),
-    )?;
-    let shards = sets.map(|sets| {
-        [
-            ("held", sets.assigned - sets.pending),
-            ("moving", sets.pending),
-            ("unassigned", sets.unassigned),
-            ("deleted", sets.deleted),
-        ]
-    });
-    to.gauges(
-        family("shards", "Shards in all shard sets, by state: held, moving to another worker, unassigned, or deleted but not yet released by their worker."),
-        shards.into_iter().flatten().map(|(s, count)| (vec![("state", s)], count as f64)),
-    )?;
-    to.gauge(
-        family("suspect_shards", "Held or moving shards that are not being processed, because their worker has expired but has not been evicted yet."),
-        sets.map(|sets| sets.suspect as f64),
-    )?;
-    let workers = sets.map(|sets| {
-        let available = sets.available_workers;
-        let suspect = sets.suspect_workers;
-        [
-            ("available", available),
-            ("suspect", suspect),
-            ("leaving", sets.workers - available - suspect),
-        ]
-    });
-    to.gauges(
-        family("shard_workers", "Workers in all shard sets, by state: available, suspect, or leaving because they are out of service."),
-        workers.into_iter().flatten().map(|(s, count)| (vec![("state", s)], count as f64)),
-    )
+    super::shards::write(catalog, to)
 }
 
 fn by_state(counts: Counts) -> [(&'static str, u64); State::ALL.len()] {
     State::ALL.map(|state| (state.as_str(), counts[state]))
-}
-
-/// Sums the counts of all shard sets. Iterating over them is cheap, because there are few sets.
-fn shard_counts(catalog: &Catalog) -> shards::Counts {
-    let all = catalog.shard_sets().map(|(_, set)| set.table.counts());
-    all.fold(shards::Counts::default(), |sum, of| shards::Counts {
-        shards: sum.shards + of.shards,
-        assigned: sum.assigned + of.assigned,
-        pending: sum.pending + of.pending,
-        unassigned: sum.unassigned + of.unassigned,
-        suspect: sum.suspect + of.suspect,
-        deleted: sum.deleted + of.deleted,
-        workers: sum.workers + of.workers,
-        available_workers: sum.available_workers + of.available_workers,
-        suspect_workers: sum.suspect_workers + of.suspect_workers,
-    })
 }
 
 fn heartbeats(running: Option<&RaftNode>, to: &mut Families<'_>) -> Result<(), Error> {

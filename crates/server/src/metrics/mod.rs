@@ -12,6 +12,7 @@ mod cluster;
 pub mod counts;
 mod encoder;
 mod node;
+mod shards;
 mod text;
 
 use std::fmt;

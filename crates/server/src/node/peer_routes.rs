@@ -120,6 +120,7 @@ pub(super) fn router(node: Arc<Node>) -> Router {
         .route(path::RELAY.route, post(relay))
         .route(path::READ_INDEX.route, post(read_index))
         .route(path::LAST_HEARD.route, post(last_heard))
+        .route(path::COSTS.route, post(report_costs))
         .route(path::CHANGE_NODE.route, post(change_node))
         .route(path::DRAIN.route, post(drain))
         .layer(middleware::from_fn_with_state(peer.clone(), members_only));
@@ -605,6 +606,10 @@ async fn change_node(State(peer): State<Peer>, headers: HeaderMap, body: Bytes) 
 async fn drain(State(peer): State<Peer>, headers: HeaderMap, body: Bytes) -> PeerResult {
     CallerIdentity::of(&headers).ensure_in_time(&peer.node, &body)?;
     render(&peer.running()?.member_changes.set_drained(parse(&body)?).await)
+}
+
+async fn report_costs(State(peer): State<Peer>, body: Bytes) -> PeerResult {
+    render(&peer.running()?.replica.leader.report_costs(&parse(&body)?))
 }
 
 async fn last_heard(State(peer): State<Peer>, body: Bytes) -> PeerResult {

@@ -20,7 +20,8 @@ use roster_probes::{limit, may_stall, sometimes};
 use roster_registry::access::{Access, Author};
 use roster_registry::command::{Command, EncodedCommand, Outcome};
 use roster_registry::events::{EventFilter, Kinds};
-use roster_registry::names::{NodeId, Revision, SessionId, ShardSetName, TokenName};
+use roster_registry::names::{NodeId, Revision, SessionId, ShardId, ShardSetName, TokenName};
+use roster_registry::shards::Cost;
 use roster_registry::version::Version;
 use roster_storage::disk::send_backup;
 use roster_storage::raft_types::PeerNode;
@@ -33,7 +34,7 @@ use crate::VERSION;
 use crate::leader::named;
 use crate::metrics::MetricsSource;
 use crate::raft::known_leader;
-use crate::raft::rpc::StatusResponse;
+use crate::raft::rpc::{CostReport, StatusResponse};
 use crate::replica::leader_status::Leaderless;
 use crate::replica::raft_node::RaftNode;
 use crate::replica::round_trips::SLOW_NETWORK;
@@ -45,6 +46,9 @@ use crate::runtime::process;
 /// Maximum number of sessions whose last heartbeat is requested from the leader in one call. The
 /// leader handles a call of this size in less than 2 ms.
 const LAST_HEARD_AT_ONCE: usize = 4_096;
+
+/// Maximum number of costs in one call to the leader.
+const COSTS_AT_ONCE: usize = 256;
 
 impl RaftNode {
     /// Waits until this node has applied the revision `seen`, which a client has already observed.
@@ -231,6 +235,21 @@ impl Store for Node {
 
 #[async_trait]
 impl Heartbeats for Node {
+    async fn report_costs(
+        &self,
+        set: ShardSetName,
+        costs: Vec<(ShardId, Cost)>,
+    ) -> Result<(), Unavailable> {
+        let running = self.serving()?;
+        // Reports in several calls, so that the leader can do other work between them.
+        for some in costs.chunks(limit!(COSTS_AT_ONCE)) {
+            let report = CostReport { set: set.clone(), costs: some.to_vec() };
+            running.forward.report_costs(&report).await?;
+            yield_now().await;
+        }
+        Ok(())
+    }
+
     async fn heartbeat(&self, heartbeat: Heartbeat) -> Result<Renewal, Unavailable> {
         self.serving()?.heartbeats.renew(heartbeat).await
     }

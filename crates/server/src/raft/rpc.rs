@@ -26,7 +26,8 @@ use roster_api::registry::{
 };
 use roster_api::subscribers::{Report, SubscriberQuery};
 use roster_registry::command::{EncodedCommand, Outcome};
-use roster_registry::names::{AppName, NodeId, Revision, SessionId};
+use roster_registry::names::{AppName, NodeId, Revision, SessionId, ShardId, ShardSetName};
+use roster_registry::shards::Cost;
 use roster_storage::raft_types::{LogId, PeerNode, SnapshotMeta, TypeConfig, Vote};
 use serde::{Deserialize, Serialize};
 
@@ -88,6 +89,8 @@ pub mod path {
     pub const CHECK_IN: Path<(), Led<CheckedIn>> = Path::new("/leader/check-in");
     pub const LAST_HEARD: Path<LastHeard, Led<Vec<Option<LastHeartbeat>>>> =
         Path::new("/leader/last-heard");
+    /// Only sets with reported costs cause this call, so all nodes know it.
+    pub const COSTS: Path<CostReport, Led<()>> = Path::new("/leader/costs");
     pub const CHANGE_NODE: Path<ChangeNode, Result<Result<(), NodeRejection>, Unchanged>> =
         Path::new("/leader/change-node");
 }
@@ -432,6 +435,13 @@ pub enum Unchanged {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct LastHeard {
     pub sessions: Vec<SessionId>,
+}
+
+/// The costs that a worker has reported for its shards.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct CostReport {
+    pub set: ShardSetName,
+    pub costs: Vec<(ShardId, Cost)>,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
