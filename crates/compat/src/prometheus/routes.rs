@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use roster_api::error::ApiError;
+use roster_api::error::{ApiError, Invalid};
 use roster_api::http::query::Query;
 use roster_api::http::response::{ApiResponse, HandlerResult};
 use roster_api::reads::background::{TimedOut, YieldTimer};
@@ -13,16 +13,20 @@ use roster_api::reads::shared_responses::{Compression, ListRequest};
 use roster_api::route::{Routes, routes};
 use roster_api::state::Api;
 use roster_registry::catalog::{App, Catalog};
-use roster_registry::names::AppName;
+use roster_registry::names::{AppName, InstanceId, ShardSetName};
 use roster_registry::version::Version;
+use roster_wire::scalar::Millis;
 use serde::Deserialize;
 
 use crate::discovery::{Apps, Member, array, cached_lists, instance_count, push_item};
 use crate::prometheus::messages::TargetGroup;
+use crate::prometheus::sharded;
 
 #[cfg(feature = "openapi")]
 use {
-    roster_api::openapi::rejections::{READ, Rejected},
+    roster_api::openapi::rejections::{
+        READ, Rejected, SETTING_REQUIRED, UNKNOWN_INSTANCE, UNKNOWN_SHARD_SET,
+    },
     roster_wire::schemas::Name,
 };
 
@@ -44,12 +48,26 @@ struct TargetsParams {
     /// Returns only instances that match this label selector. The syntax is the same as for listing
     /// instances.
     filter: Option<String>,
+    /// Returns only the instances whose shards in this set belong to `worker`. The set must have
+    /// `"handover":"overlap"`. Cannot be combined with `app` or `filter`.
+    #[cfg_attr(feature = "openapi", param(value_type = Name))]
+    set: Option<ShardSetName>,
+    /// The id under which this Prometheus server is registered as a worker of `set`.
+    #[cfg_attr(feature = "openapi", param(value_type = Name))]
+    worker: Option<InstanceId>,
+    /// The scrape interval of these targets. A target that moves to this server stays with the
+    /// previous one until this server must have scraped it [default: 1m].
+    #[cfg_attr(feature = "openapi", param(value_type = Millis))]
+    scrape_interval: Option<Millis>,
 }
 
 /// Lists the instances of an app, or of all apps, as targets for Prometheus (`http_sd_configs`).
 ///
 /// The list is not paginated. An app that does not exist has no targets. If there is no leader, the
 /// response is served from this node's local state.
+///
+/// With `set` and `worker`, several servers share the targets. A request with the grant `join` for
+/// the set acknowledges the list, which lets targets pass from one server to another.
 #[cfg_attr(feature = "openapi", utoipa::path(
     get,
     path = "/v1/prometheus/targets",
@@ -58,14 +76,29 @@ struct TargetsParams {
     params(TargetsParams),
     responses(
         (status = 200, description = "The targets.", body = Vec<TargetGroup>),
-        Rejected::<{ READ }>,
+        Rejected::<{ READ | UNKNOWN_SHARD_SET | UNKNOWN_INSTANCE | SETTING_REQUIRED }>,
     ),
 ))]
 async fn targets(
     api: Api,
     compression: Compression,
-    Query(TargetsParams { app, filter }): Query<TargetsParams>,
+    Query(params): Query<TargetsParams>,
 ) -> HandlerResult {
+    let TargetsParams { app, filter, set, worker, scrape_interval } = params;
+    match (set, worker) {
+        (Some(_), Some(_)) if app.is_some() || filter.is_some() => {
+            let why = "cannot be combined with app or filter; the set selects the targets";
+            return Err(Invalid::new("set", why).into());
+        }
+        (Some(set), Some(worker)) => {
+            return sharded::targets(api, set, worker, scrape_interval).await;
+        }
+        (None, None) if scrape_interval.is_none() => {}
+        (Some(_), None) => return Err(Invalid::new("worker", "is required with set").into()),
+        (None, _) => {
+            return Err(Invalid::new("set", "is required with worker and scrape_interval").into());
+        }
+    }
     let wanted = InstanceFilter::new(filter.as_deref(), None)?;
     let apps = app.map_or_else(|| Apps::readable(&api), |app| Ok(Apps::One(app)))?;
     let version = api.read_even_without_leader(apps.subject()).await?;
