@@ -24,6 +24,7 @@ pub(super) enum InvalidEvent {
 /// - `app`, `instance`, `shard` or `document`
 /// - `ring`: the ring of an app
 /// - `worker`: the assignment of a shard to a worker. These events always include `fencing_token`.
+/// - `handover`: like `worker`, for a shard that another worker still holds
 /// - `lock`: a lock request
 /// - `election`: a candidacy
 ///
@@ -63,7 +64,7 @@ impl Deref for Event {
 impl Event {
     fn new(mut view: EventView, line: Box<str>) -> Self {
         // A `put` event has the fencing token of an assignment only in its value.
-        if view.kind == "worker"
+        if matches!(view.kind.as_str(), "worker" | "handover")
             && let Some(assignment) = view.value_as::<AssignmentView>()
         {
             view.fencing_token = Some(assignment.fencing_token);

@@ -11,8 +11,11 @@
 //! The cluster's clock keeps running while this machine is suspended, but the clock of the Tokio
 //! runtime stops. So leases use [`BootTime`] instead.
 
+use std::pin::pin;
 use std::time::Duration;
 
+use futures::future::OptionFuture;
+use futures::{Stream, StreamExt};
 use roster_types::names::Incarnation;
 use tokio::sync::watch;
 use tokio::time::sleep;
@@ -76,6 +79,52 @@ pub struct Lease {
 impl Lease {
     pub(super) fn of(state: watch::Receiver<LeaseState>) -> Self {
         Self { state, now: BootTime::now }
+    }
+
+    /// Returns the lease of an instance that is attached to a session. Whenever the instance is
+    /// registered, `registrations` yields its incarnation and the lease of its session. It yields
+    /// `None` when the instance is no longer registered. Needs a Tokio runtime.
+    pub fn of_attached(
+        registrations: impl Stream<Item = Option<(Incarnation, Self)>> + Send + 'static,
+    ) -> Self {
+        let ended = LeaseState {
+            incarnation: Incarnation(0),
+            safe_until: BootTime(Duration::ZERO),
+            margin: Duration::ZERO,
+        };
+        let (sender, state) = watch::channel(ended);
+        tokio::spawn(async move {
+            let mut registrations = pin!(registrations);
+            let mut current: Option<(Incarnation, Self)> = None;
+            loop {
+                sender.send_replace(current.as_ref().map_or(ended, |(incarnation, session)| {
+                    LeaseState { incarnation: *incarnation, ..session.state() }
+                }));
+                let renewed =
+                    OptionFuture::from(current.as_mut().map(|(_, session)| session.changed()));
+                tokio::select! {
+                                   biased;
+                                   () = sender.closed() => return,
+                                   next = registrations.next() => {
+                let Some(next) = next else { return };
+                current = next;
+                }
+                                   Some(()) = renewed => {}
+                               }
+            }
+        });
+        Self::of(state)
+    }
+
+    /// Returns the incarnation of the registration that the lease belongs to.
+    pub fn incarnation(&self) -> Incarnation {
+        self.state().incarnation
+    }
+
+    /// Returns the time between the end of the lease and the earliest possible eviction, which is a
+    /// fifth of the TTL.
+    pub fn margin(&self) -> Duration {
+        self.state().margin
     }
 
     /// Returns whether the lease is valid, which guarantees that the instance is registered.

@@ -1,9 +1,10 @@
-//! Decides which shards a worker must start, stop and release. Pure logic, without sockets or
-//! clocks.
+//! Decides which shards a worker must prepare, start, stop and release. Pure logic, without sockets
+//! or clocks.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use roster_types::names::Revision;
+use roster_types::shard::HandoverMode;
 use roster_wire::assignment::WorkerView;
 
 use crate::shards::ShardToken;
@@ -11,11 +12,10 @@ use crate::shards::ShardToken;
 /// The shards that this worker is processing or has released.
 #[derive(Debug, Default)]
 pub(super) struct AssignmentState {
-    /// The shards that this worker is processing. The value is the fencing token that the shard had
-    /// when the worker started processing it.
-    running: BTreeMap<String, Revision>,
-    /// Shards that the application has been told to stop working on, but has not stopped yet.
-    stopping: BTreeSet<String>,
+    /// The shards for which the application has been called, and that have not ended yet.
+    work: BTreeMap<String, Work>,
+    /// The shards that the worker gives up, with their errors, until they are no longer listed.
+    failures: BTreeMap<ShardToken, String>,
     /// Shards for which a release request was sent. The value is true once the cluster has
     /// confirmed the release. This worker must not start these shards again with the same fencing
     /// token, even if the cluster still reports them as assigned, because the release may still
@@ -23,94 +23,143 @@ pub(super) struct AssignmentState {
     released_shards: BTreeMap<ShardToken, bool>,
 }
 
-/// The shards that a worker should stop, start or release now, in any order. If a shard must be
-/// stopped first, its next action is returned by a later call to [`AssignmentState::steps`].
+#[derive(Debug)]
+struct Work {
+    fencing_token: Revision,
+    phase: Phase,
+    /// True once the cluster knows that the worker is ready for this incoming shard.
+    is_reported_ready: bool,
+}
+
+/// The callback that the application was last given for a shard, or has returned from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Phase {
+    Preparing,
+    Prepared,
+    Running,
+    Stopping,
+    Discarding,
+}
+
+/// What a worker should do now, in any order. Each shard has at most one step; its next one is
+/// returned by a later call to [`AssignmentState::steps`].
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Steps {
-    pub stop: Vec<ShardToken>,
+    /// The shards to stop or to discard, with their phases.
+    pub end: Vec<(ShardToken, Phase)>,
+    pub prepare: Vec<ShardToken>,
     pub start: Vec<ShardToken>,
+    pub ready: Vec<ShardToken>,
     pub release: Vec<ShardToken>,
 }
 
 impl AssignmentState {
-    /// Returns the actions that bring the running work in line with `view`, the shards that the
-    /// cluster assigns to this worker.
+    /// Returns the steps that bring the work in line with `view`, the shards that the cluster
+    /// assigns to this worker.
     ///
-    /// If a running shard is being revoked or has a new fencing token, the only action returned for
-    /// it is to stop it. After the shard has stopped, a later call returns the next action: release
-    /// the shard if it is being revoked, or else start it again.
+    /// If a shard is being revoked, has failed or has a new fencing token, its work ends first.
+    /// Only then is it released, or prepared again.
     pub fn steps(&self, view: &WorkerView) -> Steps {
         let mut steps = Steps::default();
-        let mut unchanged = BTreeSet::new();
-        for shard in &view.shards {
-            let held = ShardToken::of(shard);
-            match (self.released_shards.get(&held), self.running.get(&held.shard)) {
+        let mut continuing = BTreeSet::new();
+        for listed in view.shards.iter().chain(&view.incoming) {
+            let shard = ShardToken::of(listed);
+            let is_given_up = listed.revoking || self.failures.contains_key(&shard);
+            match (self.released_shards.get(&shard), self.work.get(&listed.shard)) {
                 (Some(true), _) => {}
-                (Some(false), _) => steps.release.push(held),
-                (None, Some(fencing_token))
-                    if *fencing_token == held.fencing_token && !shard.revoking =>
-                {
-                    unchanged.insert(&shard.shard);
+                (Some(false), _) => steps.release.push(shard),
+                (None, None) if is_given_up => steps.release.push(shard),
+                (None, None) => steps.prepare.push(shard),
+                (None, Some(work)) if is_given_up || work.fencing_token != listed.fencing_token => {
                 }
-                (None, Some(_)) => {}
-                (None, None) if shard.revoking => steps.release.push(held),
-                (None, None) => steps.start.push(held),
+                (None, Some(work)) => {
+                    continuing.insert(&listed.shard);
+                    match (work.phase, listed.handover) {
+                        (Phase::Prepared, None | Some(HandoverMode::Overlap)) => {
+                            steps.start.push(shard)
+                        }
+                        (Phase::Prepared | Phase::Running, Some(_)) if !work.is_reported_ready => {
+                            steps.ready.push(shard);
+                        }
+                        _ => {}
+                    }
+                }
             }
         }
-        steps.stop = self
-            .not_stopping()
-            .filter(|shard_token| !unchanged.contains(&shard_token.shard))
-            .collect();
+        steps.end = self.not_ending();
+        steps.end.retain(|(shard, _)| !continuing.contains(&shard.shard));
         steps
     }
 
-    /// Returns all shards that this worker is processing, sorted by name.
-    pub fn running(&self) -> impl Iterator<Item = ShardToken> {
-        self.running.iter().map(|(shard, fencing_token)| ShardToken {
-            shard: shard.clone(),
-            fencing_token: *fencing_token,
+    fn phases(&self) -> impl Iterator<Item = (ShardToken, Phase)> {
+        self.work.iter().map(|(shard, work)| {
+            (ShardToken { shard: shard.clone(), fencing_token: work.fencing_token }, work.phase)
         })
     }
 
-    /// Returns the shards that this worker is processing, except those that are being stopped.
-    pub fn not_stopping(&self) -> impl Iterator<Item = ShardToken> {
-        self.running().filter(|shard_token| !self.stopping.contains(&shard_token.shard))
+    /// Returns the shards that have started and not stopped yet, sorted by name.
+    pub fn running(&self) -> impl Iterator<Item = ShardToken> {
+        let running =
+            self.phases().filter(|(_, it)| matches!(it, Phase::Running | Phase::Stopping));
+        running.map(|(shard, _)| shard)
     }
 
-    /// Records that work on a shard has started.
-    pub fn started(&mut self, shard_token: &ShardToken) {
-        self.running.insert(shard_token.shard.clone(), shard_token.fencing_token);
+    /// Returns the shards with their phases, except those that are being stopped or discarded.
+    pub fn not_ending(&self) -> Vec<(ShardToken, Phase)> {
+        self.phases().filter(|(_, it)| !matches!(it, Phase::Stopping | Phase::Discarding)).collect()
     }
 
-    /// Records that the work on a shard is being stopped. Until the work has stopped, the shard is
-    /// not restarted or released.
-    pub fn stopping(&mut self, shard_token: &ShardToken) {
-        self.stopping.insert(shard_token.shard.clone());
+    /// Records the new phase of a shard.
+    pub fn enter(&mut self, shard: &ShardToken, phase: Phase) {
+        let work = Work { fencing_token: shard.fencing_token, phase, is_reported_ready: false };
+        self.work.insert(shard.shard.clone(), work);
     }
 
-    /// Records that work on a shard has stopped.
-    pub fn stopped(&mut self, shard_token: &ShardToken) {
-        self.stopping.remove(&shard_token.shard);
-        self.running.remove(&shard_token.shard);
+    /// Records that a shard has stopped or was discarded.
+    pub fn ended(&mut self, shard: &ShardToken) {
+        self.work.remove(&shard.shard);
     }
 
-    /// Records that this worker has sent a request to release the given shards.
-    pub fn release_sent(&mut self, shard_tokens: &[ShardToken]) {
-        self.released_shards
-            .extend(shard_tokens.iter().map(|shard_token| (shard_token.clone(), false)));
+    /// Records that the worker gives up a shard.
+    pub fn failed(&mut self, shard: &ShardToken, error: String) {
+        self.failures.entry(shard.clone()).or_insert(error);
+    }
+
+    /// Records that the cluster knows that the worker is ready for these shards.
+    pub fn ready_confirmed(&mut self, shards: &[ShardToken]) {
+        for shard in shards {
+            if let Some(work) = self.work.get_mut(&shard.shard) {
+                work.is_reported_ready |= work.fencing_token == shard.fencing_token;
+            }
+        }
+    }
+
+    /// Records that this worker sends a request to release the given shards. Returns them with
+    /// their errors.
+    pub fn release_sent(
+        &mut self,
+        shards: impl IntoIterator<Item = ShardToken>,
+    ) -> Vec<(ShardToken, Option<String>)> {
+        let sent = shards.into_iter().map(|shard| {
+            self.released_shards.insert(shard.clone(), false);
+            let error = self.failures.get(&shard).cloned();
+            (shard, error)
+        });
+        sent.collect()
     }
 
     /// Records that the cluster has confirmed a release.
-    pub fn release_confirmed(&mut self, shard_tokens: impl IntoIterator<Item = ShardToken>) {
-        self.released_shards
-            .extend(shard_tokens.into_iter().map(|shard_token| (shard_token, true)));
+    pub fn release_confirmed(&mut self, shards: impl IntoIterator<Item = ShardToken>) {
+        self.released_shards.extend(shards.into_iter().map(|shard| (shard, true)));
     }
 
-    /// Forgets the released shards that the cluster no longer lists as assigned to this worker.
-    pub fn prune_released(&mut self, view: &WorkerView) {
-        if !self.released_shards.is_empty() {
-            let listed: BTreeSet<_> = view.shards.iter().map(ShardToken::of).collect();
-            self.released_shards.retain(|shard_token, _| listed.contains(shard_token));
+    /// Forgets the released and failed shards that the cluster no longer lists for this worker.
+    pub fn prune(&mut self, view: &WorkerView) {
+        if !self.released_shards.is_empty() || !self.failures.is_empty() {
+            let listed =
+                BTreeSet::from_iter(view.shards.iter().chain(&view.incoming).map(ShardToken::of));
+            self.released_shards.retain(|shard, _| listed.contains(shard));
+            self.failures.retain(|shard, _| listed.contains(shard));
         }
     }
 }
@@ -136,20 +185,29 @@ mod tests {
             port: None,
             fencing_token: Revision(*token),
             revoking: name.ends_with('!'),
+            handover: None,
         });
-        WorkerView { epoch: Revision(9), worker: "f1".into(), shards: shards.collect() }
+        WorkerView {
+            epoch: Revision(9),
+            worker: "f1".into(),
+            shards: shards.collect(),
+            incoming: Vec::new(),
+            prepare_timeout: None,
+        }
     }
 
     fn working_on(shards: &[(&str, u64)]) -> AssignmentState {
         let mut work = AssignmentState::default();
-        shards.iter().for_each(|(name, token)| work.started(&shard_token(name, *token)));
+        shards
+            .iter()
+            .for_each(|(name, token)| work.enter(&shard_token(name, *token), Phase::Running));
         work
     }
 
     #[test]
     fn a_new_shard_is_started_and_an_unchanged_one_left_alone() {
         let steps = working_on(&[("a/1", 5)]).steps(&view(&[("a/1", 5), ("a/2", 6)]));
-        assert_eq!(steps, Steps { start: vec![shard_token("a/2", 6)], ..Steps::default() });
+        assert_eq!(steps, Steps { prepare: vec![shard_token("a/2", 6)], ..Steps::default() });
     }
 
     #[test]
@@ -158,12 +216,12 @@ mod tests {
         let assignment = view(&[("a/1!", 5)]);
         assert_eq!(
             work.steps(&assignment),
-            Steps { stop: vec![shard_token("a/1", 5)], ..Steps::default() }
+            Steps { end: vec![(shard_token("a/1", 5), Phase::Running)], ..Steps::default() }
         );
-        work.stopped(&shard_token("a/1", 5));
+        work.ended(&shard_token("a/1", 5));
         let release = Steps { release: vec![shard_token("a/1", 5)], ..Steps::default() };
         assert_eq!(work.steps(&assignment), release);
-        work.release_sent(&[shard_token("a/1", 5)]);
+        work.release_sent([shard_token("a/1", 5)]);
         work.release_confirmed([shard_token("a/1", 5)]);
         assert_eq!(work.steps(&assignment), Steps::default(), "released once");
     }
@@ -174,58 +232,126 @@ mod tests {
         let reassigned = view(&[("a/1", 8)]);
         assert_eq!(
             work.steps(&reassigned),
-            Steps { stop: vec![shard_token("a/1", 5)], ..Steps::default() }
+            Steps { end: vec![(shard_token("a/1", 5), Phase::Running)], ..Steps::default() }
         );
-        work.stopped(&shard_token("a/1", 5));
+        work.ended(&shard_token("a/1", 5));
         assert_eq!(
             work.steps(&reassigned),
-            Steps { start: vec![shard_token("a/1", 8)], ..Steps::default() }
+            Steps { prepare: vec![shard_token("a/1", 8)], ..Steps::default() }
         );
     }
 
     #[test]
     fn a_stopping_shard_is_left_alone_and_delays_no_other() {
         let mut work = working_on(&[("a/1", 5), ("a/2", 6)]);
-        work.stopping(&shard_token("a/1", 5));
+        work.enter(&shard_token("a/1", 5), Phase::Stopping);
         let assignment = view(&[("a/1!", 5), ("a/2!", 6), ("a/3", 7)]);
-        let stop = vec![shard_token("a/2", 6)];
-        let start = vec![shard_token("a/3", 7)];
-        assert_eq!(work.steps(&assignment), Steps { stop, start, ..Steps::default() });
+        let end = vec![(shard_token("a/2", 6), Phase::Running)];
+        let prepare = vec![shard_token("a/3", 7)];
+        assert_eq!(work.steps(&assignment), Steps { end, prepare, ..Steps::default() });
         for (name, token) in [("a/1!", 5), ("a/1", 5), ("a/1", 9), ("a/1!", 9)] {
             let assignment = view(&[(name, token), ("a/2", 6)]);
             assert_eq!(work.steps(&assignment), Steps::default(), "{name} {token}");
         }
-        work.stopped(&shard_token("a/1", 5));
+        work.ended(&shard_token("a/1", 5));
         let cancelled = view(&[("a/1", 5), ("a/2", 6)]);
-        assert_eq!(work.steps(&cancelled).start, [shard_token("a/1", 5)]);
+        assert_eq!(work.steps(&cancelled).prepare, [shard_token("a/1", 5)]);
     }
 
     #[test]
     fn a_shard_that_is_no_longer_held_is_stopped_but_not_released() {
         let steps = working_on(&[("a/1", 5)]).steps(&view(&[]));
-        assert_eq!(steps, Steps { stop: vec![shard_token("a/1", 5)], ..Steps::default() });
+        assert_eq!(
+            steps,
+            Steps { end: vec![(shard_token("a/1", 5), Phase::Running)], ..Steps::default() }
+        );
     }
 
     #[test]
     fn a_cancelled_revocation_keeps_the_shard_unless_it_was_released() {
         let mut work = working_on(&[("a/1", 5)]);
-        work.stopped(&shard_token("a/1", 5));
+        work.ended(&shard_token("a/1", 5));
         let cancelled = view(&[("a/1", 5)]);
         assert_eq!(
-            work.steps(&cancelled).start,
+            work.steps(&cancelled).prepare,
             [shard_token("a/1", 5)],
             "stopped but not released"
         );
         work.release_confirmed([shard_token("a/1", 5)]);
         assert_eq!(work.steps(&cancelled), Steps::default(), "released");
-        work.prune_released(&view(&[("a/1", 9)]));
-        assert_eq!(work.steps(&view(&[("a/1", 9)])).start, [shard_token("a/1", 9)]);
+        work.prune(&view(&[("a/1", 9)]));
+        assert_eq!(work.steps(&view(&[("a/1", 9)])).prepare, [shard_token("a/1", 9)]);
+    }
+
+    /// Builds a view in which the shard `a/1` is being handed over to the worker.
+    fn incoming(mode: HandoverMode) -> WorkerView {
+        let mut view = view(&[("a/1", 5)]);
+        view.incoming = std::mem::take(&mut view.shards);
+        view.incoming[0].handover = Some(mode);
+        view
+    }
+
+    #[test]
+    fn an_incoming_shard_is_prepared_and_reported_ready_but_started_only_when_it_is_held() {
+        let shard = shard_token("a/1", 5);
+        let mut work = working_on(&[]);
+        let preparing = incoming(HandoverMode::Prepare);
+        assert_eq!(
+            work.steps(&preparing),
+            Steps { prepare: vec![shard.clone()], ..Steps::default() }
+        );
+        work.enter(&shard, Phase::Preparing);
+        assert_eq!(work.steps(&preparing), Steps::default());
+        work.enter(&shard, Phase::Prepared);
+        assert_eq!(
+            work.steps(&preparing),
+            Steps { ready: vec![shard.clone()], ..Steps::default() }
+        );
+        work.ready_confirmed(std::slice::from_ref(&shard));
+        assert_eq!(work.steps(&preparing), Steps::default());
+        assert_eq!(work.steps(&view(&[])).end, [(shard.clone(), Phase::Prepared)], "cancelled");
+        assert_eq!(
+            work.steps(&view(&[("a/1", 5)])),
+            Steps { start: vec![shard], ..Steps::default() }
+        );
+    }
+
+    #[test]
+    fn with_overlap_an_incoming_shard_is_reported_ready_once_it_runs_and_keeps_running() {
+        let shard = shard_token("a/1", 5);
+        let mut work = working_on(&[]);
+        let overlapping = incoming(HandoverMode::Overlap);
+        work.enter(&shard, Phase::Prepared);
+        assert_eq!(
+            work.steps(&overlapping),
+            Steps { start: vec![shard.clone()], ..Steps::default() }
+        );
+        work.enter(&shard, Phase::Running);
+        assert_eq!(work.steps(&overlapping), Steps { ready: vec![shard], ..Steps::default() });
+        assert_eq!(work.steps(&view(&[("a/1", 5)])), Steps::default());
+    }
+
+    #[test]
+    fn a_failed_shard_is_stopped_and_then_released_with_its_error() {
+        let shard = shard_token("a/1", 5);
+        let mut work = working_on(&[("a/1", 5)]);
+        let assignment = view(&[("a/1", 5)]);
+        work.failed(&shard_token("a/1", 4), "of an earlier assignment".into());
+        assert_eq!(work.steps(&assignment), Steps::default());
+        work.failed(&shard, "no disk".into());
+        assert_eq!(
+            work.steps(&assignment),
+            Steps { end: vec![(shard.clone(), Phase::Running)], ..Steps::default() }
+        );
+        work.ended(&shard);
+        let release = work.steps(&assignment).release;
+        assert_eq!(work.release_sent(release), [(shard, Some("no disk".into()))]);
     }
 
     #[test]
     fn a_release_of_unknown_outcome_is_retried_and_never_taken_back() {
         let mut work = working_on(&[]);
-        work.release_sent(&[shard_token("a/1", 5)]);
+        work.release_sent([shard_token("a/1", 5)]);
         for assignment in [view(&[("a/1!", 5)]), view(&[("a/1", 5)])] {
             let release = Steps { release: vec![shard_token("a/1", 5)], ..Steps::default() };
             assert_eq!(work.steps(&assignment), release);

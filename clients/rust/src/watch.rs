@@ -50,8 +50,10 @@ pub struct WatchRequest {
     /// The elections to watch. See the `locks` field for how the two filters work together.
     pub elections: Vec<String>,
     /// The kinds of objects to watch: `app`, `instance`, `shard`, `document`, `ring`, `worker`,
-    /// `lock` or `election`. If the list is empty, all kinds are watched.
+    /// `handover`, `lock` or `election`. If the list is empty, all kinds are watched.
     pub kinds: Vec<String>,
+    /// Only the instance, document or worker with this id.
+    pub id: Option<String>,
     /// Only instances that match this label selector, such as `zone=a,!canary`.
     pub filter: Option<String>,
     /// The revision after which the watch starts. With `None`, the initial state comes first.
@@ -463,6 +465,7 @@ impl WatchConnection {
             &self.request;
         let from = self.state.position();
         let options = WatchParams {
+            id: self.request.id.as_ref().map(|id| name("id", id)).transpose()?,
             filter: filter.clone(),
             from,
             wait: from.map(|_| wait_millis(self.wait())),

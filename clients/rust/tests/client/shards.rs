@@ -13,15 +13,13 @@ use serde_json::{Value, json};
 use simulator::{apply, simulated};
 use tokio::sync::{Notify, Semaphore};
 
-use scripted_node::{Action, Scripted, endpoints, fast_options, problem, within};
+use scripted_node::{Action, Scripted, Then, endpoints, fast_options, problem, within};
 
 const HEARTBEATS: &str = "heartbeat";
 const REGISTRATIONS: &str = "PUT /v1/apps/fetchers/instances/f1";
 const DEREGISTRATIONS: &str = "DELETE /v1/apps/fetchers/instances/f1";
 const RELEASES: &str = "POST /v1/shard-sets/polling/workers/f1/release";
-/// Pattern that matches the long polls for a worker's shards. Pass it to `Scripted::on` before
-/// [`READS`], which matches these requests, too.
-const POLLS: &str = "workers/f1?index=";
+const WATCHES: &str = "GET /v1/watch";
 const READS: &str = "GET /v1/shard-sets/polling/workers/f1";
 
 fn registered(incarnation: u64, ttl: &str) -> Action {
@@ -48,6 +46,35 @@ fn view(epoch: u64, shards: &[(&str, u64)]) -> Action {
         })
         .collect();
     Action::ApiResponse(200, json!({"epoch": epoch, "worker": "f1", "shards": shards}))
+}
+
+/// Builds a watch that sends the changes of one revision, and ends. A `!` marks a shard that is
+/// being revoked, and a `-` one that the worker has lost.
+fn changes(revision: u64, shards: &[(&str, u64)]) -> Action {
+    let events = shards.iter().map(|(name, fencing_token)| {
+        let shard = name.trim_matches(['!', '-']);
+        let mut event =
+            json!({"event": "delete", "kind": "worker", "set": "polling", "shard": shard});
+        if !name.starts_with('-') {
+            event["event"] = "put".into();
+            event["value"] = json!({"set": "polling", "worker": "f1", "shard": shard,
+                "fencing_token": fencing_token, "revoking": name.ends_with('!')});
+        }
+        event
+    });
+    events_at(revision, events.collect())
+}
+
+fn events_at(revision: u64, events: Vec<Value>) -> Action {
+    let count = events.len();
+    let lines = events.into_iter().enumerate().map(|(index, mut event)| {
+        event["revision"] = revision.into();
+        event["app"] = "fetchers".into();
+        event["id"] = "f1".into();
+        event["more"] = (index + 1 < count).into();
+        format!("{event}\n")
+    });
+    Action::Stream(lines.collect(), Then::Close)
 }
 
 /// Records the calls of `start` and `stop`. For some shards, `stop` returns only when the test
@@ -123,14 +150,14 @@ async fn worker<W: ShardWork>(node: &Scripted, work: &Arc<W>) -> ShardWorker {
 }
 
 /// Starts a fake node that acknowledges all heartbeats. It responds to the first read of the
-/// worker's shards with `first`, long polls with `polls`, and releases with `releases`.
-async fn node(first: Action, polls: Vec<Action>, releases: Vec<Action>) -> Scripted {
+/// worker's shards with `first`, watches with `watches`, and releases with `releases`.
+async fn node(first: Action, watches: Vec<Action>, releases: Vec<Action>) -> Scripted {
     Scripted::on([
         (HEARTBEATS, vec![Action::Always(Box::new(renewed))]),
         (REGISTRATIONS, vec![registered(7, "60s")]),
         (DEREGISTRATIONS, vec![Action::ApiResponse(200, json!({}))]),
         (RELEASES, releases),
-        (POLLS, polls),
+        (WATCHES, watches),
         (READS, vec![first]),
     ])
     .await
@@ -148,7 +175,7 @@ async fn revoked_shards_are_released_in_one_call_and_a_stale_fencing_token_count
     ], "revision": 12});
     let node = node(
         view(10, &[("pay/a", 3), ("pay/b", 4), ("pay/c", 5)]),
-        vec![view(11, &[("pay/a!", 3), ("pay/b!", 4), ("pay/c", 5)])],
+        vec![changes(11, &[("pay/a!", 3), ("pay/b!", 4)])],
         vec![Action::ApiResponse(200, released)],
     )
     .await;
@@ -166,10 +193,10 @@ async fn revoked_shards_are_released_in_one_call_and_a_stale_fencing_token_count
     ];
     assert_eq!(body(&node, 0), json!({"shards": expected}));
 
-    // The node lags behind, so its response still lists the released shards.
-    node.then(POLLS, view(12, &[("pay/a!", 3), ("pay/b!", 4), ("pay/c", 5), ("pay/d", 12)]));
+    // The node lags behind, so it has not reported the release yet.
+    node.then(WATCHES, changes(12, &[("pay/d", 12)]));
     assert_eq!(work.calls(6).await[5], "start pay/d 12");
-    node.then(POLLS, view(13, &[("pay/c", 5), ("pay/d", 12), ("pay/b", 13)]));
+    node.then(WATCHES, changes(13, &[("-pay/a", 3), ("pay/b", 13)]));
     assert_eq!(work.calls(7).await[6], "start pay/b 13");
     assert_eq!(node.received_with(RELEASES).len(), 1, "{:?}", node.lines());
     assert!(worker.running().iter().any(|held| held.shard == "pay/c"), "it was never touched");
@@ -177,13 +204,13 @@ async fn revoked_shards_are_released_in_one_call_and_a_stale_fencing_token_count
 
 #[apply(simulated)]
 async fn a_shard_whose_revocation_is_cancelled_while_it_stops_is_started_again() {
-    let polls = vec![view(11, &[("pay/a!", 3)])];
-    let node = node(view(10, &[("pay/a", 3)]), polls, vec![]).await;
+    let watches = vec![changes(11, &[("pay/a!", 3)])];
+    let node = node(view(10, &[("pay/a", 3)]), watches, vec![]).await;
     let work = Work::new(all);
     let worker = worker(&node, &work).await;
     assert_eq!(work.calls(2).await, ["start pay/a 3", "stop pay/a 3"]);
-    node.then(POLLS, view(12, &[("pay/a", 3)]));
-    node.wait_for_requests_with("index=12", 1).await;
+    node.then(WATCHES, changes(12, &[("pay/a", 3)]));
+    node.wait_for_requests_with("from=12", 1).await;
     work.may_return.add_permits(1);
     assert_eq!(work.calls(3).await[2], "start pay/a 3");
     assert!(node.received_with(RELEASES).is_empty(), "{:?}", node.lines());
@@ -196,18 +223,18 @@ async fn a_release_without_a_response_is_retried_and_the_shard_not_started_under
     let released = json!({"results": [{"shard": "pay/a"}], "revision": 12});
     let gate = Arc::new(Notify::new());
     let late = Action::After(gate.clone(), Box::new(Action::ApiResponse(200, released)));
-    let polls = vec![view(11, &[("pay/a!", 3)])];
-    let node = node(view(10, &[("pay/a", 3)]), polls, vec![Action::Broken, late]).await;
+    let watches = vec![changes(11, &[("pay/a!", 3)])];
+    let node = node(view(10, &[("pay/a", 3)]), watches, vec![Action::Broken, late]).await;
     let work = Work::new(none);
     let worker = worker(&node, &work).await;
     node.wait_for_requests_with(RELEASES, 2).await;
     // The next response cancels the revocation of `pay/a`. But the release whose connection broke may
     // still take effect, so the worker must not start the shard again.
-    node.then(POLLS, view(12, &[("pay/a", 3)]));
-    node.then(POLLS, view(13, &[("pay/a", 3), ("pay/b", 13)]));
+    node.then(WATCHES, changes(12, &[("pay/a", 3)]));
+    node.then(WATCHES, changes(13, &[("pay/b", 13)]));
     assert_eq!(work.calls(3).await[2], "start pay/b 13");
     gate.notify_one();
-    node.then(POLLS, view(14, &[("pay/a", 14), ("pay/b", 13)]));
+    node.then(WATCHES, changes(14, &[("pay/a", 14)]));
     assert_eq!(work.calls(4).await[3], "start pay/a 14");
     drop(worker);
 }
@@ -226,7 +253,7 @@ async fn a_worker_without_acknowledged_heartbeats_stops_and_restarts_with_new_fe
     let node = Scripted::on([
         (HEARTBEATS, vec![heartbeats]),
         (REGISTRATIONS, vec![registered(7, "1s"), registered(20, "60s")]),
-        (POLLS, vec![]),
+        (WATCHES, vec![]),
         (READS, vec![view(10, &[("pay/a", 3), ("pay/b", 4)]), view(22, &[("pay/a", 21)])]),
     ])
     .await;
@@ -247,8 +274,13 @@ async fn a_worker_without_acknowledged_heartbeats_stops_and_restarts_with_new_fe
 #[apply(simulated)]
 async fn a_worker_that_was_evicted_or_replaced_stops_all_work() {
     for (status, code) in [(404, "unknown-instance"), (409, "stale-incarnation")] {
-        let ended = problem(status, code, "none");
-        let node = node(view(10, &[("pay/a", 3)]), vec![ended], vec![]).await;
+        // The assignment after the deletion belongs to the process that has taken the id.
+        let deleted = json!({"event": "delete", "kind": "instance"});
+        let of_other = json!({"event": "put", "kind": "worker", "set": "polling", "shard": "pay/b",
+            "value": {"set": "polling", "worker": "f1", "shard": "pay/b", "fencing_token": 11, "revoking": false}});
+        let watches = vec![events_at(11, vec![deleted, of_other])];
+        let node = node(view(10, &[("pay/a", 3)]), watches, vec![]).await;
+        node.then(READS, problem(status, code, "none"));
         let work = Work::new(none);
         let worker = worker(&node, &work).await;
         assert_eq!(work.calls(2).await, ["start pay/a 3", "stop pay/a 3"], "{code}");
@@ -263,9 +295,10 @@ async fn a_worker_that_was_evicted_or_replaced_stops_all_work() {
 }
 
 #[apply(simulated)]
-async fn an_outdated_view_is_ignored() {
-    let polls = vec![view(8, &[]), view(11, &[("pay/a", 3), ("pay/b", 11)])];
-    let node = node(view(10, &[("pay/a", 3)]), polls, vec![]).await;
+async fn assignments_in_other_sets_are_ignored() {
+    let elsewhere = json!({"event": "delete", "kind": "worker", "set": "other", "shard": "pay/a"});
+    let watches = vec![events_at(11, vec![elsewhere]), changes(12, &[("pay/b", 11)])];
+    let node = node(view(10, &[("pay/a", 3)]), watches, vec![]).await;
     let work = Work::new(none);
     let worker = worker(&node, &work).await;
     assert_eq!(work.calls(2).await, ["start pay/a 3", "start pay/b 11"]);
@@ -287,13 +320,13 @@ async fn leaving_stops_all_work_before_it_deregisters() {
     assert_eq!(node.received_with(DEREGISTRATIONS).len(), 1);
 }
 
-/// Waits until the worker has an error if `expected` is true, or none if it is false, and returns
-/// the error. Checks after each heartbeat.
-async fn error_of(worker: &ShardWorker, node: &Scripted, expected: bool) -> Option<String> {
+/// Waits until the worker has an error that contains `text`, and returns the error. Checks after
+/// each heartbeat.
+async fn error_with(worker: &ShardWorker, node: &Scripted, text: &str) -> String {
     loop {
-        let error = worker.error();
-        if error.is_some() == expected {
-            return error.map(|error| error.to_string());
+        if let Some(error) = worker.error().map(|it| it.to_string()).filter(|it| it.contains(text))
+        {
+            return error;
         }
         node.wait_for_requests_with(HEARTBEATS, node.received_with(HEARTBEATS).len() + 1).await;
     }
@@ -312,7 +345,7 @@ async fn a_hanging_stop_delays_only_its_own_shard_and_is_reported() {
         (HEARTBEATS, vec![Action::Always(Box::new(renewed))]),
         (REGISTRATIONS, vec![registered(7, "2s")]),
         (RELEASES, vec![released("pay/b"), released("pay/a")]),
-        (POLLS, vec![view(11, &[("pay/a!", 3), ("pay/b!", 4), ("pay/c", 11)])]),
+        (WATCHES, vec![changes(11, &[("pay/a!", 3), ("pay/b!", 4), ("pay/c", 11)])]),
         (READS, vec![view(10, &[("pay/a", 3), ("pay/b", 4)])]),
     ])
     .await;
@@ -325,16 +358,17 @@ async fn a_hanging_stop_delays_only_its_own_shard_and_is_reported() {
     assert_eq!(calls, expected);
     node.wait_for_requests_with(RELEASES, 1).await;
     assert_eq!(body(&node, 0), json!({"shards": [{"shard": "pay/b", "fencing_token": 4}]}));
-    let error = within("an error", error_of(&worker, &node, true)).await.expect("an error");
-    assert!(error.contains("pay/a") && error.contains("has not stopped"), "{error}");
+    let error = within("an error", error_with(&worker, &node, "has not stopped")).await;
+    assert!(error.contains("pay/a"), "{error}");
 
-    node.then(POLLS, view(12, &[("pay/a!", 3), ("pay/c", 11), ("pay/d", 12)]));
+    node.then(WATCHES, changes(12, &[("-pay/b", 4), ("pay/d", 12)]));
     assert_eq!(work.calls(6).await[5], "start pay/d 12");
     assert_eq!(node.received_with(RELEASES).len(), 1, "work on it goes on");
     work.may_return.add_permits(1);
     node.wait_for_requests_with(RELEASES, 2).await;
     assert_eq!(body(&node, 1), json!({"shards": [{"shard": "pay/a", "fencing_token": 3}]}));
-    within("no error", error_of(&worker, &node, false)).await;
+    let is_late = || worker.error().is_some_and(|error| error.to_string().contains("not stopped"));
+    assert!(!is_late());
     assert_eq!(work.calls(6).await.len(), 6, "stopped once");
 }
 
@@ -351,7 +385,7 @@ async fn work_that_hangs_at_the_end_of_a_lease_is_not_restarted_before_it_has_st
     let node = Scripted::on([
         (HEARTBEATS, vec![heartbeats]),
         (REGISTRATIONS, vec![registered(7, "60s"), registered(20, "60s")]),
-        (POLLS, vec![view(11, &[("pay/a!", 3), ("pay/b", 4)])]),
+        (WATCHES, vec![changes(11, &[("pay/a!", 3)])]),
         (
             READS,
             vec![
@@ -409,7 +443,7 @@ async fn a_worker_that_blocked_beyond_its_lease_is_not_safe_until_it_serves_the_
     let node = Scripted::on([
         (HEARTBEATS, vec![heartbeats]),
         (REGISTRATIONS, vec![registered(7, "60s"), registered(20, "60s")]),
-        (POLLS, vec![]),
+        (WATCHES, vec![]),
         (READS, vec![view(10, &[("pay/a", 3), ("pay/b", 4)]), view(22, &[("pay/b", 21)])]),
     ])
     .await;
@@ -433,7 +467,7 @@ async fn a_worker_that_blocked_beyond_its_lease_is_not_safe_until_it_serves_the_
         }
     };
     within("the next lease", restarted).await;
-    node.wait_for_requests_with(POLLS, 1).await;
+    node.wait_for_requests_with(WATCHES, 1).await;
     let started = work.started.lock().clone();
     assert!(!started.contains(&"pay/b 4".to_owned()), "of the lease before: {started:?}");
 }
