@@ -398,7 +398,7 @@ func poll[T any](ctx context.Context, c *Client, path string, query url.Values, 
 		if ctx.Err() != nil || !read(value, err) {
 			return
 		}
-		if index = revision; err != nil && !sleep(ctx, time.Second/4+rand.N(time.Second/2)) {
+		if index = revision; err != nil && !sleep(ctx, retryPause()) {
 			return
 		}
 	}

@@ -5,13 +5,10 @@ import (
 	"cmp"
 	"context"
 	"encoding/json"
-	"fmt"
 	"io"
 	"maps"
 	"math/rand/v2"
-	"net/http"
 	"net/url"
-	"os"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -103,9 +100,7 @@ func (c *calls) areOver() bool { return c.open.Load() == 0 || time.Now().After(c
 // WatchInstances creates a cache that watches the instances of an app. It returns once the initial instance list has
 // arrived. The app does not have to exist yet. ctx applies only to this call, not to the cache.
 func (c *Client) WatchInstances(ctx context.Context, app string) (*Instances, error) {
-	// The host name lets operators locate a stalled subscriber. If it is missing, they still see the subscriber's address.
-	host, _ := os.Hostname()
-	i := &Instances{client: c, app: app, id: fmt.Sprintf("%.100s-%012x", host, rand.Uint64()>>16)}
+	i := &Instances{client: c, app: app, id: newSubscriberID()}
 	i.grace, i.retained = map[string]time.Time{}, map[string]*member{}
 	empty, failed := &list{changed: make(chan struct{})}, make(chan error, 1)
 	i.list.Store(empty)
@@ -239,49 +234,12 @@ func (i *Instances) watch(ctx context.Context) error {
 	if i.position > 0 {
 		query["from"] = number(i.position)
 	}
-	get := request{method: "GET", path: path("watch"), query: query, header: http.Header{"Accept": {"application/x-ndjson"}}}
-	get.pauseMax = time.Second
-	var read func()
-	err := i.client.failOver(ctx, get, func(node string, _, limit time.Duration) *Error {
-		streaming, cancel := context.WithCancel(ctx)
-		silence := time.AfterFunc(min(limit, 2*watchSilenceMax), cancel)
-		response, failure := i.client.open(streaming, node, get, 0)
-		if failure != nil {
-			cancel()
-			return failure
-		}
-		read = func() {
-			defer response.Body.Close()
-			defer cancel()
-			i.failure.Store(nil)
-			began, before := time.Now(), i.confirmed.Load()
-			heard := began
-			isSentAway := i.read(ctx, response.Body, func() bool {
-				// The timeout grows: a busy node may need longer to send an initial state or a large revision.
-				limit := watchSilenceMax << i.silences
-				// If this process was paused, the lines buffered in the connection are stale.
-				if time.Since(heard) > max(limit, subscriberLease) {
-					cancel()
-				}
-				heard = time.Now()
-				silence.Reset(limit)
-				return streaming.Err() == nil
-			})
-			isSilent := streaming.Err() != nil
-			if isSilent && i.confirmed.Load() == before {
-				i.silences = min(i.silences+1, 4)
-			}
-			// Proxies routinely close connections. If the node is gone, the next attempt will show it.
-			if ctx.Err() == nil && (isSilent || isSentAway || time.Since(began) < servedAfter) {
-				i.client.nodes.leave(node)
-			}
-		}
-		return nil
+	return i.client.stream(ctx, query, &i.silences, func(stream io.Reader, heard func() bool) (isSentAway, isConfirmed bool) {
+		i.failure.Store(nil)
+		before := i.confirmed.Load()
+		isSentAway = i.read(ctx, stream, heard)
+		return isSentAway, i.confirmed.Load() != before
 	})
-	if err == nil {
-		read()
-	}
-	return err
 }
 
 type event struct {

@@ -74,25 +74,48 @@ func (c *Client) Leader(ctx context.Context, election string) (string, error) {
 
 // WatchLeader returns an iterator over the state of an election. Each item is the value that the leader publishes, and
 // a flag that is true if there is a leader. The iterator yields the current state and then each change, until ctx is
-// done. While no node responds, it yields nothing. A slow consumer skips to the newest value.
+// done. It leaves a silent node after 2 s. While no node responds, it yields nothing. A slow consumer skips to
+// the newest value.
 func (c *Client) WatchLeader(ctx context.Context, election string) func(yield func(string, bool) bool) {
 	return func(yield func(string, bool) bool) {
 		type leader struct {
 			Value  string
 			exists bool
 		}
-		var last *leader
-		poll(ctx, c, path("elections", election), nil, func(next leader, err error) bool {
-			if next.exists = err == nil; !next.exists && !hasCode(err, "unknown-election") {
+		ctx, stop := context.WithCancel(ctx)
+		defer stop()
+		warn := func(err error) {
+			if err != nil && ctx.Err() == nil {
 				c.config.Logger.Warn("the leader may be outdated", "election", election, "error", err)
-				return true
 			}
-			if last != nil && *last == next {
-				return true
+		}
+		changed := make(chan struct{}, 1)
+		go func() {
+			for pause := time.Duration(0); sleep(ctx, pause); pause = retryPause() {
+				warn(c.follow(ctx, url.Values{"election": {election}}, 0, func([]change) bool {
+					notify(changed)
+					return true
+				}))
 			}
-			last = &next
-			return yield(next.Value, next.exists)
-		})
+		}()
+		var last *leader
+		for {
+			select {
+			case <-changed:
+			case <-ctx.Done():
+				return
+			}
+			value, err := c.Leader(ctx, election)
+			if next := (leader{value, err == nil}); err != nil && !hasCode(err, "unknown-election") {
+				warn(err)
+				sleep(ctx, retryPause())
+				notify(changed)
+			} else if last == nil || *last != next {
+				if last = &next; !yield(next.Value, next.exists) {
+					return
+				}
+			}
+		}
 	}
 }
 

@@ -285,11 +285,16 @@ type DrainError struct {
 	Omitted int `json:"omitted"`
 	// UnresponsiveNodes lists the nodes that did not report their subscribers.
 	UnresponsiveNodes []string `json:"unresponsive_nodes"`
+	// Workers lists the shard sets in which the instance still holds shards.
+	Workers []struct {
+		Set    string
+		Shards int
+	}
 }
 
 func (e *DrainError) Error() string {
-	return fmt.Sprintf("roster: the drain timed out; lagging subscribers: %q (%d omitted); unresponsive nodes: %q",
-		e.Lagging, e.Omitted, e.UnresponsiveNodes)
+	return fmt.Sprintf("roster: the drain timed out; lagging subscribers: %q (%d omitted); unresponsive nodes: %q; shards left: %v",
+		e.Lagging, e.Omitted, e.UnresponsiveNodes, e.Workers)
 }
 
 // Close stops the heartbeats and deregisters the instance. It never removes a newer registration of the same id. If

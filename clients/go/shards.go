@@ -2,10 +2,25 @@ package roster
 
 import (
 	"context"
+	"encoding/json"
 	"errors"
+	"fmt"
 	"maps"
 	"net/url"
+	"sync"
+	"sync/atomic"
 	"time"
+)
+
+const (
+	// How often a callback may fail in a row before the shard is given up, and the pause before it is called again.
+	shardAttempts   = 3
+	shardRetryPause = time.Second
+	// Work that has lasted this long had started well, so its end is the first failure in a row.
+	shardStableAfter = 30 * time.Second
+	shardCostMax     = 1_000_000
+	reportCostsEvery = 10 * time.Second
+	shardsPerRequest = 10_000
 )
 
 // Shard describes a unit of work that is assigned to this worker.
@@ -15,6 +30,43 @@ type Shard struct {
 	// FencingToken is higher than the token of any earlier holder. Send it with each write, so that the receiver can
 	// reject writes with a lower token.
 	FencingToken uint64 `json:"fencing_token"`
+
+	task *shardTask
+}
+
+// SetCost sets what the shard costs at the moment, in a set with "cost":"reported". The worker reports the latest cost
+// of each shard every 10 s, and the cluster averages the reports. SetCost fails unless cost is 0 to 1,000,000.
+func (s Shard) SetCost(cost float64) error {
+	if !(cost >= 0 && cost <= shardCostMax) {
+		return fmt.Errorf("roster: the cost %v of shard %q is not a number from 0 to %d", cost, s.Name, shardCostMax)
+	}
+	if s.task != nil {
+		s.task.cost.Store(&cost)
+	}
+	return nil
+}
+
+// Fail gives up a shard that this worker cannot run. The context of its work is cancelled, the shard goes to another
+// worker, this worker gets no shards for a while, and operators see the error.
+func (s Shard) Fail(err error) {
+	if s.task != nil {
+		s.task.fail(fmt.Sprint(err))
+	}
+}
+
+// WorkOptions has the optional settings of [Client.WorkWith].
+type WorkOptions struct {
+	// Prepare loads what the work on a shard needs, and is called before that work. In a set with "handover":"prepare",
+	// another worker runs the shard meanwhile, so Prepare must not write to the shard's data. Its context lasts for as
+	// long as the worker has the shard; use [context.AfterFunc] to free what was loaded. After three errors, or the set's
+	// prepare_timeout, the shard goes to another worker.
+	Prepare func(context.Context, Shard) error
+	// Overlap is how long the work needs to take effect. In a set with "handover":"overlap", the previous worker goes on
+	// for that long.
+	Overlap time.Duration
+	// Drain is how long the worker may take to hand over its shards when the context is done. With 0, it stops at once,
+	// and the shards are unserved until other workers have started them.
+	Drain time.Duration
 }
 
 // Work registers the given instance as a worker and processes the shards that are assigned to it. The instance must
@@ -22,59 +74,94 @@ type Shard struct {
 //
 // For each shard, Work calls the work callback in a new goroutine. The callback's context is cancelled when the shard
 // is revoked or heartbeats fail, and the callback must then return within a fifth of the TTL. The shard is released to
-// another worker only after the callback has returned. If the callback returns before its context is cancelled, it is
-// called again after a second. A callback that hangs blocks only its own shard. A panic crashes the process, as in any
-// goroutine.
+// another worker only after the callback has returned. If the callback returns before its context is cancelled, it has
+// failed: it is called again after a second, and after three failures in a row the shard goes to another worker. A
+// callback that hangs blocks only its own shard. A panic crashes the process, as in any goroutine.
 //
 // When ctx is done, Work waits for all callbacks to return, deregisters the worker, and returns nil. If a callback
 // hangs, the worker keeps all its shards until that callback returns or the process exits. Work returns [ErrReplaced]
 // if another process takes over the worker's id.
 func (c *Client) Work(ctx context.Context, set string, worker Instance, work func(context.Context, Shard)) error {
+	return c.WorkWith(ctx, set, worker, WorkOptions{}, work)
+}
+
+// WorkWith is like [Client.Work], with options.
+func (c *Client) WorkWith(ctx context.Context, set string, worker Instance, options WorkOptions, work func(context.Context, Shard)) error {
 	registration, err := c.Register(ctx, worker)
 	if err != nil {
 		return err
 	}
-	w := shardWorker{client: c, path: path("shard-sets", set, "workers", worker.ID), work: work}
-	w.running, w.returned = map[string]running{}, make(chan struct{}, 1)
-	for ctx.Err() == nil && registration.Err() == nil {
+	w := &shardWorker{
+		client:  c,
+		set:     set,
+		self:    worker,
+		options: options,
+		work:    work,
+		tasks:   map[string]*shardTask{},
+		wake:    make(chan struct{}, 1),
+	}
+	serving, stop := context.WithCancel(context.WithoutCancel(ctx))
+	defer stop()
+	defer context.AfterFunc(ctx, func() {
+		if options.Drain > 0 {
+			if err := registration.Drain(serving, options.Drain); err != nil {
+				c.config.Logger.Warn("stopping before all shards are handed over", "worker", worker.ID, "error", err)
+			}
+		}
+		stop()
+	})()
+	for serving.Err() == nil && registration.Err() == nil {
 		current, changed := registration.state()
-		w.serve(ctx, current)
+		w.serve(serving, current)
 		select {
 		case <-changed:
 		case <-registration.Done():
-		case <-ctx.Done():
+		case <-serving.Done():
 		}
 	}
-	for _, work := range w.running {
-		<-work.done
+	for _, task := range w.tasks {
+		<-task.done
 	}
 	return errors.Join(registration.Err(), registration.Close(context.WithoutCancel(ctx)))
 }
 
-// A shardWorker implements the protocol in docs/guides/shards.md.
+// A shardWorker implements the protocol in docs/guides/shards.md. Only the goroutine of WorkWith uses its maps.
 type shardWorker struct {
-	client *Client
-	path   string
-	work   func(context.Context, Shard)
-	// The running work callback for each shard, by shard name.
-	running map[string]running
-	// Signalled when a work callback has returned.
-	returned chan struct{}
-	// Assignments whose work was stopped so that the shard can be released. Work on them is never resumed.
-	spent map[Shard]bool
+	client  *Client
+	set     string
+	self    Instance
+	options WorkOptions
+	work    func(context.Context, Shard)
+	// The task of each shard, by name, until it has ended.
+	tasks map[string]*shardTask
+	// Signalled when a task has become ready, has failed or has ended.
+	wake chan struct{}
+	// The assignments that are to be released. Work on them is never resumed.
+	spent map[Shard]*release
 }
 
-type running struct {
+// An assignment is a shard as the cluster lists it for this worker.
+type assignment struct {
 	Shard
-	stop context.CancelFunc
-	done chan struct{}
+	Revoking bool
+	// "prepare" or "overlap" while another worker still holds the shard.
+	Handover string
 }
 
-type assignments struct {
-	Shards []struct {
-		Shard
-		Revoking bool
-	}
+// A workerView has the assignments of a worker by the names of their shards.
+type workerView struct {
+	shards         map[string]assignment
+	prepareTimeout time.Duration
+}
+
+type release struct {
+	Shard
+	Error  string `json:"error,omitempty"`
+	isDone bool
+}
+
+func (w *shardWorker) path(more ...string) string {
+	return path(append([]string{"shard-sets", w.set, "workers", w.self.ID}, more...)...)
 }
 
 // serve processes shards until the lease expires or ctx is done, and then cancels the context of all work.
@@ -82,129 +169,345 @@ func (w *shardWorker) serve(ctx context.Context, current *incarnation) {
 	leased, cancel := context.WithCancel(current.ctx)
 	defer context.AfterFunc(ctx, cancel)()
 	defer cancel()
-	views := make(chan *assignments)
-	go w.watchAssignments(leased, current, views)
-	var wanted, unreleased map[Shard]bool
+	var latest atomic.Pointer[workerView]
+	go w.watchAssignments(leased, current, func(view workerView) {
+		latest.Store(&view)
+		notify(w.wake)
+	})
+	costsDue := time.NewTicker(reportCostsEvery)
+	defer costsDue.Stop()
+	warnOfCosts := w.warner("cannot report the costs of shards")
 	var again <-chan time.Time
 	for {
 		select {
-		case view := <-views:
-			if wanted, unreleased = nil, nil; view != nil {
-				wanted, w.spent = w.split(view)
-				unreleased = maps.Clone(w.spent)
-			}
-		case <-w.returned:
+		case <-w.wake:
 		case <-again:
+		case <-costsDue.C:
+			go w.reportCosts(leased, w.costs(), warnOfCosts)
+			continue
 		case <-leased.Done():
 			return
 		}
-		if leased.Err() != nil || !current.isSafe() {
+		view := latest.Load()
+		if view == nil || leased.Err() != nil || !current.isSafe() {
 			continue
 		}
-		w.stopAllBut(wanted)
-		w.start(leased, wanted)
-		if w.release(leased, unreleased) != nil {
+		w.markSpent(view)
+		w.stopUnwanted(view)
+		w.startWanted(leased, current, view)
+		if errors.Join(w.release(leased), w.reportReady(leased, view)) != nil {
 			again = time.After(time.Second)
 		}
 	}
 }
 
-// watchAssignments sends the worker's assignments to the views channel after each change. It sends nil if the cluster
-// reports that the worker is not registered.
-func (w *shardWorker) watchAssignments(ctx context.Context, current *incarnation, views chan<- *assignments) {
-	lastCode := "none"
-	poll(ctx, w.client, w.path, url.Values{"incarnation": number(current.number)}, func(view *assignments, err error) bool {
+// warner returns a function that logs an error unless it has the same code as the one before.
+func (w *shardWorker) warner(message string) func(error) {
+	var last atomic.Value
+	return func(err error) {
 		if err == nil {
-			lastCode = "none"
-		} else if Code(err) != lastCode {
-			lastCode = Code(err)
-			w.client.config.Logger.Warn("cannot read the assigned shards", "worker", w.path, "error", err)
-		}
-		if status := asError(err).Status; err == nil || status == 404 || status == 409 {
-			select {
-			case views <- view:
-			case <-ctx.Done():
-			}
-		}
-		return true
-	})
-}
-
-func (w *shardWorker) split(view *assignments) (wanted, spent map[Shard]bool) {
-	wanted, spent = map[Shard]bool{}, map[Shard]bool{}
-	for _, held := range view.Shards {
-		if held.Revoking || w.spent[held.Shard] {
-			spent[held.Shard] = true
-		} else {
-			wanted[held.Shard] = true
+			last.Store("none")
+		} else if last.Swap(Code(err)) != Code(err) {
+			w.client.config.Logger.Warn(message, "worker", w.path(), "error", err)
 		}
 	}
-	return wanted, spent
 }
 
-// stopAllBut cancels the work on all shards that are not in the wanted set. It also removes a shard from w.running if
-// the work on that shard has finished.
-func (w *shardWorker) stopAllBut(wanted map[Shard]bool) {
-	for name, work := range w.running {
-		if !wanted[work.Shard] {
-			work.stop()
+// watchAssignments reads the worker's shards, and then applies their changes from a watch. It publishes each new view.
+func (w *shardWorker) watchAssignments(ctx context.Context, current *incarnation, publish func(workerView)) {
+	read := request{method: "GET", path: w.path(), query: url.Values{"incarnation": number(current.number)}}
+	// The filter names no kinds, because older nodes do not know the kind "handover".
+	filter := url.Values{"app": {w.self.App}, "id": {w.self.ID}}
+	warn := w.warner("cannot read the assigned shards")
+	for pause := time.Duration(0); sleep(ctx, pause); pause = retryPause() {
+		var listed struct {
+			Shards, Incoming []assignment
+			PrepareTimeout   span `json:"prepare_timeout"`
+		}
+		revision, err := w.client.call(ctx, read, &listed)
+		if err == nil {
+			view := workerView{map[string]assignment{}, time.Duration(listed.PrepareTimeout)}
+			for _, shard := range append(listed.Shards, listed.Incoming...) {
+				view.shards[shard.Name] = shard
+			}
+			publish(view)
+			err = w.client.follow(ctx, filter, revision, func(changes []change) (isRegistered bool) {
+				view.shards, isRegistered = w.applied(view.shards, changes)
+				publish(view)
+				return isRegistered
+			})
+		} else if status := asError(err).Status; status == 404 || status == 409 {
+			publish(workerView{})
+		}
+		if ctx.Err() == nil {
+			warn(err)
+		}
+	}
+}
+
+// applied returns the assignments after the changes of one revision, and false if they end the worker's registration.
+func (w *shardWorker) applied(before map[string]assignment, changes []change) (map[string]assignment, bool) {
+	shards := maps.Clone(before)
+	for _, c := range changes {
+		var put assignment
+		switch {
+		case c.Kind == "instance" && c.Event == "delete":
+			// Later assignments belong to another registration with this id.
+			return nil, false
+		case c.Set != w.set || c.Kind != "worker" && c.Kind != "handover":
+		case json.Unmarshal(c.Value, &put) == nil:
+			shards[c.Shard] = put
+		case (shards[c.Shard].Handover != "") == (c.Kind == "handover"):
+			delete(shards, c.Shard)
+		}
+	}
+	return shards, true
+}
+
+// markSpent notes the listed shards that are revoked or have failed, and forgets those that are no longer listed.
+func (w *shardWorker) markSpent(view *workerView) {
+	spent := map[Shard]*release{}
+	for name, listed := range view.shards {
+		var failure *string
+		if task := w.tasks[name]; task != nil && task.shard == listed.Shard {
+			failure = task.failure.Load()
+		}
+		switch earlier := w.spent[listed.Shard]; {
+		case earlier != nil:
+			spent[listed.Shard] = earlier
+		case failure != nil:
+			spent[listed.Shard] = &release{Shard: listed.Shard, Error: *failure}
+		case listed.Revoking:
+			spent[listed.Shard] = &release{Shard: listed.Shard}
+		}
+	}
+	w.spent = spent
+}
+
+// stopUnwanted cancels the tasks of the shards that are spent or no longer listed, and forgets those that have ended.
+func (w *shardWorker) stopUnwanted(view *workerView) {
+	for name, task := range w.tasks {
+		isWanted := view.shards[name].Shard == task.shard && w.spent[task.shard] == nil
+		if !isWanted {
+			task.stop()
 		}
 		select {
-		case <-work.done:
-			delete(w.running, name)
+		case <-task.done:
+			// A failure that markSpent has not seen yet must not get lost.
+			if !isWanted || task.failure.Load() == nil {
+				delete(w.tasks, name)
+			}
 		default:
 		}
 	}
 }
 
-// start runs the work callback in a new goroutine for each shard in wanted. It skips a shard if an earlier call for
-// that shard is still running.
-func (w *shardWorker) start(ctx context.Context, wanted map[Shard]bool) {
-	for shard := range wanted {
-		if _, runs := w.running[shard.Name]; runs {
+// startWanted starts a task for each shard that needs one, unless an earlier task for that shard is still running. It
+// lets tasks go on from preparing to working where the cluster allows that.
+func (w *shardWorker) startWanted(ctx context.Context, current *incarnation, view *workerView) {
+	for name, listed := range view.shards {
+		if w.spent[listed.Shard] != nil {
 			continue
 		}
-		working, stop := context.WithCancel(ctx)
-		done := make(chan struct{})
-		w.running[shard.Name] = running{shard, stop, done}
-		go func() {
-			for again := true; again; again = sleep(working, time.Second) && working.Err() == nil {
-				w.work(working, shard)
-			}
-			close(done)
-			select {
-			case w.returned <- struct{}{}:
-			default:
-			}
-		}()
+		if w.tasks[name] == nil {
+			w.tasks[name] = w.newTask(ctx, current, listed.Shard, view.prepareTimeout)
+		}
+		if task := w.tasks[name]; task.shard == listed.Shard && listed.Handover != "prepare" {
+			task.allowWork()
+		}
 	}
 }
 
-// release releases the shards in the unreleased map and removes them from the map. It skips a shard if that shard's
-// callback is still running.
-func (w *shardWorker) release(ctx context.Context, unreleased map[Shard]bool) error {
-	var stopped []Shard
-	for shard := range unreleased {
-		if _, runs := w.running[shard.Name]; !runs {
-			stopped = append(stopped, shard)
+// release releases the spent shards, except those on which a callback may still be working.
+func (w *shardWorker) release(ctx context.Context) error {
+	var due []*release
+	for _, spent := range w.spent {
+		if task := w.tasks[spent.Name]; !spent.isDone && (task == nil || !task.mayBeWorking()) {
+			due = append(due, spent)
 		}
 	}
-	for len(stopped) > 0 {
-		some := stopped[:min(len(stopped), 10_000)]
-		stopped = stopped[len(some):]
-		var response struct{ Results []struct{ Code string } }
-		release := request{method: "POST", path: w.path + "/release", body: map[string][]Shard{"shards": some}}
-		if _, err := w.client.call(ctx, release, &response); err != nil {
-			return err
-		}
-		for _, result := range response.Results {
-			if result.Code != "" && result.Code != "stale-fencing-token" {
-				return errors.New(result.Code)
+	return inRequests(due, func(some []*release) error {
+		err := w.post(ctx, "release", map[string]any{"shards": some})
+		for _, spent := range some {
+			spent.isDone = err == nil
+			if hasCode(err, "unknown-field") {
+				// Nodes of version 0.1 accept no errors.
+				spent.Error = ""
 			}
 		}
+		return err
+	})
+}
+
+// reportReady reports the incoming shards that are prepared or, with overlap, have started.
+func (w *shardWorker) reportReady(ctx context.Context, view *workerView) error {
+	var due []Shard
+	body := map[string]any{}
+	for name, task := range w.tasks {
+		listed := view.shards[name]
+		if listed.Shard != task.shard || task.isReportedReady || w.spent[task.shard] != nil {
+			continue
+		}
+		if listed.Handover == "prepare" && task.isPrepared.Load() {
+			due = append(due, task.shard)
+		} else if listed.Handover == "overlap" && task.hasStarted.Load() {
+			due = append(due, task.shard)
+			body["delay"] = duration(w.options.Overlap)
+		}
+	}
+	return inRequests(due, func(some []Shard) error {
+		body["shards"] = some
+		err := w.post(ctx, "ready", body)
 		for _, shard := range some {
-			delete(unreleased, shard)
+			w.tasks[shard.Name].isReportedReady = err == nil
+		}
+		return err
+	})
+}
+
+// post sends a request about shards. An outdated fencing token means that there is nothing left to do for its shard.
+func (w *shardWorker) post(ctx context.Context, action string, body map[string]any) error {
+	var response struct{ Results []struct{ Code string } }
+	if _, err := w.client.call(ctx, request{method: "POST", path: w.path(action), body: body}, &response); err != nil {
+		return err
+	}
+	for _, result := range response.Results {
+		if result.Code != "" && result.Code != "stale-fencing-token" {
+			return errors.New(result.Code)
 		}
 	}
 	return nil
 }
+
+type shardCost struct {
+	name string
+	cost float64
+}
+
+func (w *shardWorker) costs() (costs []shardCost) {
+	for name, task := range w.tasks {
+		if cost := task.cost.Load(); cost != nil && task.ctx.Err() == nil {
+			costs = append(costs, shardCost{name, *cost})
+		}
+	}
+	return costs
+}
+
+func (w *shardWorker) reportCosts(ctx context.Context, costs []shardCost, warn func(error)) {
+	err := inRequests(costs, func(some []shardCost) error {
+		named := map[string]float64{}
+		for _, one := range some {
+			named[one.name] = one.cost
+		}
+		_, err := w.client.call(ctx, request{method: "POST", path: w.path("costs"), body: map[string]any{"costs": named}}, nil)
+		return err
+	})
+	// A shard may have just moved away. The next report will not have it.
+	if ctx.Err() == nil && !hasCode(err, "not-holder") {
+		warn(err)
+	}
+}
+
+// inRequests calls send with as many items at a time as one request may have, until it fails.
+func inRequests[T any](items []T, send func([]T) error) error {
+	for len(items) > 0 {
+		some := items[:min(len(items), shardsPerRequest)]
+		if err := send(some); err != nil {
+			return err
+		}
+		items = items[len(some):]
+	}
+	return nil
+}
+
+// A shardTask is the goroutine that prepares one assignment and works on it.
+type shardTask struct {
+	shard Shard
+	ctx   context.Context
+	stop  context.CancelFunc
+	done  chan struct{}
+	wake  chan<- struct{}
+	// allowWork closes mayWork.
+	mayWork   chan struct{}
+	allowWork func()
+
+	isPrepared, hasStarted atomic.Bool
+	failure                atomic.Pointer[string]
+	cost                   atomic.Pointer[float64]
+	// Only the worker's goroutine uses this field.
+	isReportedReady bool
+}
+
+func (w *shardWorker) newTask(ctx context.Context, current *incarnation, shard Shard, prepareTimeout time.Duration) *shardTask {
+	task := &shardTask{shard: shard, done: make(chan struct{}), wake: w.wake, mayWork: make(chan struct{})}
+	task.ctx, task.stop = context.WithCancel(ctx)
+	task.allowWork = sync.OnceFunc(func() { close(task.mayWork) })
+	shard.task = task
+	go func() {
+		defer notify(w.wake)
+		defer close(task.done)
+		defer task.stop()
+		if w.options.Prepare != nil && !task.prepare(shard, w.options.Prepare, prepareTimeout) {
+			return
+		}
+		task.isPrepared.Store(true)
+		notify(w.wake)
+		select {
+		case <-task.mayWork:
+		case <-task.ctx.Done():
+		}
+		// This process may have been paused since it read the assignment.
+		if task.ctx.Err() == nil && current.isSafe() {
+			task.run(shard, w.work)
+		}
+	}()
+	return task
+}
+
+// prepare calls the callback until it succeeds, and reports whether it has.
+func (t *shardTask) prepare(shard Shard, callback func(context.Context, Shard) error, timeout time.Duration) bool {
+	if timeout > 0 {
+		defer time.AfterFunc(timeout, func() { t.fail(fmt.Sprint("the shard was not prepared within ", timeout)) }).Stop()
+	}
+	for attempt := 1; t.ctx.Err() == nil; attempt++ {
+		err := callback(t.ctx, shard)
+		if err == nil {
+			return true
+		}
+		if attempt == shardAttempts {
+			t.fail(err.Error())
+		}
+		sleep(t.ctx, shardRetryPause)
+	}
+	return false
+}
+
+// run calls the work callback until the task is stopped or has failed.
+func (t *shardTask) run(shard Shard, work func(context.Context, Shard)) {
+	t.hasStarted.Store(true)
+	notify(t.wake)
+	for failures := 1; t.ctx.Err() == nil; failures++ {
+		began := time.Now()
+		work(t.ctx, shard)
+		if time.Since(began) >= shardStableAfter {
+			failures = 1
+		}
+		if failures == shardAttempts {
+			t.fail("the work has returned three times in a row before its context was cancelled")
+		}
+		sleep(t.ctx, shardRetryPause)
+	}
+}
+
+// fail gives the shard up, unless the task is being stopped anyway.
+func (t *shardTask) fail(message string) {
+	if t.ctx.Err() == nil {
+		t.failure.CompareAndSwap(nil, &message)
+		t.stop()
+		notify(t.wake)
+	}
+}
+
+// mayBeWorking reports whether the work callback of a stopped task may be running. A task that is not prepared by the
+// time it is stopped never calls it.
+func (t *shardTask) mayBeWorking() bool { return t.isPrepared.Load() }
