@@ -88,7 +88,7 @@ final class Background {
             index = !waits ? null : failure == null ? call.revision : failure.status == 404 ? failure.revision : null;
             // Some long polls do not wait for an object that is missing.
             if (index == null || failure != null && index.equals(last)) {
-                Call.sleep(250 + Call.random(500));
+                Call.pauseBeforeRetry();
             }
         }
     }

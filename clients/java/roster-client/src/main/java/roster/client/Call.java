@@ -220,6 +220,11 @@ final class Call {
         return ThreadLocalRandom.current().nextLong(bound + 1);
     }
 
+    /** Waits before a request that has failed on all nodes is sent again. */
+    static void pauseBeforeRetry() {
+        sleep(250 + random(500));
+    }
+
     /** Sleeps. Returns false if the thread is interrupted, and leaves its interrupt flag set. */
     static boolean sleep(long ms) {
         try {

@@ -2,9 +2,6 @@ package roster.client;
 
 import com.google.gson.JsonObject;
 import java.io.IOException;
-import java.nio.charset.StandardCharsets;
-import java.nio.file.Files;
-import java.nio.file.Paths;
 import java.time.Instant;
 import java.util.ArrayList;
 import java.util.Collection;
@@ -170,7 +167,7 @@ public final class Instances implements AutoCloseable {
         this.nodes = nodes;
         this.app = app;
         this.ownZone = ownZone;
-        id = String.format("%.100s-%012x", hostName(), Call.random(1L << 47));
+        id = Watch.newSubscriberId();
         String query = "kind=app,instance&app=" + Nodes.encode(app)
             + "&subscriber=" + Nodes.encode(id) + (ownApp == null ? "" : "&subscriber_app=" + Nodes.encode(ownApp));
         watch = new Watch(nodes, query, this::publish, this::onAckRequest, new Grace());
@@ -286,18 +283,6 @@ public final class Instances implements AutoCloseable {
     public void close() throws RosterException {
         watch.close();
         new Call(nodes, "DELETE", Call.path("subscribers", id)).send();
-    }
-
-    /**
-     * Returns the host name, which lets operators locate a stalled subscriber. Avoids {@code InetAddress}, which would
-     * block on DNS.
-     */
-    private static String hostName() {
-        try {
-            return new String(Files.readAllBytes(Paths.get("/proc/sys/kernel/hostname")), StandardCharsets.UTF_8).trim();
-        } catch (IOException e) {
-            return System.getenv().getOrDefault("HOSTNAME", System.getenv().getOrDefault("COMPUTERNAME", "java"));
-        }
     }
 
     /**

@@ -87,7 +87,8 @@ public final class Registration implements AutoCloseable {
 
     /**
      * Takes the instance out of service, and waits up to {@code wait} until every subscriber of its app has seen the
-     * change. Whatever the result, the caller should then stop serving and close this registration.
+     * change, and a worker has handed over its shards. Whatever the result, the caller should then stop serving and
+     * close this registration.
      *
      * @throws RosterException if no node responds. The method retries for {@code wait} or 5 s, whichever is longer. The
      *                         last attempt can take up to 2 s more

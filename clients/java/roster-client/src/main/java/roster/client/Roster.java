@@ -138,7 +138,8 @@ public final class Roster {
 
     /**
      * Watches the leader of an election. The listener receives the leader's current value and then each change; the
-     * value is empty while there is no leader. A slow listener skips to the newest value.
+     * value is empty while there is no leader. A slow listener skips to the newest value. The watcher leaves a silent
+     * node after 2 s.
      */
     public Watcher<Optional<String>> watchLeader(String election, Consumer<Optional<String>> listener) {
         Watcher<Optional<String>> watcher = new Watcher<>();
@@ -147,7 +148,7 @@ public final class Roster {
                 listener.accept(watcher.get());
             }
         }, CompletableFuture.completedFuture(null));
-        watcher.start(Call.path("elections", election), view -> {
+        watcher.readOnEachChange(Call.path("elections", election), "election=" + Nodes.encode(election), view -> {
             Optional<String> value = Optional.ofNullable(view).map(it -> it.get("value"))
                 .filter(JsonElement::isJsonPrimitive).map(JsonElement::getAsString);
             if (!value.equals(watcher.newest.getAndSet(value))) {
@@ -188,6 +189,8 @@ public final class Roster {
     public final class Watcher<T> implements Supplier<T>, AutoCloseable {
         private final AtomicReference<T> newest = new AtomicReference<>();
         private final AtomicBoolean isOpen = new AtomicBoolean(true);
+        /** Null if the watcher uses a long poll. */
+        private volatile Watch watch;
 
         private Watcher() {
         }
@@ -202,6 +205,27 @@ public final class Roster {
                 (view, failure) -> (failure == null || failure.status == 404) && Background.notify(() -> reader.accept(view))));
         }
 
+        /** Like {@link #start}, but learns of changes from a watch with the given filter. */
+        private void readOnEachChange(String path, String filter, Consumer<JsonObject> reader) {
+            Notifier reads = new Notifier(() -> read(path, reader), CompletableFuture.completedFuture(null));
+            watch = Watch.follow(nodes, filter, null, (events, isInitial) -> reads.changed());
+        }
+
+        /** Reads the object once, retrying for as long as the watcher is open. */
+        private void read(String path, Consumer<JsonObject> reader) {
+            for (; isOpen.get(); Call.pauseBeforeRetry()) {
+                try {
+                    reader.accept(new Call(nodes, "GET", path).onlyWhile(isOpen::get).send());
+                    return;
+                } catch (RosterException e) {
+                    if (e.status == 404) {
+                        reader.accept(null);
+                        return;
+                    }
+                }
+            }
+        }
+
         /** Returns the newest known value without sending a request, or null before the first response. */
         @Override
         public T get() {
@@ -211,6 +235,9 @@ public final class Roster {
         @Override
         public void close() {
             isOpen.set(false);
+            if (watch != null) {
+                watch.close();
+            }
         }
     }
 

@@ -3,26 +3,49 @@ package roster.client;
 import com.google.gson.JsonArray;
 import com.google.gson.JsonElement;
 import com.google.gson.JsonObject;
-import java.util.Collections;
+import java.time.Duration;
+import java.util.ArrayList;
 import java.util.HashMap;
+import java.util.List;
 import java.util.Map;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ExecutionException;
-import java.util.concurrent.ScheduledThreadPoolExecutor;
 import java.util.concurrent.TimeUnit;
 import java.util.concurrent.TimeoutException;
+import java.util.stream.Collectors;
+import roster.client.ShardFeed.Assignment;
+import roster.client.ShardFeed.View;
 
 /** A worker of a shard set. Implements the protocol in docs/guides/shards.md. */
 public final class ShardWorker implements AutoCloseable {
-    private static final int RELEASED_AT_ONCE = 10_000;
-    private static final int CALLS_AT_ONCE = 256;
+    private static final int SHARDS_PER_REQUEST = 10_000;
     private static final long RETRY_MS = 200;
+    private static final long REPORT_COSTS_EVERY_MS = 10_000;
 
     /**
-     * Callbacks that start and stop the work on a shard. Callbacks for the same shard never overlap, but callbacks for
-     * different shards run concurrently. If a callback throws, it is assumed to have had no effect and is retried.
+     * Callbacks for the work on a shard. Each assignment gets {@code prepare}, and then either {@code start} and {@code
+     * stop}, or {@code discard}. Callbacks for the same shard never overlap, but callbacks for different shards run
+     * concurrently.
+     *
+     * <p>If {@code prepare}, {@code start} or {@code stop} throws, it is assumed to have had no effect and is retried.
+     * After three failures of {@code prepare} or of {@code start}, the worker reports the error, and the shard goes to
+     * another worker.
      */
     public interface Listener {
+        /**
+         * Loads what the work on a shard needs. In a set with {@code "handover":"prepare"}, another worker runs the
+         * shard meanwhile, so this must not write to the shard's data. The thread is interrupted if the shard is taken
+         * away, or after the set's {@code prepare_timeout}. Up to 256 shards are prepared at once.
+         *
+         * @param shard keep it to report the shard's cost, or a failure of its work
+         */
+        default void prepare(Shard shard) throws Exception {
+        }
+
+        /** Frees what {@link #prepare} has loaded, or has begun to load, for a shard that will not start. */
+        default void discard(Shard shard) {
+        }
+
         /**
          * Starts the work on a shard in another thread. Must not block.
          *
@@ -37,81 +60,72 @@ public final class ShardWorker implements AutoCloseable {
          * until this method returns. If heartbeats fail, this method must return within a fifth of the TTL.
          */
         void stop(String shard, long fencingToken);
+
+        /**
+         * Returns how long the work needs after {@link #start} to take effect. In a set with {@code
+         * "handover":"overlap"}, the previous worker goes on for that long. Called once, when the worker is created.
+         */
+        default Duration overlap() {
+            return Duration.ZERO;
+        }
+    }
+
+    /** An assignment that is revoked or has failed. Work on it is never resumed. */
+    private static final class Release {
+        final String shard;
+        final long token;
+        // Only the thread that sends releases changes these fields.
+        /** Null unless the shard has failed. */
+        String error;
+        boolean isConfirmed;
+
+        Release(String shard, long token, String error) {
+            this.shard = shard;
+            this.token = token;
+            this.error = error;
+        }
     }
 
     private final Nodes nodes;
     private final String path;
-    private final Listener listener;
+    private final Duration overlap;
+    private final ShardTask.Context context;
     private final Registration registration;
-    private final ScheduledThreadPoolExecutor calls =
-        new ScheduledThreadPoolExecutor(CALLS_AT_ONCE, work -> Background.thread("shard", work));
-    /** Maps each shard's name to the latest task for that shard. An entry is removed once its task has stopped. */
-    private final Map<String, Work> running = new HashMap<>();
-    /** The fencing tokens of assignments that are to be released. Work on these assignments is never resumed. */
-    private Map<String, Long> spent = new HashMap<>();
-    /** The fencing tokens of shards that are to be released, until the cluster confirms the release. */
-    private final Map<String, Long> unreleased = new HashMap<>();
+    /** Maps each shard's name to the latest task for that shard. An entry is removed once its task has ended. */
+    private final Map<String, ShardTask> tasks = new HashMap<>();
+    /** The assignments that are to be released, by shard, for as long as the cluster lists them. */
+    private final Map<String, Release> spent = new HashMap<>();
+    /** The assignments that other workers still hold, by shard. */
+    private final Map<String, Assignment> incoming = new HashMap<>();
     /** The worker's lease for the shards that it is currently processing. All work stops when this lease ends. */
-    private Lease served;
-    private String lastCode;
+    private volatile Lease served;
+    /** Whether a shard may have become ready or releasable since the last reports began. */
+    private boolean hasNews;
     private volatile boolean isClosed;
-
-    /** A task that processes one shard, from the time the shard is assigned to this worker until the work stops. */
-    private final class Work {
-        final String shard;
-        final long token;
-        final Lease lease;
-        final CompletableFuture<Void> revoked = new CompletableFuture<>();
-        final CompletableFuture<Void> stopped = new CompletableFuture<>();
-
-        Work(String shard, long token, Lease lease) {
-            this.shard = shard;
-            this.token = token;
-            this.lease = lease;
-        }
-
-        void start(int failures) {
-            if (revoked.isDone() || !lease.isSafe()) {
-                stopped.complete(null);
-            } else if (Background.notify(() -> listener.start(shard, token))) {
-                revoked.thenRunAsync(() -> stop(0), calls);
-            } else {
-                retry(() -> start(failures + 1), failures);
-            }
-        }
-
-        void stop(int failures) {
-            if (Background.notify(() -> listener.stop(shard, token))) {
-                stopped.complete(null);
-            } else {
-                retry(() -> stop(failures + 1), failures);
-            }
-        }
-
-        private void retry(Runnable call, int failures) {
-            calls.schedule(call, RETRY_MS << Math.min(failures, 4), TimeUnit.MILLISECONDS);
-        }
-    }
 
     ShardWorker(Nodes nodes, String set, Instance worker, Listener listener) throws RosterException {
         this.nodes = nodes;
         this.path = Call.path("shard-sets", set, "workers", worker.id());
-        this.listener = listener;
+        overlap = listener.overlap();
+        context = new ShardTask.Context(listener, this::fail);
         registration = new Registration(nodes, worker);
         registration.onEnded(rejection -> isClosed = true);
-        calls.setKeepAliveTime(10, TimeUnit.SECONDS);
-        calls.allowCoreThreadTimeOut(true);
-        Background.start("shards", this::run);
-        Background.start("releases", this::release);
+        Background.start("shards", () -> run(new ShardFeed(nodes, set, worker, this::apply)));
+        Background.start("shard-reports", this::reportProgress);
+        Background.start("shard-costs", this::reportCosts);
     }
 
-    /** Returns the worker's registration. Use it to find out whether another process has taken over the worker's id. */
+    /**
+     * Returns the worker's registration. Use it to find out whether another process has taken over the worker's id, or
+     * to {@link Registration#drain drain} the worker.
+     */
     public Registration registration() {
         return registration;
     }
 
     /**
-     * Stops all work and deregisters the worker, so that its shards are reassigned.
+     * Stops all work and deregisters the worker. Its shards are unserved until other workers have started them. To hand
+     * them over first, {@link Registration#drain drain} the {@link #registration} before this call.
      *
      * @throws IllegalStateException if some work has not stopped within the TTL. The worker then keeps its shards, and
      *                               you can call this method again
@@ -119,148 +133,242 @@ public final class ShardWorker implements AutoCloseable {
     @Override
     public void close() throws RosterException {
         isClosed = true;
+        List<ShardTask> all = revokeAll();
         try {
-            stopAllBut(Collections.emptyMap()).get(registration.current.lease.ttlMs, TimeUnit.MILLISECONDS);
+            CompletableFuture.allOf(all.stream().map(task -> task.ended).toArray(CompletableFuture<?>[]::new))
+                .get(registration.current.lease.ttlMs, TimeUnit.MILLISECONDS);
         } catch (InterruptedException e) {
             Thread.currentThread().interrupt();
             throw new IllegalStateException("interrupted while stopping the work of " + path, e);
         } catch (ExecutionException | TimeoutException e) {
-            throw new IllegalStateException("some work of " + path + " has not stopped, so the worker keeps its shards", e);
+            // A prepare or discard that hangs is no reason to keep the shards.
+            if (!all.stream().allMatch(task -> task.stopped.isDone())) {
+                throw new IllegalStateException("some work of " + path + " has not stopped, so the worker keeps its shards", e);
+            }
         }
         registration.close();
     }
 
-    private void run() {
+    private void run(ShardFeed feed) {
         for (; !isClosed; Call.sleep(100)) {
             Registration.Incarnation current = registration.current;
             Lease lease = current.lease;
             if (lease.isSafe()) {
-                lease.onEnd(() -> stopAllOf(lease));
-                Background.poll(() -> new Call(nodes, "GET", path).query("incarnation", current.number),
-                    () -> !isClosed && lease.isSafe(),
-                    (view, failure) -> failure == null ? apply(view, lease) : failed(failure));
-                stopAllOf(lease);
+                served = lease;
+                lease.onEnd(() -> revokeAllOf(lease));
+                feed.follow(current.number, () -> !isClosed && lease.isSafe());
+                revokeAllOf(lease);
             }
         }
-    }
-
-    private boolean failed(RosterException failure) {
-        if (failure.status == 404 || failure.status == 409) {
-            synchronized (this) {
-                unreleased.clear();
-                stopAllBut(Collections.emptyMap());
-            }
-        }
-        if (!failure.code().equals(lastCode)) {
-            Background.LOG.warning("cannot read " + path + "; retrying: " + failure.getMessage());
-        }
-        lastCode = failure.code();
-        return false;
     }
 
     /** Starts and stops work asynchronously to match {@code view}, the shards assigned to this worker. */
-    private synchronized boolean apply(JsonObject view, Lease lease) {
-        Map<String, Long> wanted = new HashMap<>();
-        Map<String, Long> revoked = new HashMap<>();
-        for (JsonElement item : view.getAsJsonArray("shards")) {
-            JsonObject held = item.getAsJsonObject();
-            String shard = held.get("shard").getAsString();
-            Long token = held.get("fencing_token").getAsLong();
-            (held.get("revoking").getAsBoolean() || token.equals(spent.get(shard)) ? revoked : wanted).put(shard, token);
-        }
-        spent = revoked;
-        unreleased.clear();
-        unreleased.putAll(revoked);
-        served = lease;
-        lastCode = null;
-        stopAllBut(wanted);
-        wanted.forEach((shard, token) -> {
-            Work earlier = running.get(shard);
-            if (!isClosed && (earlier == null || earlier.revoked.isDone())) {
-                Work work = new Work(shard, token, lease);
-                running.put(shard, work);
-                work.stopped.thenRun(() -> forget(work));
-                (earlier == null ? CompletableFuture.completedFuture(null) : earlier.stopped).thenRunAsync(() -> work.start(0), calls);
+    private synchronized void apply(View view) {
+        spent.values().removeIf(release -> !view.has(release.shard, release.token));
+        incoming.clear();
+        view.shards.forEach((shard, listed) -> {
+            if (listed.isRevoking) {
+                spent.putIfAbsent(shard, new Release(shard, listed.token, null));
+            } else if (listed.isIncoming()) {
+                incoming.put(shard, listed);
             }
         });
-        notifyAll();
-        return true;
+        tasks.forEach((shard, task) -> {
+            if (spent.containsKey(shard) || !view.has(shard, task.shard.fencingToken())) {
+                task.revoke();
+            }
+        });
+        if (!isClosed && served.isSafe()) {
+            view.shards.forEach((shard, listed) -> advance(shard, listed, view.prepareTimeoutMs));
+        }
+        wake();
     }
 
-    private synchronized void forget(Work work) {
-        running.remove(work.shard, work);
+    /** Gives a listed shard a task if it needs one, and lets the task start the shard if the cluster allows that. */
+    private void advance(String shard, Assignment listed, long prepareTimeoutMs) {
+        if (spent.containsKey(shard)) {
+            return;
+        }
+        ShardTask earlier = tasks.get(shard);
+        if (earlier == null || earlier.isRevoked()) {
+            ShardTask task = new ShardTask(context, shard, listed.token, served, earlier);
+            tasks.put(shard, task);
+            task.prepared.thenRun(this::wake);
+            task.started.thenRun(this::wake);
+            task.stopped.thenRun(this::wake);
+            task.ended.thenRun(() -> forget(task));
+            task.begin(prepareTimeoutMs);
+        }
+        if (listed.mayStart()) {
+            tasks.get(shard).allowStart();
+        }
+    }
+
+    private synchronized void fail(ShardTask task, String error) {
+        if (!task.isRevoked()) {
+            Shard shard = task.shard;
+            Background.LOG.warning("giving up shard " + shard.name() + " of " + path + ": " + error);
+            spent.put(shard.name(), new Release(shard.name(), shard.fencingToken(), error));
+            task.revoke();
+        }
+    }
+
+    private synchronized void forget(ShardTask task) {
+        tasks.remove(task.shard.name(), task);
+    }
+
+    private synchronized void revokeAllOf(Lease lease) {
+        tasks.values().stream().filter(task -> task.lease == lease).forEach(ShardTask::revoke);
+    }
+
+    private synchronized List<ShardTask> revokeAll() {
+        tasks.values().forEach(ShardTask::revoke);
+        return new ArrayList<>(tasks.values());
+    }
+
+    private synchronized void wake() {
+        hasNews = true;
         notifyAll();
     }
 
-    /** Runs a loop that releases each revoked shard once its work has stopped. Returns when the worker is closed. */
-    private void release() {
+    /** Releases the shards that have stopped, and reports those that are ready, until the worker is closed. */
+    private void reportProgress() {
         while (!isClosed) {
-            Map<String, Long> some = awaitStopped();
-            if (!some.isEmpty() && !release(some)) {
+            boolean isReleased = batches(releasable()).stream().allMatch(this::release);
+            boolean isReported = batches(ready()).stream().allMatch(this::reportReady);
+            if (isReleased && isReported) {
+                awaitNews();
+            } else {
                 Call.sleep(RETRY_MS + Call.random(RETRY_MS));
             }
         }
     }
 
-    private synchronized Map<String, Long> awaitStopped() {
-        Map<String, Long> some = new HashMap<>();
-        unreleased.entrySet().stream().filter(it -> !running.containsKey(it.getKey())).limit(RELEASED_AT_ONCE)
-            .forEach(it -> some.put(it.getKey(), it.getValue()));
-        if (some.isEmpty()) {
-            try {
+    private synchronized void awaitNews() {
+        try {
+            if (!hasNews) {
                 wait(1_000);
-            } catch (InterruptedException e) {
-                Background.LOG.fine("ignored an interrupt; releases of " + path + " continue until the worker is closed");
             }
+        } catch (InterruptedException e) {
+            Background.LOG.fine("ignored an interrupt; releases of " + path + " continue until the worker is closed");
         }
-        return some;
+        hasNews = false;
+    }
+
+    private synchronized List<Release> releasable() {
+        return spent.values().stream()
+            .filter(it -> !it.isConfirmed && (!tasks.containsKey(it.shard) || tasks.get(it.shard).stopped.isDone()))
+            .collect(Collectors.toList());
+    }
+
+    /** Returns the unreported tasks of incoming shards that are prepared or, with overlap, have started. */
+    private synchronized List<ShardTask> ready() {
+        List<ShardTask> ready = new ArrayList<>();
+        incoming.forEach((shard, listed) -> {
+            ShardTask task = tasks.get(shard);
+            boolean isAwaited = task != null && !task.isRevoked() && !task.isReportedReady;
+            if (isAwaited && (listed.overlaps() ? task.started : task.prepared).isDone()) {
+                ready.add(task);
+            }
+        });
+        return ready;
     }
 
     /** Releases the shards. Returns false if the release must be retried. */
-    private boolean release(Map<String, Long> shards) {
-        JsonArray some = new JsonArray();
-        shards.forEach((shard, token) -> {
-            JsonObject one = new JsonObject();
-            one.addProperty("shard", shard);
-            one.addProperty("fencing_token", token);
-            some.add(one);
-        });
-        JsonObject body = new JsonObject();
-        body.add("shards", some);
-        try {
-            for (JsonElement result : new Call(nodes, "POST", path + "/release").body(body).send().getAsJsonArray("results")) {
-                JsonElement code = result.getAsJsonObject().get("code");
-                if (code != null && !code.getAsString().equals("stale-fencing-token")) {
-                    return false;
-                }
+    private boolean release(List<Release> releases) {
+        JsonArray shards = new JsonArray();
+        for (Release release : releases) {
+            JsonObject item = item(release.shard, release.token);
+            if (release.error != null) {
+                item.addProperty("error", release.error);
             }
+            shards.add(item);
+        }
+        try {
+            boolean isDone = post("/release", shards, new JsonObject());
+            releases.forEach(release -> release.isConfirmed = isDone);
+            return isDone;
+        } catch (RosterException e) {
+            if (e.code().equals("unknown-field")) {
+                // Nodes of version 0.1 accept no errors.
+                releases.forEach(release -> release.error = null);
+            }
+            return false;
+        }
+    }
+
+    /** Reports that the shards are ready. Returns false if the report must be retried. */
+    private boolean reportReady(List<ShardTask> ready) {
+        JsonArray shards = new JsonArray();
+        ready.forEach(task -> shards.add(item(task.shard.name(), task.shard.fencingToken())));
+        JsonObject body = new JsonObject();
+        // Only with overlap does an incoming shard start.
+        if (ready.stream().anyMatch(task -> task.started.isDone())) {
+            body.addProperty("delay", overlap.toMillis() + "ms");
+        }
+        try {
+            boolean isDone = post("/ready", shards, body);
+            ready.forEach(task -> task.isReportedReady = isDone);
+            return isDone;
         } catch (RosterException e) {
             return false;
         }
-        synchronized (this) {
-            shards.forEach(unreleased::remove);
+    }
+
+    /** Returns whether nothing is left to do for any of the shards, which is also so for an outdated fencing token. */
+    private boolean post(String action, JsonArray shards, JsonObject body) throws RosterException {
+        body.add("shards", shards);
+        for (JsonElement result : new Call(nodes, "POST", path + action).body(body).send().getAsJsonArray("results")) {
+            JsonElement code = result.getAsJsonObject().get("code");
+            if (code != null && !code.getAsString().equals("stale-fencing-token")) {
+                return false;
+            }
         }
         return true;
     }
 
-    private synchronized void stopAllOf(Lease lease) {
-        if (served == lease) {
-            stopAllBut(Collections.emptyMap());
+    private static JsonObject item(String shard, long token) {
+        JsonObject item = new JsonObject();
+        item.addProperty("shard", shard);
+        item.addProperty("fencing_token", token);
+        return item;
+    }
+
+    /** Reports the latest costs periodically, until the worker is closed. */
+    private void reportCosts() {
+        Warning warning = new Warning("cannot report the costs of the shards of " + path);
+        while (Call.sleep(REPORT_COSTS_EVERY_MS) && !isClosed) {
+            batches(shardsWithCosts()).forEach(shards -> reportCosts(shards, warning));
         }
     }
 
-    /**
-     * Asynchronously stops the work on all shards that are not in {@code wanted}. The returned future completes when
-     * all of that work has stopped.
-     */
-    private synchronized CompletableFuture<Void> stopAllBut(Map<String, Long> wanted) {
-        Work[] others = running.values().stream()
-            .filter(work -> !Long.valueOf(work.token).equals(wanted.get(work.shard)) || !work.lease.isSafe()).toArray(Work[]::new);
-        CompletableFuture<?>[] stops = new CompletableFuture<?>[others.length];
-        for (int i = 0; i < others.length; i++) {
-            others[i].revoked.complete(null);
-            stops[i] = others[i].stopped;
+    private synchronized List<Shard> shardsWithCosts() {
+        return tasks.values().stream().filter(task -> !task.isRevoked() && task.shard.cost != null)
+            .map(task -> task.shard).collect(Collectors.toList());
+    }
+
+    private void reportCosts(List<Shard> shards, Warning warning) {
+        JsonObject costs = new JsonObject();
+        shards.forEach(shard -> costs.addProperty(shard.name(), shard.cost));
+        JsonObject body = new JsonObject();
+        body.add("costs", costs);
+        try {
+            new Call(nodes, "POST", path + "/costs").body(body).send();
+            warning.clear();
+        } catch (RosterException e) {
+            // A shard may have just moved away. The next report will not have it.
+            if (!e.code().equals("not-holder")) {
+                warning.log(e);
+            }
         }
-        return CompletableFuture.allOf(stops);
+    }
+
+    /** Splits a list into parts that fit into one request each. */
+    private static <T> List<List<T>> batches(List<T> items) {
+        List<List<T>> batches = new ArrayList<>();
+        for (int from = 0; from < items.size(); from += SHARDS_PER_REQUEST) {
+            batches.add(items.subList(from, Math.min(from + SHARDS_PER_REQUEST, items.size())));
+        }
+        return batches;
     }
 }

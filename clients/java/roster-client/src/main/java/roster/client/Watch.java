@@ -7,6 +7,8 @@ import java.io.IOException;
 import java.io.InputStreamReader;
 import java.net.SocketTimeoutException;
 import java.nio.charset.StandardCharsets;
+import java.nio.file.Files;
+import java.nio.file.Paths;
 import java.util.ArrayList;
 import java.util.List;
 import java.util.concurrent.CompletableFuture;
@@ -67,7 +69,7 @@ public final class Watch implements AutoCloseable {
     private final BiConsumer<List<JsonObject>, Boolean> changed;
     private final LongConsumer onAckRequest;
     private final Progress progress;
-    private final boolean isSubscriber;
+    private final boolean endsIfRejected;
     private final int usualSilenceMs;
     private volatile boolean isClosed;
 
@@ -88,14 +90,47 @@ public final class Watch implements AutoCloseable {
      */
     Watch(Nodes nodes, String query, BiConsumer<List<JsonObject>, Boolean> changed, LongConsumer onAckRequest,
             Progress progress) {
+        this(nodes, query, null, onAckRequest == null ? SILENCE_MS : SUBSCRIBER_SILENCE_MS, changed, onAckRequest, progress);
+    }
+
+    private Watch(Nodes nodes, String query, String from, int usualSilenceMs, BiConsumer<List<JsonObject>, Boolean> changed,
+            LongConsumer onAckRequest, Progress progress) {
         this.nodes = nodes;
         this.query = query;
+        this.position = from;
+        this.usualSilenceMs = usualSilenceMs;
         this.changed = changed;
         this.progress = progress;
         this.onAckRequest = onAckRequest == null ? revision -> { } : onAckRequest;
-        isSubscriber = onAckRequest != null;
-        usualSilenceMs = isSubscriber ? SUBSCRIBER_SILENCE_MS : SILENCE_MS;
+        endsIfRejected = onAckRequest != null;
         Background.start("watch", this::run);
+    }
+
+    /**
+     * Starts a watch that leaves a silent node as soon as a subscriber does, but acknowledges nothing.
+     *
+     * @param from the revision after which the changes begin, or null to begin with the initial state
+     */
+    static Watch follow(Nodes nodes, String filter, String from, BiConsumer<List<JsonObject>, Boolean> changed) {
+        String query = filter + "&subscriber=" + Nodes.encode(newSubscriberId());
+        return new Watch(nodes, query, from, SUBSCRIBER_SILENCE_MS, changed, null, new Progress() { });
+    }
+
+    /** Returns a unique id for a watch. Nodes send a line every second on a watch that has one. */
+    static String newSubscriberId() {
+        return String.format("%.100s-%012x", hostName(), Call.random(1L << 47));
+    }
+
+    /**
+     * Returns the host name, which lets operators locate a stalled subscriber. Avoids {@code InetAddress}, which would
+     * block on DNS.
+     */
+    private static String hostName() {
+        try {
+            return new String(Files.readAllBytes(Paths.get("/proc/sys/kernel/hostname")), StandardCharsets.UTF_8).trim();
+        } catch (IOException e) {
+            return System.getenv().getOrDefault("HOSTNAME", System.getenv().getOrDefault("COMPUTERNAME", "java"));
+        }
     }
 
     /** Stops the watch. The connection closes when the node sends its next line. */
@@ -121,7 +156,7 @@ public final class Watch implements AutoCloseable {
                 failures = 0;
                 isAtFault = read(lines, silenceMs);
             } catch (IOException | RuntimeException e) {
-                if (isSubscriber && e instanceof RosterException && loaded.completeExceptionally(e)) {
+                if (endsIfRejected && e instanceof RosterException && loaded.completeExceptionally(e)) {
                     return;
                 }
                 isAtFault = e instanceof SocketTimeoutException;
