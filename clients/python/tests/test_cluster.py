@@ -8,11 +8,12 @@ from __future__ import annotations
 import os
 import threading
 import uuid
-from typing import Dict, Iterator, List, Set, Tuple
+from typing import Any, Dict, Iterator, List, Set, Tuple
 
 import pytest
 
 from roster_client import (
+    Call,
     Client,
     Conflict,
     Event,
@@ -26,6 +27,7 @@ from roster_client import (
     RingWatcher,
     ShardWorker,
     StaleFencingToken,
+    path,
     session_number,
 )
 
@@ -226,8 +228,17 @@ class Work:
 class Member:
     """A worker of a shard set."""
 
-    def __init__(self, client: Client, work: Work, workers: str, name: str, id: str) -> None:
-        self.keep: KeepAlive = client.keep_alive(workers, id, instance_at(1, ttl=2))
+    def __init__(
+        self,
+        client: Client,
+        work: Work,
+        workers: str,
+        name: str,
+        id: str,
+        ttl: float = 2,
+        **options: Any,
+    ) -> None:
+        self.keep: KeepAlive = client.keep_alive(workers, id, instance_at(1, ttl=ttl))
         self.shards = ShardWorker(
             client,
             name,
@@ -235,6 +246,7 @@ class Member:
             start=lambda shard, fencing_token: work.start(id, shard),
             stop=lambda shard: work.stop(id, shard),
             lease=self.keep,
+            **options,
         )
 
     def leave(self) -> None:
@@ -288,7 +300,7 @@ def test_a_worker_leaves_its_shards_to_a_process_that_takes_over_its_id(
 
     def work(process: str) -> Tuple[KeepAlive, ShardWorker]:
         # With this TTL, heartbeats are 20 minutes apart. So the old process must notice the
-        # takeover when it polls its assigned shards, not from a rejected heartbeat.
+        # takeover from the watch of its shards, not from a rejected heartbeat.
         keep = client.keep_alive(workers, "w1", instance_at(1, ttl=3_600))
         shards = ShardWorker(
             client,
@@ -314,6 +326,121 @@ def test_a_worker_leaves_its_shards_to_a_process_that_takes_over_its_id(
     new.stop()
     new_keep.leave()
     client.delete_shard_set(name)
+
+
+def worker_errors(client: Client, name: str) -> List[str]:
+    """Returns the failures that the workers of a shard set have reported."""
+    workers = client.send(Call("GET", path("v1", "shard-sets", name, "workers"))).json()["workers"]
+    return [worker["error"] for worker in workers if "error" in worker]
+
+
+@pytest.mark.parametrize("handover", ["prepare", "overlap"])
+def test_a_drain_waits_until_the_next_worker_has_loaded_the_shards(
+    client: Client, app: str, handover: str
+) -> None:
+    name, work, loaded = f"set-{uuid.uuid4().hex}", Work(), threading.Event()
+    old = Member(client, work, app, name, "old", ttl=30)
+    client.put_shard_set(name, workers=app, shards=4, handover=handover)
+    wait_until(lambda: len(old.shards.running) == 4, "all shards on one worker")
+    new = Member(client, work, app, name, "new", ttl=30, prepare=lambda *_: loaded.wait())
+    drain = old.keep.drain(0)
+    assert not drain.complete
+    assert [(it["set"], it["shards"]) for it in drain.workers] == [(name, 4)]
+    wait_until(lambda: len(client.worker_view(name, "new").incoming) == 4, "the handovers")
+    assert (len(old.shards.running), new.shards.running) == (4, {})
+    loaded.set()
+    assert old.keep.drain(20).complete
+    assert old.shards.running == {}
+    wait_until(lambda: len(new.shards.running) == 4, "all shards on the next worker")
+    assert len(work.doubled) == (4 if handover == "overlap" else 0)
+    old.leave()
+    new.leave()
+    client.delete_shard_set(name)
+
+
+def test_a_prepare_that_hangs_fails_only_its_shard(client: Client, app: str) -> None:
+    name, goes_on = f"set-{uuid.uuid4().hex}", threading.Event()
+    discarded: List[str] = []
+
+    def prepare(shard: str, fencing_token: int) -> None:
+        if shard == "slow":
+            goes_on.wait()
+
+    member = Member(
+        client, Work(), app, name, "w1", ttl=30, prepare=prepare, discard=discarded.append
+    )
+    client.put_shard_set(
+        name, workers=app, shards=["quick", "slow"], handover="prepare", prepare_timeout=1
+    )
+    wait_until(lambda: worker_errors(client, name), "the failure")
+    assert "prepare_timeout" in worker_errors(client, name)[0]
+    assert list(member.shards.running) == ["quick"]
+    member.leave()
+    goes_on.set()
+    wait_until(lambda: discarded == ["slow"], "the discard")
+    client.delete_shard_set(name)
+
+
+def test_a_shard_that_has_failed_goes_to_another_worker(client: Client, app: str) -> None:
+    name, work = f"set-{uuid.uuid4().hex}", Work()
+    first = Member(client, work, app, name, "w1", ttl=30)
+    client.put_shard_set(name, workers=app, shards=["a"])
+    wait_until(lambda: first.shards.running, "the shard")
+    second = Member(client, work, app, name, "w2", ttl=30)
+    first.shards.fail("a", "the disk is full")
+    wait_until(lambda: second.shards.running, "the shard on the other worker")
+    assert worker_errors(client, name) == ["shard a: the disk is full"]
+    assert not work.doubled
+    first.leave()
+    second.leave()
+    client.delete_shard_set(name)
+
+
+def test_only_the_holder_of_a_shard_may_report_its_cost(client: Client, app: str) -> None:
+    name = f"set-{uuid.uuid4().hex}"
+    member = Member(client, Work(), app, name, "w1", ttl=30)
+    client.put_shard_set(name, workers=app, shards=["a"], cost="reported")
+    wait_until(lambda: member.shards.running, "the shard")
+    client.report_costs(name, "w1", {"a": 40})
+    client.register(app, "w2", instance_at(2))
+    with pytest.raises(Conflict) as raised:
+        client.report_costs(name, "w2", {"a": 40})
+    assert raised.value.code == "not-holder"
+    member.leave()
+    client.delete_shard_set(name)
+
+
+def test_a_shard_set_has_the_settings_that_were_given(client: Client, app: str) -> None:
+    name = f"set-{uuid.uuid4().hex}"
+    client.register(app, "w1", instance_at(1))
+    client.put_shard_set(
+        name,
+        workers=app,
+        shards=["a", "b"],
+        cost="weight",
+        weights={"a": 2.5},
+        max_per_worker=3,
+        zone_affinity=False,
+        release_timeout=45,
+        rebalance_delay=20,
+    )
+    stored = client.shard_set(name)
+    assert (stored["cost"], stored["weights"], stored["max_per_worker"]) == ("weight", {"a": 2.5}, 3)
+    assert (stored["release_timeout"], stored["rebalance_delay"]) == ("45s", "20s")
+    client.delete_shard_set(name)
+
+
+def test_a_follower_sees_each_leader_of_an_election(client: Client, app: str) -> None:
+    leaders = client.watch_leader(app)
+    assert next(leaders) is None
+    session = client.open_session(ttl=20).session
+    for value in ("a:1", "a:2"):
+        client.campaign(app, session, value=value)
+        assert next(leaders) == value
+    client.close_session(session)
+    assert next(leaders) is None
+    leaders.close()
+    assert list(leaders) == []
 
 
 def test_a_lock_and_a_leadership_keep_their_own_sessions(client: Client, app: str) -> None:

@@ -4,6 +4,7 @@
 - :class:`KeepAlive`: a registration with heartbeats, and the state of its lease
 - :class:`InstanceCache`: an in-memory cache of an app's available instances
 - :class:`HeldLock`: a lock that this process holds, or an election that it has won
+- :class:`LeaderWatch`: follows the leader of an election
 - :class:`RingView`, :class:`RingWatcher`: the owners of keys, computed locally
 - :class:`ShardWorker`: starts and stops work on the shards that are assigned to this process
 - :class:`Watch`: every change, once and in order
@@ -33,6 +34,7 @@ from .errors import (
 from .held_lock import HeldLock, SessionHandle
 from .instance_cache import InstanceCache
 from .keep_alive import Ended, KeepAlive
+from .leader_watch import LeaderWatch
 from .models import (
     AcquiredLock,
     Campaigned,
@@ -80,6 +82,7 @@ __all__ = [
     "KeepAlive",
     "SessionHandle",
     "KeyOwners",
+    "LeaderWatch",
     "Lease",
     "LockHeld",
     "LockHolder",

@@ -15,6 +15,7 @@ from .errors import Compacted, InvalidRequest, RosterError
 from .held_lock import HeldLock, SessionHandle
 from .instance_cache import InstanceCache
 from .keep_alive import KeepAlive
+from .leader_watch import LeaderWatch
 from .models import (
     AcquiredLock,
     Campaigned,
@@ -173,8 +174,9 @@ class Client:
         self, app: str, instance: str, wait: float = 10.0, *, incarnation: Optional[int] = None
     ) -> Drain:
         """Sets an instance's health to ``draining``, and waits up to ``wait`` seconds until every
-        subscriber (a client that watches the app) has seen the change. Stop the instance
-        afterwards, regardless of the result.
+        subscriber (a client that watches the app) has seen the change, and until the instance has
+        handed over its shards, if it is a worker. Stop the instance afterwards, regardless of the
+        result.
 
         If no node responds, the call is retried for ``wait`` seconds. The last retry can exceed
         that time by up to the client's timeout."""
@@ -358,6 +360,14 @@ class Client:
         copies: int = 1,
         scaling: Optional[Mapping[str, Any]] = None,
         metadata: Optional[Mapping[str, Optional[str]]] = None,
+        cost: Optional[str] = None,
+        weights: Optional[Mapping[str, float]] = None,
+        max_per_worker: Optional[int] = None,
+        zone_affinity: Optional[bool] = None,
+        handover: Optional[str] = None,
+        prepare_timeout: Optional[float] = None,
+        release_timeout: Optional[float] = None,
+        rebalance_delay: Optional[float] = None,
     ) -> None:
         """Creates or changes a shard set.
 
@@ -367,6 +377,16 @@ class Client:
         - ``metadata``: limits the shards to instances that have all of these metadata entries; a
           value of ``None`` matches any value
         - ``shards``: defines static shards instead, either as a count or as a list of names
+        - ``cost``: what a shard costs: ``equal`` (default), ``weight`` or ``reported``
+        - ``weights``: the costs of static shards, with ``cost="weight"``; the others cost 1
+        - ``max_per_worker``: the most shards that a worker gets; the rest stays unassigned
+        - ``zone_affinity``: prefers workers in the zone of the shard's instance
+        - ``handover``: how a shard passes to the next worker: ``stop-first`` (default), ``prepare``
+          or ``overlap``
+        - ``prepare_timeout``: how long a worker may take to become ready for a shard
+        - ``release_timeout``: when a revoked shard is taken from a worker that has not released it.
+          Only the fencing token then protects its data
+        - ``rebalance_delay``: how long the shards of a worker that has left wait for its return
         """
         body: Dict[str, Any] = {
             "workers": workers,
@@ -379,6 +399,17 @@ class Client:
             body["scaling"] = dict(scaling)
         if metadata is not None:
             body["metadata"] = dict(metadata)
+        if weights is not None:
+            body["weights"] = dict(weights)
+        body |= _fields(
+            cost=cost,
+            max_per_worker=max_per_worker,
+            zone_affinity=zone_affinity,
+            handover=handover,
+            prepare_timeout=_duration(prepare_timeout),
+            release_timeout=_duration(release_timeout),
+            rebalance_delay=_duration(rebalance_delay),
+        )
         self.send(Call("PUT", _set_path(name), body=json_body(body), headers=_JSON))
 
     def shard_set(self, name: str) -> Dict[str, Any]:
@@ -414,24 +445,53 @@ class Client:
         )
 
     def release_shards(
-        self, name: str, worker: str, shards: Iterable[Tuple[str, int]]
+        self,
+        name: str,
+        worker: str,
+        shards: Iterable[Tuple[str, int]],
+        *,
+        errors: Optional[Mapping[str, str]] = None,
     ) -> Tuple[Released, ...]:
         """Releases shards on which work has stopped. Each shard is given with its fencing token. If
         the worker does not hold a shard under that token, the shard's result has the code
         ``stale-fencing-token``. A call with more than 10,000 shards fails with :class:`TooLarge`.
 
+        ``errors`` says, by shard, why the worker cannot run it. Such a shard goes to another worker,
+        and this worker gets no shards for a while.
+
         The call is idempotent: a shard that is assigned again gets a new fencing token, so a retry
         does not affect it."""
+        errors = errors or {}
+        listed = [
+            _fields(shard=shard, fencing_token=fencing_token, error=errors.get(shard))
+            for shard, fencing_token in shards
+        ]
+        response = self._post(_worker_path(name, worker) + "/release", {"shards": listed})
+        return models.parse(response, models.parse_released)
+
+    def report_ready(
+        self,
+        name: str,
+        worker: str,
+        shards: Iterable[Tuple[str, int]],
+        *,
+        delay: Optional[float] = None,
+    ) -> Tuple[Released, ...]:
+        """Reports that a worker is ready for up to 10,000 incoming shards, each given with its
+        fencing token. Their holders are then told to stop, after ``delay`` seconds if that is given.
+        The results are like those of :meth:`release_shards`."""
         listed = [
             {"shard": shard, "fencing_token": fencing_token} for shard, fencing_token in shards
         ]
-        call = Call(
-            "POST",
-            _worker_path(name, worker) + "/release",
-            body=json_body({"shards": listed}),
-            headers=_JSON,
-        )
-        return models.parse(self.send(call), models.parse_released)
+        body = {"shards": listed, **_fields(delay=_duration(delay))}
+        response = self._post(_worker_path(name, worker) + "/ready", body)
+        return models.parse(response, models.parse_released)
+
+    def report_costs(self, name: str, worker: str, costs: Mapping[str, float]) -> None:
+        """Reports the current costs of up to 10,000 shards, in a set with ``cost="reported"``. Fails
+        with ``not-holder`` (:class:`Conflict`) and changes nothing unless the worker holds all of
+        them."""
+        self._post(_worker_path(name, worker) + "/costs", {"costs": dict(costs)})
 
     # Locks
 
@@ -617,6 +677,10 @@ class Client:
             self._long_poll(_election_path(name), index, wait), models.parse_election
         )
 
+    def watch_leader(self, name: str) -> LeaderWatch:
+        """Follows the value that the leader of an election publishes, see :class:`LeaderWatch`."""
+        return LeaderWatch(self, name)
+
     def list_elections(self) -> List[ElectionView]:
         """Lists all elections that have a leader or candidates. The list is a consistent
         snapshot."""
@@ -629,6 +693,8 @@ class Client:
         *,
         apps: Iterable[str] = (),
         kinds: Iterable[str] = (),
+        id: Optional[str] = None,
+        election: Optional[str] = None,
         filter: Optional[str] = None,
         from_revision: Optional[int] = None,
         restart: bool = True,
@@ -637,6 +703,8 @@ class Client:
         """Watches changes, see :class:`Watch`. Sends nothing before the first event is requested.
 
         - ``apps``, ``kinds``: only events for these apps and kinds of objects; all if empty
+        - ``id``: only events for the instance, document or worker with this id
+        - ``election``: only events for this election
         - ``filter``: only instances that match this label selector
         - ``from_revision``: changes after this revision; without it, the initial state comes first
         - ``restart``: starts over with the initial state if the next changes have been compacted or
@@ -649,6 +717,7 @@ class Client:
             ("app", app) for app in _strings("apps", apps)
         ]
         query += _query_of(kind=",".join(_strings("kinds", kinds)) or None, filter=filter)
+        query += _query_of(id=id, election=election)
         query += _query_of(subscriber=subscriber, subscriber_app=self._app)
         return Watch(self._transport, query, from_revision, restart)
 
@@ -658,6 +727,9 @@ class Client:
         """Sends an arbitrary API call. Use it for calls that have no dedicated method. Like the
         other methods, it fails over between nodes."""
         return self._transport.send(call)
+
+    def _post(self, target: str, body: Mapping[str, Any]) -> ApiResponse:
+        return self.send(Call("POST", target, body=json_body(body), headers=_JSON))
 
     def _send_once(self, target: str, body: Mapping[str, Any]) -> None:
         headers = {**_JSON, "Idempotency-Key": uuid.uuid4().hex}
@@ -703,6 +775,10 @@ def _query_of(
 
 def _fields(**fields: Union[None, str, int]) -> Dict[str, Union[str, int]]:
     return {name: value for name, value in fields.items() if value is not None}
+
+
+def _duration(seconds: Optional[float]) -> Optional[str]:
+    return None if seconds is None else format_duration(seconds)
 
 
 def _strings(name: str, values: Iterable[str]) -> List[str]:

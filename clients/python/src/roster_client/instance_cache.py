@@ -5,10 +5,8 @@ from __future__ import annotations
 import contextlib
 import logging
 import random
-import socket
 import threading
 import time
-import uuid
 from dataclasses import dataclass, field
 from datetime import datetime
 from types import TracebackType
@@ -18,7 +16,7 @@ from .durations import parse_duration
 from .errors import NotFound, RosterError
 from .forks import PerProcess, Process
 from .transport import Call, json_body, path
-from .watch import LEASE_SECONDS, Event
+from .watch import LEASE_SECONDS, Event, new_subscriber_id
 
 if TYPE_CHECKING:
     from .client import Client
@@ -147,7 +145,7 @@ class _Subscription:
         self.error: Optional[RosterError] = None
         self.confirmed_at = 0.0
         self._client, self._app, self._process = client, app, Process()
-        self._id = f"{socket.gethostname():.100}-{uuid.uuid4().hex[:12]}"
+        self._id = new_subscriber_id()
         self._warm_up, self._own_zone_first = 0.0, 0
         self._former: List[_Calls] = []
         self._events: List[Event] = []

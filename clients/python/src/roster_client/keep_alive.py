@@ -195,7 +195,8 @@ class KeepAlive:
 
     def drain(self, wait: float = 10.0) -> Drain:
         """Takes the instance out of service, and waits up to ``wait`` seconds until every
-        subscriber of its app has seen the change. Afterwards, stop serving and call
+        subscriber of its app has seen the change. A worker also waits until others have taken over
+        its shards, so keep its :class:`ShardWorker` running. Afterwards, stop serving and call
         :meth:`leave`."""
         registered = self._registered
         self._registration = replace(self._registration, health=models.DRAINING)

@@ -105,13 +105,17 @@ class Renewed:
 
 @dataclass(frozen=True)
 class Drain:
-    """The result of a drain: whether the app's subscribers saw the instance go out of service."""
+    """The result of a drain: whether the app's subscribers saw the instance go out of service, and
+    whether it has handed over its shards."""
 
     complete: bool
-    """True if every subscriber on every node has seen the change; false if the wait timed out."""
+    """True if every subscriber on every node has seen the change and the instance has no shards
+    left; false if the wait timed out."""
     lagging: Tuple[Mapping[str, Any], ...]
     """Up to 100 subscribers that have not seen the change, as the API's JSON objects."""
     unresponsive_nodes: Tuple[str, ...]
+    workers: Tuple[Mapping[str, Any], ...] = ()
+    """The shard sets in which the instance still has shards, as the API's JSON objects."""
 
 
 @dataclass(frozen=True)
@@ -167,6 +171,9 @@ class WorkerShard:
     ip: Optional[str] = None
     """The address of the instance; ``None`` if the shard is deleted."""
     port: Optional[int] = None
+    handover: Optional[str] = None
+    """``prepare`` or ``overlap`` while another worker still holds the shard. With ``prepare``, this
+    worker must not start it yet."""
 
 
 @dataclass(frozen=True)
@@ -178,12 +185,16 @@ class WorkerView:
     shards: Tuple[WorkerShard, ...]
     revision: int
     """The revision of the response, which is the ``index`` for the next long poll."""
+    incoming: Tuple[WorkerShard, ...] = ()
+    """The shards that are being handed over to this worker, and that others still hold."""
+    prepare_timeout: Optional[float] = None
+    """How many seconds the worker may take to prepare a shard."""
 
 
 @dataclass(frozen=True)
 class Released:
-    """The result of releasing one shard. ``code`` is the error code, or empty if the release
-    succeeded."""
+    """The result of releasing one shard, or of reporting it ready. ``code`` is the error code, or
+    empty after a success."""
 
     shard: str
     code: str = ""
@@ -285,7 +296,12 @@ def parse(response: ApiResponse, parser: Callable[[Dict[str, Any]], T]) -> T:
 
 def parse_drain(body: Dict[str, Any]) -> Drain:
     drain = body["drain"]
-    return Drain(drain["complete"], tuple(drain["lagging"]), tuple(drain["unresponsive_nodes"]))
+    return Drain(
+        complete=drain["complete"],
+        lagging=tuple(drain["lagging"]),
+        unresponsive_nodes=tuple(drain["unresponsive_nodes"]),
+        workers=tuple(drain.get("workers", ())),
+    )
 
 
 def parse_registered(body: Dict[str, Any]) -> Registered:
@@ -334,22 +350,30 @@ def parse_owners_list(body: Dict[str, Any]) -> OwnersList:
     return OwnersList(_integer(body["epoch"]), tuple(owners))
 
 
+def parse_worker_shard(entry: Dict[str, Any]) -> WorkerShard:
+    return WorkerShard(
+        _string(entry["shard"]),
+        _integer(entry["fencing_token"]),
+        entry["revoking"] is True,
+        app=entry.get("app") or "",
+        instance=entry.get("instance") or "",
+        ip=entry.get("ip"),
+        port=entry.get("port"),
+        handover=entry.get("handover"),
+    )
+
+
 def parse_worker_view(body: Dict[str, Any], revision: Optional[int]) -> WorkerView:
     epoch = _integer(body["epoch"])
-    shards = (
-        WorkerShard(
-            _string(entry["shard"]),
-            _integer(entry["fencing_token"]),
-            entry["revoking"] is True,
-            app=entry.get("app") or "",
-            instance=entry.get("instance") or "",
-            ip=entry.get("ip"),
-            port=entry.get("port"),
-        )
-        for entry in body["shards"]
+    prepare_timeout = body.get("prepare_timeout")
+    return WorkerView(
+        epoch=epoch,
+        worker=_string(body["worker"]),
+        shards=tuple(parse_worker_shard(entry) for entry in body["shards"]),
+        revision=epoch if revision is None else revision,
+        incoming=tuple(parse_worker_shard(entry) for entry in body.get("incoming", ())),
+        prepare_timeout=None if prepare_timeout is None else parse_duration(prepare_timeout),
     )
-    at = epoch if revision is None else revision
-    return WorkerView(epoch, _string(body["worker"]), tuple(shards), at)
 
 
 def parse_released(body: Dict[str, Any]) -> Tuple[Released, ...]:

@@ -10,8 +10,10 @@ revision.
 from __future__ import annotations
 
 import json
+import socket
 import threading
 import time
+import uuid
 from collections import deque
 from dataclasses import dataclass, replace
 from typing import Any, Deque, Dict, Iterator, List, Mapping, Optional
@@ -97,6 +99,15 @@ class Event:
     """True if another event of the same revision follows."""
     raw: Optional[Mapping[str, Any]] = None
     """The event as the node sent it, including any fields that this client does not know."""
+    set: str = ""
+    """The shard set, in an event of the kind ``worker`` or ``handover``."""
+    shard: str = ""
+    """The shard, in an event of the kind ``worker`` or ``handover``."""
+
+
+def new_subscriber_id() -> str:
+    """Returns a unique id for a watch. The host name lets operators locate a stalled subscriber."""
+    return f"{socket.gethostname():.100}-{uuid.uuid4().hex[:12]}"
 
 
 class OutOfOrder(Exception):
@@ -276,6 +287,8 @@ def _event_of(message: Dict[str, Any]) -> Event:
         detail=str(message.get("detail") or ""),
         more=message.get("more") is True,
         raw=message,
+        set=str(message.get("set") or ""),
+        shard=str(message.get("shard") or ""),
     )
 
 
