@@ -189,6 +189,16 @@ class DashboardTest {
         awaitChart(services, evicted - 15_000, evicted + 1_000);
     }
 
+    @Test
+    @Order(4)
+    void the_dashboards_report_what_polling_each_machine_costs() throws Exception {
+        String set = "/v1/shard-sets/sentinel-dashboard-workers";
+        assertEquals("reported", cluster.get(set).getString("cost"));
+        // Without reports, each machine costs 1.
+        eventually("the responses count", Duration.ofSeconds(60),
+            () -> cluster.get(set).getDoubleValue("total_cost") > services.size());
+    }
+
     /** Waits until the second dashboard shows exactly the calls that the machines have logged between two times. */
     private static void awaitChart(List<SampleProcess> machines, long fromMs, long toMs) throws Exception {
         Map<Long, Long> logged = new TreeMap<>();

@@ -288,6 +288,7 @@ final class Poller {
             if (assigned.get(machine.key) != machine) {
                 return;
             }
+            worker.recordPoll(machine.key, failure == null ? body.length() : 0);
             long now = System.currentTimeMillis();
             if (failure != null) {
                 LOG.debug("{} of {} did not respond: {}", machine.address(), machine.app(), failure.toString());

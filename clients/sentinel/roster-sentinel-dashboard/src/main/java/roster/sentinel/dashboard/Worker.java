@@ -20,6 +20,7 @@ import roster.client.Instance;
 import roster.client.Nodes;
 import roster.client.Registration;
 import roster.client.Roster;
+import roster.client.Shard;
 import roster.client.ShardWorker;
 
 /**
@@ -30,6 +31,8 @@ final class Worker implements ShardWorker.Listener {
     private static final Logger LOG = LoggerFactory.getLogger(Worker.class);
     private static final int TIMEOUT_MS = 3_000;
     private static final String JSON_TYPE = "application/json";
+    /** A poll costs 1, and 1 more for each this many characters of its response. */
+    private static final double CHARS_PER_COST = 4096;
 
     /**
      * Secret that the other dashboards must send to read this dashboard's metrics. It is published only in the metadata
@@ -40,6 +43,8 @@ final class Worker implements ShardWorker.Listener {
     private final RosterProperties settings;
     private final String id;
     private final Mirror dashboards;
+    /** The shard of each machine that is assigned to this dashboard, by {@link Mirror#key}. */
+    private final Map<String, Shard> shards = new ConcurrentHashMap<>();
     /** The machines that Roster currently assigns to this dashboard. Each element is a {@link Mirror#key}. */
     private final Set<String> held = ConcurrentHashMap.newKeySet();
     /**
@@ -75,6 +80,16 @@ final class Worker implements ShardWorker.Listener {
     }
 
     @Override
+    public void prepare(Shard shard) {
+        shards.put(machine(shard.name()), shard);
+    }
+
+    @Override
+    public void discard(Shard shard) {
+        shards.remove(machine(shard.name()));
+    }
+
+    @Override
     public void start(String shard, long fencingToken) {
         held.add(machine(shard));
     }
@@ -82,6 +97,7 @@ final class Worker implements ShardWorker.Listener {
     @Override
     public void stop(String shard, long fencingToken) {
         String machine = machine(shard);
+        shards.remove(machine);
         if (isSafe()) {
             held.remove(machine);
             revoked.computeIfAbsent(machine, unused -> new CompletableFuture<>()).join();
@@ -121,6 +137,14 @@ final class Worker implements ShardWorker.Listener {
                 released.complete(null);
             }
         });
+    }
+
+    /** Records what a poll of a machine has cost, so that Roster can give the dashboards equal loads. */
+    void recordPoll(String machine, int responseChars) {
+        Shard shard = shards.get(machine);
+        if (shard != null) {
+            shard.setCost(1 + responseChars / CHARS_PER_COST);
+        }
     }
 
     /** Returns true if the Sentinel clients assigned to this dashboard cannot have been reassigned to another one. */
@@ -176,7 +200,7 @@ final class Worker implements ShardWorker.Listener {
                 }
                 long incarnation = own.incarnation();
                 if (incarnation != served) {
-                    createShardSet();
+                    createShardSet(nodes, settings.getGroup());
                     served = incarnation;
                     LOG.info("Registered in Roster as {}, incarnation {}", id, incarnation);
                 }
@@ -202,16 +226,25 @@ final class Worker implements ShardWorker.Listener {
      * Creates the shard set that distributes all machines among the dashboards. If the shard set already exists, its
      * settings are not changed.
      */
-    private void createShardSet() throws IOException {
-        String set = "/v1/shard-sets/" + Nodes.encode(settings.getGroup());
+    static void createShardSet(Nodes nodes, String group) throws IOException {
+        String set = "/v1/shard-sets/" + Nodes.encode(group);
         JSONObject body = new JSONObject()
-            .fluentPut("workers", settings.getGroup())
+            .fluentPut("workers", group)
             .fluentPut("apps", Collections.singletonList("*"))
-            .fluentPut("metadata", Collections.singletonMap("app_type", null));
-        String text = JSON.toJSONString(body, SerializerFeature.WriteMapNullValue);
-        Nodes.Response response = nodes.send("PUT", set, TIMEOUT_MS, JSON_TYPE, text, "If-None-Match", "*");
+            .fluentPut("metadata", Collections.singletonMap("app_type", null))
+            .fluentPut("cost", "reported");
+        Nodes.Response response = putIfAbsent(nodes, set, body);
+        if (response.status == 400 || response.status == 409) {
+            // An older cluster does not know costs, and gives each dashboard the same number of machines.
+            response = putIfAbsent(nodes, set, body.fluentRemove("cost"));
+        }
         if (response.status >= 400 && response.status != 412) {
             throw new IOException("PUT " + set + ": " + response);
         }
+    }
+
+    private static Nodes.Response putIfAbsent(Nodes nodes, String path, JSONObject body) throws IOException {
+        String text = JSON.toJSONString(body, SerializerFeature.WriteMapNullValue);
+        return nodes.send("PUT", path, TIMEOUT_MS, JSON_TYPE, text, "If-None-Match", "*");
     }
 }
