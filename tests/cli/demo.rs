@@ -36,6 +36,7 @@ async fn the_demo_succeeds_and_leaves_nothing_behind() {
         "{out}"
     );
     assert!(out.contains("caches form a ring"), "{out}");
+    assert!(out.contains("crashes each worker until it is quarantined"), "{out}");
     assert!(out.contains("Everything that the demo created has been deleted."), "{out}");
 }
 

@@ -69,10 +69,15 @@ async fn owners_look_the_same_whether_a_node_or_the_client_computes_them() {
 async fn no_table_has_a_header_with_no_headers() {
     let found = json!({"epoch": 42, "results": [{"owners": ["f2"]}]});
     let plan = json!({"epoch": 5, "moves": [{"shard": "pay/a", "from": "f1", "to": "f2"}],
-        "moves_omitted": 0, "voluntary": 0, "fewest": 0, "loads": [{"worker": "f1", "before": 1, "after": 0}]});
+        "moves_omitted": 0, "voluntary": 0, "fewest": 0, "loads": [{"worker": "f1", "before": 1, "after": 0,
+        "cost_before": 2.5, "cost_after": 0}]});
     for (command, body, expected) in [
         (&["ring", "lookup", "fetchers", "disk-1"][..], found, "epoch 42\ndisk-1  f2\n"),
-        (&["shards", "plan", "polling", "--leave", "f1"], plan, "\n\nf1  1  0\n\npay/a  f1  f2\n"),
+        (
+            &["shards", "plan", "polling", "--leave", "f1"],
+            plan,
+            "\n\nf1  1  0  2.5  0\n\npay/a  f1  f2\n",
+        ),
     ] {
         let (_, out, error, _) = run(&[command, &["--no-headers"]].concat(), respond(body)).await;
         assert!(out.ends_with(expected), "{out:?} {error}");
@@ -204,15 +209,20 @@ async fn shards_are_listed_page_by_page() {
     let pages = || {
         let mut moving = shard("pay/b", Some("f1"), 4);
         moving["next"] = json!("f2");
-        vec![page(&[moving], Some("c1")), page(&[shard("pay/c", None, 0)], None)]
+        moving["cost"] = json!(2.5);
+        let mut quarantined = shard("pay/c", None, 0);
+        quarantined["state"] = json!("quarantined");
+        quarantined["cost"] = json!(1);
+        quarantined["detail"] = json!("3 workers crashed with it, last f2");
+        vec![page(&[moving], Some("c1")), page(&[quarantined], None)]
     };
     let list = ["shards", "list", "polling", "--worker", "f1", "--app", "pay", "--include-deleted"];
     let (code, out, error, received) = run(&list, pages()).await;
     assert_eq!(code, Some(0), "{error}");
     let lines = [
-        "SHARD  ADDRESS     HOLDER  TOKEN  NEXT  STATE",
-        "pay/b  10.0.0.1:1  f1          4  f2    moving",
-        "pay/c  10.0.0.1:1  -           0  -     unassigned",
+        "SHARD  ADDRESS     HOLDER  TOKEN  NEXT  STATE   COST  DETAIL",
+        "pay/b  10.0.0.1:1  f1          4  f2    moving   2.5  -",
+        "pay/c  10.0.0.1:1  -           0  -     quarantined     1  3 workers crashed with it, last f2",
         "",
     ];
     assert_eq!(out, lines.join("\n"));
@@ -328,12 +338,12 @@ async fn shard_sets_are_created_shown_and_deleted() {
 #[tokio::test]
 async fn workers_are_shown_with_their_load() {
     let worker = json!({"id": "f1", "ip": "10.0.0.1", "port": 1, "weight": 2, "zone": "", "state": "up",
-        "held": 5, "incoming": 1, "revoking": 0, "load": 6});
+        "held": 5, "incoming": 1, "revoking": 0, "load": 6, "total_cost": 7.5, "error": "shard 3: no space"});
     let list = json!({"workers": [worker], "next_cursor": null, "revision": 9});
     let (_, out, error, _) = run(&["shards", "workers", "polling"], respond(list)).await;
     let lines = [
-        "WORKER  ADDRESS     STATE  ZONE  WEIGHT  HELD  INCOMING  REVOKING  LOAD",
-        "f1      10.0.0.1:1  up                2     5         1         0     6",
+        "WORKER  ADDRESS     STATE  ZONE  WEIGHT  HELD  INCOMING  REVOKING  PLANNED  LOAD  ERROR",
+        "f1      10.0.0.1:1  up                2     5         1         0        6   7.5  shard 3: no space",
         "",
     ];
     assert_eq!(out, lines.join("\n"), "{error}");

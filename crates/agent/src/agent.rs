@@ -4,8 +4,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::stream::unfold;
 use parking_lot::Mutex;
-use roster_client::{Client, Code, DrainView, Error, Health, HealthStatus};
+use roster_client::{
+    Client, Code, DrainView, Error, Health, HealthStatus, Lease, ShardRunner, ShardWork,
+};
 use roster_registry::names::TokenName;
 use roster_wire::instance::id_on_host;
 use roster_world::wall_ms;
@@ -172,6 +175,27 @@ impl Agent {
         self.registrar.flush(id).await
     }
 
+    /// Works on the shards that `set` assigns to the service `id` of `app`. `work` is given the
+    /// service's lease, which is valid while the service is certainly registered.
+    pub fn work_on_shards(
+        &self,
+        set: &str,
+        app: &str,
+        id: &str,
+        work: impl FnOnce(Lease) -> Arc<dyn ShardWork>,
+    ) -> ShardRunner {
+        let mut progress = self.registrar.progress.clone();
+        progress.mark_changed();
+        let registrations = unfold((progress, id.to_owned()), async |(mut progress, id)| {
+            progress.changed().await.ok()?;
+            let registration = progress.borrow_and_update().registration_of(&id);
+            Some((registration, (progress, id)))
+        });
+        let lease = Lease::of_attached(registrations);
+        let instance = id_on_host(id, &self.settings.name);
+        ShardRunner::start(&self.client, set, app, &instance, lease.clone(), work(lease))
+    }
+
     /// Marks the service `id` of `app` as draining, which takes it out of service. Then waits until
     /// every subscriber (a client that watches the app) has seen the change. If another process has
     /// taken over the id, that process's instance is not drained, but the call still waits for the
@@ -225,7 +249,7 @@ impl Agent {
 /// Accessors for the agent's components. The agent's servers, such as the Consul and xDS servers,
 /// call these accessors when they are created.
 impl Agent {
-    pub(crate) fn client(&self) -> &Client {
+    pub fn client(&self) -> &Client {
         &self.client
     }
 

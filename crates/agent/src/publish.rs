@@ -106,6 +106,12 @@ pub(crate) struct Progress {
 }
 
 impl Progress {
+    /// Returns the incarnation of a service that this process has registered, and its lease.
+    pub fn registration_of(&self, id: &str) -> Option<(Incarnation, Lease)> {
+        let incarnation = self.incarnations.get(id).filter(|_| !self.replaced.contains(id))?;
+        Some((*incarnation, self.lease.clone()?))
+    }
+
     pub fn session_number(&self) -> Option<SessionId> {
         session_number(self.session.as_ref()?).parse().ok()
     }

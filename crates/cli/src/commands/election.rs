@@ -2,7 +2,7 @@
 
 use std::ffi::OsString;
 
-use roster_client::{Call, HeldLock, Revision, WatchRequest, path};
+use roster_client::{Call, HeldLock, Revision, WatchRequest, new_subscriber_id, path};
 use roster_registry::duration::Span;
 use roster_wire::list::ElectionList;
 use roster_wire::lock::{ElectionView, ResignBody};
@@ -172,7 +172,9 @@ impl Get {
     async fn run(self) -> Result<(), CommandError> {
         let Self { name, target, follow } = self;
         let elections = vec![name.clone()];
-        let request = WatchRequest { elections, ..WatchRequest::default() };
+        // As a subscriber, the watch leaves a frozen node within seconds.
+        let subscriber = Some(new_subscriber_id());
+        let request = WatchRequest { elections, subscriber, ..WatchRequest::default() };
         let call = Call::get(path(&["v1", "elections", &name])?);
         show_and_watch(&target, follow, request, call, &|response| {
             print_response(target.output, response, &name, || {

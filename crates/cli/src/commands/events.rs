@@ -29,12 +29,13 @@ pub struct Events {
     election: Vec<String>,
     /// Show only changes of this kind; can be repeated [default: all except token and audit]
     ///
-    /// The kinds are app, instance, document, ring, lock, election, shard, worker, alarm, token and
-    /// audit.
+    /// The kinds are app, instance, document, ring, lock, election, shard, worker, handover, alarm,
+    /// token and audit.
     ///
     /// Use shard to see when shards were created or deleted. Use worker to see when shards were
-    /// assigned or revoked. Use alarm to see when the cluster started or stopped slowing down
-    /// evictions. Use audit to see operator actions that no other kind covers.
+    /// assigned or revoked, and handover to see when workers prepared for them. Use alarm to see
+    /// when the cluster started or stopped slowing down evictions. Use audit to see operator actions
+    /// that no other kind covers.
     ///
     /// The kinds token and audit are each stored in a separate history, so they cannot be combined
     /// with any other kind.
@@ -44,8 +45,8 @@ pub struct Events {
     ///
     /// Reasons include expired (the heartbeats stopped), deregistered (the instance removed
     /// itself), operator (an operator made the change), revoked (its token was revoked), replaced
-    /// (another process took over the id), released (a lock or shard was given up) and worker-left
-    /// (a shard's worker is gone).
+    /// (another process took over the id), released (a lock or shard was given up), worker-left (a
+    /// shard's worker is gone) and failed (a worker could not run a shard).
     ///
     /// When an alarm ends, the reason is either recovered (heartbeats resumed) or evicted (the
     /// expired instances were removed).

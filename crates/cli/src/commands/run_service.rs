@@ -1,4 +1,7 @@
-//! `roster run`: runs an agent for a single service, and optionally starts the service's process.
+//! `roster run`: runs an agent for a single service, and optionally starts the service's process,
+//! or one process for each of its shards.
+
+mod shards;
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -18,6 +21,7 @@ use crate::supervise::executable::check_command;
 use crate::supervise::family::reaping;
 use crate::supervise::process::{Process, SignalTarget, exit_with};
 use crate::supervise::shutdown::{DEBOUNCE, ReceivedSignal, STOPS, Signals};
+use shards::ShardOptions;
 
 #[derive(Debug, clap::Args)]
 pub struct RunService {
@@ -44,8 +48,8 @@ pub struct RunService {
     #[arg(long = "tag", value_name = "TAG")]
     tags: Vec<String>,
     /// On shutdown, wait up to this long for all clients that watch the app to see that the service
-    /// is draining (being taken out of service). SIGTERM is sent to the command only after this
-    /// wait. Use 0s to disable the wait. Docker allows a container 10 s to stop, so the default of
+    /// is draining (being taken out of service), and for its shards to be handed over. SIGTERM is
+    /// sent to the command only after this wait. Use 0s to disable the wait. Docker allows a container 10 s to stop, so the default of
     /// 7s leaves the command 3 s to exit
     #[arg(long, default_value = "7s", value_name = "DURATION")]
     drain_wait: Span,
@@ -54,7 +58,8 @@ pub struct RunService {
     #[arg(long, default_value = "0s", value_name = "DURATION")]
     drain_for: Span,
     /// How long to wait for leftover child processes, such as a server launched by a start script,
-    /// to stop after the command exits. After that they are killed
+    /// to stop after the command exits, and for the command of a shard to stop. After that they
+    /// are killed
     #[arg(long, default_value = "30s", value_name = "DURATION")]
     stop_timeout: Span,
     /// Also forward signals to all processes that the command has started
@@ -65,6 +70,8 @@ pub struct RunService {
     /// Command to run, with its arguments. Omit it if the service is already running
     #[arg(last = true, value_name = "COMMAND")]
     command: Vec<OsString>,
+    #[command(flatten)]
+    shards: ShardOptions,
     #[command(flatten)]
     checks: CheckOptions,
 }
@@ -182,10 +189,16 @@ impl RunService {
         };
         service.validate().map_err(CommandError::usage)?;
         check_command(&self.command)?;
-        let mut signals =
-            if self.command.is_empty() { Signals::to_pass_on() } else { Signals::all() }?;
+        let mut signals = if self.command.is_empty() || self.shards.shard_set.is_some() {
+            Signals::to_pass_on()
+        } else {
+            Signals::all()
+        }?;
         let agent = self.host.start(format!("run {id}"), None, Vec::new(), Vec::new())?;
-        let ended = self.supervise(&agent, service, &mut signals).await;
+        let ended = match &self.shards.shard_set {
+            Some(set) => self.supervise_shards(set, &agent, service, &mut signals).await,
+            None => self.supervise(&agent, service, &mut signals).await,
+        };
         agent.stop().await;
         ended
     }
@@ -208,9 +221,7 @@ impl RunService {
             if let Some(rejection) = agent.flush(id).await {
                 return Err(rejection.into());
             }
-            while ![Signal::TERM, Signal::INT, Signal::QUIT, Signal::HUP]
-                .contains(&reaping(signals.next()).await)
-            {}
+            wait_for_stop(signals).await;
             tokio::select! {
                 () = self.drain(agent, id) => {}
                 _ = signals.next() => {}
@@ -289,6 +300,10 @@ impl RunService {
         } else {
             match agent.drain(&self.app, id, self.drain_wait.0).await {
                 Ok(drain) if drain.complete => {}
+                Ok(drain) if !drain.workers.is_empty() => tracing::warn!(
+                    waiting_for = drain.describe(),
+                    "stopping, although the drain is not complete"
+                ),
                 Ok(drain) => tracing::warn!(
                     lagging = drain.describe(),
                     "stopping the command, although some clients that watch the app have not yet \
@@ -301,6 +316,12 @@ impl RunService {
         }
         sleep(self.drain_for.0).await;
     }
+}
+
+/// Waits for a signal that ends a `roster run` which has no single command to pass it on to.
+async fn wait_for_stop(signals: &mut Signals) {
+    let stops = [Signal::TERM, Signal::INT, Signal::QUIT, Signal::HUP];
+    while !stops.contains(&reaping(signals.next()).await) {}
 }
 
 async fn warn_if_stopped_early(process: &mut Process) {

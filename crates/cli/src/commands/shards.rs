@@ -1,19 +1,23 @@
 //! `roster shards`: shard sets and the assignment of shards to workers.
 
-use std::collections::{BTreeMap, BTreeSet};
+mod create;
 
-use roster_client::{ApiResponse, Call, Client, Code, Error, Revision, path};
-use roster_registry::duration::Span;
-use roster_registry::limits::STATIC_SHARDS_MAX;
+use std::collections::BTreeMap;
+
+use clap::builder::{PossibleValuesParser, TypedValueParser};
+use roster_client::{Call, Client, Error, Revision, path};
 use roster_registry::names::{AppName, InstanceId, ShardId};
-use roster_wire::assignment::{ReleaseBody, ReleaseView, Releasing, SetShardView, WorkerLine};
+use roster_wire::assignment::{
+    MoveBody, ReleaseBody, ReleaseView, Releasing, RetryBody, RetryView, SetShardView, ShardState,
+    WorkerLine,
+};
 use roster_wire::list::{SetShardList, ShardSetList, WorkerList};
 use roster_wire::query::ListAssignmentsParams;
 use roster_wire::ring::Joiner;
 use roster_wire::scalar::Integer;
 use roster_wire::shard_set::{
-    ALL, JoiningWorker, MoveView, PlanBody, PlanView, ScalingBody, ScalingView, ShardSetBody,
-    ShardSetChanged, ShardSetView, Shards as StaticShards,
+    CostSource, HandoverMode, JoiningWorker, MoveView, PlanBody, PlanView, ScalingView,
+    ShardSetChanged, ShardSetView,
 };
 use serde::de::DeserializeOwned;
 use serde_json::json;
@@ -22,12 +26,13 @@ use crate::commands::lists::{
     List as AllSets, Paging, Source, WatchOption, changes_of, each_page, show_and_watch,
 };
 use crate::commands::ring::joiner;
-use crate::commands::target::{Target, read_optional};
+use crate::commands::target::Target;
 use crate::show::escape::escaped;
 use crate::show::output::{
-    CommandError, Output, confirm, counted, counted_names, note, print_json, print_response,
+    CommandError, Output, confirm, counted, note, print_json, print_response,
 };
 use crate::show::table::{Table, address, or_dash};
+use create::Create;
 
 #[derive(Debug, clap::Args)]
 pub struct Shards {
@@ -38,9 +43,12 @@ pub struct Shards {
 #[derive(Debug, clap::Subcommand)]
 enum ShardsCommand {
     /// List the shards in a shard set, and the worker to which each shard is assigned
-    #[command(after_help = "Example: roster shards list polling --worker f1")]
+    ///
+    /// DETAIL says why a shard is not running or what its move waits for, or else why it last moved.
+    #[command(after_help = "Example: roster shards list polling --worker f1\n\
+                      roster shards list polling --heaviest --limit 10")]
     List(List),
-    /// List a shard set's workers, and how many shards each worker holds
+    /// List a shard set's workers with their shards, their load and their failures
     #[command(after_help = "Example: roster shards workers polling")]
     Workers(Workers),
     /// Show all shard sets and how many of their shards are assigned
@@ -49,6 +57,21 @@ enum ShardsCommand {
     /// Show which shards would move if workers joined or left, without changing anything
     #[command(after_help = "Example: roster shards plan polling --leave f1")]
     Plan(Plan),
+    /// Move shards to a worker, and keep them there
+    ///
+    /// The shards are handed over as in any other move. They stay pinned to the worker for as long
+    /// as it is up, or until `roster shards unpin`; other shards may move to even out the load.
+    #[command(after_help = "Example: roster shards move orders 7 12 --to c3")]
+    Move(Move),
+    /// Let shards that were moved by hand move again
+    #[command(after_help = "Example: roster shards unpin orders 7 12")]
+    Unpin(Pinned),
+    /// Try quarantined or failed shards again now
+    ///
+    /// Without shard names, this covers all of them, and also the workers that get no shards
+    /// because they have failed. A shard that still crashes its worker is quarantined again.
+    #[command(after_help = "Example: roster shards retry orders")]
+    Retry(Retry),
     /// Force shards to be reassigned, even if their worker is still processing them
     ///
     /// Use this for a worker that hangs. First run `roster instance drain` on the worker; otherwise
@@ -78,7 +101,7 @@ enum ShardsCommand {
         after_help = "Example: roster shards create polling --workers fetchers --apps pay,cart\n\
                       roster shards create orders --workers consumers --shards 64"
     )]
-    Create(Create),
+    Create(Box<Create>),
     /// Delete a shard set without deregistering its workers or any other instances
     ///
     /// If workers hold shards, the command asks first.
@@ -87,7 +110,7 @@ enum ShardsCommand {
     /// Show how many workers are recommended for a shard set, and why
     ///
     /// This is only advice, for example for an autoscaler. The set must have been created with
-    /// --shards-per-worker and --max.
+    /// --max, and --shards-per-worker or --load-per-worker.
     #[command(after_help = "Example: roster shards scaling polling")]
     Scaling(WatchableSet),
 }
@@ -141,6 +164,12 @@ struct List {
     /// is deleted when that instance is removed
     #[arg(long)]
     include_deleted: bool,
+    /// Show only shards in this state
+    #[arg(long, value_name = "STATE", value_parser = one_of(&ShardState::ALL, ShardState::as_str))]
+    state: Option<ShardState>,
+    /// Sort by cost, heaviest first, and show at most 10,000 shards
+    #[arg(long)]
+    heaviest: bool,
     #[command(flatten)]
     paging: Paging,
     #[command(flatten)]
@@ -178,62 +207,40 @@ struct Release {
 }
 
 #[derive(Debug, clap::Args)]
-struct Create {
-    /// Name of the shard set (a group of work items, called shards, that are divided among workers)
-    set: String,
-    /// App whose instances are the workers
-    #[arg(long, value_name = "APP")]
-    workers: AppName,
-    /// Create one shard (a unit of work) for each instance of these apps. Use '*' for all apps
-    /// except the one named by --workers
-    #[arg(long, required_unless_present = "shards", value_delimiter = ',', value_name = "APP,…")]
-    apps: Vec<String>,
-    /// Create a fixed set of shards instead of one shard per instance. Specify either a list of
-    /// shard names or a count (the shards are then named 0, 1 and so on)
-    #[arg(long, conflicts_with_all = ["apps", "metadata"], value_delimiter = ',', value_name = "COUNT|NAME,…")]
-    shards: Vec<String>,
-    /// Create shards only for instances that have this metadata key. With KEY=VALUE, the value must
-    /// match too. Can be repeated
-    #[arg(long, value_name = "KEY[=VALUE]", value_parser = parse_metadata_filter)]
-    metadata: Vec<(String, Option<String>)>,
-    /// Number of workers per shard. One worker holds the shard, and the others are next in line to
-    /// take it over [default: 1]
-    #[arg(long, value_name = "COUNT")]
-    copies: Option<u16>,
-    /// Target number of shards per worker, from which `roster shards scaling` computes the
-    /// recommended number of workers. It does not limit how many shards a worker gets. Requires
-    /// --max
-    #[arg(long, value_name = "COUNT", requires = "max")]
-    shards_per_worker: Option<u32>,
-    /// Minimum number of workers to recommend. Requires --shards-per-worker [default: 1]
-    #[arg(long, value_name = "COUNT", requires = "shards_per_worker")]
-    min: Option<u32>,
-    /// Maximum number of workers to recommend. Requires --shards-per-worker
-    #[arg(long, value_name = "COUNT", requires = "shards_per_worker")]
-    max: Option<u32>,
-    /// How long the load must stay low before fewer workers are recommended. Requires
-    /// --shards-per-worker [default: 5m]
-    #[arg(long, value_name = "DURATION", requires = "shards_per_worker")]
-    cooldown: Option<Span>,
-    /// If the set exists, reset the options that are not given to their defaults
-    #[arg(long)]
-    replace: bool,
-    /// Do not ask for confirmation
-    #[arg(short, long)]
-    yes: bool,
+struct Pinned {
     #[command(flatten)]
-    target: Target,
+    of: Set,
+    /// Names of the shards, as printed by `roster shards list`
+    #[arg(required = true, value_name = "SHARD")]
+    shards: Vec<ShardId>,
 }
 
-fn parse_metadata_filter(text: &str) -> Result<(String, Option<String>), String> {
-    let (key, value) = match text.split_once('=') {
-        Some((key, value)) => (key, Some(value.to_owned())),
-        None => (text, None),
-    };
-    match key {
-        "" => Err("must be KEY or KEY=VALUE".into()),
-        _ => Ok((key.to_owned(), value)),
-    }
+#[derive(Debug, clap::Args)]
+struct Move {
+    #[command(flatten)]
+    shards: Pinned,
+    /// Id of the worker that gets the shards
+    #[arg(long, value_name = "ID")]
+    to: InstanceId,
+}
+
+#[derive(Debug, clap::Args)]
+struct Retry {
+    #[command(flatten)]
+    of: Set,
+    /// Names of the shards, as printed by `roster shards list` [default: all]
+    #[arg(value_name = "SHARD")]
+    shards: Vec<ShardId>,
+}
+
+/// Returns a parser that accepts the names of the given values.
+fn one_of<T: Copy + Send + Sync>(
+    values: &'static [T],
+    name: fn(T) -> &'static str,
+) -> impl TypedValueParser<Value = T> {
+    PossibleValuesParser::new(values.iter().copied().map(name)).try_map(move |given| {
+        values.iter().copied().find(|value| name(*value) == given).ok_or("is not a possible value")
+    })
 }
 
 impl Shards {
@@ -243,6 +250,9 @@ impl Shards {
             ShardsCommand::Workers(workers) => workers.run().await,
             ShardsCommand::Sets(all) => show_sets(all).await,
             ShardsCommand::Plan(plan) => plan.run().await,
+            ShardsCommand::Move(Move { shards, to }) => shards.pin(Some(to)).await,
+            ShardsCommand::Unpin(shards) => shards.pin(None).await,
+            ShardsCommand::Retry(retry) => retry.run().await,
             ShardsCommand::Release(release) => release.run().await,
             ShardsCommand::Get(args) => args.get().await,
             ShardsCommand::Create(create) => create.run().await,
@@ -262,13 +272,18 @@ impl List {
             worker: self.worker,
             app: self.app,
             deleted: self.include_deleted,
+            state: self.state,
+            heaviest: self.heaviest,
             ..ListAssignmentsParams::default()
         })?;
         let request = changes_of(&["worker", "shard"]);
         let source = Source {
             target: &self.target,
             call,
-            columns: &["SHARD", "ADDRESS", "HOLDER", ">TOKEN", "NEXT", "STATE"],
+            columns: &[
+                "SHARD", "ADDRESS", "HOLDER", ">TOKEN", "NEXT", "STATE", ">COST", "+MOVED",
+                "DETAIL",
+            ],
             row: shard_row,
             name: shard_name,
         };
@@ -284,6 +299,9 @@ fn shard_row(table: &mut Table, shard: &SetShardView) {
         &shard.fencing_token,
         &or_dash(shard.next.as_ref()),
         &shard_state(shard),
+        &shard.cost,
+        &or_dash(shard.last_move.as_ref().map(|last| last.time)),
+        &or_dash(shard_detail(shard)),
     ]);
 }
 
@@ -292,12 +310,27 @@ fn shard_name(shard: &SetShardView) -> String {
 }
 
 fn shard_state(shard: &SetShardView) -> &'static str {
-    match (shard.deleted, shard.holder.is_some(), shard.next.is_some()) {
-        (true, _, _) => "deleted, held",
-        (_, false, _) => "unassigned",
-        (_, true, true) => "moving",
-        (_, true, false) => "held",
+    match shard.state {
+        // Nodes of version 0.1 send no state, which reads as `held`.
+        ShardState::Held if shard.holder.is_none() => "unassigned",
+        ShardState::Held if shard.next.is_some() => "moving",
+        ShardState::Held | ShardState::Deleted if shard.deleted => "deleted, held",
+        ShardState::Held if shard.pinned => "pinned",
+        state => state.as_str(),
     }
+}
+
+/// Says why a shard is not running, or else why it last moved.
+fn shard_detail(shard: &SetShardView) -> Option<String> {
+    let last_move = shard
+        .last_move
+        .as_ref()
+        .and_then(|last| Some(format!("moved from {} ({})", last.from.as_ref()?, last.reason)));
+    let detail = shard.detail.clone().or(last_move)?;
+    Some(match shard.retry_at {
+        Some(time) => format!("{detail}; waits until {time}"),
+        None => detail,
+    })
 }
 
 impl Workers {
@@ -312,7 +345,9 @@ impl Workers {
             ">HELD",
             ">INCOMING",
             ">REVOKING",
+            ">PLANNED",
             ">LOAD",
+            "ERROR",
         ];
         let source = Source {
             target: &self.target,
@@ -326,8 +361,19 @@ impl Workers {
 }
 
 fn worker_row(table: &mut Table, worker: &WorkerLine) {
-    let WorkerLine { id, ip, port, state, zone, weight, held, incoming, revoking, load } = worker;
-    table.row(&[id, &address(ip, *port), state, zone, weight, held, incoming, revoking, load]);
+    table.row(&[
+        &worker.id,
+        &address(&worker.ip, worker.port),
+        &worker.state,
+        &worker.zone,
+        &worker.weight,
+        &worker.held,
+        &worker.incoming,
+        &worker.revoking,
+        &worker.load,
+        &worker.total_cost,
+        &or_dash(worker.error.as_ref()),
+    ]);
 }
 
 async fn show_sets(AllSets { paging, target }: AllSets) -> Result<(), CommandError> {
@@ -462,7 +508,50 @@ fn set_text(target: &Target, set: &ShardSetView) -> String {
         &set.counts.available_workers,
         &set.imbalance,
     ]);
-    format!("{}\n\n{}", table.text(), counted.text())
+    let sections = [table.text(), counted.text(), remarks(set).join("\n")];
+    sections.join("\n\n").trim_end().to_owned()
+}
+
+/// Returns a line for a set's load, for its optional settings, and for each kind of trouble.
+fn remarks(set: &ShardSetView) -> Vec<String> {
+    let name = escaped(&set.set);
+    let mut lines = Vec::new();
+    if let Some(ratio) = set.peak_to_mean.filter(|_| set.cost != CostSource::Equal) {
+        lines.push(format!(
+            "load: {}; the busiest worker has {ratio:.2} times its share",
+            set.total_cost
+        ));
+    }
+    let settings = [
+        (set.cost != CostSource::Equal).then(|| format!("--cost {}", set.cost.as_str())),
+        set.max_per_worker.map(|limit| format!("--max-per-worker {limit}")),
+        set.zone_affinity.then(|| "--zone-affinity".to_owned()),
+        (set.handover != HandoverMode::StopFirst)
+            .then(|| format!("--handover {}", set.handover.as_str())),
+        set.prepare_timeout.map(|timeout| format!("--prepare-timeout {timeout}")),
+        set.release_timeout.map(|timeout| format!("--release-timeout {timeout}")),
+        set.rebalance_delay.map(|delay| format!("--rebalance-delay {delay}")),
+    ];
+    let settings = Vec::from_iter(settings.into_iter().flatten());
+    if !settings.is_empty() {
+        lines.push(format!("settings: {}", settings.join(" ")));
+    }
+    let states = [
+        (set.counts.quarantined, ShardState::Quarantined),
+        (set.counts.failed, ShardState::Failed),
+        (set.counts.overdue, ShardState::Overdue),
+        (set.counts.reserved, ShardState::Reserved),
+    ];
+    for (count, state) in states.into_iter().filter(|(count, _)| *count > 0) {
+        let state = state.as_str();
+        let shards = counted(count, "shard");
+        lines.push(format!("{state}: {shards}; see `roster shards list {name} --state {state}`"));
+    }
+    if set.counts.failing_workers > 0 {
+        let workers = counted(set.counts.failing_workers, "worker");
+        lines.push(format!("failing: {workers}; see `roster shards workers {name}`"));
+    }
+    lines
 }
 
 fn scaling_text(scaling: &ScalingView) -> String {
@@ -491,16 +580,20 @@ impl Plan {
 fn plan_text(target: &Target, plan: &PlanView) -> String {
     let PlanView { epoch, moves, moves_omitted, voluntary, fewest, loads } = plan;
     let mut text = format!(
-        "epoch {epoch}: {} of the shards would move, {voluntary} of them only to balance the load \
-         (any equally balanced plan needs at least {fewest} such moves)\n\n",
+        "epoch {epoch}: {} of the shards would move, {voluntary} of them only to balance the load",
         moves.len().saturating_add(*moves_omitted),
     );
-    if moves.iter().any(|one| one.to.is_none()) {
-        text += "these shards would be unassigned, because no other worker is in service\n\n";
+    // The minimum is only known if the plan counts shards.
+    if *fewest > 0 || *voluntary == 0 {
+        text += &format!(" (any equally balanced plan needs at least {fewest} such moves)");
     }
-    let mut table = target.table(&["WORKER", ">SHARDS", ">NEW SHARDS"]);
+    text += "\n\n";
+    if moves.iter().any(|one| one.to.is_none()) {
+        text += "these shards would be unassigned, because no other worker can take them\n\n";
+    }
+    let mut table = target.table(&["WORKER", ">SHARDS", ">NEW SHARDS", ">LOAD", ">NEW LOAD"]);
     for load in loads {
-        table.row(&[&load.worker, &load.before, &load.after]);
+        table.row(&[&load.worker, &load.before, &load.after, &load.cost_before, &load.cost_after]);
     }
     text += &table.text();
     if !moves.is_empty() {
@@ -514,6 +607,36 @@ fn plan_text(target: &Target, plan: &PlanView) -> String {
         text += &format!("\n{moves_omitted} more moves are not listed");
     }
     text
+}
+
+impl Pinned {
+    /// Moves the shards to a worker, or unpins them.
+    async fn pin(self, to: Option<InstanceId>) -> Result<(), CommandError> {
+        let Set { set, target } = &self.of;
+        let body = MoveBody { shards: self.shards.into_iter().collect(), to };
+        let shards = counted(body.shards.len(), "shard");
+        let text = |ShardSetChanged { revision, .. }| match &body.to {
+            Some(to) => {
+                format!("moving {shards} to {} from revision {revision} on", escaped(to.as_str()))
+            }
+            None => format!("unpinned {shards} at revision {revision}"),
+        };
+        let call = Call::post(set_path(set, &["move"])?).json(&body)?.idempotent();
+        target.send(call, set, text).await
+    }
+}
+
+impl Retry {
+    async fn run(self) -> Result<(), CommandError> {
+        let Set { set, target } = &self.of;
+        let shards = (!self.shards.is_empty()).then(|| self.shards.into_iter().collect());
+        let text = |RetryView { retried, .. }| match retried {
+            0 => "no shard was quarantined or waiting after a failure".to_owned(),
+            _ => format!("trying {} again", counted(retried as usize, "shard")),
+        };
+        let call = Call::post(set_path(set, &["retry"])?).json(&RetryBody { shards })?;
+        target.send(call, set, text).await
+    }
 }
 
 impl Release {
@@ -577,7 +700,7 @@ impl Release {
 }
 
 fn releasing(shard: &ShardId, Revision(fencing_token): Revision) -> Releasing {
-    Releasing { shard: shard.clone(), fencing_token: Integer(fencing_token) }
+    Releasing { shard: shard.clone(), fencing_token: Integer(fencing_token), error: None }
 }
 
 fn released_text(target: &Target, released: &ReleaseView, requested: &[Releasing]) -> String {
@@ -590,123 +713,4 @@ fn released_text(target: &Target, released: &ReleaseView, requested: &[Releasing
         table.row(&[&result.shard, &fencing_token.0, &result_text]);
     }
     table.text()
-}
-
-impl Create {
-    async fn run(self) -> Result<(), CommandError> {
-        let response = self.put(&self.target.client()?).await?;
-        print_response(self.target.output, &response, &self.set, || {
-            let ShardSetChanged { revision, .. } = response.json()?;
-            let was = if response.status == 201 { "created" } else { "updated" };
-            Ok(format!("shard set {} was {was} at revision {revision}", escaped(&self.set)))
-        })
-    }
-
-    /// Creates or changes the set. The API resets omitted fields, so a change reads the set first,
-    /// and is repeated if another client has changed the set in between.
-    async fn put(&self, client: &Client) -> Result<ApiResponse, CommandError> {
-        let path = set_path(&self.set, &[])?;
-        loop {
-            let mut body = self.body();
-            let mut call = Call::put(path.clone());
-            match read_optional::<ShardSetView>(client, Call::get(path.clone())).await? {
-                None => call = call.if_absent(),
-                Some(current) => {
-                    if !self.replace {
-                        keep_omitted(&mut body, &current);
-                    }
-                    if let Some(loss) = loss(&body, &current) {
-                        let name = escaped(&self.set);
-                        confirm(self.yes, &format!("change shard set {name}, and {loss}"))?;
-                    }
-                    call = call.if_unchanged_since(current.revision);
-                }
-            }
-            match client.send(call.json(&body)?.idempotent()).await {
-                Err(e) if e.is(Code::ShardSetExists) || e.is(Code::PreconditionFailed) => {}
-                result => return Ok(result?),
-            }
-        }
-    }
-
-    fn body(&self) -> ShardSetBody {
-        let metadata = self.metadata.iter();
-        let metadata = metadata.map(|(key, value)| (key.into(), value.as_ref().map(Into::into)));
-        let scaling = self.shards_per_worker.map(|shards_per_worker| ScalingBody {
-            shards_per_worker: Some(Integer(shards_per_worker)),
-            min: self.min.map(Integer),
-            max: self.max.map(Integer),
-            cooldown: self.cooldown.map(|Span(cooldown)| cooldown.into()),
-        });
-        ShardSetBody {
-            workers: self.workers.clone(),
-            apps: (!self.apps.is_empty()).then(|| self.apps.iter().map(Into::into).collect()),
-            shards: match &self.shards[..] {
-                [] => None,
-                [count] if let Ok(count) = count.parse() => {
-                    Some(StaticShards::Count(Integer(count)))
-                }
-                names => Some(StaticShards::Names(names.iter().map(Into::into).collect())),
-            },
-            copies: self.copies.map(|copies| Integer(copies.into())),
-            scaling,
-            metadata: (!self.metadata.is_empty()).then(|| metadata.collect()),
-        }
-    }
-}
-
-/// Fills the fields that `body` omits with the set's `current` values.
-fn keep_omitted(body: &mut ShardSetBody, current: &ShardSetView) {
-    body.copies = body.copies.or(Some(Integer(current.copies.into())));
-    if body.apps.is_some() && body.metadata.is_none() {
-        body.metadata = Some(current.metadata.clone());
-    }
-    if let Some(current) = &current.scaling {
-        let given = body.scaling.as_ref();
-        let shards_per_worker = given.and_then(|it| it.shards_per_worker);
-        body.scaling = Some(ScalingBody {
-            shards_per_worker: shards_per_worker.or(Some(Integer(current.shards_per_worker))),
-            min: given.and_then(|it| it.min).or(Some(Integer(current.min))),
-            max: given.and_then(|it| it.max).or(Some(Integer(current.max))),
-            cooldown: given.and_then(|it| it.cooldown).or(Some(current.cooldown)),
-        });
-    }
-}
-
-/// Describes the shards that would be deleted or taken from their workers if `body` replaced the
-/// set's `current` configuration. Returns `None` if there are none.
-fn loss(body: &ShardSetBody, current: &ShardSetView) -> Option<String> {
-    if current.counts.shards == 0 {
-        return None;
-    }
-    let mut losses = Vec::new();
-    let kept = BTreeSet::from_iter(static_shards(body.shards.as_ref()));
-    let mut deleted = static_shards(current.shards.as_ref());
-    deleted.retain(|shard| !kept.contains(shard));
-    losses.extend(counted_names(deleted.len(), "shard", &deleted).map(|it| format!("delete {it}")));
-    let apps = body.apps.as_deref().unwrap_or_default();
-    let mut dropped = current.apps.clone();
-    dropped.retain(|app| !apps.iter().any(|kept| kept == app || kept == ALL));
-    let dropped = counted_names(dropped.len(), "app", &dropped);
-    losses.extend(dropped.map(|apps| format!("delete the shards of {apps}")));
-    let mut filter = body.metadata.iter().flatten();
-    if filter.any(|(key, value)| current.metadata.get(key) != Some(value)) {
-        losses.push("delete the shards that do not match the new --metadata".into());
-    }
-    if body.workers.as_str() != current.workers && current.counts.assigned > 0 {
-        let shards = counted(current.counts.assigned, "shard");
-        losses.push(format!("take {shards} from the workers of {}", escaped(&current.workers)));
-    }
-    (!losses.is_empty()).then(|| losses.join(", and "))
-}
-
-fn static_shards(shards: Option<&StaticShards>) -> Vec<String> {
-    match shards {
-        None => Vec::new(),
-        // The nodes reject a larger count, so its names need not be listed.
-        Some(StaticShards::Count(Integer(count))) => {
-            (0..STATIC_SHARDS_MAX.min(*count)).map(|number| number.to_string()).collect()
-        }
-        Some(StaticShards::Names(names)) => names.iter().map(ToString::to_string).collect(),
-    }
 }

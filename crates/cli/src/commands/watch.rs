@@ -21,10 +21,10 @@ pub struct Watch {
     /// Show only changes to this election; can be repeated
     #[arg(long, value_name = "NAME")]
     election: Vec<String>,
-    /// Show only changes of this kind: app, instance, document, ring, lock, election, shard, worker
-    /// or alarm; can be repeated. Use 'shard' to see shards being created or deleted, and 'worker'
-    /// to see them being assigned or revoked. Use 'alarm' to see when the cluster's protection
-    /// against mass evictions starts or stops
+    /// Show only changes of this kind: app, instance, document, ring, lock, election, shard, worker,
+    /// handover or alarm; can be repeated. Use 'shard' to see shards being created or deleted, and
+    /// 'worker' to see them being assigned or revoked. Use 'alarm' to see when the cluster's
+    /// protection against mass evictions starts or stops
     #[arg(long, value_name = "KIND")]
     kind: Vec<String>,
     /// Show only instances that match this label selector, such as 'zone=a,version in

@@ -14,6 +14,7 @@ use roster_wire::scalar::Integer;
 use tokio::time::sleep;
 
 use crate::demo::fleet::{Fleet, Service, TTL};
+use crate::demo::jobs::Jobs;
 use crate::show::escape::escaped;
 use crate::show::output::{CommandError, print};
 
@@ -94,8 +95,13 @@ impl<'a> Churn<'a> {
     pub async fn run(mut self) -> Result<(), CommandError> {
         let ring = self.begin_ring().await;
         self.print_change(ring)?;
+        let mut jobs = Jobs::new(self.fleet.client(0).clone(), self.fleet.jobs());
+        self.print_change(jobs.start().await)?;
         loop {
             sleep(self.pause).await;
+            if let Some(crash) = jobs.work().await.transpose() {
+                self.print_change(crash)?;
+            }
             let happened = self.make_change().await;
             self.print_change(happened)?;
             self.happened += 1;

@@ -175,8 +175,17 @@ impl Fleet {
         format!("{}-caches", self.name)
     }
 
+    /// Returns the name of the set with the hot and the poison shard, and of its workers' app.
+    pub fn jobs(&self) -> String {
+        format!("{}-jobs", self.name)
+    }
+
+    fn sets(&self) -> [String; 2] {
+        [self.name.clone(), self.jobs()]
+    }
+
     fn apps(&self) -> Vec<String> {
-        [self.services(), vec![self.workers_app(), self.caches_app()]].concat()
+        [self.services(), vec![self.workers_app(), self.caches_app(), self.jobs()]].concat()
     }
 
     /// Creates the demo's apps. They are created explicitly, not as a side effect of registering
@@ -226,17 +235,17 @@ impl Fleet {
         let per_worker = self.services_wanted.div_ceil(self.workers_wanted);
         let scaling = ScalingBody {
             shards_per_worker: Some(Integer(u32::try_from(per_worker).unwrap_or(u32::MAX))),
+            load_per_worker: None,
             min: None,
             max: Some(Integer(1_000)),
             cooldown: Some(Millis(1_000)),
         };
+        let workers =
+            AppName::new(self.workers_app()).map_err(|e| Error::Invalid(e.to_string()))?;
         let set = ShardSetBody {
-            workers: AppName::new(self.workers_app()).map_err(|e| Error::Invalid(e.to_string()))?,
             apps: Some(self.services().iter().map(Into::into).collect()),
-            shards: None,
-            copies: None,
             scaling: Some(scaling),
-            metadata: None,
+            ..ShardSetBody::new(workers)
         };
         let call = Call::put(path(&["v1", "shard-sets", self.set()])?).json(&set)?;
         self.client(0).send(call).await?;
@@ -353,8 +362,10 @@ impl Fleet {
         self.services.clear();
         self.caches.clear();
         let mut left = Vec::new();
-        let set = path(&["v1", "shard-sets", self.set()]).map(Call::delete);
-        self.delete(set, &format!("shard set {}", self.set()), &mut left).await;
+        for set in &self.sets() {
+            let call = path(&["v1", "shard-sets", set]).map(Call::delete);
+            self.delete(call, &format!("shard set {set}"), &mut left).await;
+        }
         for app in &self.apps() {
             let call = path(&["v1", "apps", app]).map(Call::delete);
             let call = call.and_then(|call| call.params(&DeleteAppParams { cascade: true }));
@@ -366,7 +377,8 @@ impl Fleet {
     /// Returns shell commands with which the user can delete the demo's objects by hand, as
     /// [`Fleet::clean_up`] would.
     pub fn cleanup_commands(&self) -> String {
-        let mut commands = vec![format!("roster shards delete {} --yes", self.set())];
+        let mut commands =
+            Vec::from(self.sets().map(|set| format!("roster shards delete {set} --yes")));
         let apps = self.apps();
         commands.extend(apps.iter().map(|app| format!("roster app delete {app} --cascade --yes")));
         commands.join("; ")
@@ -384,11 +396,11 @@ impl Fleet {
 
 /// Returns a made-up IP address for instance `number`. `network` is the first two octets. Addresses
 /// repeat after 62,500 instances.
-fn address_of(network: &str, number: usize) -> String {
+pub(super) fn address_of(network: &str, number: usize) -> String {
     format!("{network}.{}.{}", number / 250 % 250, number % 250 + 1)
 }
 
-fn registration(ip: &str, number: usize) -> Registration {
+pub(super) fn registration(ip: &str, number: usize) -> Registration {
     Registration {
         ip: ip.into(),
         port: 8719,

@@ -3,13 +3,14 @@
 //! dashboard.
 //!
 //! [`Scenario`] runs the scripted part, and [`Churn`] generates the random changes after it.
-//! [`Fleet`] owns all registered instances, and `AssignmentDiff` counts the moved shards. The demo
-//! uses the public client library against a real cluster. Everything that it creates has a unique
-//! name and is deleted at the end.
+//! [`Fleet`] owns all registered instances, and `AssignmentDiff` counts the moved shards. `Jobs`
+//! adds a set with a hot shard and a poison shard. The demo uses the public client library against
+//! a real cluster. Everything that it creates has a unique name and is deleted at the end.
 
 mod assignment_diff;
 mod churn;
 mod fleet;
+mod jobs;
 mod scenario;
 
 use std::time::{Duration, Instant};

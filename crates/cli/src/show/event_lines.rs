@@ -59,7 +59,7 @@ fn details(event: &Event) -> String {
         ("lock" | "election", action) => {
             event.value_as().map(|it| lock_request_details(&it, action))
         }
-        ("worker", _) => Some(worker_details(event)),
+        ("worker" | "handover", _) => Some(worker_details(event)),
         ("shard", Action::Delete) => Some(deleted_shard_details(event)),
         (_, Action::Delete) => None,
         ("app", _) => event.value_as().and_then(|app: AppView| Some(format!("ttl={}", app.ttl?))),
@@ -84,8 +84,12 @@ fn worker_details(event: &Event) -> String {
     if let Some(set) = &event.set {
         details += &format!("  set={}", escaped(set));
     }
-    if event.value_as().is_some_and(|assignment: AssignmentView| assignment.revoking) {
-        details += "  revoking";
+    match event.value_as() {
+        Some(AssignmentView { revoking: true, .. }) => details += "  revoking",
+        Some(AssignmentView { handover: Some(mode), .. }) => {
+            details += &format!("  {}", mode.as_str())
+        }
+        Some(_) | None => {}
     }
     details
 }

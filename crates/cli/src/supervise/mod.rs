@@ -5,4 +5,5 @@ pub(crate) mod executable;
 pub(crate) mod family;
 pub(crate) mod process;
 pub(crate) mod run_locked;
+pub(crate) mod shard_processes;
 pub mod shutdown;
