@@ -1,4 +1,4 @@
-// Line charts of numbers over time.
+// Line charts of numbers over time, and bar charts.
 
 import { clock, el, number, svg } from './dom.js';
 
@@ -7,6 +7,9 @@ const NARROW = 560;
 
 /** Maximum number of steps on the value axis. */
 const AXIS_STEPS_MAX = 5;
+
+/** Width in pixels that a bar needs for its label. */
+const LABEL_WIDTH = 18;
 
 /** Draws a small line chart without axes. `points` is an array of `{ at, value }` objects, oldest first. An unknown
  *  `value` is null. */
@@ -57,4 +60,32 @@ export function stepChart(series, from, to, label) {
       [0, 0.5, 1].map((part) => svg('text', { class: 'axis', x: left + part * (width - left - 8), y: height - 6, 'text-anchor': ['start', 'middle', 'end'][part * 2] }, clock(new Date(from + part * (to - from))))),
       series.map(line)),
     el('figcaption', { class: 'legend' }, series.map((each) => el('span', { class: `key key-${each.kind}` }, each.label))));
+}
+
+/** Draws a bar for each `{ label, title, value, vars }`, and a dashed line at `mean`. `vars` has the bar's colour. */
+export function barChart(bars, mean, label) {
+  const width = window.innerWidth < NARROW ? 340 : 720;
+  const [height, left, bottom, top] = [180, 56, 24, 10];
+  const max = Math.max(2, ...bars.map((bar) => bar.value));
+  const step = axisStep(max);
+  const end = Math.ceil(max / step) * step;
+  const slot = (width - left - 8) / bars.length;
+  const barWidth = Math.min(48, slot * 0.8);
+  const y = (value) => height - bottom - (value / end) * (height - bottom - top);
+  const gridValues = Array.from({ length: end / step + 1 }, (_, index) => index * step);
+  return el('figure', { class: 'chart' },
+    svg('svg', { viewBox: `0 0 ${width} ${height}`, role: 'img', 'aria-label': label },
+      gridValues.map((value) => [
+        svg('line', { class: 'grid', x1: left, x2: width - 8, y1: y(value), y2: y(value) }),
+        svg('text', { class: 'axis', x: left - 8, y: y(value) + 4, 'text-anchor': 'end' }, number(value)),
+      ]),
+      bars.map(({ label: text, title, value, vars }, index) => {
+        const middle = left + (index + 0.5) * slot;
+        return [
+          svg('rect', { class: 'load-bar', vars, x: middle - barWidth / 2, width: barWidth, y: y(value), height: y(0) - y(value) }, svg('title', null, title)),
+          slot >= LABEL_WIDTH ? svg('text', { class: 'axis', x: middle, y: height - 6, 'text-anchor': 'middle' }, text) : null,
+        ];
+      }),
+      svg('path', { class: 'series series-desired', d: `M${left} ${y(mean)}H${width - 8}` })),
+    el('figcaption', { class: 'legend' }, el('span', { class: 'key key-desired' }, 'mean')));
 }

@@ -20,6 +20,7 @@ function objectName(event) {
     case 'ring':
       return link(route('ring', event.app), name(event.app));
     case 'worker':
+    case 'handover':
       return [link(route('shards', event.set), name(event.set)), ': ', name(event.id)];
     case 'document':
       return [app(), '/', link(route('documents', event.app, event.id), name(event.id))];
@@ -36,6 +37,7 @@ const CHANGES = {
   instance: ['changed', 'left'],
   shard: ['created', 'deleted'],
   worker: ['assigned', 'released'],
+  handover: ['preparing', 'ended'],
   lock: ['waiting', 'released'],
   election: ['candidate', 'ended'],
   alarm: ['raised', 'ended'],
@@ -75,6 +77,7 @@ function details(event) {
         parts.push(plural(value.workers?.length ?? 0, 'worker'));
         break;
       case 'worker':
+      case 'handover':
         parts.push(shardLink(value.shard));
         break;
       case 'lock':

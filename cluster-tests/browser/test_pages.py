@@ -186,6 +186,23 @@ def test_the_shards_page_shows_the_assignments(cluster: Cluster, browser: Browse
     assert titles == [f"{each['shard']}: held by {each['holder']}" for each in shards]
 
 
+def test_the_page_of_a_shard_set_shows_the_load_and_why_a_shard_is_not_running(cluster: Cluster, browser: Browser) -> None:
+    for worker in "loaded-1", "loaded-2":
+        cluster.register("loaded", worker)
+    settings = {"shards": ["hot", "warm", "cold"], "cost": "weight", "weights": {"hot": 9, "warm": 4}, "max_per_worker": 1}
+    cluster.call("PUT", to("shard-sets", "loaded"), {"workers": "loaded", **settings})
+    try:
+        wait_until("two shards are assigned", lambda: cluster.get(to("shard-sets", "loaded"))["counts"]["assigned"] == 2)
+        browser.open(cluster.base("1"), "shards", "loaded")
+        bars = browser.run("return [...document.querySelectorAll('.load-bar')].map(bar => bar.textContent)")
+        assert sorted(bar.split(": ")[1] for bar in bars) == ["4", "9"]
+        assert [row[0] for row in browser.rows("Heaviest shards")] == ["hot", "warm", "cold"]
+        assert browser.rows("Shards that are not running") == [["cold", "unassigned", "", "1", "the workers have reached max_per_worker (1)"]]
+    finally:
+        cluster.call("DELETE", to("shard-sets", "loaded"))
+        cluster.call("DELETE", to("apps", "loaded") + "?cascade=true")
+
+
 def test_the_page_of_a_shard_set_shows_the_desired_number_of_workers(cluster: Cluster, browser: Browser) -> None:
     browser.open(cluster.base("3"), "shards", "poll")
     scaling = cluster.get(to("shard-sets", "poll", "scaling"))

@@ -25,7 +25,7 @@ const APPS_MAX = 100;
 
 /** The event kinds that are shown if the user selects no kind. Shard events are omitted: for a shard that represents an
  *  instance, they would repeat that instance's events. */
-const KINDS = ['instance', 'app', 'document', 'ring', 'worker', 'lock', 'election', 'alarm'];
+const KINDS = ['instance', 'app', 'document', 'ring', 'worker', 'handover', 'lock', 'election', 'alarm'];
 
 const REASONS = ['expired', 'deregistered', 'health', 'operator', 'revoked', 'replaced', 'released', 'worker-left', 'evicted', 'recovered'];
 

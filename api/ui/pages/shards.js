@@ -1,9 +1,10 @@
 // Pages for shard sets: the holder of each shard, pending handovers, the workers' load, and the desired worker count.
 
 import { dryRun, get, path } from '../api.js';
+import { barChart } from '../chart.js';
 import { colourVars, palette, swatch } from '../colour.js';
 import { changeButton, forceRelease, leavesShardUnassigned } from '../dialogs.js';
-import { button, card, el, empty, escaped, fill, fillIfChanged, link, name, number, plural, route, showRevision, stat, state } from '../dom.js';
+import { button, card, el, empty, escaped, fill, fillIfChanged, link, name, number, plural, route, showRevision, stat, state, time } from '../dom.js';
 import { every, throttled, untilDeleted, watch } from '../live.js';
 import { scalingCard } from '../scaling.js';
 import { rowTable, sortedTable } from '../table.js';
@@ -17,6 +18,12 @@ const WORKERS_MAX = 500;
 /** Maximum number of workers to list when previewing the removal of a worker. The preview lists the workers that would
  *  gain shards. */
 const GAINS_MAX = 12;
+
+/** Number of shards in the list of the heaviest ones, and per state in the list of those that are not running. */
+const LISTED_MAX = 10;
+
+/** The states of shards that need attention. The counts of a set have the same names. */
+const TROUBLES = ['quarantined', 'failed', 'overdue', 'reserved', 'unassigned'];
 
 export function title([set]) {
   return set === undefined ? ['Shards'] : ['Shards', set];
@@ -71,6 +78,10 @@ async function showSet({ parts: [set], query, root, signal }) {
   const errorBox = el('div');
   const position = el('span', { class: 'quiet' });
   const moves = el('div', { role: 'status' });
+  const chart = el('div');
+  const heaviest = shardTable('Heaviest shards');
+  const troubled = shardTable('Shards that are not running');
+  const troubleCard = card('Not running', null, troubled.node);
   const appFilter = el('input', { type: 'search', placeholder: 'App (full name)', 'aria-label': 'Shards of this app', autocomplete: 'off', spellcheck: 'false' });
   const workerFilter = el('select', { 'aria-label': 'Holder' }, el('option', { value: '' }, 'any holder'));
   /** The worker selected in the filter. The drop-down loads its options later, so it may not list this worker yet. */
@@ -90,12 +101,13 @@ async function showSet({ parts: [set], query, root, signal }) {
     caption: `Workers of ${set}`,
     columns: [
       { head: 'Worker', kind: 'wide', cell: (worker) => [swatch(colours.get(worker.id)), ' ', link(route('apps', workersApp, worker.id), name(worker.id))] },
-      { head: 'State', cell: (worker) => state(worker.state) },
+      { head: 'State', cell: (worker) => [state(worker.state), worker.error ? [' ', name(worker.error, { class: 'sentence' })] : null] },
       { head: 'Held', kind: 'number', cell: (worker) => number(worker.held) },
       { head: el('span', { class: 'visually-hidden' }, 'Held, as a bar'), kind: 'meter', cell: (worker) => el('meter', { min: 0, max: Math.max(1, worker.heldMax), value: worker.held, 'aria-label': `${number(worker.held)} held` }) },
       { head: 'Revoking', kind: 'number', cell: (worker) => number(worker.revoking) },
       { head: 'Incoming', kind: 'number', cell: (worker) => number(worker.incoming) },
       { head: 'Planned', kind: 'number', cell: (worker) => number(worker.load) },
+      { head: 'Load', kind: 'number', cell: (worker) => number(worker.total_cost) },
       { head: 'Zone', cell: (worker) => name(worker.zone) },
       { head: 'Removal', kind: 'last', cell: (worker) => button('Simulate', () => simulate(worker.id), { 'aria-label': `Simulate the removal of ${escaped(worker.id)}` }) },
     ],
@@ -114,7 +126,17 @@ async function showSet({ parts: [set], query, root, signal }) {
     fillIfChanged(statsBox, response, () => setStats(response));
     fillIfChanged(workerFilter, ids, () => [el('option', { value: '' }, 'any holder'), ids.map((id) => el('option', { value: id }, escaped(id)))]);
     workerFilter.value = ids.includes(wantedHolder) ? wantedHolder : '';
+    fillIfChanged(chart, workers.map((worker) => [worker.id, worker.state, worker.total_cost]), () => loadChart(workers, colours));
+    await readNotable(response);
     return response;
+  };
+  const readNotable = async ({ cost, counts }) => {
+    const list = async (filter) => (await get(path`v1/shard-sets/${set}/shards`, { ...filter, limit: LISTED_MAX }, signal)).shards;
+    heaviest.node.hidden = cost === 'equal';
+    if (cost !== 'equal') heaviest.show(await list({ heaviest: 'true' }));
+    const lists = await Promise.all(TROUBLES.filter((each) => counts[each] > 0).map((each) => list({ state: each, deleted: 'true' })));
+    troubled.show(lists.flat());
+    troubleCard.hidden = lists.flat().length === 0;
   };
   const readShards = async () => {
     const parameters = { app: appFilter.value.trim(), worker: workerFilter.value, after: pages.at(-1), limit: PAGE_SIZE, deleted: 'true', standbys: 'true' };
@@ -166,7 +188,7 @@ async function showSet({ parts: [set], query, root, signal }) {
       el('b', null, shard.instance ? link(route('apps', shard.app, shard.instance), name(shard.shard)) : name(shard.shard)), ': ',
       assignment(shard, workersApp),
       standbys?.length > 0 ? ['; standbys: ', standbys.flatMap((id, index) => [index > 0 ? ', ' : '', name(id)])] : '',
-      '. ',
+      '. ', explanation(shard), ' ',
       shard.holder && (shard.next || shard.deleted) ? changeButton(['operate', set], 'Force release', async () => { if (await forceRelease(set, shard)) refresh(); }, { class: 'danger' }) : null,
     ];
   }
@@ -218,6 +240,8 @@ async function showSet({ parts: [set], query, root, signal }) {
   select(-1);
   root.replaceChildren(
     card('Shard set', null, statsBox),
+    troubleCard,
+    card('Load', null, chart, heaviest.node),
     await scalingCard(shardSet, signal),
     card('Shards by holder', null,
       el('div', { class: 'tools' }, appFilter, workerFilter), selection, grid, errorBox,
@@ -225,7 +249,37 @@ async function showSet({ parts: [set], query, root, signal }) {
       el('p', { class: 'quiet' }, 'Letters and colours are those of the workers below. Striped: being revoked. "!": unassigned.')),
     card('Workers', null, moves, table.node));
   every(5_000, refresh, signal);
-  watch({ set }, from, { signal, onEvents: refresh, onCompacted: read });
+  watch({ set, kind: ['worker', 'handover'] }, from, { signal, onEvents: refresh, onCompacted: read });
+}
+
+function loadChart(workers, colours) {
+  if (workers.length === 0) return empty('No workers are registered.');
+  const bars = workers.map(({ id, total_cost: value }) => (
+    { label: colours.get(id).label, title: `${escaped(id)}: ${number(value)}`, value, vars: colourVars(colours.get(id)) }));
+  const total = bars.reduce((sum, bar) => sum + bar.value, 0);
+  const mean = total / Math.max(1, workers.filter((worker) => worker.state === 'up').length);
+  return barChart(bars, mean, `Load of ${plural(workers.length, 'worker')}; the table of workers has the same data`);
+}
+
+function shardTable(caption) {
+  return rowTable({
+    caption,
+    columns: [
+      { head: caption, kind: 'wide', cell: (shard) => name(shard.shard) },
+      { head: 'State', cell: (shard) => escaped(shard.state) },
+      { head: 'Holder', cell: (shard) => shard.holder && name(shard.holder) },
+      { head: 'Cost', kind: 'number', quiet: true, cell: (shard) => number(shard.cost) },
+      { head: 'Details', kind: 'details', cell: explanation },
+    ],
+    key: (shard) => shard.shard,
+    emptyText: 'No shards.',
+  });
+}
+
+/** Says why a shard is not running, or else why it last moved. */
+function explanation({ detail, retry_at: retryAt, last_move: move }) {
+  if (detail) return [name(detail, { class: 'sentence' }), retryAt ? ['; next attempt at ', time(retryAt)] : null];
+  return move?.from ? ['moved from ', name(move.from), ' at ', time(move.time), ` (${escaped(move.reason)})`] : null;
 }
 
 /** Describes the holder of a shard, and whether the shard is about to move or be deleted. */
@@ -252,7 +306,9 @@ function setStats(set) {
     stat('Unassigned', counts.unassigned > 0 ? el('span', { class: 'count-suspect' }, number(counts.unassigned)) : '0'),
     stat('Held by suspects', counts.suspect > 0 ? el('span', { class: 'count-suspect' }, number(counts.suspect)) : '0', counts.suspect > 0 ? 'nobody works on them' : null),
     stat('Deleted, not released', number(counts.deleted)),
-    stat('Imbalance', number(set.imbalance), set.imbalance === 0 ? 'even' : 'largest difference from an even share'),
+    set.cost === 'equal' && !set.zone_affinity
+      ? stat('Imbalance', number(set.imbalance), set.imbalance === 0 ? 'even' : 'largest difference from an even share')
+      : stat('Busiest worker', number(set.peak_to_mean), 'times its share of the load'),
     stat('Workers', number(counts.available_workers), [' of ', link(route('apps', set.workers), name(set.workers))]),
     stat('Shard apps', coveredApps(set)),
     stat('Copies', number(set.copies), set.copies > 1 ? 'holder and standbys' : 'no standbys'),
