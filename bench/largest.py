@@ -150,6 +150,11 @@ async def shard_sets(table: Table) -> None:
     released = [{"shard": it["shard"], "fencing_token": it["fencing_token"]} for it in held]
     await table.row("Release: 10,000 shards", call(f"POST {path}/workers/0/release", {"shards": released}))
     await until(path, "unassigned", 0)
+    await table.row("PutShardSet: 100,000 shards get costs", call(f"PUT {path}", {**config, "shards": STATIC_SHARDS, "cost": "reported"}))
+    names = [it["shard"] for it in (await call(f"GET {path}/workers/1"))["shards"][:10_000]]
+    await table.row("`/leader/costs`: 10,000 shards", call(f"POST {path}/workers/1/costs", {"costs": dict.fromkeys(names, 2.5)}))
+    await table.row("MoveShards: 10,000 shards", call(f"POST {path}/move", {"shards": names, "to": "1"}))
+    await table.row("RetryShards", call(f"POST {path}/retry"))
     await table.row("Deregister: a worker with 50,000", call("DELETE /v1/apps/workers/instances/0"))
     await until(path, "unassigned", 0)
     await table.row("DeleteShardSet", call(f"DELETE {path}"))

@@ -24,7 +24,9 @@ Each TTL is 5 s.
     owner KEY
     work SET APP ID JOURNAL     starts a worker, which appends `start|stop ID SHARD TOKEN` to the file JOURNAL. If ID
                                 is `clumsy`, its first start and its first stop of each shard fail without any effect.
-                                While the file JOURNAL.SHARD exists, a stop hangs after appending `hangs ID SHARD TOKEN`
+                                While the file JOURNAL.SHARD exists, a stop hangs after appending `hangs ID SHARD TOKEN`.
+                                While the file JOURNAL.loading exists, preparing a shard hangs. If ID is `broken`, that
+                                fails with "no space left". If ID is `costly`, each shard costs 3
     stop-working
 
 The commands of test_go.py and test_java.py are described in those drivers.
@@ -115,8 +117,16 @@ class Driver:
                 tried.add(call)
                 raise SystemExit("a callback fails")
 
+        def prepare(_shard, _token):
+            while os.path.exists(f"{path}.loading"):
+                time.sleep(0.02)
+            if worker == "broken":
+                raise OSError("no space left")
+
         def start(shard, token):
             stumble("start", shard)
+            if worker == "costly":
+                self.worker.set_cost(shard, 3)
             tokens[shard] = token
             os.write(journal, f"start {worker} {shard} {token}\n".encode())
 
@@ -129,7 +139,7 @@ class Driver:
             os.write(journal, f"stop {worker} {shard} {tokens.pop(shard)}\n".encode())
 
         self.register(app, worker, 0)
-        self.worker = ShardWorker(self.client, name, worker, start=start, stop=stop, lease=self.keep_alive)
+        self.worker = ShardWorker(self.client, name, worker, prepare=prepare, start=start, stop=stop, lease=self.keep_alive)
 
     def stop_working(self):
         self.worker.stop()

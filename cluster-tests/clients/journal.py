@@ -22,6 +22,10 @@ class Journal:
         """Returns the file that makes the stop of a shard hang while it exists."""
         return self.path.with_name(f"journal.{shard}")
 
+    def loading(self) -> Path:
+        """Returns the file that makes the preparation of all shards hang while it exists."""
+        return self.path.with_name("journal.loading")
+
     def hanging(self) -> list[str]:
         """Returns the shards whose stop has hung on an `obstacle` file."""
         return [line.split()[2] for line in self.path.read_text().split("\n")[:-1] if line.startswith("hangs")]

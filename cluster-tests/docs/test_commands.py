@@ -1,10 +1,11 @@
 """Types the commands of a page into real shells, as its reader would, and compares what they print with what the page shows.
 
-A `console` block has commands after `$ `, each with its output. A `python` block is saved under the name in its first line.
+A `console` block has commands after `$ `, each with its output. A `python` or `sh` block is saved under the name in its first line.
 """
 
 import os
 import re
+import sys
 import time
 from pathlib import Path
 
@@ -18,7 +19,7 @@ PROMPT = re.compile(r"<status (\d+)>")
 # output.
 STAYS = re.compile(r"roster (dev|demo|run .*[^&])")
 # These commands are read-only, and a reader reruns them until the previous step has taken effect.
-LOOKS = re.compile(r"(roster instance list|roster app subscribers|dig|sort) .*")
+LOOKS = re.compile(r"(roster instance list|roster app subscribers|roster shards (list|workers)|dig|sort) .*")
 # A shell's messages about its background jobs.
 JOB_NOTICE = re.compile(r"^\[\d+\].*\n", re.MULTILINE)
 
@@ -67,8 +68,9 @@ class Reader:
         (home / "bin").mkdir()
         (home / "bin/roster").symlink_to(os.environ["ROSTER"])
         self.home = home
+        # The tests' own python3 comes first, because it has Roster's client.
         self.environment = {
-            "PATH": f"{home}/bin:{os.environ['PATH']}", "HOME": str(home), "TMPDIR": str(home),
+            "PATH": f"{home}/bin:{Path(sys.executable).parent}:{os.environ['PATH']}", "HOME": str(home), "TMPDIR": str(home),
             "PS1": "<status $?>", "TERM": "dumb", "NO_COLOR": "1",
         }
         self.staying = []
@@ -101,7 +103,7 @@ class Reader:
 
     def follow(self, page):
         for language, block in re.findall(r"^```(\w*)\n(.*?)^```", (ROOT / page).read_text(), re.MULTILINE | re.DOTALL):
-            if language == "python":
+            if language in ("python", "sh") and block.startswith("# "):
                 directory = self.terminal.run("pwd")[1].strip()
                 Path(directory, block.split()[1]).write_text(block)
             elif not block.startswith("cargo "):  # CI runs this as a separate step
@@ -129,3 +131,7 @@ def test_readme(reader):
 def test_tutorial(reader):
     """The tutorial's last count proves that no call failed: a failure would print a line that the page does not show."""
     reader.follow("docs/start/tutorial.md")
+
+
+def test_shards_guide(reader):
+    reader.follow("docs/guides/shards.md")

@@ -3,9 +3,9 @@
 //!
 //! A run may start with a calm period, which has no faults. The **safety phase** is a series of
 //! rounds. In each round, the fuzzer injects a few faults (`faults`), may perform an operator
-//! action (`operator`), and then removes the faults. The workloads in the `clients`, `agents` and
-//! `edge` modules keep running throughout. The checker (`checker`) verifies everything that these
-//! workloads see against the invariants and a reference model (`model`). It does the same for the
+//! action (`operator`), and then removes the faults. The workloads in the `clients`, `agents`,
+//! `edge` and `workers` modules keep running throughout. The checker (`checker`) verifies everything
+//! that they see against the invariants and a reference model (`model`). It does the same for the
 //! internal events that the nodes report (`probe`). The **liveness phase** follows, without faults.
 //!
 //! A failure message starts with the name of the violated invariant in ARCHITECTURE.md.
@@ -23,6 +23,7 @@ mod probe;
 pub mod rare_marks;
 mod setup;
 mod shrink;
+mod workers;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{self, Display};
@@ -49,6 +50,7 @@ use operator::Action;
 use probe::Probe;
 use setup::{Setup, Shape};
 pub use shrink::shrink;
+use workers::Workers;
 
 /// The number of rounds in the safety phase. A run with [`Shape::Crowd`] has half as many.
 const ROUNDS: usize = 6;
@@ -139,6 +141,7 @@ struct Fuzzer {
     clients: Clients,
     agents: Agents,
     edge: Option<Rc<Edge>>,
+    workers: Option<Rc<Workers>>,
     checker: Checker,
     probe: Probe,
 }
@@ -163,6 +166,7 @@ impl Fuzzer {
             clients: Clients::new(&setup, &checker, &probe),
             agents: Agents::default(),
             edge: None,
+            workers: None,
             checker,
             probe,
             setup,
@@ -203,6 +207,9 @@ impl Fuzzer {
         if fuzzer.setup.has_callers && fuzzer.probe.has("edge") {
             let has_far_cluster = fastrand::bool() && fuzzer.probe.has("far");
             fuzzer.start_edge(has_far_cluster).await;
+        }
+        if fuzzer.setup.has_workers && fuzzer.probe.has("workers") {
+            fuzzer.start_workers().await;
         }
         fuzzer
     }
@@ -288,10 +295,20 @@ impl Fuzzer {
     async fn until<T, E: Display>(
         &mut self,
         what: &str,
-        mut probe: impl AsyncFnMut(&Self) -> Result<T, E>,
+        probe: impl AsyncFnMut(&Self) -> Result<T, E>,
     ) -> T {
         let limit =
             if self.broken.is_empty() { RECOVERS_WITHIN } else { RECOVERS_BESIDE_BROKEN_WITHIN };
+        self.until_within(limit, what, probe).await
+    }
+
+    /// Like [`Self::until`], with another timeout.
+    async fn until_within<T, E: Display>(
+        &mut self,
+        limit: Duration,
+        what: &str,
+        mut probe: impl AsyncFnMut(&Self) -> Result<T, E>,
+    ) -> T {
         let began = now();
         loop {
             self.supervise();
@@ -341,8 +358,10 @@ impl Fuzzer {
                 self.cluster.start(*id, &Vec::from_iter(arguments.iter().map(String::as_str)));
             }
         }
-        self.clients.set_nodes(self.members.keys().chain(self.broken.keys()));
-        self.agents.set_nodes(self.members.keys().chain(self.broken.keys()));
+        let nodes = self.members.keys().chain(self.broken.keys());
+        self.clients.set_nodes(nodes.clone());
+        self.agents.set_nodes(nodes.clone());
+        self.workers.iter().for_each(|workers| workers.set_nodes(nodes.clone()));
     }
 
     /// Updates `self.leader` by querying all members. Members that do not respond immediately are

@@ -13,12 +13,8 @@ use crate::client::{ApiResponse, CallError, NodeClient};
 /// Creates or replaces a shard set.
 pub async fn put_set(at: &NodeClient<'_>, set: &str, workers: &str, apps: &[&str]) -> ApiResponse {
     let body = ShardSetBody {
-        workers: workers.parse().expect("an app"),
         apps: Some(apps.iter().copied().map(Into::into).collect()),
-        shards: None,
-        copies: None,
-        scaling: None,
-        metadata: None,
+        ..ShardSetBody::new(workers.parse().expect("an app"))
     };
     at.put(&format!("/v1/shard-sets/{set}"), &body).await.expect("the set is made")
 }
@@ -49,6 +45,7 @@ pub async fn release(
     let shards = shards.iter().map(|(shard, fencing_token)| Releasing {
         shard: shard.parse().expect("a shard"),
         fencing_token: Integer(fencing_token.0),
+        error: None,
     });
     let body = ReleaseBody { shards: shards.collect() };
     let path = format!("/v1/shard-sets/{set}/workers/{worker}/release");

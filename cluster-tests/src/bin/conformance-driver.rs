@@ -13,9 +13,9 @@ use std::time::Duration;
 use async_trait::async_trait;
 use parking_lot::Mutex;
 use roster_client::{
-    Chosen, Client, Ended, HeldLock, InstanceCache, KeepAlive, LockSettings, Options, Registration,
-    RingWatcher, SessionSettings, ShardToken, ShardWork, ShardWorker, ShardWorkerSettings, Status,
-    Token,
+    Chosen, Client, Ended, HeldLock, InstanceCache, KeepAlive, LockSettings, Options, PrepareError,
+    Registration, RingWatcher, SessionSettings, ShardToken, ShardWork, ShardWorker,
+    ShardWorkerSettings, Status, Token,
 };
 use tokio::task::block_in_place;
 use tokio::time::{sleep, timeout};
@@ -54,6 +54,13 @@ impl Journal {
 
 #[async_trait]
 impl ShardWork for Journal {
+    async fn prepare(&self, _: &ShardToken) -> Result<(), PrepareError> {
+        while PathBuf::from(format!("{}.loading", self.path)).exists() {
+            sleep(Duration::from_millis(20)).await;
+        }
+        if self.worker == "broken" { Err("no space left".into()) } else { Ok(()) }
+    }
+
     fn start(&self, shard: &ShardToken) {
         self.write("start", shard);
     }
@@ -144,9 +151,15 @@ impl Driver {
                 let registration = Registration { ttl: TTL, ..Registration::default() };
                 let set = set.into();
                 let app = app.into();
-                let id = id.into();
-                let settings = ShardWorkerSettings { set, app, id, registration };
-                self.worker = Some(client.work_on_shards(settings, Arc::new(journal)).await?);
+                let settings = ShardWorkerSettings { set, app, id: id.into(), registration };
+                let worker = client.work_on_shards(settings, Arc::new(journal)).await?;
+                let worker = self.worker.insert(worker);
+                if id == "costly" {
+                    while worker.running().is_empty() {
+                        sleep(Duration::from_millis(20)).await;
+                    }
+                    worker.running().iter().try_for_each(|it| worker.set_cost(&it.shard, 3.0))?;
+                }
             }
             ["stop-working"] => some(self.worker.take())?.leave().await?,
             _ => return Err("unknown-command".into()),

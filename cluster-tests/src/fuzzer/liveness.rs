@@ -1,4 +1,4 @@
-//! Checks the liveness invariants L1 to L5, L8 and L9 after the faults have ended.
+//! Checks the liveness invariants L1 to L5, L8, L9, L11 and L12 after the faults have ended.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -97,6 +97,7 @@ impl Fuzzer {
         let began = now();
         self.agents.end_faults();
         self.edge.iter().for_each(|edge| edge.end_faults());
+        self.workers.iter().for_each(|workers| workers.end_faults());
         if self.broken.is_empty() {
             if !self.probe.starves_clients() && self.probe.has("gray") {
                 self.check_gray_failure().await;
@@ -122,6 +123,7 @@ impl Fuzzer {
         self.check_agents().await;
         self.check_failover().await;
         self.clients.kill_all();
+        self.check_workers().await;
         self.until("L1: sessions without heartbeats have to expire", async |it: &Self| {
             it.checker.model().any_ending_within(SHORT_TTL_MS).map_or(Ok(()), Err)
         })

@@ -83,6 +83,7 @@ pub struct Setup {
     pub begins_calm: bool,
     pub has_callers: bool,
     pub has_agents: bool,
+    pub has_workers: bool,
     settings: Vec<(&'static str, &'static str)>,
 }
 
@@ -124,6 +125,7 @@ impl Setup {
                 ("--datacenter", DATACENTER),
             ],
             has_agents: fastrand::bool(),
+            has_workers: fastrand::bool(),
         }
     }
 

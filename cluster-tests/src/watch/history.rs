@@ -287,7 +287,9 @@ impl State {
                 format!("{} {session} {owner}", str_field("id"))
             }
             Some("alarm") => format!("{} {}", event["value"]["scope"], event["value"]["node"]),
-            Some("worker") => format!("{} {} {}", str_field("id"), event["set"], event["shard"]),
+            Some("worker" | "handover") => {
+                format!("{} {} {}", str_field("id"), event["set"], event["shard"])
+            }
             Some(_) | None => str_field("id"),
         };
         (str_field("app"), str_field("kind"), id)

@@ -3,6 +3,7 @@
 mod failures;
 mod handoff;
 mod mass;
+mod rollouts;
 mod spreading;
 
 use std::collections::BTreeMap;

@@ -148,8 +148,20 @@ func work(ctx context.Context, set string, worker roster.Instance, path string) 
 	working, stop := context.WithCancel(ctx)
 	ended := make(chan error, 1)
 	var tried sync.Map
+	options := roster.WorkOptions{Prepare: func(_ context.Context, shard roster.Shard) error {
+		for exists(path + ".loading") {
+			time.Sleep(20 * time.Millisecond)
+		}
+		switch worker.ID {
+		case "broken":
+			return errors.New("no space left")
+		case "costly":
+			return shard.SetCost(3)
+		}
+		return nil
+	}}
 	go func() {
-		ended <- client.Work(working, set, worker, func(ctx context.Context, shard roster.Shard) {
+		ended <- client.WorkWith(working, set, worker, options, func(ctx context.Context, shard roster.Shard) {
 			if _, wasTried := tried.LoadOrStore(shard.Name, true); worker.ID == "clumsy" && !wasTried {
 				return
 			}

@@ -14,6 +14,7 @@ use roster_registry::limits::{
     IDEMPOTENCY_BYTES_MAX, LOCK_REQUESTS_MAX, SESSION_ATTACHMENTS_MAX, TIMERS_PER_ENTRY_MAX,
 };
 use roster_registry::names::InstanceKey;
+use roster_registry::shards::{Shard, Step as ShardStep};
 use roster_server::observed::Observed;
 use roster_storage::disk::Applied;
 use roster_storage::raft_types::{EntryPayload, LogId, StoredMembership};
@@ -341,10 +342,15 @@ fn check_assignments(before: &Catalog, after: &Catalog, revision: u64, command: 
         for id in
             BTreeSet::from_iter(old_set.table.shards().chain(set.table.shards()).map(|(id, _)| id))
         {
-            let [old, new] = [&old_set.table, &set.table].map(|table| {
-                table.shard(id).and_then(|it| Some((worker(it.holder.as_ref()?), it.fencing_token)))
+            let [old_record, new_record] = [&old_set.table, &set.table].map(|it| it.shard(id));
+            let [old, new] = [old_record, new_record].map(|record| {
+                record.and_then(|it| Some((worker(it.holder.as_ref()?), it.fencing_token)))
             });
             if old == new {
+                assert!(
+                    !is_revoked_early(old_record, new_record, command),
+                    "S11: shard {id} is revoked at revision {revision}, before its next worker is ready"
+                );
                 continue;
             }
             let passes =
@@ -353,20 +359,39 @@ fn check_assignments(before: &Catalog, after: &Catalog, revision: u64, command: 
             if let Some((holder, token)) = &old {
                 let incarnation = |it: &Catalog| it.instance(holder).map(|live| live.incarnation);
                 let is_released = matches!(command, Some(Command::Release(c)) if c.shards.contains(&(id.clone(), *token)));
+                let timeout_ms = set.table.settings().release_timeout_ms;
+                let handover =
+                    old_record.filter(|it| it.is_revoking()).and_then(|it| it.handover.as_ref());
+                let is_late = timeout_ms.zip(handover).is_some_and(|(timeout_ms, handover)| {
+                    handover.since_ms + timeout_ms <= after.clock().cluster_ms
+                });
                 assert!(
-                    is_released || incarnation(before) != incarnation(after),
+                    is_released || is_late || incarnation(before) != incarnation(after),
                     "S11: {passes} without a release"
                 );
             }
             if let Some((holder, token)) = &new {
                 let is_up =
                     after.instance(holder).is_some() && after.state_of(holder) != State::Suspect;
+                let incoming = old_record.and_then(Shard::incoming);
+                let was_told = incoming
+                    .is_some_and(|(next, it)| (next, it.fencing_token) == (&holder.id, *token));
+                let has_risen = old.as_ref().is_none_or(|(_, old_token)| old_token < token);
                 assert!(
-                    is_up && token.0 == revision,
+                    is_up && has_risen && (token.0 == revision || was_told),
                     "S11: {passes}, but that holder is suspect or gone, or its token is old"
                 );
                 assert_eq!(after.grace_left_ms(), None, "S17: {passes}");
             }
         }
     }
+}
+
+/// Returns true if a log entry tells a holder to stop, although the next worker was to become ready
+/// first, and has not reported that.
+fn is_revoked_early(old: Option<&Shard>, new: Option<&Shard>, command: Option<&Command>) -> bool {
+    let (Some(old), Some(new)) = (old, new) else { return false };
+    let was_reported = matches!(command, Some(Command::ReadyShards(_)))
+        || old.handover.as_ref().is_some_and(|it| matches!(it.step, ShardStep::ReadyAt(_)));
+    !old.is_revoking() && new.is_revoking() && new.incoming().is_some() && !was_reported
 }

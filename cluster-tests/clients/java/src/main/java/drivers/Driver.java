@@ -25,6 +25,7 @@ import roster.client.Registration;
 import roster.client.Ring;
 import roster.client.Roster;
 import roster.client.RosterException;
+import roster.client.Shard;
 import roster.client.ShardWorker;
 
 /** Lets the conformance suite drive the Java client. driver.py describes the commands. */
@@ -198,6 +199,17 @@ public final class Driver {
     }
 
     private record Journal(String path, FileOutputStream file, String worker, Set<String> tried) implements ShardWorker.Listener {
+        @Override
+        public void prepare(Shard shard) throws IOException {
+            hangWhile(new File(path + ".loading"));
+            if (worker.equals("broken")) {
+                throw new IOException("no space left");
+            }
+            if (worker.equals("costly")) {
+                shard.setCost(3);
+            }
+        }
+
         @Override
         public void start(String shard, long fencingToken) {
             write("start", shard, fencingToken);

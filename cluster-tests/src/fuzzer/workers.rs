@@ -1,0 +1,350 @@
+//! Simulates the workers of a shard set, to test invariants S11, L11 and L12. They use the Rust
+//! client. While the fuzzer injects faults into the nodes, the workers are slow, fail, hang and die
+//! at each step of a handover, and an operator moves their shards around.
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use parking_lot::Mutex;
+use reqwest::Method;
+use roster_client::{
+    Options, PrepareError, Registration, ShardToken, ShardWork, ShardWorker, ShardWorkerSettings,
+    Status, Token,
+};
+use roster_wire::shard_set::ShardSetView;
+use serde_json::{Value, json};
+use simulator::network::{Impairment, impair};
+use simulator::{Exit, Host, Process, log, now};
+use tokio::task::spawn_local;
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+
+use super::checker::Checker;
+use super::probe::Probe;
+use super::setup::{self, Setup};
+use super::{Fuzzer, REQUEST_TIMEOUT, TICK, any, any_ms, one_in};
+use crate::client::Client;
+use crate::simulation::addresses;
+
+const HOSTS: [Host; 4] = [110, 111, 112, 113];
+const SHARDS: usize = 12;
+const TTL: Duration = Duration::from_secs(2);
+
+/// The name of the set, and of its workers' app, in which the workers misbehave.
+const FAULTY: &str = "faulty";
+/// The name of the set, and of its workers' app, in which only [`POISON`] makes trouble.
+const POISONED: &str = "poisoned";
+
+/// The shard that crashes each worker that starts it, and how often it may do so.
+const POISON: &str = "0";
+const POISON_CRASHES_MAX: u32 = 5;
+
+/// The interval at which a worker writes to the store that checks fencing tokens.
+const WORK_EVERY: Duration = Duration::from_millis(50);
+
+/// Timeout for all shards to run. It includes the quarantines that the workers' faults have caused.
+const RUNNING_WITHIN: Duration = Duration::from_secs(10 * 60);
+
+/// The workers of a run.
+pub struct Workers {
+    /// The body that creates the set.
+    settings: Value,
+    /// The set in which new processes work; `None` once the run no longer needs workers.
+    set: Cell<Option<&'static str>>,
+    nodes: RefCell<Vec<u64>>,
+    token: Option<String>,
+    /// Cancelled when the workers stop misbehaving.
+    faults_ended: CancellationToken,
+    /// The last time that a worker worked on each shard of the current set.
+    worked: RefCell<BTreeMap<String, Duration>>,
+    poison_crashes: Cell<u32>,
+    checker: Checker,
+    probe: Probe,
+}
+
+impl Fuzzer {
+    pub(super) async fn start_workers(&mut self) {
+        let workers = Rc::new(Workers::new(&self.setup, &self.checker, &self.probe));
+        log(format!("the workers' set is {}", workers.settings));
+        self.create_set(&workers, FAULTY).await;
+        self.workers = Some(workers.clone());
+        self.supervise();
+        for host in HOSTS {
+            spawn_local(self.probe.apart(&format!("worker {host}"), workers.clone().restart(host)));
+        }
+        spawn_local(self.probe.apart("moves", workers.move_shards()));
+    }
+
+    async fn create_set(&mut self, workers: &Workers, name: &'static str) {
+        let mut body = workers.settings.clone();
+        body["workers"] = name.into();
+        self.put(&format!("/v1/apps/{name}"), json!({})).await;
+        self.put(&format!("/v1/shard-sets/{name}"), body).await;
+        workers.set.set(Some(name));
+        workers.worked.borrow_mut().clear();
+    }
+
+    /// Checks that all shards run again (invariant L11). Then gives the workers a set with a poison
+    /// shard, and checks that only this one is quarantined (invariant L12).
+    pub(super) async fn check_workers(&mut self) {
+        let Some(workers) = self.workers.clone() else { return };
+        let what = "L11: every sound shard has to run";
+        self.until_within(RUNNING_WITHIN, what, async |_| workers.are_running(0..SHARDS)).await;
+
+        self.create_set(&workers, POISONED).await;
+        self.until("L12: the poison shard has to be quarantined", async |it: &Self| {
+            let path = format!("/v1/shard-sets/{POISONED}");
+            let response = it.client().at(it.any_member()).get(&path).await;
+            let view: ShardSetView = response.map_err(|e| e.to_string())?.parse();
+            let crashes = workers.poison_crashes.get();
+            assert!(crashes <= POISON_CRASHES_MAX, "L12: one shard has crashed {crashes} workers");
+            if view.counts.quarantined == 1 { Ok(()) } else { Err(format!("{view:?}")) }
+        })
+        .await;
+        self.until(what, async |_| workers.are_running(1..SHARDS)).await;
+        workers.set.set(None);
+    }
+}
+
+impl Workers {
+    fn new(setup: &Setup, checker: &Checker, probe: &Probe) -> Self {
+        let cost = any(["equal", "weight", "reported", "reported"]);
+        let mut settings = json!({
+            "shards": SHARDS,
+            "cost": cost,
+            "handover": any(["stop-first", "prepare", "prepare", "overlap"]),
+            "prepare_timeout": any(["2s", "10s"]),
+            "max_per_worker": any([None, None, Some(SHARDS / 2)]),
+            "release_timeout": any([None, None, None, Some("3s")]),
+            "rebalance_delay": any([None, None, Some("2s")]),
+        });
+        if cost == "weight" {
+            let weights = (0..SHARDS).map(|shard| (shard.to_string(), fastrand::u8(1..=9)));
+            settings["weights"] = Value::from_iter(weights);
+        }
+        Self {
+            settings,
+            set: None.into(),
+            nodes: RefCell::default(),
+            token: setup.has_tokens().then(|| setup::token_secret(setup::PLAIN)),
+            faults_ended: CancellationToken::new(),
+            worked: RefCell::default(),
+            poison_crashes: 0.into(),
+            checker: checker.clone(),
+            probe: probe.clone(),
+        }
+    }
+
+    pub fn set_nodes<'a>(&self, nodes: impl Iterator<Item = &'a u64>) {
+        *self.nodes.borrow_mut() = nodes.copied().collect();
+    }
+
+    pub fn end_faults(&self) {
+        self.faults_ended.cancel();
+    }
+
+    fn has_faults(&self) -> bool {
+        !self.faults_ended.is_cancelled()
+    }
+
+    /// Returns true if the set promises that no two workers work on a shard at the same time.
+    fn is_exclusive(&self) -> bool {
+        self.settings["handover"] != "overlap" && self.settings["release_timeout"].is_null()
+    }
+
+    fn are_running(&self, shards: impl Iterator<Item = usize>) -> Result<(), String> {
+        let worked = self.worked.borrow();
+        let is_running = |shard: &usize| {
+            worked.get(&shard.to_string()).is_some_and(|last| *last + 2 * WORK_EVERY >= now())
+        };
+        let idle = Vec::from_iter(shards.filter(|shard| !is_running(shard)));
+        if idle.is_empty() { Ok(()) } else { Err(format!("nobody works on {idle:?}")) }
+    }
+
+    /// Acts as the service manager of a host: starts its worker again after each exit.
+    async fn restart(self: Rc<Self>, host: Host) {
+        while let Some(set) = self.set.get() {
+            let workers = self.clone();
+            let process = simulator::spawn(host, &format!("worker {host}"), move || {
+                let name = format!("worker {host} {:?}", now());
+                workers.probe.apart(&name, workers.clone().run(set, host))
+            });
+            while process.exit_code().is_none() && self.set.get() == Some(set) {
+                if self.has_faults() && one_in(150) {
+                    disturb(&process, host).await;
+                }
+                sleep(TICK).await;
+            }
+            process.kill();
+            // The new process either replaces the old one's instance, or finds it evicted.
+            sleep(any_ms(0..=any([100, 4_000]))).await;
+        }
+    }
+
+    /// The main function of a worker's process.
+    async fn run(self: Rc<Self>, set: &'static str, host: Host) -> Exit {
+        let work = Arc::new(Work {
+            faults_ended: self.faults_ended.clone(),
+            overlap: any_ms(0..=any([0, 1_000])),
+            running: Mutex::default(),
+            died: CancellationToken::new(),
+        });
+        let registration =
+            Registration { ip: "192.0.2.1".into(), ttl: Some(TTL), ..Registration::default() };
+        let id = host.to_string();
+        let settings = ShardWorkerSettings { set: set.into(), app: set.into(), id, registration };
+        let Ok(worker) = self.client().work_on_shards(settings, work.clone()).await else {
+            return Exit::Code(1);
+        };
+        let rollout = async {
+            sleep(any_ms(3_000..=60_000)).await;
+            if !self.has_faults() {
+                return std::future::pending().await;
+            }
+            drop(worker.drain(any_ms(0..=5_000)).await);
+        };
+        tokio::select! {
+            biased;
+            () = work.died.cancelled() => return Exit::Code(1),
+            () = self.work(set, &worker, &work, host) => return Exit::Code(1),
+            () = rollout => {}
+        }
+        drop(work.died.run_until_cancelled(worker.leave()).await);
+        Exit::Code(0)
+    }
+
+    /// Works on the running shards. Returns if the process has to exit.
+    async fn work(&self, set: &str, worker: &ShardWorker, work: &Work, host: Host) {
+        let who = format!("worker {host} since {:?}", now());
+        while !matches!(worker.status(), Status::Ended(_)) {
+            if !worker.is_safe() {
+                work.running.lock().clear();
+            }
+            for shard in work.running.lock().iter() {
+                let ShardToken { shard: name, fencing_token } = shard;
+                if set == POISONED && name == POISON {
+                    self.poison_crashes.update(|crashes| crashes + 1);
+                    return;
+                }
+                if self.is_exclusive() {
+                    self.checker.work("S11", &format!("{set} {name}"), fencing_token.0, &who);
+                }
+                if self.set.get() == Some(set) {
+                    self.worked.borrow_mut().insert(name.clone(), now());
+                }
+                if self.settings["cost"] == "reported" {
+                    worker.set_cost(name, fastrand::f64() * 100.0).expect("a valid cost");
+                }
+                if self.has_faults() && one_in(2_000) {
+                    worker.fail(shard, "the work has failed");
+                }
+            }
+            sleep(WORK_EVERY).await;
+        }
+    }
+
+    /// Returns a client for the current members, and for node 1, with which a restored cluster
+    /// begins.
+    fn client(&self) -> roster_client::Client {
+        let nodes = BTreeSet::from_iter(self.nodes.borrow().iter().copied().chain([1]));
+        let mut urls =
+            Vec::from_iter(nodes.iter().map(|id| format!("http://{}", addresses(*id)[0])));
+        fastrand::shuffle(&mut urls);
+        let options = Options { token: self.token.clone().map(Token::Text), ..Options::default() };
+        roster_client::Client::with(&urls.join(","), options).expect("a client")
+    }
+
+    /// Acts as an operator who moves, unpins and retries shards.
+    async fn move_shards(self: Rc<Self>) {
+        while self.has_faults() {
+            let node = *fastrand::choice(&*self.nodes.borrow()).expect("a node");
+            let client = Client::new([(node, addresses(node)[0])].into());
+            let client = client.with_timeout(REQUEST_TIMEOUT).with_token(self.token.clone());
+            let shards = [fastrand::usize(..SHARDS).to_string()];
+            let (action, body) = match fastrand::u8(..6) {
+                0 => ("retry", json!({})),
+                1 | 2 => ("move", json!({"shards": shards, "to": null})),
+                _ => ("move", json!({"shards": shards, "to": any(HOSTS).to_string()})),
+            };
+            let at = client.at(node);
+            let path = format!("/v1/shard-sets/{FAULTY}/{action}");
+            drop(at.send(at.request(Method::POST, &path).json(&body)).await);
+            sleep(any_ms(0..=3_000)).await;
+        }
+    }
+}
+
+/// Freezes a worker, or cuts it off, for up to twice its TTL.
+async fn disturb(process: &Process, host: Host) {
+    let span = TTL.mul_f64(2.0 * fastrand::f64());
+    if fastrand::bool() {
+        process.pause();
+        sleep(span).await;
+        process.resume();
+    } else {
+        let _cut = impair(Impairment::Cut, move |from, to| from == host || to == host);
+        sleep(span).await;
+    }
+}
+
+/// The callbacks of one process.
+struct Work {
+    faults_ended: CancellationToken,
+    overlap: Duration,
+    running: Mutex<BTreeSet<ShardToken>>,
+    /// Cancelled when a callback kills the process.
+    died: CancellationToken,
+}
+
+impl Work {
+    fn has_fault_once_in(&self, count: u32) -> bool {
+        !self.faults_ended.is_cancelled() && one_in(count)
+    }
+
+    /// At times is slow, hangs until the faults end, or kills the process.
+    async fn misbehave(&self) {
+        if self.has_fault_once_in(5) {
+            sleep(any_ms(0..=3_000)).await;
+        }
+        if self.has_fault_once_in(40) {
+            self.faults_ended.cancelled().await;
+        }
+        if self.has_fault_once_in(40) {
+            self.died.cancel();
+            std::future::pending::<()>().await;
+        }
+    }
+}
+
+#[async_trait]
+impl ShardWork for Work {
+    async fn prepare(&self, _: &ShardToken) -> Result<(), PrepareError> {
+        self.misbehave().await;
+        if self.has_fault_once_in(4) { Err("the shard cannot be loaded".into()) } else { Ok(()) }
+    }
+
+    async fn discard(&self, _: &ShardToken) {
+        self.misbehave().await;
+    }
+
+    fn start(&self, shard: &ShardToken) {
+        self.running.lock().insert(shard.clone());
+        if self.has_fault_once_in(40) {
+            self.died.cancel();
+        }
+    }
+
+    async fn stop(&self, shard: &ShardToken) {
+        self.misbehave().await;
+        self.running.lock().remove(shard);
+        self.misbehave().await;
+    }
+
+    fn overlap(&self) -> Duration {
+        self.overlap
+    }
+}
