@@ -76,7 +76,7 @@ impl AssignmentState {
                     continuing.insert(&listed.shard);
                     match (work.phase, listed.handover) {
                         (Phase::Prepared, None | Some(HandoverMode::Overlap)) => {
-                            steps.start.push(shard)
+                            steps.start.push(shard);
                         }
                         (Phase::Prepared | Phase::Running, Some(_)) if !work.is_reported_ready => {
                             steps.ready.push(shard);

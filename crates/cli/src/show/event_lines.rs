@@ -87,7 +87,7 @@ fn worker_details(event: &Event) -> String {
     match event.value_as() {
         Some(AssignmentView { revoking: true, .. }) => details += "  revoking",
         Some(AssignmentView { handover: Some(mode), .. }) => {
-            details += &format!("  {}", mode.as_str())
+            details += &format!("  {}", mode.as_str());
         }
         Some(_) | None => {}
     }

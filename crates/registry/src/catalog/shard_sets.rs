@@ -326,7 +326,7 @@ impl Catalog {
         };
         for set in self.sets_that(|config| config.workers == key.app) {
             self.update_shard_table(&set, |table| {
-                table.remove_worker(at.revision, &key.id, departure)
+                table.remove_worker(at.revision, &key.id, departure);
             });
             self.touched.ended.insert((set, key.id.clone()));
         }
