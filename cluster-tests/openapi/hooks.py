@@ -38,7 +38,7 @@ def map_path_parameters(context: schemathesis.HookContext, path_parameters: dict
 def before_call(context: schemathesis.HookContext, case: schemathesis.Case, kwargs: dict[str, Any]) -> None:
     """Shortens the ``wait`` parameter of each request, so that the test does not block for long."""
     query = case.query or {}
-    if "index" in query and ("wait" not in query or is_duration(query["wait"])):
+    if is_duration(query.get("wait")) or ("index" in query and "wait" not in query):
         query["wait"] = SHORT
     if isinstance(case.body, dict) and is_duration(case.body.get("wait")):
         case.body["wait"] = SHORT

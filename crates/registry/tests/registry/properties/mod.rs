@@ -96,8 +96,9 @@ fn check_numbers(record: &Value, began_after: Revision) {
     }
 }
 
-/// Returns whether the response says that nothing changed.
-fn rejected(command: &Command, outcome: &Outcome) -> bool {
+/// Returns whether the response says that nothing changed. `before` is the state at the command's
+/// time.
+fn rejected(before: &Catalog, command: &Command, outcome: &Outcome) -> bool {
     match &outcome.result {
         Err(_)
         | Ok(
@@ -114,7 +115,11 @@ fn rejected(command: &Command, outcome: &Outcome) -> bool {
         Ok(Reply::LeaveQueue(QueueExit::Holds { .. })) => {
             matches!(command, Command::LeaveQueue(c) if c.if_acquired)
         }
-        Ok(Reply::Rebalance(changed)) => *changed == 0,
+        // A rebalance also ends backoffs and timeouts, which need not change an assignment.
+        Ok(Reply::Rebalance(changed)) => {
+            let mut due = before.shard_sets().filter_map(|(_, set)| set.table.next_due_ms());
+            *changed == 0 && due.all(|due_ms| due_ms > before.clock().cluster_ms)
+        }
         Ok(Reply::PutRing(RingPut { epoch, .. }) | Reply::CompactRing(epoch)) => {
             *epoch != outcome.revision
         }
@@ -499,7 +504,7 @@ proptest! {
             let (_, due) = ticked.apply(step.at, Command::Tick);
             let (outcome, events) = apply(&mut world.catalog, &step);
             let replayed = outcome.revision != step.at.revision;
-            if rejected(&step.command, &outcome) || replayed {
+            if rejected(&ticked, &step.command, &outcome) || replayed {
                 prop_assert_eq!(events, due, "{:?}: {}", step.command, outcome);
                 let hashes = (hash_without_clock(&ticked), hash_without_clock(&world.catalog));
                 prop_assert_eq!(hashes.0, hashes.1, "{:?}: {}", step.command, outcome);
