@@ -68,7 +68,7 @@ def test_the_pages_of_a_hostile_name_show_it_as_text(cluster: Cluster, browser: 
     assert escaped(name) in browser.text("main table")
     assert_only_text(browser)
     browser.open(cluster.base("1"), "shards", name)
-    assert escaped(name) in browser.text("main table")
+    assert escaped(name) in browser.text("main .card:last-of-type table")
     assert browser.run("return document.querySelectorAll('.cell').length") == 3
     assert_only_text(browser)
 

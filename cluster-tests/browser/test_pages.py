@@ -187,6 +187,8 @@ def test_the_shards_page_shows_the_assignments(cluster: Cluster, browser: Browse
 
 
 def test_the_page_of_a_shard_set_shows_the_load_and_why_a_shard_is_not_running(cluster: Cluster, browser: Browser) -> None:
+    # The page is still open when the set is deleted.
+    browser.allow(r"/v1/shard-sets/loaded.* status of 404")
     for worker in "loaded-1", "loaded-2":
         cluster.register("loaded", worker)
     settings = {"shards": ["hot", "warm", "cold"], "cost": "weight", "weights": {"hot": 9, "warm": 4}, "max_per_worker": 1}

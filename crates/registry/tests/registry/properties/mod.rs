@@ -415,14 +415,19 @@ proptest! {
             let before = table(&before);
             let now = table(&world.catalog);
             let mut freed = Vec::new();
+            let mut declined = Vec::new();
             for ((shard, fencing_token), response) in release.shards.iter().zip(each) {
                 let known = before.shard(shard);
                 let right = known.is_some_and(|known| {
                     known.fencing_token == *fencing_token && may_release(&release.by, known)
                 });
-                prop_assert_eq!(response.is_ok(), right && !freed.contains(shard), "{}", shard);
+                let is_incoming = known.and_then(|known| known.incoming()).is_some_and(|(next, it)| {
+                    it.fencing_token == *fencing_token && release.by == command::ReleasedBy::Worker(next.clone())
+                });
+                let is_first = !freed.contains(shard) && !declined.contains(shard);
+                prop_assert_eq!(response.is_ok(), (right || is_incoming) && is_first, "{}", shard);
                 if response.is_ok() {
-                    freed.push(shard.clone());
+                    if is_incoming { &mut declined } else { &mut freed }.push(shard.clone());
                 }
                 let stale = matches!(response, Ok(()) | Err(Rejection::StaleToken { .. }));
                 prop_assert!(stale, "{:?}", response);
@@ -431,6 +436,9 @@ proptest! {
                 if freed.contains(shard) {
                     let next = known.next.clone();
                     prop_assert_eq!(now.shard(shard).and_then(|s| s.holder.clone()), next);
+                } else if declined.contains(shard) {
+                    let kept = now.shard(shard).map(|it| (&it.holder, it.fencing_token, &it.next));
+                    prop_assert_eq!(kept, Some((&known.holder, known.fencing_token, &None)));
                 } else {
                     prop_assert_eq!(now.shard(shard), Some(known));
                 }
