@@ -437,8 +437,9 @@ proptest! {
                 prop_assert!(shares.iter().all(|share| share.held + share.incoming <= limit));
                 fleet.release_revoked();
                 plans += 1;
-                // Under a limit, a worker has room again only after it has released a shard.
-                let plans_max = if max_per_worker.is_some() { 20 } else { 1 };
+                // Under a limit, a worker has room again only after it has released a shard. With
+                // one free place, a plan moves one shard, and an exchange takes two plans.
+                let plans_max = if max_per_worker.is_some() { 2 * shards.len() } else { 1 };
                 prop_assert!(plans <= plans_max);
             }
             prop_assert_eq!(fleet.table.verify(), Ok(()));
