@@ -31,6 +31,19 @@ function axisStep(max) {
   return [1, 2, 5, 10].map((factor) => factor * power).find((step) => max / step <= AXIS_STEPS_MAX);
 }
 
+/** Returns `y`, which maps a value to its coordinate, and the `grid` of a value axis from 0 to at least `max`. The other
+ *  arguments are the coordinates of the plot's edges. */
+function valueAxis(max, { left, right, top, bottom }) {
+  const step = axisStep(max);
+  const steps = Math.ceil(max / step);
+  const y = (value) => bottom - (value / (steps * step)) * (bottom - top);
+  const grid = Array.from({ length: steps + 1 }, (_, index) => index * step).map((value) => [
+    svg('line', { class: 'grid', x1: left, x2: right, y1: y(value), y2: y(value) }),
+    svg('text', { class: 'axis', x: left - 8, y: y(value) + 4, 'text-anchor': 'end' }, number(value)),
+  ]);
+  return { y, grid };
+}
+
 /** Draws a step chart with a time axis and a value axis. Each element of `series` describes one line, and has the form
  *  `{ label, kind, points: [{ at, value }] }`. */
 export function stepChart(series, from, to, label) {
@@ -38,25 +51,16 @@ export function stepChart(series, from, to, label) {
   const width = window.innerWidth < NARROW ? 340 : 720;
   const height = 220;
   const left = 44;
-  const bottom = 24;
-  const top = 10;
   const values = series.flatMap((each) => each.points.map((point) => point.value));
-  const max = Math.max(2, ...values);
-  const step = axisStep(max);
-  const end = Math.ceil(max / step) * step;
+  const { y, grid } = valueAxis(Math.max(2, ...values), { left, right: width - 8, top: 10, bottom: height - 24 });
   const x = (at) => left + ((Math.max(from, at) - from) / Math.max(1, to - from)) * (width - left - 8);
-  const y = (value) => height - bottom - (value / end) * (height - bottom - top);
   const line = ({ points, kind }) => {
     const path = points.map(({ at, value }, index) => (index === 0 ? `M${x(at)} ${y(value)}` : `H${x(at)}V${y(value)}`)).join('');
     return svg('path', { class: `series series-${kind}`, d: points.length > 0 ? `${path}H${x(to)}` : '' });
   };
-  const gridValues = Array.from({ length: end / step + 1 }, (_, index) => index * step);
   return el('figure', { class: 'chart' },
     svg('svg', { viewBox: `0 0 ${width} ${height}`, role: 'img', 'aria-label': label },
-      gridValues.map((value) => [
-        svg('line', { class: 'grid', x1: left, x2: width - 8, y1: y(value), y2: y(value) }),
-        svg('text', { class: 'axis', x: left - 8, y: y(value) + 4, 'text-anchor': 'end' }, number(value)),
-      ]),
+      grid,
       [0, 0.5, 1].map((part) => svg('text', { class: 'axis', x: left + part * (width - left - 8), y: height - 6, 'text-anchor': ['start', 'middle', 'end'][part * 2] }, clock(new Date(from + part * (to - from))))),
       series.map(line)),
     el('figcaption', { class: 'legend' }, series.map((each) => el('span', { class: `key key-${each.kind}` }, each.label))));
@@ -65,20 +69,15 @@ export function stepChart(series, from, to, label) {
 /** Draws a bar for each `{ label, title, value, vars }`, and a dashed line at `mean`. `vars` has the bar's colour. */
 export function barChart(bars, mean, label) {
   const width = window.innerWidth < NARROW ? 340 : 720;
-  const [height, left, bottom, top] = [180, 56, 24, 10];
+  const height = 180;
+  const left = 56;
   const max = Math.max(2, ...bars.map((bar) => bar.value));
-  const step = axisStep(max);
-  const end = Math.ceil(max / step) * step;
+  const { y, grid } = valueAxis(max, { left, right: width - 8, top: 10, bottom: height - 24 });
   const slot = (width - left - 8) / bars.length;
   const barWidth = Math.min(48, slot * 0.8);
-  const y = (value) => height - bottom - (value / end) * (height - bottom - top);
-  const gridValues = Array.from({ length: end / step + 1 }, (_, index) => index * step);
   return el('figure', { class: 'chart' },
     svg('svg', { viewBox: `0 0 ${width} ${height}`, role: 'img', 'aria-label': label },
-      gridValues.map((value) => [
-        svg('line', { class: 'grid', x1: left, x2: width - 8, y1: y(value), y2: y(value) }),
-        svg('text', { class: 'axis', x: left - 8, y: y(value) + 4, 'text-anchor': 'end' }, number(value)),
-      ]),
+      grid,
       bars.map(({ label: text, title, value, vars }, index) => {
         const middle = left + (index + 0.5) * slot;
         return [

@@ -161,6 +161,7 @@ fn respond_for_each(
     revision: Option<Revision>,
     results: Vec<ItemResult<Result<(), Rejection>>>,
 ) -> ApiResponse {
+    // A request without shards proposes nothing, and so has no revision.
     let revision = revision.unwrap_or_default();
     let results = shards.iter().zip(results);
     let results = results.map(|(shard, result)| released_view(shard, result.map(|(_, it)| it)));

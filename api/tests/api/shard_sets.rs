@@ -522,7 +522,8 @@ async fn a_dry_run_predicts_the_plan_and_changes_nothing() {
     assert_eq!((&plan["moves_omitted"], &plan["voluntary"]), (&json!(0), &plan["fewest"]));
     let load = |moved: &[(Value, Value)], id: &str| moved.iter().filter(|(_, w)| w == id).count();
     for (n, id) in ["f1", "f2", "f3", "f4"].iter().enumerate() {
-        let (before, after) = (load(&before, id), load(&after, id));
+        let before = load(&before, id);
+        let after = load(&after, id);
         let expected = json!({"worker": id, "before": before, "after": after,
             "cost_before": before as f64, "cost_after": after as f64});
         assert_eq!(plan["loads"][n], expected);

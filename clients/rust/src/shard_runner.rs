@@ -174,6 +174,7 @@ fn not_stopped(late: &BTreeSet<ShardToken>) -> Option<Error> {
 
 /// Reports the latest costs of the running shards periodically, from the first cost on.
 async fn report_costs(set: ShardSetClient, shared: Arc<Shared>) {
+    // This cannot fail, because `shared` keeps the sender.
     let _ = shared.costs.subscribe().wait_for(|costs| !costs.is_empty()).await;
     loop {
         let running = shared.running.borrow().clone();
@@ -422,6 +423,7 @@ impl Task {
                 self.record(returned);
             }
         };
+        // Slower calls are left for the next request.
         let _ = timeout(BATCH_DELAY, others).await;
         self.publish();
     }

@@ -66,7 +66,7 @@ impl ShardSetClient {
         let params = IncarnationParams { incarnation: Some(incarnation) };
         let response = self.client.send(Call::get(self.path(&[])?).params(&params)?).await?;
         let view: WorkerView = response.json()?;
-        let revision = response.revision.unwrap_or_default().max(view.epoch);
+        let revision = response.revision.map_or(view.epoch, |revision| revision.max(view.epoch));
         Ok((view, revision))
     }
 

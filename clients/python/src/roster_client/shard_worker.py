@@ -188,7 +188,7 @@ class ShardWorker:
       will not start. For a shard that has started, only ``stop`` is called.
     - ``overlap``: how many seconds the work needs to take effect after ``start``. In a set with
       ``handover="overlap"``, the previous worker goes on for that long.
-    - ``wait``: has no effect
+    - ``wait``: ignored. It was the length of a long poll in version 0.1.
 
     Calls for one shard never overlap; calls for different shards run concurrently, in different
     threads. So a call that hangs blocks only its own shard. ``start`` should launch a thread and

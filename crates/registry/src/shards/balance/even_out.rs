@@ -147,7 +147,8 @@ impl<'d, 'a> Balancer<'d, 'a> {
         self.shared_load = sharing.iter().map(|worker| self.load(*worker)).sum();
         self.shared_weight = sharing.iter().map(|it| self.draft.workers[*it].weight).sum();
         for _ in 0..ROUNDS_MAX {
-            let (mut load, mut weight) = (self.shared_load, self.shared_weight);
+            let mut load = self.shared_load;
+            let mut weight = self.shared_weight;
             sharing.retain(|worker| {
                 let Some(own) = self.load_outside_share(*worker) else { return true };
                 load -= own;
