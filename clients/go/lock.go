@@ -84,9 +84,10 @@ func (c *Client) WatchLeader(ctx context.Context, election string) func(yield fu
 		}
 		ctx, stop := context.WithCancel(ctx)
 		defer stop()
+		warnOnce := c.warner("the leader may be outdated", "election", election)
 		warn := func(err error) {
-			if err != nil && ctx.Err() == nil {
-				c.config.Logger.Warn("the leader may be outdated", "election", election, "error", err)
+			if ctx.Err() == nil {
+				warnOnce(err)
 			}
 		}
 		changed := make(chan struct{}, 1)
@@ -111,6 +112,7 @@ func (c *Client) WatchLeader(ctx context.Context, election string) func(yield fu
 				sleep(ctx, retryPause())
 				notify(changed)
 			} else if last == nil || *last != next {
+				warn(nil)
 				if last = &next; !yield(next.Value, next.exists) {
 					return
 				}

@@ -18,6 +18,8 @@ const (
 	shardRetryPause = time.Second
 	// Work that has lasted this long had started well, so its end is the first failure in a row.
 	shardStableAfter = 30 * time.Second
+	// How long a shard waits for the end of its earlier work, unless prepare_timeout is shorter.
+	shardBlockedMax  = 30 * time.Second
 	shardCostMax     = 1_000_000
 	reportCostsEvery = 10 * time.Second
 	shardsPerRequest = 10_000
@@ -62,7 +64,7 @@ type WorkOptions struct {
 	// prepare_timeout, the shard goes to another worker.
 	Prepare func(context.Context, Shard) error
 	// Overlap is how long the work needs to take effect. In a set with "handover":"overlap", the previous worker goes on
-	// for that long.
+	// for that long. If the work fails within this time, the previous worker keeps the shard.
 	Overlap time.Duration
 	// Drain is how long the worker may take to hand over its shards when the context is done. With 0, it stops at once,
 	// and the shards are unserved until other workers have started them.
@@ -99,6 +101,7 @@ func (c *Client) WorkWith(ctx context.Context, set string, worker Instance, opti
 		work:    work,
 		tasks:   map[string]*shardTask{},
 		wake:    make(chan struct{}, 1),
+		failed:  make(chan struct{}, 1),
 	}
 	serving, stop := context.WithCancel(context.WithoutCancel(ctx))
 	defer stop()
@@ -136,6 +139,8 @@ type shardWorker struct {
 	tasks map[string]*shardTask
 	// Signalled when a task has become ready, has failed or has ended.
 	wake chan struct{}
+	// Signalled when a shard is given up.
+	failed chan struct{}
 	// The assignments that are to be released. Work on them is never resumed.
 	spent map[Shard]*release
 }
@@ -176,7 +181,8 @@ func (w *shardWorker) serve(ctx context.Context, current *incarnation) {
 	})
 	costsDue := time.NewTicker(reportCostsEvery)
 	defer costsDue.Stop()
-	warnOfCosts := w.warner("cannot report the costs of shards")
+	warnOfCosts := w.client.warner("cannot report the costs of shards", "worker", w.path())
+	warnOfHandovers := w.client.warner("cannot hand over shards", "worker", w.path())
 	var again <-chan time.Time
 	for {
 		select {
@@ -195,20 +201,12 @@ func (w *shardWorker) serve(ctx context.Context, current *incarnation) {
 		w.markSpent(view)
 		w.stopUnwanted(view)
 		w.startWanted(leased, current, view)
-		if errors.Join(w.release(leased), w.reportReady(leased, view)) != nil {
+		err := errors.Join(w.release(leased), w.reportReady(leased, view))
+		if err != nil {
 			again = time.After(time.Second)
 		}
-	}
-}
-
-// warner returns a function that logs an error unless it has the same code as the one before.
-func (w *shardWorker) warner(message string) func(error) {
-	var last atomic.Value
-	return func(err error) {
-		if err == nil {
-			last.Store("none")
-		} else if last.Swap(Code(err)) != Code(err) {
-			w.client.config.Logger.Warn(message, "worker", w.path(), "error", err)
+		if leased.Err() == nil {
+			warnOfHandovers(err)
 		}
 	}
 }
@@ -218,7 +216,7 @@ func (w *shardWorker) watchAssignments(ctx context.Context, current *incarnation
 	read := request{method: "GET", path: w.path(), query: url.Values{"incarnation": number(current.number)}}
 	// The filter names no kinds, because older nodes do not know the kind "handover".
 	filter := url.Values{"app": {w.self.App}, "id": {w.self.ID}}
-	warn := w.warner("cannot read the assigned shards")
+	warn := w.client.warner("cannot read the assigned shards", "worker", w.path())
 	for pause := time.Duration(0); sleep(ctx, pause); pause = retryPause() {
 		var listed struct {
 			Shards, Incoming []assignment
@@ -231,11 +229,13 @@ func (w *shardWorker) watchAssignments(ctx context.Context, current *incarnation
 				view.shards[shard.Name] = shard
 			}
 			publish(view)
-			err = w.client.follow(ctx, filter, revision, func(changes []change) (isRegistered bool) {
+			untilFailure, cancel := w.untilFailure(ctx)
+			err = w.client.follow(untilFailure, filter, revision, func(changes []change) (isRegistered bool) {
 				view.shards, isRegistered = w.applied(view.shards, changes)
 				publish(view)
 				return isRegistered
 			})
+			cancel()
 		} else if status := asError(err).Status; status == 404 || status == 409 {
 			publish(workerView{})
 		}
@@ -243,6 +243,20 @@ func (w *shardWorker) watchAssignments(ctx context.Context, current *incarnation
 			warn(err)
 		}
 	}
+}
+
+// untilFailure returns a context that is cancelled when a shard is given up. The list of shards is then read again,
+// because only that tells whether an operator has raised prepare_timeout.
+func (w *shardWorker) untilFailure(ctx context.Context) (context.Context, context.CancelFunc) {
+	ctx, cancel := context.WithCancel(ctx)
+	go func() {
+		select {
+		case <-w.failed:
+			cancel()
+		case <-ctx.Done():
+		}
+	}()
+	return ctx, cancel
 }
 
 // applied returns the assignments after the changes of one revision, and false if they end the worker's registration.
@@ -271,11 +285,15 @@ func (w *shardWorker) markSpent(view *workerView) {
 		var failure *string
 		if task := w.tasks[name]; task != nil && task.shard == listed.Shard {
 			failure = task.failure.Load()
+		} else if task != nil {
+			failure = task.blockage.Load()
 		}
 		switch earlier := w.spent[listed.Shard]; {
 		case earlier != nil:
 			spent[listed.Shard] = earlier
 		case failure != nil:
+			w.client.config.Logger.Warn("giving up a shard", "worker", w.path(), "shard", name, "error", *failure)
+			notify(w.failed)
 			spent[listed.Shard] = &release{Shard: listed.Shard, Error: *failure}
 		case listed.Revoking:
 			spent[listed.Shard] = &release{Shard: listed.Shard}
@@ -312,8 +330,11 @@ func (w *shardWorker) startWanted(ctx context.Context, current *incarnation, vie
 		if w.tasks[name] == nil {
 			w.tasks[name] = w.newTask(ctx, current, listed.Shard, view.prepareTimeout)
 		}
-		if task := w.tasks[name]; task.shard == listed.Shard && listed.Handover != "prepare" {
-			task.allowWork()
+		if task := w.tasks[name]; task.shard == listed.Shard {
+			task.isIncoming.Store(listed.Handover != "")
+			if listed.Handover != "prepare" {
+				task.allowWork()
+			}
 		}
 	}
 }
@@ -322,7 +343,10 @@ func (w *shardWorker) startWanted(ctx context.Context, current *incarnation, vie
 func (w *shardWorker) release(ctx context.Context) error {
 	var due []*release
 	for _, spent := range w.spent {
-		if task := w.tasks[spent.Name]; !spent.isDone && (task == nil || !task.mayBeWorking()) {
+		task := w.tasks[spent.Name]
+		// An assignment that an earlier one has blocked never began.
+		wasBlocked := task != nil && task.shard != spent.Shard && spent.Error != ""
+		if !spent.isDone && (task == nil || !task.mayBeWorking() || wasBlocked) {
 			due = append(due, spent)
 		}
 	}
@@ -431,9 +455,11 @@ type shardTask struct {
 	mayWork   chan struct{}
 	allowWork func()
 
-	isPrepared, hasStarted atomic.Bool
-	failure                atomic.Pointer[string]
-	cost                   atomic.Pointer[float64]
+	isIncoming, isPrepared, hasStarted atomic.Bool
+	failure                            atomic.Pointer[string]
+	// The error for later assignments of the shard, once the stopped task has kept them waiting for too long.
+	blockage atomic.Pointer[string]
+	cost     atomic.Pointer[float64]
 	// Only the worker's goroutine uses this field.
 	isReportedReady bool
 }
@@ -443,6 +469,9 @@ func (w *shardWorker) newTask(ctx context.Context, current *incarnation, shard S
 	task.ctx, task.stop = context.WithCancel(ctx)
 	task.allowWork = sync.OnceFunc(func() { close(task.mayWork) })
 	shard.task = task
+	if prepareTimeout > 0 {
+		context.AfterFunc(task.ctx, func() { task.awaitEnd(min(prepareTimeout, shardBlockedMax)) })
+	}
 	go func() {
 		defer notify(w.wake)
 		defer close(task.done)
@@ -462,6 +491,19 @@ func (w *shardWorker) newTask(ctx context.Context, current *incarnation, shard S
 		}
 	}()
 	return task
+}
+
+// awaitEnd waits for a stopped task to end, and sets its blockage if that takes longer than timeout.
+func (t *shardTask) awaitEnd(timeout time.Duration) {
+	timer := time.NewTimer(timeout)
+	defer timer.Stop()
+	select {
+	case <-t.done:
+	case <-timer.C:
+		message := fmt.Sprint("earlier work on the shard has not ended within ", timeout)
+		t.blockage.Store(&message)
+		notify(t.wake)
+	}
 }
 
 // prepare calls the callback until it succeeds, and reports whether it has.
@@ -492,8 +534,9 @@ func (t *shardTask) run(shard Shard, work func(context.Context, Shard)) {
 		if time.Since(began) >= shardStableAfter {
 			failures = 1
 		}
-		if failures == shardAttempts {
-			t.fail("the work has returned three times in a row before its context was cancelled")
+		// The holder of an incoming shard must not stop for work that has already failed.
+		if failures == shardAttempts || t.isIncoming.Load() {
+			t.fail("the work has returned before its context was cancelled")
 		}
 		sleep(t.ctx, shardRetryPause)
 	}

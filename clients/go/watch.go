@@ -11,6 +11,7 @@ import (
 	"net/http"
 	"net/url"
 	"os"
+	"sync/atomic"
 	"time"
 )
 
@@ -137,6 +138,18 @@ func (c *Client) follow(ctx context.Context, filter url.Values, from uint64, app
 
 // retryPause returns the time to wait before a request that has failed on all nodes is sent again.
 func retryPause() time.Duration { return time.Second/4 + rand.N(time.Second/2) }
+
+// warner returns a function that logs an error unless it has the same code as the one before.
+func (c *Client) warner(message string, attributes ...any) func(error) {
+	var last atomic.Value
+	return func(err error) {
+		if err == nil {
+			last.Store("none")
+		} else if last.Swap(Code(err)) != Code(err) {
+			c.config.Logger.With(attributes...).Warn(message, "error", err)
+		}
+	}
+}
 
 // notify wakes the reader of a channel with a capacity of one, unless it is to be woken already.
 func notify(wake chan<- struct{}) {

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import shlex
 import signal
 import subprocess
 import threading
@@ -34,6 +35,10 @@ def create_set(cluster: Cluster, **settings: object) -> None:
     cluster.call("PUT", SET, {"workers": "workers", **settings})
 
 
+# The same outside the script's process group, because `timeout` creates its own.
+ESCAPING = f"timeout 1h sh -c {shlex.quote(EXCLUSIVE)} sh $@; true"
+
+
 def start_worker(processes: Processes, host: str, script: str, *arguments: str) -> subprocess.Popen[bytes]:
     options = [f"--hostname={host}", "--id=w", "--ttl=5s", "--shard-set=jobs"]
     return processes.roster("run", "workers", *options, "--", "sh", "-c", script, "sh", host, *arguments)
@@ -50,7 +55,7 @@ def hosts(directory: Path) -> list[str]:
 
 def test_a_script_runs_once_per_shard_and_is_restarted_and_handed_over(cluster: Cluster, processes: Processes, tmp_path: Path) -> None:
     create_set(cluster, shards=6)
-    workers = [start_worker(processes, host, EXCLUSIVE, "USR1") for host in "abc"]
+    workers = [start_worker(processes, host, ESCAPING, "USR1") for host in "abc"]
     wait_until("each host has two shards", lambda: hosts(tmp_path) == list("aabbcc"))
     tokens = [str(shard["fencing_token"]) for shard in cluster.get(f"{SET}/shards")["shards"]]
     assert [token for _, _, token in holders(tmp_path)] == tokens
@@ -70,7 +75,7 @@ def test_a_script_that_ignores_sigterm_is_dead_before_the_shard_of_a_lost_worker
     cluster: Cluster, processes: Processes, tmp_path: Path, fate: int
 ) -> None:
     create_set(cluster, shards=2)
-    lost = start_worker(processes, "a", EXCLUSIVE, "TERM")
+    lost = start_worker(processes, "a", ESCAPING, "TERM")
     wait_until("it has both shards", lambda: hosts(tmp_path) == ["a", "a"])
     lost.send_signal(fate)
     start_worker(processes, "b", EXCLUSIVE, "USR1")
@@ -85,6 +90,25 @@ def test_a_shard_whose_script_keeps_failing_goes_to_another_host(cluster: Cluste
     assert "7" in errors[0]
     start_worker(processes, "b", EXCLUSIVE, "USR1")
     wait_until("the other host has both shards", lambda: hosts(tmp_path) == ["b", "b"])
+
+
+def test_with_overlap_a_holder_is_not_stopped_for_a_script_that_has_failed(cluster: Cluster, processes: Processes, tmp_path: Path) -> None:
+    create_set(cluster, shards=2, handover="overlap")
+    start_worker(processes, "a", EXCLUSIVE, "USR1")
+    first = wait_until("it has both shards", lambda: hosts(tmp_path) == ["a", "a"] and holders(tmp_path))
+    fails_once = "mkdir failed && exit 7; sleep 600"
+    processes.roster("run", "workers", "--hostname=b", "--shard-set=jobs", "--overlap=1h", "--", "sh", "-c", fails_once)
+    wait_until("it is reported", lambda: any("error" in it for it in cluster.get(f"{SET}/workers")["workers"]))
+    assert holders(tmp_path) == first
+
+
+def test_a_worker_may_start_before_its_set_and_passes_other_signals_on(cluster: Cluster, processes: Processes, tmp_path: Path) -> None:
+    worker = start_worker(processes, "a", 'trap "touch reloaded" HUP; touch started; while true; do sleep 0.1; done')
+    create_set(cluster, shards=1)
+    wait_until("the script runs", (tmp_path / "started").exists)
+    worker.send_signal(signal.SIGHUP)
+    wait_until("it has the signal", (tmp_path / "reloaded").exists)
+    assert [it["state"] for it in cluster.get(f"{SET}/workers")["workers"]] == ["up"]
 
 
 # In seconds.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 import pytest
@@ -22,6 +23,10 @@ def create_set(cluster: Cluster, **settings: object) -> None:
 
 def states(cluster: Cluster) -> list[str]:
     return sorted(f"{shard['state']} {shard['holder']}" for shard in cluster.get(f"{SET}/shards")["shards"])
+
+
+def errors(cluster: Cluster) -> list[str]:
+    return [worker["error"] for worker in cluster.get(f"{SET}/workers")["workers"] if "error" in worker]
 
 
 def test_a_holder_goes_on_until_the_next_worker_has_prepared(language: str, cluster: Cluster, processes: Processes, tmp_path: Path) -> None:
@@ -54,10 +59,37 @@ def test_shards_that_a_worker_cannot_prepare_go_elsewhere_with_its_error(languag
     journal = Journal(tmp_path)
     create_set(cluster, shards=4)
     processes.driver(language, endpoints(cluster)).do(f"work jobs workers broken {journal.path}")
-    error = wait_until("the error is reported", lambda: [it["error"] for it in cluster.get(f"{SET}/workers")["workers"] if "error" in it])
-    assert "no space left" in error[0]
+    assert "no space left" in wait_until("the error is reported", lambda: errors(cluster))[0]
     processes.driver(language, endpoints(cluster)).do(f"work jobs workers sound {journal.path}")
     journal.until_shared(4, ["sound"])
+
+
+def test_a_shard_that_returns_to_a_worker_whose_stop_still_hangs_is_given_up(language: str, cluster: Cluster, processes: Processes, tmp_path: Path) -> None:
+    journal = Journal(tmp_path)
+    create_set(cluster, shards=1, prepare_timeout="2s")
+    processes.driver(language, endpoints(cluster)).do(f"work jobs workers first {journal.path}")
+    journal.until_shared(1, ["first"])
+    journal.obstacle("0").touch()
+    token = cluster.get(f"{SET}/shards")["shards"][0]["fencing_token"]
+    cluster.call("POST", f"{SET}/release", {"shards": [{"shard": "0", "fencing_token": token}]})
+    wait_until("the error is reported", lambda: errors(cluster))
+    journal.obstacle("0").unlink()
+
+
+def test_a_worker_whose_preparation_timed_out_learns_a_new_timeout(language: str, cluster: Cluster, processes: Processes, tmp_path: Path) -> None:
+    journal = Journal(tmp_path)
+    create_set(cluster, shards=1, prepare_timeout="1s")
+    journal.loading().touch()
+    processes.driver(language, endpoints(cluster)).do(f"work jobs workers first {journal.path}")
+    wait_until("the error is reported", lambda: errors(cluster))
+    create_set(cluster, shards=1, prepare_timeout="3s")
+
+    def has_failed_after_three_seconds() -> bool:
+        cluster.call("POST", f"{SET}/retry", {})
+        return re.search(r"within (3s|3000 ms)", cluster.get(f"{SET}/shards")["shards"][0].get("detail") or "") is not None
+
+    wait_until("the error has the new timeout", has_failed_after_three_seconds)
+    journal.loading().unlink()
 
 
 def test_the_costs_that_a_worker_sets_reach_the_plan(language: str, cluster: Cluster, processes: Processes, tmp_path: Path) -> None:

@@ -213,7 +213,7 @@ async fn shards_are_listed_page_by_page() {
         let mut quarantined = shard("pay/c", None, 0);
         quarantined["state"] = json!("quarantined");
         quarantined["cost"] = json!(1);
-        quarantined["detail"] = json!("3 workers crashed with it, last f2");
+        quarantined["detail"] = json!("was in 3 crashes, last on f2");
         vec![page(&[moving], Some("c1")), page(&[quarantined], None)]
     };
     let list = ["shards", "list", "polling", "--worker", "f1", "--app", "pay", "--include-deleted"];
@@ -222,7 +222,7 @@ async fn shards_are_listed_page_by_page() {
     let lines = [
         "SHARD  ADDRESS     HOLDER  TOKEN  NEXT  STATE   COST  DETAIL",
         "pay/b  10.0.0.1:1  f1          4  f2    moving   2.5  -",
-        "pay/c  10.0.0.1:1  -           0  -     quarantined     1  3 workers crashed with it, last f2",
+        "pay/c  10.0.0.1:1  -           0  -     quarantined     1  was in 3 crashes, last on f2",
         "",
     ];
     assert_eq!(out, lines.join("\n"));

@@ -131,6 +131,8 @@ async fn a_shard_set_keeps_its_options_and_asks_before_it_loses_shards() {
     let create = "shards create orders --workers workers --shards";
     shell.run(&format!("{create} 4 --copies 2 --shards-per-worker 2 --max 9")).await;
     shell.run(&format!("{create} 6")).await;
+    shell.run("shards create orders --workers workers").await;
+    shell.expect("shards create other --workers workers", 2, "--shards or --apps").await;
     let kept = shell.fields("shards show orders", &["copies", "scaling"]).await;
     assert_eq!([&kept[0], &kept[1]["max"]], [2, 9]);
     shell.expect(&format!("{create} 4"), 2, "delete 2 shards (4, 5)").await;

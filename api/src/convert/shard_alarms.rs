@@ -79,7 +79,8 @@ impl CheckedSet<'_> {
         let detail = format!(
             "workers of shard set {name} keep crashing (shards that were in three or more recent \
              crashes: {}). Check the logs and the last deployment of app {}. `roster shards list \
-             {name}` shows the crashes of each shard",
+             {name}` shows the crashes of each shard. A shard that causes them can be found only if \
+             at least two workers have room",
             set.table.crashing().len(),
             set.record.config.workers,
         );
@@ -90,10 +91,10 @@ impl CheckedSet<'_> {
     fn failing(&self) -> Option<Alarm> {
         let Self { name, set, counts, .. } = self;
         let of_shards = self.earliest(set.table.failed(), |it| Some(it.trouble.as_ref()?.at_ms));
-        let of_workers = set.table.failing_workers().values().map(|it| it.since_ms).min();
+        let of_workers = set.table.failing_workers().map(|(_, it)| it.since_ms).min();
         let of_workers = of_workers.map(|since_ms| self.catalog.clock().wall_ms_at(since_ms));
         let since_ms = of_shards.into_iter().chain(of_workers).min()?;
-        let example = match set.table.failing_workers().iter().next() {
+        let example = match set.table.failing_workers().next() {
             Some((worker, it)) => format!("{} (failed on {worker}: {})", it.shard, it.error),
             None => self.example(set.table.failed())?,
         };

@@ -171,7 +171,8 @@ fn respond_for_each(
 /// Reports the current costs of up to 10,000 shards that a worker holds.
 ///
 /// The set must have `"cost":"reported"`. Report about every 10 s: the leader averages the reports
-/// over 2 minutes. If the request is rejected, all of its costs are ignored.
+/// over 2 minutes. If the request is rejected, all of its costs are ignored. So are those of shards
+/// that are still being handed over to the worker.
 #[cfg_attr(feature = "openapi", utoipa::path(
     post,
     path = "/v1/shard-sets/{set}/workers/{id}/costs",
@@ -195,41 +196,44 @@ async fn report_costs(
     check_count(given.len())?;
     let costs: Vec<_> = costs("costs", given)?;
     // A report is only a sample, so this node's state is recent enough to accept it.
-    if check_report(&api.registry.newest(), &set, &worker, &costs).is_err() {
-        let version = api.read(&set, ReadParams::default()).await?;
-        check_report(&version, &set, &worker, &costs)?;
-    }
+    let checked = held_costs(&api.registry.newest(), &set, &worker, &costs);
+    let costs = match checked {
+        Ok(costs) => costs,
+        Err(_) => {
+            let version = api.read(&set, ReadParams::default()).await?;
+            held_costs(&version, &set, &worker, &costs)?
+        }
+    };
     let view = CostsView { reported: costs.len() };
     api.registry.report_costs(set, costs).await?;
     Ok(ApiResponse::json(&view))
 }
 
-fn check_report(
+/// Checks a report, and returns its costs except those of incoming shards.
+fn held_costs(
     version: &Version,
     name: &ShardSetName,
     worker: &InstanceId,
     costs: &[(ShardId, Cost)],
-) -> Result<(), ApiError> {
+) -> Result<Vec<(ShardId, Cost)>, ApiError> {
     let set: &ShardSet = find_shard_set(version, name)?;
     is_worker(&version.catalog, set, worker)?;
     if set.table.settings().cost != CostSource::Reported {
         let detail = format!("shard set {name} does not use reports; set its `cost` to `reported`");
         return Err(ApiError::new(Code::SettingRequired, detail));
     }
-    let is_own = |id: &ShardId| {
-        set.table.shard(id).is_some_and(|shard| {
-            shard.holder.as_ref() == Some(worker)
-                || shard.incoming().is_some_and(|(it, _)| it == worker)
-        })
-    };
-    match costs.iter().find(|(id, _)| !is_own(id)) {
-        Some((id, _)) => {
+    let mut held = Vec::new();
+    for (id, cost) in costs {
+        let shard = set.table.shard(id);
+        if shard.is_some_and(|it| it.holder.as_ref() == Some(worker)) {
+            held.push((id.clone(), *cost));
+        } else if shard.and_then(|it| it.incoming()).is_none_or(|(next, _)| next != worker) {
             let detail =
                 format!("worker {worker:?} does not hold shard {id:?}; report only its own shards");
-            Err(ApiError::new(Code::NotHolder, detail))
+            return Err(ApiError::new(Code::NotHolder, detail));
         }
-        None => Ok(()),
     }
+    Ok(held)
 }
 
 /// Moves shards to a worker with the set's usual handover, and pins them there.

@@ -80,6 +80,18 @@ async fn a_report_with_an_invalid_cost_or_with_the_shard_of_another_worker_chang
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_cost_of_a_shard_that_a_worker_only_prepares_is_ignored() {
+    let server = Server::new();
+    create_set(&server, json!({"cost": "reported", "handover": "prepare"})).await;
+    add_second_worker(&server).await;
+    let incoming = listed(&server, "f2", "incoming").await;
+    let body = format!(r#"{{"costs":{{{}:9}}}}"#, incoming["shards"][0]["shard"]);
+    let reply = server.call(&format!("POST {SET}/workers/f2/costs"), &body).await;
+    assert_eq!(reply.json(), json!({"reported": 0}));
+    assert_eq!(server.registry.reported_costs.lock().len(), 0);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_report_to_a_set_that_does_not_use_it_names_the_setting() {
     let server = Server::new();
     create_set(&server, json!({})).await;
@@ -201,6 +213,7 @@ async fn a_list_of_prometheus_targets_is_an_acknowledgement_only_with_a_join_gra
     let shards = async || server.as_admin(&format!("GET {SET}/shards"), Value::Null).await.text();
 
     assert_eq!((targets(&reader, "f1").await, targets(&reader, "f2").await), (2, 1));
+    server.call_as(&joiner, "HEAD /v1/prometheus/targets?set=main&worker=f2", "").await;
     assert!(shards().await.contains("waits for f2 to become ready"));
     assert_eq!(targets(&joiner, "f2").await, 1);
     assert!(shards().await.contains("runs on both f1 and f2"));

@@ -277,9 +277,10 @@ function shardTable(caption) {
 }
 
 /** Says why a shard is not running, or else why it last moved. */
-function explanation({ detail, retry_at: retryAt, last_move: move }) {
+function explanation({ detail, holder, retry_at: retryAt, last_move: move }) {
   if (detail) return [name(detail, { class: 'sentence' }), retryAt ? ['; next attempt at ', time(retryAt)] : null];
-  return move?.from ? ['moved from ', name(move.from), ' at ', time(move.time), ` (${escaped(move.reason)})`] : null;
+  if (!move?.from) return null;
+  return [move.from === holder ? 'restarted' : ['moved from ', name(move.from)], ' at ', time(move.time), ` (${escaped(move.reason)})`];
 }
 
 /** Describes the holder of a shard, and whether the shard is about to move or be deleted. */

@@ -373,7 +373,7 @@ def test_a_prepare_that_hangs_fails_only_its_shard(client: Client, app: str) -> 
         name, workers=app, shards=["quick", "slow"], handover="prepare", prepare_timeout=1
     )
     wait_until(lambda: worker_errors(client, name), "the failure")
-    assert "prepare_timeout" in worker_errors(client, name)[0]
+    assert "not prepared within 1s" in worker_errors(client, name)[0]
     assert list(member.shards.running) == ["quick"]
     member.leave()
     goes_on.set()

@@ -51,6 +51,8 @@ pub(super) struct Steps {
     pub start: Vec<ShardToken>,
     pub ready: Vec<ShardToken>,
     pub release: Vec<ShardToken>,
+    /// The shards that wait for the end of their work under an earlier fencing token.
+    pub blocked: Vec<ShardToken>,
 }
 
 impl AssignmentState {
@@ -58,7 +60,8 @@ impl AssignmentState {
     /// assigns to this worker.
     ///
     /// If a shard is being revoked, has failed or has a new fencing token, its work ends first.
-    /// Only then is it released, or prepared again.
+    /// Only then is it released, or prepared again. The exception is an assignment that has failed
+    /// while it was blocked.
     pub fn steps(&self, view: &WorkerView) -> Steps {
         let mut steps = Steps::default();
         let mut continuing = BTreeSet::new();
@@ -70,8 +73,14 @@ impl AssignmentState {
                 (Some(false), _) => steps.release.push(shard),
                 (None, None) if is_given_up => steps.release.push(shard),
                 (None, None) => steps.prepare.push(shard),
-                (None, Some(work)) if is_given_up || work.fencing_token != listed.fencing_token => {
+                (None, Some(work)) if work.fencing_token != listed.fencing_token => {
+                    if self.failures.contains_key(&shard) {
+                        steps.release.push(shard);
+                    } else if !is_given_up {
+                        steps.blocked.push(shard);
+                    }
                 }
+                (None, Some(_)) if is_given_up => {}
                 (None, Some(work)) => {
                     continuing.insert(&listed.shard);
                     match (work.phase, listed.handover) {
@@ -232,7 +241,11 @@ mod tests {
         let reassigned = view(&[("a/1", 8)]);
         assert_eq!(
             work.steps(&reassigned),
-            Steps { end: vec![(shard_token("a/1", 5), Phase::Running)], ..Steps::default() }
+            Steps {
+                end: vec![(shard_token("a/1", 5), Phase::Running)],
+                blocked: vec![shard_token("a/1", 8)],
+                ..Steps::default()
+            }
         );
         work.ended(&shard_token("a/1", 5));
         assert_eq!(
@@ -251,7 +264,8 @@ mod tests {
         assert_eq!(work.steps(&assignment), Steps { end, prepare, ..Steps::default() });
         for (name, token) in [("a/1!", 5), ("a/1", 5), ("a/1", 9), ("a/1!", 9)] {
             let assignment = view(&[(name, token), ("a/2", 6)]);
-            assert_eq!(work.steps(&assignment), Steps::default(), "{name} {token}");
+            let steps = Steps { blocked: Vec::new(), ..work.steps(&assignment) };
+            assert_eq!(steps, Steps::default(), "{name} {token}");
         }
         work.ended(&shard_token("a/1", 5));
         let cancelled = view(&[("a/1", 5), ("a/2", 6)]);

@@ -27,7 +27,12 @@ pub(super) async fn follow(
             Ok((view, revision)) => {
                 set.set_error(None);
                 views.send_replace(Some(view));
-                apply_changes(&set, revision, &views, || backoff.reset()).await
+                tokio::select! {
+                    biased;
+                    result = apply_changes(&set, revision, &views, || backoff.reset()) => result,
+                    // Only the list tells whether an operator has raised `prepare_timeout`.
+                    () = set.has_failed.notified() => Ok(()),
+                }
             }
             Err(error) => Err(error),
         };

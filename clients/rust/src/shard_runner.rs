@@ -37,6 +37,9 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// The number of times that `prepare` or `start` is called before its failure is reported.
 const ATTEMPTS: u32 = 3;
 
+/// How long a shard waits for the end of its earlier work, unless `prepare_timeout` is shorter.
+const BLOCKED_MAX: Duration = Duration::from_secs(30);
+
 /// Interval between two reports of the costs.
 const REPORT_COSTS_EVERY: Duration = Duration::from_secs(10);
 
@@ -56,6 +59,7 @@ pub struct ShardRunner {
 #[derive(Debug, Default)]
 struct Shared {
     running: watch::Sender<Vec<ShardToken>>,
+    incoming: watch::Sender<BTreeSet<ShardToken>>,
     /// The error of the last request to the cluster, if it failed.
     error: watch::Sender<Option<Error>>,
     /// Shards for which [`ShardWork::stop`] has taken longer than a fifth of the TTL, which is the
@@ -87,6 +91,7 @@ impl ShardRunner {
             app: app.into(),
             id: id.into(),
             error: shared.error.clone(),
+            has_failed: Arc::default(),
         };
         let costs = AbortOnDropHandle::new(tokio::spawn(report_costs(set.clone(), shared.clone())));
         let (failures, reported_failures) = mpsc::unbounded_channel();
@@ -99,6 +104,7 @@ impl ShardRunner {
             calls: FuturesUnordered::new(),
             preparing: BTreeMap::new(),
             failed_starts: BTreeMap::new(),
+            blocked: BTreeMap::new(),
             failures: reported_failures,
         };
         let stop = CancellationToken::new();
@@ -110,6 +116,12 @@ impl ShardRunner {
     /// until [`ShardWork::stop`] has returned for that shard.
     pub fn running(&self) -> Vec<ShardToken> {
         self.shared.running.borrow().clone()
+    }
+
+    /// Returns true if another worker still holds the shard. If its work fails then,
+    /// [give it up](Self::fail) at once, so that the holder goes on.
+    pub fn is_incoming(&self, shard: &ShardToken) -> bool {
+        self.shared.incoming.borrow().contains(shard)
     }
 
     /// Returns true if this worker is guaranteed to still own its shards. If this returns false,
@@ -210,6 +222,8 @@ struct Task {
     preparing: BTreeMap<ShardToken, CancellationToken>,
     /// The number of calls of [`ShardWork::start`] that have panicked, and the time of the next.
     failed_starts: BTreeMap<ShardToken, (u32, Instant)>,
+    /// The times at which the shards that wait for their earlier work are given up.
+    blocked: BTreeMap<ShardToken, Instant>,
     /// The shards that the application gives up.
     failures: mpsc::UnboundedReceiver<(ShardToken, String)>,
 }
@@ -254,15 +268,17 @@ impl Task {
     ) {
         let mut releasing: Request = None;
         let mut readying: Request = None;
+        self.blocked.clear();
         loop {
             let view = views.borrow_and_update().clone();
             if let Some(view) = &view {
                 self.apply(incarnation, view, &mut releasing, &mut readying);
             }
-            let retry_at = self.failed_starts.values().map(|(_, at)| *at).min();
+            let retries = self.failed_starts.values().map(|(_, at)| at);
+            let due_at = retries.chain(self.blocked.values()).min().copied();
             let Self { calls, failures, .. } = self;
             tokio::select! {
-                () = sleep_until(retry_at.unwrap_or_else(Instant::now)), if retry_at.is_some() => {}
+                () = sleep_until(due_at.unwrap_or_else(Instant::now)), if due_at.is_some() => {}
                 Some(returned) = calls.next() => {
                     self.record(returned);
                     self.wait_for_more_calls().await;
@@ -289,10 +305,12 @@ impl Task {
             let has_ended = self.end(std::mem::take(&mut steps.end));
             let has_prepared = self.prepare(incarnation, &steps.prepare, view);
             let has_started = self.start(incarnation, &steps.start);
-            if !(has_ended || has_prepared || has_started) {
+            let has_failed = self.time_out_blocked(&steps.blocked, view);
+            if !(has_ended || has_prepared || has_started || has_failed) {
                 break steps;
             }
         };
+        self.shared.incoming.send_replace(view.incoming.iter().map(ShardToken::of).collect());
         self.publish();
         if releasing.is_none() && !steps.release.is_empty() {
             let shards = self.state.release_sent(steps.release.into_iter().take(RELEASES_MAX));
@@ -326,6 +344,25 @@ impl Task {
             has_returned |= self.call(prepare(self.work.clone(), shard.clone(), limit, cancel));
         }
         has_returned
+    }
+
+    /// Gives up the shards that have waited for their earlier work for too long. Returns true if
+    /// there are any.
+    fn time_out_blocked(&mut self, shards: &[ShardToken], view: &WorkerView) -> bool {
+        let earlier = std::mem::take(&mut self.blocked);
+        let Some(limit) = view.prepare_timeout else { return false };
+        let limit = limit.duration().min(BLOCKED_MAX);
+        let now = Instant::now();
+        for shard in shards {
+            let due_at = earlier.get(shard).copied().unwrap_or(now + limit);
+            if now < due_at {
+                self.blocked.insert(shard.clone(), due_at);
+            } else {
+                let error = format!("earlier work on the shard has not ended within {limit:?}");
+                self.state.failed(shard, error);
+            }
+        }
+        self.blocked.len() < shards.len()
     }
 
     /// Starts prepared shards. Returns true if any has started, or has failed for good.

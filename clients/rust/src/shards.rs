@@ -1,6 +1,7 @@
 //! The requests of a shard worker.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use roster_types::limits::RELEASES_MAX;
@@ -14,7 +15,7 @@ use roster_wire::error::Code;
 use roster_wire::query::IncarnationParams;
 use roster_wire::scalar::Integer;
 use serde::Serialize;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::time::sleep;
 
 use crate::Client;
@@ -54,6 +55,8 @@ pub(super) struct ShardSetClient {
     pub id: String,
     /// The error of the last request, if it failed.
     pub error: watch::Sender<Option<Error>>,
+    /// Notified when a shard is released with an error.
+    pub has_failed: Arc<Notify>,
 }
 
 impl ShardSetClient {
@@ -73,6 +76,9 @@ impl ShardSetClient {
     /// Releases shards, each with the error because of which the worker gives it up, if any.
     /// Returns the shards that the cluster has confirmed.
     pub async fn release(self, shards: Vec<(ShardToken, Option<String>)>) -> Vec<ShardToken> {
+        if shards.iter().any(|(_, error)| error.is_some()) {
+            self.has_failed.notify_one();
+        }
         let send = async |with_errors: bool| {
             let items = shards.iter().map(|(shard, error)| {
                 let ReadyShard { shard, fencing_token } = item(shard)?;

@@ -164,6 +164,9 @@ pub enum Command {
     /// Run a command that is killed when its parent process exits
     #[command(hide = true)]
     RunFor(child_guard::RunFor),
+    /// Run a command until the latest deadline on standard input
+    #[command(hide = true)]
+    RunLeased(supervise::leased_command::RunLeased),
     /// Kill this process group when standard input is closed
     #[command(hide = true)]
     GuardGroup(child_guard::GuardGroup),
@@ -173,13 +176,17 @@ impl Command {
     /// Returns whether this subcommand may start a user-supplied command as a child process. Such a
     /// child would inherit the resource limits of this process.
     pub fn spawns_user_command(&self) -> bool {
-        matches!(self, Self::Run(_) | Self::Lock(_) | Self::Election(_) | Self::RunFor(_))
+        matches!(
+            self,
+            Self::Run(_) | Self::Lock(_) | Self::Election(_) | Self::RunFor(_) | Self::RunLeased(_)
+        )
     }
 
     /// Runs the command to completion, prints the error if it fails, and returns the exit code.
     pub fn run(self) -> ExitCode {
         match self {
             Self::RunFor(run) => run.run(),
+            Self::RunLeased(leased) => run(Some(1), leased.run()),
             Self::Health(health) => run(Some(1), health.run()),
             Self::Diagnose(diagnose) => run(None, diagnose.run()),
             Self::GuardGroup(guard) => exit(guard.run()),

@@ -455,7 +455,7 @@ pub struct ShardSetRecord {
     /// The token whose quotas the shard set counts against.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub token: Option<TokenName>,
-    /// See [`ShardTable::failing_workers`].
+    /// See [`ShardTable::worker_failures`].
     #[serde(default, skip_serializing_if = "OrdMap::is_empty")]
     pub failing_workers: OrdMap<InstanceId, WorkerFailure>,
 }

@@ -233,8 +233,6 @@ pub enum InconsistentTable {
     Suspects,
     #[error("a shard is being handed over to a suspect worker")]
     HandoverToSuspect,
-    #[error("a failure is recorded for an unknown worker")]
-    UnknownFailingWorker,
     #[error("the changes from the last log entry were not finalized")]
     UnfinishedEntry,
 }
@@ -312,7 +310,11 @@ impl ShardTable {
     /// there is none.
     pub fn remove_worker(&mut self, at: Revision, id: &InstanceId, departure: Departure) {
         let cause = match departure {
-            Departure::Left => Cause::WorkerLeft,
+            Departure::Left => {
+                self.failing_workers.remove(id);
+                self.shorten_quarantines_after(id);
+                Cause::WorkerLeft
+            }
             Departure::Crashed { silent_ms } => {
                 self.count_crash(id, silent_ms);
                 Cause::WorkerCrashed
@@ -323,14 +325,14 @@ impl ShardTable {
             self.available -= 1;
         }
         self.suspects.remove(id);
-        self.failing_workers.remove(id);
         if self.is_in_plan(id, worker.available) {
             self.note(RebalanceReason::PlanInputChanged);
         }
         self.cancel_handovers(id);
         for key in self.index.held_by(id).cloned().collect::<Vec<_>>() {
+            let was_pinned = self.shards.get(&key).is_some_and(|shard| shard.is_pinned);
             if self.free(at, &key, cause) == Freed::Unassigned {
-                self.reserve(&key);
+                self.reserve(&key, was_pinned);
                 self.note(RebalanceReason::WorkerLost);
             }
         }
@@ -338,13 +340,14 @@ impl ShardTable {
 
     /// Lets a shard wait for the holder that it has just lost, if the set has a rebalance delay. A
     /// shard that may be the cause of the loss has to go elsewhere.
-    fn reserve(&mut self, key: &PlanKey) {
+    fn reserve(&mut self, key: &PlanKey, was_pinned: bool) {
         if self.settings.rebalance_delay_ms.is_none() {
             return;
         }
         self.change(key, |shard| {
             let is_suspected = shard.crashes() > 1;
             shard.last_move.iter_mut().for_each(|last| last.is_reserved = !is_suspected);
+            shard.is_pinned = was_pinned && shard.reserved_for().is_some();
         });
     }
 
@@ -418,12 +421,20 @@ impl ShardTable {
         let touched = self.journal.len();
         self.fire_timers(at);
         if self.available == 0 {
-            // No worker can take shards, so cancel all handovers: each shard stays with its holder.
-            let workers: Vec<_> = self.workers.keys().cloned().collect();
-            workers.iter().for_each(|worker| self.cancel_handovers(worker));
+            // No worker can take shards, so each shard stays with its holder.
+            for key in self.unplaced() {
+                if self
+                    .shards
+                    .get(&key)
+                    .is_some_and(|it| it.next.is_some() && !it.is_about_to_pass())
+                {
+                    self.change(&key, cancel_handover);
+                }
+            }
         } else {
             for Placement { key, target, cause } in self.replanned(elsewhere).placed {
-                let Some(shard) = self.shards.get(&key) else { continue };
+                let shard = self.shards.get(&key).filter(|shard| !shard.is_about_to_pass());
+                let Some(shard) = shard else { continue };
                 let cause = cause.unwrap_or_else(|| self.cause_of_move(shard));
                 self.assign(at, &key, target, cause);
             }
@@ -591,9 +602,19 @@ impl ShardTable {
         self.index.overdue.iter().map(|key| &key.id)
     }
 
-    /// Returns the workers that get no shards for now, or one on trial, with their last failures.
-    pub fn failing_workers(&self) -> &OrdMap<InstanceId, WorkerFailure> {
+    /// Returns the last failures of workers. Those that have crashed may not have returned yet.
+    pub fn worker_failures(&self) -> &OrdMap<InstanceId, WorkerFailure> {
         &self.failing_workers
+    }
+
+    /// Returns the workers that get no shards for now, or one on trial, with their last failures.
+    pub fn failing_workers(&self) -> impl Iterator<Item = (&InstanceId, &WorkerFailure)> {
+        self.failing_workers.iter().filter(|(_, failure)| failure.restricts())
+    }
+
+    /// Returns the last failure of one of the [failing workers](Self::failing_workers).
+    pub fn failure_of(&self, worker: &InstanceId) -> Option<&WorkerFailure> {
+        self.failing_workers.get(worker).filter(|failure| failure.restricts())
     }
 
     /// Returns the approximate memory that the records of crashes and failures take, in bytes.
@@ -658,7 +679,7 @@ impl ShardTable {
             workers: self.workers.len(),
             available_workers: self.available,
             suspect_workers: self.suspects.len(),
-            failing_workers: self.failing_workers.len(),
+            failing_workers: self.failing_workers().count(),
         }
     }
 
@@ -790,9 +811,6 @@ impl ShardTable {
         if self.shards_of_suspects().any(|shards| !shards.incoming.is_empty()) {
             return Err(InconsistentTable::HandoverToSuspect);
         }
-        if self.failing_workers.keys().any(|id| !self.workers.contains_key(id)) {
-            return Err(InconsistentTable::UnknownFailingWorker);
-        }
         if !self.journal.is_empty() {
             return Err(InconsistentTable::UnfinishedEntry);
         }
@@ -821,8 +839,11 @@ impl ShardTable {
         if shard.handover.is_some() && shard.next.is_none() && !shard.is_revoking() {
             return Err("waits for its next worker, but has none");
         }
-        if shard.holder.is_none() && (shard.handover.is_some() || shard.is_pinned) {
-            return Err("is revoked or pinned, but no worker holds it");
+        if shard.holder.is_none() && shard.handover.is_some() {
+            return Err("is revoked, but no worker holds it");
+        }
+        if shard.is_pinned && shard.holder.is_none() && shard.reserved_for().is_none() {
+            return Err("is pinned, but to no worker");
         }
         if shard.holder.is_some() && shard.reserved_for().is_some() {
             return Err("waits for its previous holder although a worker holds it");
@@ -857,6 +878,7 @@ impl ShardTable {
             self.change(&key, |shard| {
                 if is_due(shard.reserved_until_ms(&settings)) {
                     shard.last_move.iter_mut().for_each(|last| last.is_reserved = false);
+                    shard.is_pinned = false;
                 }
                 match (is_due(shard.trouble_due_ms()), shard.backoff()) {
                     (true, Some(_)) => shard.change_trouble(|trouble| trouble.backoff = None),
@@ -908,7 +930,7 @@ impl ShardTable {
         let is_uniform = self.settings.balances_counts()
             && self.settings.max_per_worker.is_none()
             && self.index.special == 0
-            && self.failing_workers.is_empty();
+            && self.failing_workers().next().is_none();
         if !is_uniform && self.available > 0 {
             return balance::replan(self, &self.unplaced());
         }

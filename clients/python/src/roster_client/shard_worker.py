@@ -5,6 +5,7 @@ from __future__ import annotations
 import enum
 import itertools
 import logging
+import math
 import threading
 import time
 from collections import deque
@@ -61,6 +62,9 @@ _RELEASE_DELAY_SECONDS = 0.5
 # between the attempts.
 _ATTEMPTS_MAX = 3
 _ATTEMPT_PAUSE_SECONDS = 1.0
+
+# How long a shard waits for the end of its earlier work, unless `prepare_timeout` is shorter.
+_BLOCKED_SECONDS_MAX = 30.0
 
 # Limits of the pause before a ``stop`` that has failed is called again. The pause doubles with each
 # failure.
@@ -136,7 +140,8 @@ class _Work:
     """True if a call of ``stop`` has failed, or no thread could be started for it. Only calls that
     began after the ``hurry`` event was last set count."""
     prepare_until: Optional[float] = None
-    """When the time for ``prepare`` is over, on the clock of :func:`time.monotonic`."""
+    """When the time for ``prepare`` is over, on the clock of :func:`time.monotonic`. Once the work
+    is revoked, this is the time for a later assignment of the shard, which waits for it."""
     is_reported_ready: bool = False
     cost: Optional[float] = None
 
@@ -344,6 +349,11 @@ class ShardWorker:
             if running:
                 raise RuntimeError(f"the work on these shards has not stopped: {running}")
 
+    def _warn(self, action: str, last: Optional[RosterError], error: RosterError) -> None:
+        """Logs the error of a repeated request, unless it is like the ``last`` one."""
+        if last is None or last.code != error.code:
+            _log.warning("worker %s cannot %s: %s", self._worker, action, error)
+
     def _is_active(self) -> bool:
         return self._process.is_current and not self._stopped.is_set()
 
@@ -351,6 +361,13 @@ class ShardWorker:
         """Returns whether a shard that is not wanted is certain not to run. ``prepare`` or
         ``discard`` may still be in progress."""
         return shard not in self._work or not self._work[shard].may_be_running
+
+    def _may_release(self, shard: str) -> bool:
+        """Returns whether a spent assignment has stopped, or has failed without having begun."""
+        release = self._unreleased[shard]
+        if self._has_stopped(shard):
+            return True
+        return release.error is not None and release.fencing_token != self._work[shard].fencing_token
 
     def _watch_deadlines(self) -> None:
         """Stops all work when the lease ends, even while :meth:`_watch_shards` waits for the
@@ -375,11 +392,24 @@ class ShardWorker:
 
     def _check_prepare_timeouts(self) -> None:
         now = time.monotonic()
+        timeout = f"{self._prepare_timeout or 0:g}s"
         for shard, work in self._work.items():
             is_late = work.prepare_until is not None and now >= work.prepare_until
-            # A `prepare` that hangs also fails later assignments of its shard, which wait for it.
-            if is_late and work.stage is _Stage.PREPARING and shard in self._wanted:
-                self._give_up(shard, "the shard was not prepared within prepare_timeout")
+            if not is_late or shard not in self._wanted:
+                continue
+            if work.is_revoked:
+                self._give_up(shard, "earlier work on the shard has not ended in time")
+            elif work.stage is _Stage.PREPARING:
+                self._give_up(shard, f"the shard was not prepared within {timeout}")
+            else:
+                continue
+            # Only a fresh list tells whether an operator has raised the timeout.
+            self._close_watch()
+
+    def _prepare_deadline(self, seconds_max: float = math.inf) -> Optional[float]:
+        if self._prepare_timeout is None:
+            return None
+        return time.monotonic() + min(self._prepare_timeout, seconds_max)
 
     def _close_watch(self) -> None:
         if self._watch is not None:
@@ -402,6 +432,7 @@ class ShardWorker:
                 # The watch cannot deliver the next changes, so read the list again.
                 self._stopped.wait(backoff.next())
             except RosterError as error:
+                self._warn("read its shards", self._read_error, error)
                 self._read_error = error
                 if error.code in _HOLDS_NOTHING and self._process.is_current:
                     with self._changed:
@@ -504,6 +535,7 @@ class ShardWorker:
             work.handover = wanted.handover
         elif not work.is_revoked:
             work.is_revoked = True
+            work.prepare_until = self._prepare_deadline(_BLOCKED_SECONDS_MAX)
             work.hurry.set()
         if work.is_ready and not work.is_reported_ready:
             self._unreported[shard] = work
@@ -567,8 +599,7 @@ class ShardWorker:
         work.hurry.clear()
         if work.step is _Step.PREPARE and work.stage is _Stage.NEW:
             work.stage = _Stage.PREPARING
-            if self._prepare_timeout is not None:
-                work.prepare_until = time.monotonic() + self._prepare_timeout
+            work.prepare_until = self._prepare_deadline()
         if work.step is None:
             work.is_due = False
             if work.is_revoked:
@@ -628,6 +659,7 @@ class ShardWorker:
                 self._release_error = None
                 backoff.reset()
             except RosterError as error:
+                self._warn("release shards", self._release_error, error)
                 self._release_error = error
                 self._stopped.wait(backoff.next(error.retry_after))
 
@@ -637,12 +669,12 @@ class ShardWorker:
             if not self._unreleased:
                 self._release_error = None
             self._changed.wait_for(
-                lambda: not self._is_active() or any(map(self._has_stopped, self._unreleased))
+                lambda: not self._is_active() or any(map(self._may_release, self._unreleased))
             )
             self._changed.wait_for(
-                lambda: all(map(self._has_stopped, self._unreleased)), _RELEASE_DELAY_SECONDS
+                lambda: all(map(self._may_release, self._unreleased)), _RELEASE_DELAY_SECONDS
             )
-            stopped = [shard for shard in self._unreleased if self._has_stopped(shard)]
+            stopped = [shard for shard in self._unreleased if self._may_release(shard)]
             return {shard: self._unreleased[shard] for shard in stopped[:_SHARDS_PER_REQUEST]}
 
     def _send_releases(self, releases: Dict[str, _Release]) -> Sequence[Released]:
@@ -673,6 +705,7 @@ class ShardWorker:
                 self._ready_error = None
                 backoff.reset()
             except RosterError as error:
+                self._warn("report shards ready", self._ready_error, error)
                 self._ready_error = error
                 self._stopped.wait(backoff.next(error.retry_after))
 
@@ -692,16 +725,16 @@ class ShardWorker:
 
     def _report_costs(self) -> None:
         """Reports the latest costs at intervals. Logs an error unless it is a repetition."""
-        last_code: Optional[str] = None
+        last: Optional[RosterError] = None
         while not self._stopped.wait(_REPORT_COSTS_SECONDS) and self._is_active():
             try:
                 self._send_costs()
-                last_code = None
+                last = None
             except RosterError as error:
                 # With `not-holder`, a shard has just moved away. The next report will not have it.
-                if error.code not in ("not-holder", last_code):
-                    _log.warning("worker %s cannot report costs: %s", self._worker, error)
-                last_code = error.code
+                if error.code != "not-holder":
+                    self._warn("report costs", last, error)
+                last = error
 
     def _send_costs(self) -> None:
         with self._changed:

@@ -148,8 +148,8 @@ func work(ctx context.Context, set string, worker roster.Instance, path string) 
 	working, stop := context.WithCancel(ctx)
 	ended := make(chan error, 1)
 	var tried sync.Map
-	options := roster.WorkOptions{Prepare: func(_ context.Context, shard roster.Shard) error {
-		for exists(path + ".loading") {
+	options := roster.WorkOptions{Prepare: func(ctx context.Context, shard roster.Shard) error {
+		for exists(path+".loading") && ctx.Err() == nil {
 			time.Sleep(20 * time.Millisecond)
 		}
 		switch worker.ID {

@@ -200,12 +200,16 @@ fn drain_summary(drain: Option<&DrainView>) -> String {
 fn require_complete(drain: Option<DrainView>, kind: &str) -> Result<(), CommandError> {
     match drain.filter(|drain| !drain.complete) {
         None => Ok(()),
-        Some(drain) if !drain.workers.is_empty() => Err(CommandError::TimedOut(format!(
-            "timed out waiting for {}. If you stop the {kind} now, these shards are unserved until \
+        Some(ref drain) if let Some(worker) = drain.workers.first() => {
+            Err(CommandError::TimedOut(format!(
+                "timed out waiting for {}. If you stop the {kind} now, these shards are unserved until \
              they are reassigned. Run the command again to keep waiting, or check them with `roster \
-             shards list SET --worker ID`",
-            drain.describe()
-        ))),
+             shards list {} --worker {}`",
+                drain.describe(),
+                escaped(&worker.set),
+                escaped(&worker.id),
+            )))
+        }
         Some(drain) => Err(CommandError::TimedOut(format!(
             "timed out waiting for subscribers to see the change. These subscribers may still send \
              requests to the {kind}: {}. Run the command again to keep waiting, or check them with \

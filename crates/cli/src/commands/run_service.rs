@@ -49,8 +49,8 @@ pub struct RunService {
     tags: Vec<String>,
     /// On shutdown, wait up to this long for all clients that watch the app to see that the service
     /// is draining (being taken out of service), and for its shards to be handed over. SIGTERM is
-    /// sent to the command only after this wait. Use 0s to disable the wait. Docker allows a container 10 s to stop, so the default of
-    /// 7s leaves the command 3 s to exit
+    /// sent to the command only after this wait. Use 0s to disable the wait. Docker allows a
+    /// container 10 s to stop, so the default of 7s leaves the command 3 s to exit
     #[arg(long, default_value = "7s", value_name = "DURATION")]
     drain_wait: Span,
     /// Additional delay after --drain-wait, for callers that do not subscribe to updates, such as
@@ -189,11 +189,8 @@ impl RunService {
         };
         service.validate().map_err(CommandError::usage)?;
         check_command(&self.command)?;
-        let mut signals = if self.command.is_empty() || self.shards.shard_set.is_some() {
-            Signals::to_pass_on()
-        } else {
-            Signals::all()
-        }?;
+        let mut signals =
+            if self.command.is_empty() { Signals::to_pass_on() } else { Signals::all() }?;
         let agent = self.host.start(format!("run {id}"), None, Vec::new(), Vec::new())?;
         let ended = match &self.shards.shard_set {
             Some(set) => self.supervise_shards(set, &agent, service, &mut signals).await,
@@ -318,7 +315,7 @@ impl RunService {
     }
 }
 
-/// Waits for a signal that ends a `roster run` which has no single command to pass it on to.
+/// Waits for a signal that ends a `roster run` without a command.
 async fn wait_for_stop(signals: &mut Signals) {
     let stops = [Signal::TERM, Signal::INT, Signal::QUIT, Signal::HUP];
     while !stops.contains(&reaping(signals.next()).await) {}

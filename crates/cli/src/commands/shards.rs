@@ -322,10 +322,10 @@ fn shard_state(shard: &SetShardView) -> &'static str {
 
 /// Says why a shard is not running, or else why it last moved.
 fn shard_detail(shard: &SetShardView) -> Option<String> {
-    let last_move = shard
-        .last_move
-        .as_ref()
-        .and_then(|last| Some(format!("moved from {} ({})", last.from.as_ref()?, last.reason)));
+    let last_move = shard.last_move.as_ref().and_then(|last| match last.from.as_ref()? {
+        from if shard.holder.as_ref() == Some(from) => Some(format!("restarted ({})", last.reason)),
+        from => Some(format!("moved from {from} ({})", last.reason)),
+    });
     let detail = shard.detail.clone().or(last_move)?;
     Some(match shard.retry_at {
         Some(time) => format!("{detail}; waits until {time}"),

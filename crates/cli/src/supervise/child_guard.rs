@@ -8,16 +8,14 @@
 //!
 //! The [`Guard`] helper is the leader of the command's process group. It reads from a pipe that the
 //! lock holder keeps open. When the lock holder dies, the pipe closes, and the guard kills the
-//! whole group. A guard can also do so at a deadline, in case the lock holder is frozen.
+//! whole group.
 
 use std::ffi::OsString;
 use std::io;
 use std::os::unix::process::CommandExt;
 use std::process::{ExitCode, Stdio};
-use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
-use roster_world::boot_time;
 use rustix::process::{Pid, Signal, getpgrp, getpid, getppid, kill_process_group};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::process::{Child, Command};
@@ -32,9 +30,6 @@ use crate::supervise::shutdown::{STOPS, for_commands};
 /// How long to wait for a reply from the guard process. A timeout is needed because the guard
 /// cannot reply while its process group is suspended.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// Longest sleep of a guard with a deadline. Its timer stops while the machine is suspended.
-const DEADLINE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Maximum number of times that `kill_and_wait` checks whether the killed processes have exited.
 /// The limit is high because a server that uses a lot of memory is slow to exit.
@@ -86,7 +81,7 @@ pub fn killed_with_parent(command: &[OsString]) -> io::Result<Command> {
 }
 
 /// Returns a command that runs the current binary, even if its file has been replaced on disk.
-fn current_binary() -> io::Result<Command> {
+pub(crate) fn current_binary() -> io::Result<Command> {
     let binary =
         if cfg!(target_os = "linux") { "/proc/self/exe".into() } else { std::env::current_exe()? };
     let mut command = Command::new(binary);
@@ -95,18 +90,14 @@ fn current_binary() -> io::Result<Command> {
 }
 
 #[derive(Debug, clap::Args)]
-pub struct GuardGroup {
-    /// Read deadlines from standard input, and kill the group when the latest one has passed
-    #[arg(long)]
-    deadlines: bool,
-}
+pub struct GuardGroup {}
 
 impl GuardGroup {
     /// Runs the guard process, which kills its own process group when standard input is closed. For
     /// each line of input, the guard prints `true` if it has received a stop signal since the
     /// previous line, and `false` otherwise.
     ///
-    /// For that, the process must be single-threaded, so that a signal is handled before any later line is
+    /// The process must be single-threaded, so that a signal is handled before any later line is
     /// read.
     pub fn run(self) -> Result<(), CommandError> {
         // This guard process shares its process group with the user's command, and signals meant
@@ -118,35 +109,11 @@ impl GuardGroup {
             return Err(CommandError::Code(USAGE));
         }
         print("ready")?;
-        if self.deadlines {
-            wait_for_deadline();
-        } else {
-            for _ in io::stdin().lines().map_while(Result::ok) {
-                let has_stop = caught.pending().any(|one| STOPS.map(Signal::as_raw).contains(&one));
-                drop(print(&has_stop.to_string()));
-            }
+        for _ in io::stdin().lines().map_while(Result::ok) {
+            let has_stop = caught.pending().any(|one| STOPS.map(Signal::as_raw).contains(&one));
+            drop(print(&has_stop.to_string()));
         }
         kill_process_group(group, Signal::KILL).map_err(|e| CommandError::Waiting(e.into()))
-    }
-}
-
-/// Returns when standard input is closed, or when the deadline in its latest line has passed. A
-/// deadline is in milliseconds of [`boot_time`], which goes on while the machine is suspended.
-fn wait_for_deadline() {
-    let (sender, deadlines) = mpsc::channel();
-    std::thread::spawn(move || {
-        let mut lines = io::stdin().lines().map_while(|line| line.ok()?.parse().ok());
-        lines.try_for_each(|ms| sender.send(Duration::from_millis(ms)))
-    });
-    let mut deadline = Duration::MAX;
-    while boot_time() < deadline {
-        match deadlines
-            .recv_timeout(deadline.saturating_sub(boot_time()).min(DEADLINE_CHECK_INTERVAL))
-        {
-            Ok(latest) => deadline = latest,
-            Err(RecvTimeoutError::Timeout) => {}
-            Err(RecvTimeoutError::Disconnected) => return,
-        }
     }
 }
 
@@ -163,29 +130,7 @@ pub struct Guard {
 impl Guard {
     pub async fn start() -> io::Result<Self> {
         let mut command = current_binary()?;
-        command.arg("guard-group").kill_on_drop(true);
-        Self::spawn(command).await
-    }
-
-    /// Starts a guard that accepts [deadlines](Self::set_deadline). Dropping the handle kills the
-    /// whole group.
-    pub async fn start_with_deadline() -> io::Result<Self> {
-        let mut command = current_binary()?;
-        command.args(["guard-group", "--deadlines"]);
-        Self::spawn(command).await
-    }
-
-    /// Makes the guard kill its group after `left`, unless a later call says otherwise.
-    pub async fn set_deadline(&mut self, left: Duration) {
-        let line = format!("{}\n", (boot_time() + left).as_millis());
-        if let Some(stdin) = &mut self.process.stdin {
-            // An error means that the guard has killed its group.
-            drop(stdin.write_all(line.as_bytes()).await);
-        }
-    }
-
-    async fn spawn(mut command: Command) -> io::Result<Self> {
-        command.process_group(0);
+        command.arg("guard-group").process_group(0).kill_on_drop(true);
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
         let mut process = command.spawn()?;
         let is_ready = next_line(&mut process).await.is_some();

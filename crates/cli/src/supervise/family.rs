@@ -100,18 +100,6 @@ pub(crate) fn group_of(pid: Pid) -> Option<i32> {
     }
 }
 
-/// Returns whether a process group has a live process other than its leader. Returns false on
-/// systems without /proc.
-pub(crate) fn has_members(group: Pid) -> bool {
-    let is_member = |pid: Pid| {
-        let stat = stat(pid)?;
-        let mut fields = stat.rsplit_once(')')?.1.split_whitespace();
-        let is_zombie = fields.next()? == "Z";
-        Some(!is_zombie && fields.nth(1)?.parse() == Ok(group.as_raw_nonzero().get()))
-    };
-    pids().any(|pid| pid != group && is_member(pid) == Some(true))
-}
-
 /// Returns whether a process ignores `signal`, such as SIGHUP under `nohup`. Returns false on
 /// systems without /proc.
 pub(crate) fn ignores(pid: Pid, signal: Signal) -> bool {

@@ -1,27 +1,26 @@
 //! Runs a command once for each shard of a worker, for `roster run --shard-set`.
 //!
-//! Each command has a process group of its own, led by a [`Guard`]. The guard kills the group when
-//! the worker's lease runs out, even if this process is frozen or dead by then.
+//! Each is a [`LeasedCommand`], so it is killed when the worker's lease runs out, even if this process
+//! is frozen or dead by then.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::io;
-use std::process::{ExitStatus, Stdio};
+use std::os::unix::process::ExitStatusExt;
+use std::process::ExitStatus;
 use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use parking_lot::Mutex;
 use roster_client::{Lease, PrepareError, ShardToken, ShardWork};
-use rustix::process::{Pid, Signal, kill_process_group};
-use tokio::process::Child;
-use tokio::sync::mpsc;
+use rustix::process::Signal;
+use tokio::sync::{broadcast, mpsc};
 use tokio::task::JoinHandle;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, interval, sleep};
 use tokio_util::sync::CancellationToken;
 
-use crate::supervise::child_guard::{Guard, killed_with_parent};
-use crate::supervise::family::{POLL_INTERVAL, has_members};
+use crate::supervise::leased_command::LeasedCommand;
 
 /// Bounds of the pause before a command that has exited is started again.
 const RESTART_PAUSE_MIN: Duration = Duration::from_millis(500);
@@ -33,7 +32,7 @@ const STABLE_AFTER: Duration = Duration::from_secs(30);
 /// A shard is given up after its command has failed this often without becoming stable.
 const FAILURES_MAX: u32 = 3;
 
-/// Interval at which a guard is told how long the lease lasts.
+/// Interval at which a command's helper is told how long the lease lasts.
 const RENEW_EVERY: Duration = Duration::from_millis(200);
 
 /// What to run for each shard.
@@ -47,8 +46,17 @@ pub(crate) struct ShardCommand {
     /// How long a command may take to exit after SIGTERM.
     pub stop_timeout: Duration,
     pub lease: Lease,
-    /// Gets the shards whose command keeps failing, with the error.
-    pub failures: mpsc::UnboundedSender<(ShardToken, String)>,
+    /// The signals to pass on to all commands.
+    pub signals: broadcast::Sender<Signal>,
+    pub failures: mpsc::UnboundedSender<Failure>,
+}
+
+/// A failure of a shard's command.
+pub(crate) struct Failure {
+    pub shard: ShardToken,
+    pub error: String,
+    /// True if the command is not started again.
+    pub is_final: bool,
 }
 
 pub(crate) struct ShardProcesses {
@@ -80,7 +88,7 @@ impl ShardWork for ShardProcesses {
     async fn stop(&self, shard: &ShardToken) {
         let Some((stop, task)) = self.running.lock().remove(shard) else { return };
         stop.cancel();
-        // If the task has panicked, the guard kills the processes, because its pipe is closed.
+        // If the task has panicked, it has dropped its command, which kills the processes.
         drop(task.await);
     }
 
@@ -104,6 +112,12 @@ impl ShardCommand {
             let started = Instant::now();
             let ended = self.run(&self.command, &shard, &stop).await;
             if stop.is_cancelled() {
+                if ended.is_ok_and(|status| status.signal() == Some(Signal::KILL.as_raw())) {
+                    tracing::warn!(
+                        shard = name,
+                        "the command did not stop in time, and was killed"
+                    );
+                }
                 break;
             }
             if started.elapsed() >= STABLE_AFTER {
@@ -115,9 +129,13 @@ impl ShardCommand {
                 Ok(status) => format!("the command exited, {status}"),
                 Err(error) => format!("the command could not be started: {error}"),
             };
-            if failures == FAILURES_MAX {
+            let is_final = failures == FAILURES_MAX;
+            if failures > 0 {
+                let failure = Failure { shard: shard.clone(), error: outcome.clone(), is_final };
+                drop(self.failures.send(failure));
+            }
+            if is_final {
                 tracing::error!(shard = name, failures, "{outcome}; giving the shard up");
-                drop(self.failures.send((shard, outcome)));
                 return;
             }
             tracing::warn!(shard = name, ?pause, "{outcome}; starting it again");
@@ -127,7 +145,7 @@ impl ShardCommand {
         tracing::info!(shard = name, "the command has stopped");
     }
 
-    /// Runs a command until it exits or `stop` is cancelled, and then ends its whole process group.
+    /// Runs a command until it exits or `stop` is cancelled, and then ends all its processes.
     async fn run(
         &self,
         command: &[OsString],
@@ -135,42 +153,35 @@ impl ShardCommand {
         stop: &CancellationToken,
     ) -> io::Result<ExitStatus> {
         let incarnation = self.lease.incarnation();
-        let mut guard = Guard::start_with_deadline().await?;
-        guard.set_deadline(self.time_to_kill()).await;
-        let mut child = killed_with_parent(command)?
-            .env("ROSTER_SHARD_SET", &self.set)
-            .env("ROSTER_SHARD", &shard.shard)
-            .env("ROSTER_FENCING_TOKEN", shard.fencing_token.to_string())
-            .stdin(Stdio::null())
-            .process_group(guard.group().as_raw_nonzero().get())
-            .kill_on_drop(true)
-            .spawn()?;
-        let group = guard.group();
-        let ended = async {
-            stop.run_until_cancelled(child.wait()).await;
-            signal_group(group, Signal::TERM);
-            if timeout(self.stop_timeout, wait_for_group(&mut child, group)).await.is_err() {
-                tracing::warn!(shard = shard.shard, timeout = ?self.stop_timeout, "killing the command, which has not stopped");
-                signal_group(group, Signal::KILL);
-                wait_for_group(&mut child, group).await;
-            }
-            child.wait().await
-        };
-        let renew = async {
-            let mut is_leased = true;
-            loop {
-                sleep(RENEW_EVERY).await;
-                // The last deadline stands once the registration has lost its lease, even if a new
-                // registration has one.
-                is_leased &= self.lease.is_safe() && self.lease.incarnation() == incarnation;
-                if is_leased {
-                    guard.set_deadline(self.time_to_kill()).await;
+        let fencing_token = shard.fencing_token.to_string();
+        let environment = [
+            ("ROSTER_SHARD_SET", self.set.as_str()),
+            ("ROSTER_SHARD", &shard.shard),
+            ("ROSTER_FENCING_TOKEN", &fencing_token),
+        ];
+        let mut process = LeasedCommand::start(command, &environment, self.stop_timeout).await?;
+        process.set_deadline(self.time_to_kill()).await;
+        let mut signals = self.signals.subscribe();
+        let mut renewals = interval(RENEW_EVERY);
+        let mut is_stopping = false;
+        let mut is_leased = true;
+        loop {
+            tokio::select! {
+                status = process.wait() => return status,
+                Ok(signal) = signals.recv() => process.signal(signal),
+                () = stop.cancelled(), if !is_stopping => {
+                    is_stopping = true;
+                    process.signal(Signal::TERM);
+                }
+                _ = renewals.tick() => {
+                    // The last deadline stands once the registration has lost its lease, even if a
+                    // new registration has one.
+                    is_leased &= self.lease.is_safe() && self.lease.incarnation() == incarnation;
+                    if is_leased {
+                        process.set_deadline(self.time_to_kill()).await;
+                    }
                 }
             }
-        };
-        tokio::select! {
-            status = ended => status,
-            never = renew => never,
         }
     }
 
@@ -182,19 +193,4 @@ impl ShardCommand {
             left => left + self.lease.margin() / 2,
         }
     }
-}
-
-/// Waits until the command, and everything else in its group except the guard, has exited.
-async fn wait_for_group(child: &mut Child, group: Pid) {
-    drop(child.wait().await);
-    let mut pause = POLL_INTERVAL;
-    while has_members(group) {
-        sleep(pause).await;
-        pause = RENEW_EVERY.min(pause * 2);
-    }
-}
-
-fn signal_group(group: Pid, signal: Signal) {
-    // An error means that all processes of the group have exited.
-    let _ = kill_process_group(group, signal);
 }

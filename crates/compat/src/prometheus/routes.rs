@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use http::Method;
 use roster_api::error::{ApiError, Invalid};
 use roster_api::http::query::Query;
 use roster_api::http::response::{ApiResponse, HandlerResult};
@@ -81,6 +82,7 @@ struct TargetsParams {
 ))]
 async fn targets(
     api: Api,
+    method: Method,
     compression: Compression,
     Query(params): Query<TargetsParams>,
 ) -> HandlerResult {
@@ -91,7 +93,7 @@ async fn targets(
             return Err(Invalid::new("set", why).into());
         }
         (Some(set), Some(worker)) => {
-            return sharded::targets(api, set, worker, scrape_interval).await;
+            return sharded::targets(api, &method, set, worker, scrape_interval).await;
         }
         (None, None) if scrape_interval.is_none() => {}
         (Some(_), None) => return Err(Invalid::new("worker", "is required with set").into()),

@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use http::Method;
 use roster_api::convert::assignment::{ready_commands, release_commands};
 use roster_api::error::{ApiError, Code, Invalid};
 use roster_api::http::access::Subject;
@@ -35,6 +36,7 @@ const ACKNOWLEDGE_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) async fn targets(
     api: Api,
+    method: &Method,
     name: ShardSetName,
     worker: InstanceId,
     scrape_interval: Option<Millis>,
@@ -46,6 +48,7 @@ pub(super) async fn targets(
     }
     let version = api.read_even_without_leader(Subject::from(&name)).await?;
     let caller = api.clone();
+    let is_delivered = method != Method::HEAD;
     let (list, commands) = api
         .run_when_free(async move {
             let catalog = &version.catalog;
@@ -54,8 +57,8 @@ pub(super) async fn targets(
             let may_acknowledge =
                 caller.registry.check_grants(|grants| grants.require(Level::Join, name.as_str()));
             let commands = match may_acknowledge {
-                Ok(()) => acknowledgements(catalog, &name, set, &worker, delay_ms),
-                Err(_) => Vec::new(),
+                Ok(()) if is_delivered => acknowledgements(catalog, &name, set, &worker, delay_ms),
+                Ok(()) | Err(_) => Vec::new(),
             };
             Ok::<_, ApiError>((encode(&caller, catalog, set, &worker)?, commands))
         })

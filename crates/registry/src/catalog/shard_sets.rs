@@ -356,7 +356,7 @@ impl Catalog {
             let has_no_workers = counts.suspect > 0
                 || counts.over_limit > 0
                 || (set.table.assignable() > 0 && counts.available_workers == 0);
-            let failing_workers = set.table.failing_workers().clone();
+            let failing_workers = set.table.worker_failures().clone();
             let workers = set.record.config.workers.clone();
             for Changed { shard, before, now } in &changes {
                 self.rehash_shard(&name, shard, before.as_ref(), now.as_ref());

@@ -196,7 +196,7 @@ impl Catalog {
         })?;
         check(
             *table.settings() == record.config.settings
-                && *table.failing_workers() == record.failing_workers,
+                && *table.worker_failures() == record.failing_workers,
             || {
                 format!(
                     "the settings or failing workers of shard set {name} differ from its record"

@@ -143,7 +143,7 @@ impl Catalog {
     fn work_in_set(&self, set: &ShardSetName) -> usize {
         1 + self
             .shard_set(set)
-            .map_or(0, |set| set.table.suspect_count() + set.table.failing_workers().len())
+            .map_or(0, |set| set.table.suspect_count() + set.table.worker_failures().len())
     }
 
     /// Estimates how many records change when a session is renewed. The result is zero unless the

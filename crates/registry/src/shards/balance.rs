@@ -35,8 +35,8 @@ pub(super) fn replan(table: &ShardTable, unplaced: &[PlanKey]) -> Replanned {
     // These will probably fail again, so no other shard moves to make room for them.
     left.extend(failing.into_iter().filter(|item| !try_next_worker(&mut draft, *item)));
 
-    // A worker that has failed is better than none, but no reason to stop a shard that runs.
-    draft.admit_failing_workers();
+    // A doubtful worker is better than none, but no reason to stop a shard that runs.
+    draft.grant_withheld_room();
     let unassigned = left.into_iter().filter(|item| item.shard.holder.is_none());
     place(&mut draft, unassigned.collect());
     draft.finish(unplaced)
@@ -78,13 +78,17 @@ fn deal_out_crashed<'a>(draft: &mut Draft<'a>, loose: Vec<Item<'a>>) -> Vec<Item
     let (mut crashed, mut others): (Vec<_>, Vec<_>) =
         loose.into_iter().partition(|item| item.shard.crashes() > 1);
     crashed.sort_by_key(|item| (Reverse(item.shard.crashes()), item.key));
-    let Some(worst) = crashed.first().and_then(|item| item.shard.trouble.as_ref()) else {
-        return others;
-    };
     let mut workers = Vec::from_iter(0..draft.workers.len());
     workers.sort_by_key(|worker| draft.workers[*worker].registered_at_ms);
     let established =
         workers.partition_point(|it| !draft.table.is_new(draft.workers[*it].registered_at_ms, 0));
+    // An established worker is the better test: an idle one may be broken.
+    if established == 0 {
+        crashed.retain(|item| !(item.shard.needs_isolation() && draft.isolate(*item)));
+    }
+    let Some(worst) = crashed.first().and_then(|item| item.shard.trouble.as_ref()) else {
+        return others;
+    };
     if !worst.was_worker_new {
         workers.reverse();
     } else if established > 1 {

@@ -12,7 +12,7 @@
 //!   gets another try on a worker of the other kind.
 //! - **A bad deployment**, in which all workers crash: a shard must have clearly more crashes than
 //!   the others of its set. Its quarantine ends if they catch up, or if a worker without any shard
-//!   crashes.
+//!   crashes. It is shortened when the worker that crashed with it is replaced.
 //! - **Chance**: crashes are forgotten once a holder has survived with the shard or has handed it
 //!   over, and every quarantine ends with a retry.
 
@@ -34,24 +34,38 @@ const QUARANTINE_FIRST_MS: u64 = 30 * 1_000;
 const QUARANTINE_FACTOR: u64 = 4;
 const QUARANTINE_MAX_MS: u64 = 30 * 60 * 1_000;
 
+impl Shard {
+    /// Returns true if only the many crashes of other shards keep this one out of quarantine. That
+    /// happens on few workers, where it takes the others down with it, so it should run alone.
+    pub(super) fn needs_isolation(&self) -> bool {
+        self.trouble
+            .as_ref()
+            .is_some_and(|it| it.is_singled_out && it.crashes >= CRASHES_CONCLUSIVE)
+    }
+}
+
 impl ShardTable {
     /// Counts a crash of `worker` against its shards. `silent_ms` is the time since its last
     /// heartbeat, or 0 if a new process has replaced it.
     pub(super) fn count_crash(&mut self, worker: &InstanceId, silent_ms: u64) {
         let Some(now_ms) = self.time_ms else { return };
         if self.index.worker_shards(worker).is_none() {
-            self.acquit(|_, _| true);
+            // It proves nothing if a worker crashes that is known to be broken.
+            if self.failure_of(worker).is_none() {
+                self.acquit(|_, _| true);
+            }
             return;
         }
         // A live worker sends a heartbeat at least twice per TTL.
         let involved = self.shards_of_since(worker, now_ms.saturating_sub(silent_ms / 2));
-        if involved.is_empty() {
-            return;
-        }
+        let Some((any, _)) = involved.first() else { return };
         let most = involved.iter().map(|(_, crashes)| *crashes).max().unwrap_or(0);
         let is_alone = involved.iter().filter(|(_, crashes)| *crashes == most).count() == 1;
         let was_worker_new =
             self.worker(worker).is_some_and(|it| self.is_new(it.registered_at_ms, silent_ms));
+        if most == 0 && (was_worker_new || self.failure_of(worker).is_some()) {
+            self.count_early_crash(worker, &any.id);
+        }
         let mut culprit = None;
         for (key, crashes_before) in involved {
             self.change(&key, |shard| {
@@ -80,6 +94,21 @@ impl ShardTable {
     pub(super) fn count_survival(&mut self, key: &PlanKey, worker: &InstanceId) {
         if self.worker(worker).is_some_and(|worker| !self.is_new(worker.registered_at_ms, 0)) {
             self.change(key, |shard| drop(shard.trouble.take_if(|it| it.backoff.is_none())));
+        }
+    }
+
+    /// Shortens the quarantines that began with a crash of `worker`, which has deregistered. A
+    /// rollout is probably replacing it, so the shards are next tried on the newest worker.
+    pub(super) fn shorten_quarantines_after(&mut self, worker: &InstanceId) {
+        let latest_ms = self.now_ms().saturating_add(QUARANTINE_FIRST_MS);
+        let shorten = |trouble: &mut Trouble| {
+            if let Some(backoff) = trouble.backoff.as_mut().filter(|_| trouble.worker == *worker) {
+                backoff.until_ms = backoff.until_ms.min(latest_ms);
+                trouble.was_worker_new = false;
+            }
+        };
+        for key in self.index.quarantined.clone() {
+            self.change(&key, |shard| shard.change_trouble(shorten));
         }
     }
 

@@ -1,4 +1,4 @@
-//! Workers that cannot prepare, start or release a shard.
+//! Workers that cannot prepare, start or release a shard, or that keep crashing.
 //!
 //! The fault may lie with the shard or with the worker, so both back off. The shard goes to another
 //! worker at once, and after further failures with growing pauses. The worker gets no shards for a
@@ -10,7 +10,7 @@ use smol_str::SmolStr;
 
 use super::plan::PlanKey;
 use super::record::{Backoff, backoff_ms};
-use super::{RebalanceReason, ShardTable};
+use super::{RebalanceReason, ShardTable, Trouble};
 use crate::names::{InstanceId, ShardId};
 
 /// Bounds of the pause before a shard that has failed repeatedly is tried again.
@@ -25,19 +25,28 @@ const WORKER_BACKOFF_MAX_MS: u64 = 10 * 60 * 1_000;
 /// The length of a worker's trial.
 const TRIAL_MS: u64 = 30 * 1_000;
 
-/// The last failure of a worker. It is forgotten when the worker passes its trial, or leaves.
+/// The last failure of a worker. It is forgotten when the worker passes its trial, or
+/// deregisters.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WorkerFailure {
     pub shard: ShardId,
     pub error: SmolStr,
     /// The time of the worker's first failure, in milliseconds of cluster time.
     pub since_ms: u64,
-    /// The number of backoffs so far, including the current one.
+    /// The number of backoffs so far, including the current one. It is 0 after a first crash, which
+    /// is only remembered.
     pub backoffs: u32,
     /// The end of the backoff or of the trial, in milliseconds of cluster time.
     pub until_ms: u64,
     /// During a trial, the number of shards that the worker may have.
     pub trial_shards: Option<usize>,
+}
+
+impl WorkerFailure {
+    /// Returns true if the worker gets no shards, or one on trial.
+    pub(super) fn restricts(&self) -> bool {
+        self.backoffs > 0
+    }
 }
 
 impl ShardTable {
@@ -60,26 +69,49 @@ impl ShardTable {
         });
         self.note(RebalanceReason::WorkerLost);
 
-        let earlier = self.failing_workers.get(worker);
-        let is_blamed = match earlier {
-            // The other shards of one bad moment do not extend the backoff.
-            Some(earlier) => earlier.trial_shards.is_some(),
-            // A shard that fails everywhere says nothing about this worker.
-            None => !has_failed_before,
-        };
-        if is_blamed {
-            let backoffs = earlier.map_or(1, |earlier| earlier.backoffs.saturating_add(1));
-            let pause_ms = backoff_ms(WORKER_BACKOFF_FIRST_MS, 2, backoffs, WORKER_BACKOFF_MAX_MS);
-            let failure = WorkerFailure {
-                shard: key.id.clone(),
-                error: error.into(),
-                since_ms: earlier.map_or(now_ms, |earlier| earlier.since_ms),
-                backoffs,
-                until_ms: now_ms.saturating_add(pause_ms),
-                trial_shards: None,
-            };
-            self.failing_workers.insert(worker.clone(), failure);
+        // A shard that fails everywhere says nothing about this worker.
+        if !has_failed_before || self.failure_of(worker).is_some() {
+            self.back_off(worker, &key.id, error);
         }
+    }
+
+    /// Counts a crash against a new or failing worker, none of whose shards was in a crash before.
+    /// The second one is a failure. Otherwise a worker that crashes with any shard would take its
+    /// share from the others after each restart.
+    pub(super) fn count_early_crash(&mut self, worker: &InstanceId, shard: &ShardId) {
+        let error = "the worker keeps crashing";
+        if self.failing_workers.contains_key(worker) {
+            self.back_off(worker, shard, error);
+            return;
+        }
+        let first = WorkerFailure {
+            shard: shard.clone(),
+            error: error.into(),
+            since_ms: self.now_ms(),
+            backoffs: 0,
+            until_ms: self.now_ms().saturating_add(Trouble::SURVIVAL_MS),
+            trial_shards: None,
+        };
+        self.failing_workers.insert(worker.clone(), first);
+    }
+
+    /// Begins the next backoff of a worker. The other shards of one bad moment do not extend it.
+    fn back_off(&mut self, worker: &InstanceId, shard: &ShardId, error: &str) {
+        let earlier = self.failure_of(worker);
+        if earlier.is_some_and(|earlier| earlier.trial_shards.is_none()) {
+            return;
+        }
+        let backoffs = earlier.map_or(1, |earlier| earlier.backoffs.saturating_add(1));
+        let pause_ms = backoff_ms(WORKER_BACKOFF_FIRST_MS, 2, backoffs, WORKER_BACKOFF_MAX_MS);
+        let failure = WorkerFailure {
+            shard: shard.clone(),
+            error: error.into(),
+            since_ms: earlier.map_or(self.now_ms(), |earlier| earlier.since_ms),
+            backoffs,
+            until_ms: self.now_ms().saturating_add(pause_ms),
+            trial_shards: None,
+        };
+        self.failing_workers.insert(worker.clone(), failure);
     }
 
     /// Starts the trials of the workers whose backoff is over, and forgets the failures of those
@@ -89,7 +121,7 @@ impl ShardTable {
             if now_ms < failure.until_ms {
                 continue;
             }
-            if failure.trial_shards.is_some() {
+            if failure.trial_shards.is_some() || !failure.restricts() {
                 self.failing_workers.remove(&id);
             } else {
                 let trial_shards = Some(self.load(&id) + 1);

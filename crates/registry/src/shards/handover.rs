@@ -9,7 +9,7 @@
 //! ```
 //!
 //! If the holder leaves at any step, the next worker gets the shard at once. If the next worker
-//! leaves or fails, the holder keeps it.
+//! leaves or fails, the holder keeps it. Once the next worker is ready, plans wait for the release.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -67,9 +67,9 @@ impl ShardTable {
             (Some(_), Some(_)) => Cause::Failed,
             (Some(_), None) => record.handover.as_ref().map_or(Cause::Released, |it| it.cause),
         };
-        // With a limit, the room that the worker has gained may be needed.
-        if self.free(at, &key, cause) == Freed::Unassigned || self.settings.max_per_worker.is_some()
-        {
+        // A plan may have waited for this shard, or for the room that the worker gains.
+        let was_awaited = record.is_about_to_pass() || self.settings.max_per_worker.is_some();
+        if self.free(at, &key, cause) == Freed::Unassigned || was_awaited {
             self.note(RebalanceReason::PlanInputChanged);
         }
         match (worker, error) {
@@ -148,7 +148,7 @@ impl ShardTable {
             if shard.planned() == Some(&target) {
                 return;
             }
-            shard.is_pinned = false;
+            shard.is_pinned &= shard.reserved_for() == Some(&target);
             // A holder from this very log entry has not been told yet, and can simply be replaced.
             let is_untold = time_ms.is_some() && shard.fencing_token == at;
             if shard.holder.is_none() || is_untold {

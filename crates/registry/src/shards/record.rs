@@ -201,6 +201,12 @@ impl Shard {
         self.handover.as_ref().is_some_and(|handover| handover.step == Step::Overdue)
     }
 
+    /// Returns true if the holder is stopping because the next worker is ready. Any other worker
+    /// would have to load the shard while nobody runs it.
+    pub(super) fn is_about_to_pass(&self) -> bool {
+        self.handover.as_ref().is_some_and(|it| it.step == Step::Revoking && it.incoming.is_some())
+    }
+
     /// Returns the next worker and its assignment, if it has been told of the shard.
     pub fn incoming(&self) -> Option<(&InstanceId, Incoming)> {
         Some((self.next.as_ref()?, self.handover.as_ref()?.incoming?))

@@ -30,7 +30,7 @@ impl SetShardView {
             deleted: record.deleted,
             standbys: None,
             state,
-            detail: explain(set, record, state),
+            detail: explain(catalog, set, record, state),
             cost: from_thousandths(record.cost.map_or(table.default_cost(), Cost::thousandths)),
             pinned: record.is_pinned,
             retry_at: retry_at_ms.or(record.reserved_until_ms(table.settings())).map(moment),
@@ -62,7 +62,7 @@ impl ShardState {
 }
 
 /// Explains the state of a shard, followed by its recent trouble. Returns `None` if all is well.
-fn explain(set: &ShardSet, record: &Shard, state: ShardState) -> Option<String> {
+fn explain(catalog: &Catalog, set: &ShardSet, record: &Shard, state: ShardState) -> Option<String> {
     let holder = record.holder.as_ref().map_or("", InstanceId::as_str);
     let next = record.next.as_ref().map_or("", InstanceId::as_str);
     let handover = record.handover.as_deref();
@@ -71,7 +71,7 @@ fn explain(set: &ShardSet, record: &Shard, state: ShardState) -> Option<String> 
         ShardState::Overdue => Some(format!("{holder} does not release it")),
         ShardState::Deleted => Some(format!("waits for {holder} to release it")),
         ShardState::Reserved => record.reserved_for().map(|id| format!("waits for {id} to return")),
-        ShardState::Unassigned => Some(why_unassigned(set)),
+        ShardState::Unassigned => Some(why_unassigned(catalog, set)),
         ShardState::Suspect => Some(format!("{holder} has stopped sending heartbeats")),
         ShardState::Preparing if handover.is_some_and(|it| it.step == Step::Preparing) => {
             Some(format!("waits for {next} to become ready{cause}"))
@@ -84,9 +84,12 @@ fn explain(set: &ShardSet, record: &Shard, state: ShardState) -> Option<String> 
     of_state.into_iter().chain(of_trouble).reduce(|state, trouble| format!("{state}; {trouble}"))
 }
 
-fn why_unassigned(set: &ShardSet) -> String {
+fn why_unassigned(catalog: &Catalog, set: &ShardSet) -> String {
     let counts = set.table.counts();
     match set.table.settings().max_per_worker {
+        _ if catalog.grace_left_ms().is_some() => {
+            "waits for the end of the grace period after a restore".into()
+        }
         _ if counts.available_workers == 0 => {
             format!("no instance of app {} is up", set.record.config.workers)
         }
@@ -104,7 +107,7 @@ pub fn describe_trouble(trouble: &Trouble) -> String {
         Some(error) if *failures == 1 => format!("failed on {worker}: {error}"),
         Some(error) => format!("failed {failures} times, last on {worker}: {error}"),
         None if *crashes == 1 => format!("{worker} crashed with it"),
-        None => format!("{crashes} workers crashed with it, last {worker}"),
+        None => format!("was in {crashes} crashes, last on {worker}"),
     }
 }
 
@@ -112,7 +115,7 @@ impl WorkerLine {
     pub fn new(id: &InstanceId, instance: &Instance, state: State, table: &ShardTable) -> Self {
         let profile = &instance.profile;
         let share = table.share(id);
-        let failure = table.failing_workers().get(id);
+        let failure = table.failure_of(id);
         Self {
             id: id.as_str().into(),
             ip: profile.ip().into(),

@@ -28,7 +28,7 @@ pub(super) struct Create {
     workers: AppName,
     /// Create one shard (a unit of work) for each instance of these apps. Use '*' for all apps
     /// except the one named by --workers
-    #[arg(long, required_unless_present = "shards", value_delimiter = ',', value_name = "APP,…")]
+    #[arg(long, value_delimiter = ',', value_name = "APP,…")]
     apps: Vec<String>,
     /// Create a fixed set of shards instead of one shard per instance. Specify either a list of
     /// shard names or a count (the shards are then named 0, 1 and so on)
@@ -138,11 +138,15 @@ impl Create {
             let mut body = self.body();
             let mut call = Call::put(path.clone());
             match read_optional::<ShardSetView>(client, Call::get(path.clone())).await? {
-                None => call = call.if_absent(),
+                None => {
+                    require_shards(&body)?;
+                    call = call.if_absent();
+                }
                 Some(current) => {
                     if !self.replace {
                         keep_omitted(&mut body, &current);
                     }
+                    require_shards(&body)?;
                     if let Some(loss) = loss(&body, &current) {
                         let name = escaped(&self.set);
                         confirm(self.yes, &format!("change shard set {name}, and {loss}"))?;
@@ -196,8 +200,19 @@ impl Create {
     }
 }
 
+fn require_shards(body: &ShardSetBody) -> Result<(), CommandError> {
+    if body.apps.is_none() && body.shards.is_none() {
+        return Err(CommandError::usage("say what the shards are, with --shards or --apps"));
+    }
+    Ok(())
+}
+
 /// Fills the fields that `body` omits with the set's `current` values.
 fn keep_omitted(body: &mut ShardSetBody, current: &ShardSetView) {
+    if body.apps.is_none() && body.shards.is_none() {
+        body.shards = current.shards.clone();
+        body.apps = body.shards.is_none().then(|| current.apps.iter().map(Into::into).collect());
+    }
     body.copies = body.copies.or(Some(Integer(current.copies.into())));
     if body.apps.is_some() && body.metadata.is_none() {
         body.metadata = Some(current.metadata.clone());

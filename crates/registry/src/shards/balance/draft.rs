@@ -45,7 +45,8 @@ pub(super) struct Candidate<'a> {
     /// The number of further shards that the worker may get. A shard that it gives away makes room
     /// only once it is released.
     pub room: usize,
-    /// The room that a worker has under the limit, but does not get because it has failed.
+    /// The room that a worker has under the limit, but does not get because it has failed, or
+    /// runs a shard in isolation.
     withheld_room: usize,
     /// The shards that this plan has moved to the worker. Some may have moved on.
     arrived: Vec<&'a PlanKey>,
@@ -120,9 +121,15 @@ impl<'a> Draft<'a> {
             draft.pools[ALL_WORKERS].members.push(index);
             let count = table.load(id);
             let room = table.room(id);
-            let granted = table.failing_workers.get(id).map_or(room, |failure| {
-                failure.trial_shards.unwrap_or(0).saturating_sub(count).min(room)
-            });
+            let granted = match table.failure_of(id) {
+                Some(failure) => failure.trial_shards.unwrap_or(0).saturating_sub(count).min(room),
+                None if count == 1
+                    && draft.keys_of(id).all(|key| table.shards[key].needs_isolation()) =>
+                {
+                    0
+                }
+                None => room,
+            };
             draft.workers.push(Candidate {
                 id,
                 weight: weight(worker),
@@ -138,6 +145,12 @@ impl<'a> Draft<'a> {
             draft.update(index, |worker| worker.room = granted);
         }
         draft
+    }
+
+    /// Returns the keys of the shards that a worker had or was to get before this plan.
+    fn keys_of(&self, id: &InstanceId) -> impl Iterator<Item = &'a PlanKey> + use<'a> {
+        let own = self.table.index.worker_shards(id).into_iter();
+        own.flat_map(|own| own.retained.iter().chain(&own.incoming))
     }
 
     pub fn item(&self, key: &PlanKey) -> Option<Item<'a>> {
@@ -189,9 +202,7 @@ impl<'a> Draft<'a> {
     /// Returns the shards that the plan may take from a worker, in no particular order.
     pub fn movable(&self, worker: usize) -> Vec<Item<'a>> {
         let Candidate { id, arrived, .. } = &self.workers[worker];
-        let own = self.table.index.worker_shards(id).into_iter();
-        let own = own.flat_map(|own| own.retained.iter().chain(&own.incoming));
-        let stayed = own.filter(|key| !self.moves.contains_key(key));
+        let stayed = self.keys_of(id).filter(|key| !self.moves.contains_key(key));
         let is_here = |key: &&PlanKey| {
             self.moves.get(key).is_some_and(|moved| moved.to == worker && !moved.is_final)
         };
@@ -231,6 +242,15 @@ impl<'a> Draft<'a> {
         self.moves.insert(item.key, Move { to, cause, is_final: true });
     }
 
+    /// Gives a loose shard a worker of its own. Returns false if all workers have shards.
+    pub fn isolate(&mut self, item: Item<'a>) -> bool {
+        let idle = self.least_loaded(ALL_WORKERS).find(|worker| self.workers[*worker].count == 0);
+        let Some(idle) = idle else { return false };
+        self.place_for_good(item, idle, self.table.cause_of_move(item.shard));
+        self.update(idle, |worker| worker.withheld_room += std::mem::take(&mut worker.room));
+        true
+    }
+
     /// Takes back the last move that has not been taken back yet.
     pub fn undo(&mut self, Undo { item, from, to, replaced }: Undo<'a>) {
         self.unload(item, to);
@@ -247,8 +267,8 @@ impl<'a> Draft<'a> {
         };
     }
 
-    /// Lets the workers that have failed recently take shards like any other.
-    pub fn admit_failing_workers(&mut self) {
+    /// Lets all workers take shards up to the limit.
+    pub fn grant_withheld_room(&mut self) {
         for index in 0..self.workers.len() {
             if self.workers[index].withheld_room > 0 {
                 self.update(index, |it| it.room += std::mem::take(&mut it.withheld_room));

@@ -1,10 +1,12 @@
 //! Plans with costs, zones, a limit and pins.
 
+use std::ops::Range;
+
 use fastrand::Rng;
 use proptest::collection::vec;
 use proptest::prelude::*;
 use roster_registry::shards::{
-    Cause, Cost, CostSource, Departure, ReportedCosts, Settings, Traits, Worker,
+    Cause, Cost, CostSource, Departure, HandoverMode, ReportedCosts, Settings, Traits, Worker,
 };
 
 use super::actions::{shard, worker};
@@ -102,6 +104,66 @@ fn a_hot_shard_gets_a_worker_to_itself_and_the_others_share_the_rest() {
     let mut held = fleet.held();
     held.sort_unstable();
     assert!(held[0] <= 4 && held[3] - held[1] <= 2, "{held:?}");
+}
+
+/// Gives each shard of the worker `n` the same cost.
+fn set_costs_on(fleet: &mut Fleet, n: usize, cost: u64) {
+    let shards = Vec::from_iter(fleet.table.of_worker(&worker(n)).into_iter().map(number));
+    set_costs(fleet, shards.into_iter().map(|n| (n, cost)));
+}
+
+/// Returns the highest load of the workers, divided by their mean load.
+fn peak_among(fleet: &Fleet, workers: Range<usize>) -> f64 {
+    let loads = Vec::from_iter(workers.map(|n| fleet.table.planned_load(&worker(n)) as f64));
+    loads.iter().copied().fold(0.0, f64::max) * loads.len() as f64 / loads.iter().sum::<f64>()
+}
+
+/// Checks that the workers 1 to 3 are balanced among themselves, with the usual tolerance.
+fn assert_the_others_share_the_rest(mut fleet: Fleet) {
+    (1..4).for_each(|n| set_costs_on(&mut fleet, n, 1_000));
+    fleet.settle();
+    set_costs_on(&mut fleet, 1, 1_050);
+    assert_eq!(fleet.settle(), []);
+    set_costs_on(&mut fleet, 1, 1_250);
+    fleet.settle();
+    assert!(peak_among(&fleet, 1..4) <= 1.04, "{:?}", fleet.held());
+}
+
+#[test]
+fn a_hot_shard_does_not_raise_the_share_of_the_other_workers() {
+    for hot_cost in [250_000, 900_000] {
+        let mut fleet = Fleet::running(by(CostSource::Reported), 400, 4);
+        let hot = number(fleet.table.of_worker(&worker(0))[0]);
+        set_costs(&mut fleet, (0..400).map(|n| (n, if n == hot { hot_cost } else { 1_000 })));
+        fleet.settle();
+        assert_the_others_share_the_rest(fleet);
+    }
+}
+
+#[test]
+fn a_full_worker_does_not_lower_the_share_of_the_other_workers() {
+    let settings = Settings { max_per_worker: Some(150), ..by(CostSource::Reported) };
+    let mut fleet = Fleet::running(settings, 450, 4);
+    fleet.join_as(0, Worker { weight: 10, ..Worker::default() });
+    set_costs(&mut fleet, (0..450).map(|n| (n, 1_000)));
+    fleet.settle();
+    assert_eq!(fleet.held()[0], 150);
+    assert_the_others_share_the_rest(fleet);
+}
+
+#[test]
+fn a_busy_zone_does_not_raise_the_share_of_the_other_workers() {
+    let mut fleet = Fleet::new(Settings { zone_affinity: true, ..by(CostSource::Reported) });
+    fleet.entry(|table, _| {
+        let zone = |n| if n < 200 { "a" } else { "" };
+        (0..500).for_each(|n| table.add(&shard(n), Traits { weight: None, zone: zone(n).into() }));
+    });
+    fleet.join_as(0, in_zone("a"));
+    (1..4).for_each(|n| fleet.join(n));
+    set_costs(&mut fleet, (0..500).map(|n| (n, 1_000)));
+    fleet.settle();
+    assert_eq!(fleet.held(), [200, 100, 100, 100]);
+    assert_the_others_share_the_rest(fleet);
 }
 
 #[test]
@@ -353,7 +415,39 @@ fn the_shards_of_a_lost_worker_go_to_their_standbys_if_those_have_room() {
     fleet.settle();
     let on_standby = lost.iter().filter(|(n, it)| fleet.record(*n).holder.as_ref() == it.first());
     assert!(on_standby.count() >= 35);
-    assert_eq!(fleet.table.imbalance(), 0);
+    assert_eq!((fleet.moved.len(), fleet.table.imbalance()), (50, 0));
+}
+
+#[test]
+fn with_zone_affinity_a_shard_goes_to_its_first_standby_in_its_zone() {
+    let mut fleet = zoned(Settings::default(), &["a", "b", "c", "a", "b", "c"]);
+    fleet.entry(|table, _| table.set_copies(12));
+    let lost = fleet.table.of_worker(&worker(0)).into_iter();
+    let lost = Vec::from_iter(lost.map(|id| (number(id), fleet.table.standbys(id))));
+    // With these shards, the workers of zones a and c are far below their share.
+    fleet.entry(|table, _| {
+        (300..900).for_each(|n| table.add(&shard(n), Traits { weight: None, zone: "b".into() }))
+    });
+    fleet.settle();
+    fleet.leave(0, Departure::Left);
+    fleet.settle();
+    assert_eq!(in_other_zones(&fleet), 0);
+    let is_in_zone = |id: &&_| fleet.table.worker(id).is_some_and(|it| it.zone == "a");
+    let on_standby = lost
+        .iter()
+        .filter(|(n, it)| fleet.record(*n).holder.as_ref() == it.iter().find(is_in_zone));
+    assert!(on_standby.count() >= 20);
+}
+
+#[test]
+fn a_worker_that_returns_to_a_lower_limit_gets_only_what_fits() {
+    let settings = Settings { rebalance_delay_ms: Some(30_000), ..Settings::default() };
+    let mut fleet = Fleet::running(settings, 4, 1);
+    fleet.leave(0, Departure::Left);
+    fleet.entry(|table, _| table.set_settings(Settings { max_per_worker: Some(3), ..settings }));
+    fleet.join(0);
+    fleet.settle();
+    assert_eq!(fleet.held(), [3]);
 }
 
 #[test]
@@ -377,6 +471,50 @@ fn workers_that_restart_in_time_get_their_shards_back() {
     fleet.leave(0, Departure::Left);
     fleet.wait(30_000);
     assert_eq!(fleet.held(), [24; 5]);
+}
+
+#[test]
+fn a_pin_lasts_through_a_restart_within_the_delay_and_no_longer() {
+    let settings = Settings { rebalance_delay_ms: Some(30_000), ..Settings::default() };
+    let mut fleet = Fleet::running(settings, 4, 2);
+    fleet.entry(|table, at| (0..4).for_each(|n| table.pin(at, &shard(n), &worker(0))));
+    fleet.settle();
+    fleet.release_revoked();
+    for (away_ms, held) in [(29_000, [4, 0]), (30_000, [2, 2])] {
+        fleet.leave(0, Departure::Left);
+        fleet.wait(away_ms);
+        assert_eq!(fleet.table.verify(), Ok(()));
+        fleet.join(0);
+        fleet.settle();
+        assert_eq!(fleet.held(), held);
+    }
+}
+
+#[test]
+fn a_plan_does_not_replace_a_next_worker_for_which_the_holder_is_stopping() {
+    let draining = || Worker { available: false, ..Worker::default() };
+    let changes: [(&dyn Fn(&mut Fleet), &[usize]); 3] = [
+        (&|fleet| fleet.join(2), &[0, 3, 3]),
+        (&|fleet| fleet.join(0), &[3, 3]),
+        (&|fleet| fleet.join_as(1, draining()), &[0, 6]),
+    ];
+    for handover in [HandoverMode::Prepare, HandoverMode::Overlap] {
+        for (change, held) in changes {
+            let mut fleet = Fleet::running(Settings { handover, ..Settings::default() }, 6, 1);
+            fleet.join_as(0, draining());
+            fleet.join(1);
+            fleet.rebalance();
+            fleet.report_ready(0);
+            change(&mut fleet);
+            assert!(!fleet.rebalance(), "a handover has changed");
+            fleet.release_revoked();
+            assert_eq!(fleet.held()[1], 6);
+            fleet.settle();
+            fleet.report_ready(0);
+            fleet.release_revoked();
+            assert_eq!(fleet.held(), held);
+        }
+    }
 }
 
 /// Returns the load of the busiest worker in the best assignment, by trying all.
@@ -421,6 +559,7 @@ proptest! {
         max_per_worker in prop::option::of(1..20_u32),
         cost in prop::sample::select(vec![CostSource::Equal, CostSource::Weight]),
         zone_affinity: bool,
+        copies in 1..4_u8,
     ) {
         let zone = |n: usize| if zone_affinity { ["", "a", "b", "c"][n] } else { "" };
         let mut fleet = Fleet::new(Settings { cost, max_per_worker, zone_affinity, ..Settings::default() });
@@ -428,6 +567,7 @@ proptest! {
             let weight = (cost == CostSource::Weight).then(|| Cost::saturating(*thousandths));
             table.add(&shard(n), Traits { weight, zone: zone(*z).into() });
         });
+        fleet.entry(|table, _| table.set_copies(copies));
         let limit = max_per_worker.map_or(usize::MAX, |limit| limit as usize);
         for (n, (weight, z)) in workers.iter().enumerate() {
             fleet.join_as(n, Worker { weight: *weight, ..in_zone(zone(*z)) });

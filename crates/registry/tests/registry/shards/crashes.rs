@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use fastrand::Rng;
 use roster_registry::names::InstanceId;
-use roster_registry::shards::{Departure, Settings, Shard};
+use roster_registry::shards::{Departure, HandoverMode, Settings, Shard, Worker};
 
 use super::actions::{shard, worker};
 use super::fleet::{Fleet, number};
@@ -18,8 +18,12 @@ struct Processes {
     fleet: Fleet,
     random: Rng,
     poison: BTreeSet<usize>,
+    /// The workers that had loaded the poison shards before those became poisonous.
+    survivors: BTreeSet<InstanceId>,
     /// The workers that die within seconds of their start.
     broken: BTreeSet<usize>,
+    /// The workers that die as soon as they have a shard.
+    fragile: BTreeSet<usize>,
     /// The time from a crash until a supervisor starts the worker again; `None` if none does.
     restart_ms: Option<u64>,
     /// The times at which dead workers are evicted, and started again.
@@ -32,13 +36,18 @@ struct Processes {
 
 impl Processes {
     fn new(shards: usize, workers: usize, restart_ms: Option<u64>, seed: u64) -> Self {
-        let mut fleet = Fleet::running(Settings::default(), shards, workers);
+        Self::of(Fleet::running(Settings::default(), shards, workers), restart_ms, seed)
+    }
+
+    fn of(mut fleet: Fleet, restart_ms: Option<u64>, seed: u64) -> Self {
         fleet.wait(10 * MINUTE_MS);
         Self {
             fleet,
             random: Rng::with_seed(seed),
             poison: BTreeSet::new(),
+            survivors: BTreeSet::new(),
             broken: BTreeSet::new(),
+            fragile: BTreeSet::new(),
             restart_ms,
             evictions: BTreeMap::new(),
             restarts: BTreeMap::new(),
@@ -72,10 +81,18 @@ impl Processes {
         }
         self.fleet.settle();
         self.quarantined.extend(self.fleet.table.quarantined().map(number));
-        let poisoned = self.poison.iter().filter_map(|n| self.fleet.record(*n).holder.as_ref());
+        // A shard kills the worker that loads it.
+        let poisoned = self.poison.iter().filter_map(|n| {
+            let record = self.fleet.record(*n);
+            let loading = record.holder.as_ref().filter(|id| !self.survivors.contains(*id));
+            record.incoming().map(|(next, _)| next).or(loading)
+        });
         let mut dying = Vec::from_iter(poisoned.map(worker_number));
+        dying.extend(self.fragile.iter().filter(|n| self.fleet.table.load(&worker(**n)) > 0));
         dying.extend(self.broken.iter().filter(|_| self.random.u8(0..8) == 0));
         dying.into_iter().for_each(|n| self.crash(n));
+        self.fleet.report_ready(5 * SECOND_MS);
+        self.fleet.release_revoked();
     }
 
     fn run(&mut self, ms: u64) {
@@ -148,6 +165,138 @@ fn several_poison_shards_are_all_found() {
         assert!(processes.quarantined.is_superset(&processes.poison), "seed {seed}");
         assert_eq!(BTreeSet::from_iter(processes.unassigned()), processes.poison, "seed {seed}");
     }
+}
+
+#[test]
+fn poison_shards_are_found_although_the_sound_ones_are_in_most_crashes() {
+    for (shards, workers, poisons) in [(8, 2, 1), (24, 2, 1), (8, 3, 2), (24, 3, 2)] {
+        for seed in 0..8 {
+            let mut processes = Processes::new(shards, workers, Some(2 * SECOND_MS), seed);
+            processes.poison.extend((0..poisons).map(|n| (seed as usize + 3 * n) % shards));
+            processes.run_until_quarantined(poisons);
+            assert_eq!(processes.quarantined, processes.poison, "{shards} {workers} {seed}");
+            assert!(processes.crashes <= 9 * poisons, "{} crashes", processes.crashes);
+        }
+    }
+}
+
+#[test]
+fn a_shard_that_crashes_the_workers_that_prepare_it_stays_with_its_holder() {
+    for workers in [3, 4] {
+        for poison in 0..9 {
+            let settings = Settings { handover: HandoverMode::Prepare, ..Settings::default() };
+            let mut processes =
+                Processes::of(Fleet::running(settings, 9, workers), Some(2 * SECOND_MS), 1);
+            let holder = processes.fleet.record(poison).holder.clone().expect("it is assigned");
+            processes.poison.insert(poison);
+            processes.survivors.insert(holder.clone());
+            let draining = Worker { available: false, ..Worker::default() };
+            processes.fleet.entry(|table, _| table.put_worker(&holder, draining));
+            processes.run_until_quarantined(1);
+            assert!(processes.crashes <= 5, "{} crashes", processes.crashes);
+            processes.run(10 * SECOND_MS);
+            assert_eq!(processes.quarantined, [poison].into());
+            assert_eq!(processes.fleet.table.of_worker(&holder), [&shard(poison)]);
+        }
+    }
+}
+
+#[test]
+fn a_worker_that_crashes_with_any_shard_is_tried_with_one_at_a_time() {
+    for restart_ms in [2 * SECOND_MS, 10 * SECOND_MS, 20 * SECOND_MS] {
+        let mut processes = Processes::new(32, 4, Some(restart_ms), 1);
+        processes.fragile.insert(0);
+        processes.run(2 * MINUTE_MS);
+        assert!(processes.fleet.table.failure_of(&worker(0)).is_some(), "{restart_ms}");
+        processes.fleet.moved.clear();
+        processes.run(10 * MINUTE_MS);
+        assert!(processes.fleet.moved.len() <= 6, "{:?}", processes.fleet.moved);
+        assert_eq!(processes.quarantined, [].into());
+        processes.fragile.clear();
+        processes.run(11 * MINUTE_MS);
+        assert_eq!(processes.fleet.held(), [8; 4]);
+    }
+}
+
+/// Returns a set whose four shards were in two crashes of worker 9, the second one after it had run
+/// for `lived_ms`. By then, the workers 0 and 1 are established, and 2 and 3 are new.
+fn after_two_crashes(settings: Settings, lived_ms: u64) -> Fleet {
+    let mut fleet = Fleet::running(settings, 4, 0);
+    (0..2).for_each(|n| fleet.join_as(n, Worker { available: false, ..Worker::default() }));
+    fleet.now_ms = 10 * MINUTE_MS;
+    for _ in 0..2 {
+        let registered_at_ms = fleet.now_ms - lived_ms;
+        fleet.entry(|table, _| {
+            table.put_worker(&worker(9), Worker { registered_at_ms, ..Worker::default() })
+        });
+        fleet.settle();
+        fleet.leave(9, Departure::Crashed { silent_ms: 0 });
+    }
+    fleet.entry(|table, _| (0..2).for_each(|n| table.put_worker(&worker(n), Worker::default())));
+    (2..4).for_each(|n| fleet.join(n));
+    fleet
+}
+
+#[test]
+fn shards_that_crashed_a_new_worker_go_to_established_ones_and_others_to_the_newest() {
+    let mut fleet = after_two_crashes(Settings::default(), 0);
+    fleet.rebalance();
+    assert_eq!(fleet.held(), [2, 2, 0, 0]);
+
+    let mut fleet = after_two_crashes(Settings::default(), 5 * MINUTE_MS);
+    fleet.entry(|table, _| (0..2).for_each(|n| table.delete(&shard(n))));
+    fleet.rebalance();
+    assert_eq!(fleet.held(), [0, 0, 1, 1]);
+}
+
+#[test]
+fn shards_that_were_in_crashes_are_dealt_out_within_the_limit() {
+    let mut fleet = after_two_crashes(Settings::default(), 0);
+    fleet.entry(|table, _| {
+        table.set_settings(Settings { max_per_worker: Some(1), ..Settings::default() })
+    });
+    fleet.rebalance();
+    assert_eq!(fleet.held(), [1; 4]);
+}
+
+#[test]
+fn a_new_worker_that_crashes_once_gets_its_share_again() {
+    let mut fleet = Fleet::running(Settings::default(), 8, 2);
+    fleet.leave(0, Departure::Crashed { silent_ms: 0 });
+    fleet.join(0);
+    fleet.settle();
+    assert_eq!((fleet.held(), fleet.table.counts().failing_workers), (vec![4, 4], 0));
+    fleet.wait(2 * MINUTE_MS);
+    assert!(fleet.table.worker_failures().is_empty());
+}
+
+#[test]
+fn a_long_quarantine_ends_soon_after_a_rollout_has_replaced_the_workers() {
+    let mut processes = Processes::new(1, 3, Some(2 * SECOND_MS), 1);
+    processes.fragile.extend(0..3);
+    processes.run(15 * MINUTE_MS);
+    assert!(processes.fleet.record(0).backoff().is_some_and(|it| it.until_ms > 30 * MINUTE_MS));
+    for n in 0..3 {
+        processes.fleet.join(n + 3);
+        processes.fleet.leave(n, Departure::Left);
+        processes.run(5 * SECOND_MS);
+    }
+    processes.run(30 * SECOND_MS);
+    assert_eq!(processes.unassigned(), [0; 0]);
+}
+
+#[test]
+fn a_rollout_tries_a_poison_shard_only_once() {
+    let mut processes = Processes::new(64, 8, Some(2 * SECOND_MS), 1);
+    processes.poison.insert(5);
+    processes.run(15 * MINUTE_MS);
+    let crashes = processes.crashes;
+    for n in 0..8 {
+        processes.fleet.join(n + 8);
+        processes.fleet.leave(n, Departure::Left);
+        processes.run(MINUTE_MS);
+    }
+    assert_eq!((processes.crashes, processes.unassigned()), (crashes + 1, vec![5]));
 }
 
 #[test]
@@ -261,7 +410,7 @@ fn a_worker_that_cannot_start_shards_loses_them_and_is_tried_with_one_at_a_time(
     assert_eq!(run_failing(&mut fleet, SECOND_MS, |_, worker| worker == 0), 16);
     assert_eq!(fleet.held()[0], 0);
     assert_eq!(fleet.table.counts().unassigned, 0);
-    assert_eq!(fleet.table.failing_workers()[&worker(0)].error, "no disk");
+    assert_eq!(fleet.table.worker_failures()[&worker(0)].error, "no disk");
     // Trials come after 10, 30, 70, 150 and 310 s.
     assert_eq!(run_failing(&mut fleet, 10 * MINUTE_MS, |_, worker| worker == 0), 5);
     run_failing(&mut fleet, 2 * MINUTE_MS, |_, _| false);

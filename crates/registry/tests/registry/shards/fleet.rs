@@ -110,6 +110,22 @@ impl Fleet {
         });
     }
 
+    /// Lets the live workers report the incoming shards that they have had for `load_ms`.
+    pub fn report_ready(&mut self, load_ms: u64) {
+        let incoming = self.table.shards().filter_map(|(id, record)| {
+            let (next, incoming) =
+                record.incoming().filter(|(next, _)| !self.dead.contains(*next))?;
+            let is_loaded = record.handover.as_ref()?.since_ms + load_ms <= self.now_ms;
+            is_loaded.then(|| (id.clone(), next.clone(), incoming.fencing_token))
+        });
+        let incoming = Vec::from_iter(incoming);
+        self.entry(|table, _| {
+            for (id, next, fencing_token) in incoming {
+                table.ready(&next, &id, fencing_token, 0).expect("it is the next worker");
+            }
+        });
+    }
+
     /// Lets time pass, and settles whenever a timer ends.
     pub fn wait(&mut self, ms: u64) {
         let until_ms = self.now_ms + ms;

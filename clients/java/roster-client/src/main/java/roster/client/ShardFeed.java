@@ -65,6 +65,7 @@ final class ShardFeed {
     private final Consumer<View> publish;
     private final Warning warning;
     private View view;
+    private volatile boolean isReadDue;
 
     ShardFeed(Nodes nodes, String set, Instance worker, Consumer<View> publish) {
         this.nodes = nodes;
@@ -80,6 +81,7 @@ final class ShardFeed {
     void follow(long incarnation, BooleanSupplier isWanted) {
         while (isWanted.getAsBoolean()) {
             try {
+                isReadDue = false;
                 Call read = new Call(nodes, "GET", path).query("incarnation", incarnation).onlyWhile(isWanted);
                 replace(listed(read.send()));
                 warning.clear();
@@ -96,11 +98,16 @@ final class ShardFeed {
         }
     }
 
+    /** Has the list read again soon. */
+    void readAgain() {
+        isReadDue = true;
+    }
+
     /** Applies the changes after a revision. Returns when the list has to be read again, or is no longer wanted. */
     private void watch(String revision, BooleanSupplier isWanted) {
         AtomicBoolean isCurrent = new AtomicBoolean(true);
         try (Watch watch = Watch.follow(nodes, filter, revision, (events, isInitial) -> apply(events, isInitial, isCurrent))) {
-            while (isCurrent.get() && isWanted.getAsBoolean()) {
+            while (isCurrent.get() && !isReadDue && isWanted.getAsBoolean()) {
                 Call.sleep(100);
             }
         }

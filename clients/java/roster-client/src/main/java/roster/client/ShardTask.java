@@ -14,6 +14,8 @@ final class ShardTask {
     private static final int ATTEMPTS = 3;
     private static final long ATTEMPTS_APART_MS = 1_000;
     private static final long STOP_RETRY_MS = 200;
+    /** How long a shard waits for the end of its earlier task, unless prepare_timeout is shorter. */
+    private static final long BLOCKED_MS_MAX = 30_000;
     private static final int CALLS_AT_ONCE = 256;
 
     /** What all tasks of a worker share. */
@@ -49,6 +51,8 @@ final class ShardTask {
     final CompletableFuture<Void> started = new CompletableFuture<>();
     /** Completes when neither this task nor an earlier one works on the shard or ever will, so it can be released. */
     final CompletableFuture<Void> stopped;
+    /** Like {@link #stopped}, but ignores earlier tasks with another fencing token. */
+    final CompletableFuture<Void> stoppedUnderOwnToken;
     /** Completes when the last callback has returned. */
     final CompletableFuture<Void> ended = new CompletableFuture<>();
     volatile boolean isReportedReady;
@@ -69,17 +73,27 @@ final class ShardTask {
         shard = new Shard(name, token, error -> context.onFailure.accept(this, error));
         earlierEnded = earlier == null ? CompletableFuture.completedFuture(null) : earlier.ended;
         stopped = earlier == null ? ownWorkStopped : CompletableFuture.allOf(ownWorkStopped, earlier.stopped);
+        boolean hasSameToken = earlier != null && earlier.shard.fencingToken() == token;
+        stoppedUnderOwnToken =
+            hasSameToken ? CompletableFuture.allOf(ownWorkStopped, earlier.stoppedUnderOwnToken) : ownWorkStopped;
     }
 
     /** Prepares the shard once the previous task has ended. A timeout of 0 means no limit. */
     void begin(long prepareTimeoutMs) {
         if (prepareTimeoutMs > 0) {
-            Future<?> timeout = context.calls.schedule(
-                () -> shard.fail("the shard was not prepared within " + prepareTimeoutMs + " ms"),
-                prepareTimeoutMs, TimeUnit.MILLISECONDS);
-            CompletableFuture.anyOf(prepared, revoked).thenRun(() -> timeout.cancel(false));
+            failUnless(prepared, prepareTimeoutMs, "the shard was not prepared");
+            failUnless(earlierEnded, BLOCKED_MS_MAX, "earlier work on the shard has not ended");
         }
         earlierEnded.thenRunAsync(() -> prepare(1), context.preparations);
+    }
+
+    /** Gives the shard up unless {@code event} happens in time. */
+    private void failUnless(CompletableFuture<Void> event, long timeoutMs, String error) {
+        if (!event.isDone()) {
+            Future<?> timeout = context.calls.schedule(
+                () -> shard.fail(error + " within " + timeoutMs + " ms"), timeoutMs, TimeUnit.MILLISECONDS);
+            CompletableFuture.anyOf(event, revoked).thenRun(() -> timeout.cancel(false));
+        }
     }
 
     /** Lets the task start the shard once it is prepared. */

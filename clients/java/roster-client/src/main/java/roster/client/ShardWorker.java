@@ -91,6 +91,9 @@ public final class ShardWorker implements AutoCloseable {
     private final Duration overlap;
     private final ShardTask.Context context;
     private final Registration registration;
+    private final ShardFeed feed;
+    /** Only the thread that sends releases uses this. */
+    private final Warning reportWarning;
     /** Maps each shard's name to the latest task for that shard. An entry is removed once its task has ended. */
     private final Map<String, ShardTask> tasks = new HashMap<>();
     /** The assignments that are to be released, by shard, for as long as the cluster lists them. */
@@ -108,9 +111,11 @@ public final class ShardWorker implements AutoCloseable {
         this.path = Call.path("shard-sets", set, "workers", worker.id());
         overlap = listener.overlap();
         context = new ShardTask.Context(listener, this::fail);
+        feed = new ShardFeed(nodes, set, worker, this::apply);
+        reportWarning = new Warning("cannot hand over shards of " + path + "; retrying");
         registration = new Registration(nodes, worker);
         registration.onEnded(rejection -> isClosed = true);
-        Background.start("shards", () -> run(new ShardFeed(nodes, set, worker, this::apply)));
+        Background.start("shards", this::run);
         Background.start("shard-reports", this::reportProgress);
         Background.start("shard-costs", this::reportCosts);
     }
@@ -149,7 +154,7 @@ public final class ShardWorker implements AutoCloseable {
         registration.close();
     }
 
-    private void run(ShardFeed feed) {
+    private void run() {
         for (; !isClosed; Call.sleep(100)) {
             Registration.Incarnation current = registration.current;
             Lease lease = current.lease;
@@ -196,6 +201,7 @@ public final class ShardWorker implements AutoCloseable {
             task.prepared.thenRun(this::wake);
             task.started.thenRun(this::wake);
             task.stopped.thenRun(this::wake);
+            task.stoppedUnderOwnToken.thenRun(this::wake);
             task.ended.thenRun(() -> forget(task));
             task.begin(prepareTimeoutMs);
         }
@@ -210,6 +216,8 @@ public final class ShardWorker implements AutoCloseable {
             Background.LOG.warning("giving up shard " + shard.name() + " of " + path + ": " + error);
             spent.put(shard.name(), new Release(shard.name(), shard.fencingToken(), error));
             task.revoke();
+            // Only the list tells whether an operator has raised prepare_timeout.
+            feed.readAgain();
         }
     }
 
@@ -256,9 +264,13 @@ public final class ShardWorker implements AutoCloseable {
     }
 
     private synchronized List<Release> releasable() {
-        return spent.values().stream()
-            .filter(it -> !it.isConfirmed && (!tasks.containsKey(it.shard) || tasks.get(it.shard).stopped.isDone()))
-            .collect(Collectors.toList());
+        return spent.values().stream().filter(it -> !it.isConfirmed && hasStopped(it)).collect(Collectors.toList());
+    }
+
+    /** A failed assignment does not wait for an earlier one that hangs, because that may be why it has failed. */
+    private boolean hasStopped(Release release) {
+        ShardTask task = tasks.get(release.shard);
+        return task == null || (release.error == null ? task.stopped : task.stoppedUnderOwnToken).isDone();
     }
 
     /** Returns the unreported tasks of incoming shards that are prepared or, with overlap, have started. */
@@ -292,6 +304,8 @@ public final class ShardWorker implements AutoCloseable {
             if (e.code().equals("unknown-field")) {
                 // Nodes of version 0.1 accept no errors.
                 releases.forEach(release -> release.error = null);
+            } else {
+                reportWarning.log(e);
             }
             return false;
         }
@@ -311,6 +325,7 @@ public final class ShardWorker implements AutoCloseable {
             ready.forEach(task -> task.isReportedReady = isDone);
             return isDone;
         } catch (RosterException e) {
+            reportWarning.log(e);
             return false;
         }
     }
@@ -318,7 +333,9 @@ public final class ShardWorker implements AutoCloseable {
     /** Returns whether nothing is left to do for any of the shards, which is also so for an outdated fencing token. */
     private boolean post(String action, JsonArray shards, JsonObject body) throws RosterException {
         body.add("shards", shards);
-        for (JsonElement result : new Call(nodes, "POST", path + action).body(body).send().getAsJsonArray("results")) {
+        JsonObject response = new Call(nodes, "POST", path + action).body(body).send();
+        reportWarning.clear();
+        for (JsonElement result : response.getAsJsonArray("results")) {
             JsonElement code = result.getAsJsonObject().get("code");
             if (code != null && !code.getAsString().equals("stale-fencing-token")) {
                 return false;
