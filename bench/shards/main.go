@@ -11,6 +11,7 @@ import (
 	"context"
 	"flag"
 	"fmt"
+	"io"
 	"log"
 	"os"
 	"os/exec"
@@ -26,11 +27,16 @@ import (
 var (
 	workers = flag.Int("workers", 500, "number of workers")
 	shards  = flag.Int("shards", 100_000, "number of shards")
-	joins   = flag.Int("joins", 3, "number of workers that join, one after the other")
+	joins   = flag.Int("joins", 8, "number of workers that join, one after the other")
 )
 
-// The length of each measurement. It covers a join, and is a multiple of the heartbeat interval.
-const window = 30 * time.Second
+const (
+	// A multiple of the interval of heartbeats and of long polls.
+	idleWindow = 10 * time.Second
+	// The leader plans 5 s after a join. The window begins just before that, and covers all moves.
+	beforePlan = 4900 * time.Millisecond
+	joinWindow = time.Second
+)
 
 var running, starts atomic.Int64
 
@@ -41,6 +47,8 @@ func main() {
 	endpoints := start(cluster)
 	defer cluster.Wait()
 	defer cluster.Process.Signal(os.Interrupt)
+	// All workers would warn that the nodes have stopped.
+	defer log.SetOutput(io.Discard)
 
 	run := func(arguments ...string) {
 		must(exec.Command(binary, append(arguments, "--endpoint", endpoints[0])...).Output())
@@ -57,11 +65,32 @@ func main() {
 	}
 	time.Sleep(10 * time.Second)
 
-	fmt.Printf("%-6s %8s %10s %8s   in %s\n", "", "moves", "kB", "CPU ms", window)
+	var idle, join cost
 	for number := range *joins {
-		measure("idle", cluster.Process.Pid, func() {})
-		measure("join", cluster.Process.Pid, func() { go work(endpoints[0], *workers+number) })
+		idle.add(measure(cluster.Process.Pid, idleWindow))
+		go work(endpoints[0], *workers+number)
+		time.Sleep(beforePlan)
+		join.add(measure(cluster.Process.Pid, joinWindow))
 	}
+	fmt.Printf("%-16s %8s %10s %8s\n", "means", "moves", "kB", "CPU ms")
+	idle.print("an idle second", int64(*joins)*int64(idleWindow/time.Second))
+	join.print("that of a join", int64(*joins)*int64(joinWindow/time.Second))
+}
+
+// A cost is what has happened in one or more windows.
+type cost struct {
+	moves, bytes int64
+	cpu          time.Duration
+}
+
+func (c *cost) add(other cost) {
+	c.moves += other.moves
+	c.bytes += other.bytes
+	c.cpu += other.cpu
+}
+
+func (c cost) print(name string, seconds int64) {
+	fmt.Printf("%-16s %8d %10d %8d\n", name, c.moves/seconds, c.bytes/1000/seconds, c.cpu.Milliseconds()/seconds)
 }
 
 // start starts `roster dev`, and returns the addresses of its nodes.
@@ -88,12 +117,10 @@ func work(endpoint string, number int) {
 	}))
 }
 
-func measure(name string, parent int, change func()) {
-	moves, bytes, cpu := starts.Load(), ownBytes(), cpuOfChildren(parent)
-	change()
+func measure(parent int, window time.Duration) cost {
+	before := cost{starts.Load(), ownBytes(), cpuOfChildren(parent)}
 	time.Sleep(window)
-	cpu = cpuOfChildren(parent) - cpu
-	fmt.Printf("%-6s %8d %10d %8d\n", name, starts.Load()-moves, (ownBytes()-bytes)/1000, cpu.Milliseconds())
+	return cost{starts.Load() - before.moves, ownBytes() - before.bytes, cpuOfChildren(parent) - before.cpu}
 }
 
 // ownBytes returns the number of bytes that this process has read and written.

@@ -168,10 +168,6 @@ pub const RARE_MARKS: &[RareMarks] = &[
         ],
     },
     RareMarks {
-        reason: "the workers that misbehave must live for a while; shard_sets/rollouts.rs covers it",
-        labels: &["a drain waited for a handover", "reported costs were logged"],
-    },
-    RareMarks {
         reason: "this code runs seldom, and a stall must be active at that moment",
         labels: &[
             "a new leader stalled before it opened its leases",

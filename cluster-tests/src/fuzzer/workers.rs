@@ -1,6 +1,6 @@
-//! Simulates the workers of a shard set, to test invariants S11, L11 and L12. They use the Rust
-//! client. While the fuzzer injects faults into the nodes, the workers are slow, fail, hang and die
-//! at each step of a handover, and an operator moves their shards around.
+//! Simulates the workers of a shard set, to test invariants S11, S20, L11 and L12. They use the
+//! Rust client. While the fuzzer injects faults into the nodes, the workers are slow, fail, hang and
+//! die at each step of a handover, and an operator moves their shards around.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -59,9 +59,10 @@ pub struct Workers {
     token: Option<String>,
     /// Cancelled when the workers stop misbehaving.
     faults_ended: CancellationToken,
-    /// The last time that a worker worked on each shard of the current set.
-    worked: RefCell<BTreeMap<String, Duration>>,
-    poison_crashes: Cell<u32>,
+    /// The last time that a worker worked on each shard of the current set, and its host.
+    worked: RefCell<BTreeMap<String, (Duration, Host)>>,
+    /// `None` until [`POISON`] begins to crash workers.
+    poison_crashes: Cell<Option<u32>>,
     checker: Checker,
     probe: Probe,
 }
@@ -94,19 +95,32 @@ impl Fuzzer {
         let Some(workers) = self.workers.clone() else { return };
         let what = "L11: every sound shard has to run";
         self.until_within(RUNNING_WITHIN, what, async |_| workers.are_running(0..SHARDS)).await;
+        if workers.settings["cost"] == "reported" {
+            self.until("L11: reported costs have to reach the log", async |it: &Self| {
+                let view = it.shard_set(FAULTY).await?;
+                if view.total_cost == SHARDS as f64 { Err(format!("{view:?}")) } else { Ok(()) }
+            })
+            .await;
+        }
 
         self.create_set(&workers, POISONED).await;
+        self.until("L11: all workers have to get shards", async |_| workers.are_all_busy()).await;
+        workers.poison_crashes.set(Some(0));
         self.until("L12: the poison shard has to be quarantined", async |it: &Self| {
-            let path = format!("/v1/shard-sets/{POISONED}");
-            let response = it.client().at(it.any_member()).get(&path).await;
-            let view: ShardSetView = response.map_err(|e| e.to_string())?.parse();
-            let crashes = workers.poison_crashes.get();
+            let view = it.shard_set(POISONED).await?;
+            let crashes = workers.poison_crashes.get().unwrap_or(0);
             assert!(crashes <= POISON_CRASHES_MAX, "L12: one shard has crashed {crashes} workers");
             if view.counts.quarantined == 1 { Ok(()) } else { Err(format!("{view:?}")) }
         })
         .await;
         self.until(what, async |_| workers.are_running(1..SHARDS)).await;
         workers.set.set(None);
+    }
+
+    async fn shard_set(&self, name: &str) -> Result<ShardSetView, String> {
+        let path = format!("/v1/shard-sets/{name}");
+        let response = self.client().at(self.any_member()).get(&path).await;
+        Ok(response.map_err(|e| e.to_string())?.parse())
     }
 }
 
@@ -133,7 +147,7 @@ impl Workers {
             token: setup.has_tokens().then(|| setup::token_secret(setup::PLAIN)),
             faults_ended: CancellationToken::new(),
             worked: RefCell::default(),
-            poison_crashes: 0.into(),
+            poison_crashes: None.into(),
             checker: checker.clone(),
             probe: probe.clone(),
         }
@@ -159,10 +173,15 @@ impl Workers {
     fn are_running(&self, shards: impl Iterator<Item = usize>) -> Result<(), String> {
         let worked = self.worked.borrow();
         let is_running = |shard: &usize| {
-            worked.get(&shard.to_string()).is_some_and(|last| *last + 2 * WORK_EVERY >= now())
+            worked.get(&shard.to_string()).is_some_and(|(last, _)| *last + 2 * WORK_EVERY >= now())
         };
         let idle = Vec::from_iter(shards.filter(|shard| !is_running(shard)));
         if idle.is_empty() { Ok(()) } else { Err(format!("nobody works on {idle:?}")) }
+    }
+
+    fn are_all_busy(&self) -> Result<(), String> {
+        let busy = BTreeSet::from_iter(self.worked.borrow().values().map(|(_, host)| *host));
+        if busy.len() == HOSTS.len() { Ok(()) } else { Err(format!("only {busy:?} have some")) }
     }
 
     /// Acts as the service manager of a host: starts its worker again after each exit.
@@ -189,6 +208,7 @@ impl Workers {
     async fn run(self: Rc<Self>, set: &'static str, host: Host) -> Exit {
         let work = Arc::new(Work {
             faults_ended: self.faults_ended.clone(),
+            fatal_once_in: any([20, 200, 2_000]),
             overlap: any_ms(0..=any([0, 1_000])),
             running: Mutex::default(),
             died: CancellationToken::new(),
@@ -201,11 +221,15 @@ impl Workers {
             return Exit::Code(1);
         };
         let rollout = async {
-            sleep(any_ms(3_000..=60_000)).await;
+            sleep(any_ms(3_000..=any([10_000, 60_000]))).await;
             if !self.has_faults() {
                 return std::future::pending().await;
             }
-            drop(worker.drain(any_ms(0..=5_000)).await);
+            let drain = worker.drain(any_ms(0..=5_000)).await;
+            if drain.is_ok_and(|drain| drain.complete) && self.is_exclusive() && worker.is_safe() {
+                let running = work.running.lock();
+                assert!(running.is_empty(), "S20: worker {host} runs {running:?} after its drain");
+            }
         };
         tokio::select! {
             biased;
@@ -226,15 +250,15 @@ impl Workers {
             }
             for shard in work.running.lock().iter() {
                 let ShardToken { shard: name, fencing_token } = shard;
-                if set == POISONED && name == POISON {
-                    self.poison_crashes.update(|crashes| crashes + 1);
+                if let Some(crashes) = self.poison_crashes.get().filter(|_| name == POISON) {
+                    self.poison_crashes.set(Some(crashes + 1));
                     return;
                 }
                 if self.is_exclusive() {
                     self.checker.work("S11", &format!("{set} {name}"), fencing_token.0, &who);
                 }
                 if self.set.get() == Some(set) {
-                    self.worked.borrow_mut().insert(name.clone(), now());
+                    self.worked.borrow_mut().insert(name.clone(), (now(), host));
                 }
                 if self.settings["cost"] == "reported" {
                     worker.set_cost(name, fastrand::f64() * 100.0).expect("a valid cost");
@@ -294,6 +318,8 @@ async fn disturb(process: &Process, host: Host) {
 /// The callbacks of one process.
 struct Work {
     faults_ended: CancellationToken,
+    /// How rarely a callback hangs, and how rarely it kills the process.
+    fatal_once_in: u32,
     overlap: Duration,
     running: Mutex<BTreeSet<ShardToken>>,
     /// Cancelled when a callback kills the process.
@@ -310,10 +336,10 @@ impl Work {
         if self.has_fault_once_in(5) {
             sleep(any_ms(0..=3_000)).await;
         }
-        if self.has_fault_once_in(40) {
+        if self.has_fault_once_in(self.fatal_once_in) {
             self.faults_ended.cancelled().await;
         }
-        if self.has_fault_once_in(40) {
+        if self.has_fault_once_in(self.fatal_once_in) {
             self.died.cancel();
             std::future::pending::<()>().await;
         }
@@ -333,7 +359,7 @@ impl ShardWork for Work {
 
     fn start(&self, shard: &ShardToken) {
         self.running.lock().insert(shard.clone());
-        if self.has_fault_once_in(40) {
+        if self.has_fault_once_in(self.fatal_once_in) {
             self.died.cancel();
         }
     }
