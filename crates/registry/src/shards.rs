@@ -320,11 +320,7 @@ impl ShardTable {
                 Cause::WorkerCrashed
             }
         };
-        let Some(worker) = self.workers.remove(id) else { return };
-        if worker.available {
-            self.available -= 1;
-        }
-        self.suspects.remove(id);
+        let Some(worker) = self.forget_worker(id) else { return };
         if self.is_in_plan(id, worker.available) {
             self.note(RebalanceReason::PlanInputChanged);
         }
@@ -516,6 +512,16 @@ impl ShardTable {
         // Snapshots do not store whether a rebalance was due, so assume that one is.
         self.note(RebalanceReason::PlanInputChanged);
         before
+    }
+
+    /// Takes back [`Self::put_worker`]. Unlike [`Self::remove_worker`], this changes no record.
+    pub fn forget_worker(&mut self, id: &InstanceId) -> Option<Worker> {
+        let worker = self.workers.remove(id)?;
+        if worker.available {
+            self.available -= 1;
+        }
+        self.suspects.remove(id);
+        Some(worker)
     }
 
     /// Restores the epoch from a snapshot.

@@ -553,8 +553,7 @@ impl Catalog {
             let others =
                 set.table.workers().map(|(id, _)| id).filter(|id| !workers.contains_key(*id));
             for id in Vec::from_iter(others.cloned()) {
-                let table = &mut Arc::make_mut(&mut set).table;
-                table.remove_worker(table.epoch(), &id, Departure::Left);
+                Arc::make_mut(&mut set).table.forget_worker(&id);
             }
             self.shard_sets.insert(name, set);
         }
