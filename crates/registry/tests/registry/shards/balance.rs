@@ -6,7 +6,8 @@ use fastrand::Rng;
 use proptest::collection::vec;
 use proptest::prelude::*;
 use roster_registry::shards::{
-    Cause, Cost, CostSource, Departure, HandoverMode, ReportedCosts, Settings, Traits, Worker,
+    Cause, Cost, CostSource, Departure, HandoverMode, ReportedCosts, Settings, Surplus, Traits,
+    Worker,
 };
 
 use super::actions::{shard, worker};
@@ -394,6 +395,28 @@ fn the_limit_spills_shards_into_other_zones() {
 }
 
 #[test]
+fn shards_without_a_zone_leave_the_room_in_a_zone_to_its_own_shards() {
+    let mut fleet = Fleet::new(Settings { zone_affinity: true, ..limited(10) });
+    fleet.entry(|table, _| {
+        (0..20).for_each(|n| {
+            table.add(&shard(n), Traits { weight: None, zone: ["a", ""][n % 2].into() });
+        });
+    });
+    fleet.join_as(0, in_zone("a"));
+    fleet.join(1);
+    fleet.settle();
+    assert_eq!(in_other_zones(&fleet), 0);
+}
+
+#[test]
+fn a_simulation_counts_the_moves_that_only_even_out_the_load() {
+    let fleet = Fleet::running(limited(100), 12, 3);
+    let simulate = |join: &[_], leave: &[_]| fleet.table.simulate(join, leave, &Surplus::default());
+    assert_eq!(simulate(&[(worker(3), Worker::default())], &[]).voluntary, 3);
+    assert_eq!(simulate(&[], &[worker(0)]).voluntary, 0);
+}
+
+#[test]
 fn pinned_shards_stay_and_others_make_room() {
     let mut fleet = Fleet::running(Settings::default(), 12, 3);
     fleet.entry(|table, at| (0..6).for_each(|n| table.pin(at, &shard(n), &worker(0))));
@@ -408,6 +431,7 @@ fn pinned_shards_stay_and_others_make_room() {
 #[test]
 fn the_shards_of_a_lost_worker_go_to_their_standbys_if_those_have_room() {
     let mut fleet = Fleet::running(limited(1_000), 400, 8);
+    (0..8).for_each(|n| fleet.join_as(n, Worker { weight: 4, ..Worker::default() }));
     fleet.entry(|table, _| table.set_copies(2));
     let lost = fleet.table.of_worker(&worker(0)).into_iter();
     let lost = Vec::from_iter(lost.map(|id| (number(id), fleet.table.standbys(id))));
@@ -426,7 +450,7 @@ fn with_zone_affinity_a_shard_goes_to_its_first_standby_in_its_zone() {
     let lost = Vec::from_iter(lost.map(|id| (number(id), fleet.table.standbys(id))));
     // With these shards, the workers of zones a and c are far below their share.
     fleet.entry(|table, _| {
-        (300..900).for_each(|n| table.add(&shard(n), Traits { weight: None, zone: "b".into() }))
+        (300..900).for_each(|n| table.add(&shard(n), Traits { weight: None, zone: "b".into() }));
     });
     fleet.settle();
     fleet.leave(0, Departure::Left);
@@ -493,19 +517,20 @@ fn a_pin_lasts_through_a_restart_within_the_delay_and_no_longer() {
 #[test]
 fn a_plan_does_not_replace_a_next_worker_for_which_the_holder_is_stopping() {
     let draining = || Worker { available: false, ..Worker::default() };
-    let changes: [(&dyn Fn(&mut Fleet), &[usize]); 3] = [
-        (&|fleet| fleet.join(2), &[0, 3, 3]),
-        (&|fleet| fleet.join(0), &[3, 3]),
-        (&|fleet| fleet.join_as(1, draining()), &[0, 6]),
+    // A third worker joins, the holder's drain ends, or the next worker is drained too.
+    let changes = [
+        (2, Worker::default(), vec![0, 3, 3]),
+        (0, Worker::default(), vec![3, 3]),
+        (1, draining(), vec![0, 6]),
     ];
     for handover in [HandoverMode::Prepare, HandoverMode::Overlap] {
-        for (change, held) in changes {
+        for (n, properties, held) in changes.clone() {
             let mut fleet = Fleet::running(Settings { handover, ..Settings::default() }, 6, 1);
             fleet.join_as(0, draining());
             fleet.join(1);
             fleet.rebalance();
             fleet.report_ready(0);
-            change(&mut fleet);
+            fleet.join_as(n, properties);
             assert!(!fleet.rebalance(), "a handover has changed");
             fleet.release_revoked();
             assert_eq!(fleet.held()[1], 6);

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use fastrand::Rng;
 use roster_registry::names::InstanceId;
-use roster_registry::shards::{Departure, HandoverMode, Settings, Shard, Worker};
+use roster_registry::shards::{Departure, HandoverMode, Settings, Shard, Traits, Worker};
 
 use super::actions::{shard, worker};
 use super::fleet::{Fleet, number};
@@ -227,7 +227,7 @@ fn after_two_crashes(settings: Settings, lived_ms: u64) -> Fleet {
     for _ in 0..2 {
         let registered_at_ms = fleet.now_ms - lived_ms;
         fleet.entry(|table, _| {
-            table.put_worker(&worker(9), Worker { registered_at_ms, ..Worker::default() })
+            table.put_worker(&worker(9), Worker { registered_at_ms, ..Worker::default() });
         });
         fleet.settle();
         fleet.leave(9, Departure::Crashed { silent_ms: 0 });
@@ -253,10 +253,26 @@ fn shards_that_crashed_a_new_worker_go_to_established_ones_and_others_to_the_new
 fn shards_that_were_in_crashes_are_dealt_out_within_the_limit() {
     let mut fleet = after_two_crashes(Settings::default(), 0);
     fleet.entry(|table, _| {
-        table.set_settings(Settings { max_per_worker: Some(1), ..Settings::default() })
+        table.set_settings(Settings { max_per_worker: Some(1), ..Settings::default() });
     });
     fleet.rebalance();
     assert_eq!(fleet.held(), [1; 4]);
+}
+
+#[test]
+fn a_shard_that_is_singled_out_stays_on_the_worker_that_tries_it() {
+    let mut fleet = Fleet::running(Settings::default(), 1, 1);
+    for _ in 0..2 {
+        fleet.leave(0, Departure::Crashed { silent_ms: 0 });
+        fleet.join(0);
+        fleet.settle();
+    }
+    fleet.join_as(1, Worker { weight: 100, ..Worker::default() });
+    fleet.entry(|table, at| {
+        table.add(&shard(1), Traits::default());
+        table.pin(at, &shard(1), &worker(0));
+    });
+    assert_eq!(fleet.settle(), []);
 }
 
 #[test]
@@ -408,7 +424,7 @@ fn run_failing(fleet: &mut Fleet, ms: u64, fails: impl Fn(usize, usize) -> bool)
 fn a_worker_that_cannot_start_shards_loses_them_and_is_tried_with_one_at_a_time() {
     let mut fleet = Fleet::running(Settings::default(), 64, 4);
     assert_eq!(run_failing(&mut fleet, SECOND_MS, |_, worker| worker == 0), 16);
-    assert_eq!(fleet.held()[0], 0);
+    assert_eq!(BTreeSet::from_iter(fleet.held()), [0, 21, 22].into());
     assert_eq!(fleet.table.counts().unassigned, 0);
     assert_eq!(fleet.table.worker_failures()[&worker(0)].error, "no disk");
     // Trials come after 10, 30, 70, 150 and 310 s.
