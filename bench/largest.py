@@ -155,8 +155,12 @@ async def shard_sets(table: Table) -> None:
     await table.row("`/leader/costs`: 10,000 shards", call(f"POST {path}/workers/1/costs", {"costs": dict.fromkeys(names, 2.5)}))
     await table.row("MoveShards: 10,000 shards", call(f"POST {path}/move", {"shards": names, "to": "1"}))
     await table.row("RetryShards", call(f"POST {path}/retry"))
-    await table.row("Deregister: a worker with 50,000", call("DELETE /v1/apps/workers/instances/0"))
-    await until(path, "unassigned", 0)
+
+    async def lose_and_assign() -> None:
+        await call("DELETE /v1/apps/workers/instances/0")
+        await until(path, "unassigned", 0)
+
+    await table.row("Deregister, Rebalance by costs: a worker with 50,000", lose_and_assign())
     await table.row("DeleteShardSet", call(f"DELETE {path}"))
     sets = (call(f"PUT /v1/shard-sets/s{it}", {"workers": "workers", "apps": ["many"]}) for it in range(8))
     await table.row("PutShardSet: 8 of 25,000 instances", *sets)

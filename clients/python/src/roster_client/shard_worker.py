@@ -392,15 +392,16 @@ class ShardWorker:
 
     def _check_prepare_timeouts(self) -> None:
         now = time.monotonic()
-        timeout = f"{self._prepare_timeout or 0:g}s"
+        timeout = self._prepare_timeout or 0
         for shard, work in self._work.items():
             is_late = work.prepare_until is not None and now >= work.prepare_until
             if not is_late or shard not in self._wanted:
                 continue
             if work.is_revoked:
-                self._give_up(shard, "earlier work on the shard has not ended in time")
+                waited = min(timeout, _BLOCKED_SECONDS_MAX)
+                self._give_up(shard, f"earlier work on the shard has not ended within {waited:g}s")
             elif work.stage is _Stage.PREPARING:
-                self._give_up(shard, f"the shard was not prepared within {timeout}")
+                self._give_up(shard, f"the shard was not prepared within {timeout:g}s")
             else:
                 continue
             # Only a fresh list tells whether an operator has raised the timeout.
