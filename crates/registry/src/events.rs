@@ -924,19 +924,12 @@ impl EventFilter {
     /// Returns whether the filter has any condition other than the event kind, such as an app or a
     /// session.
     pub fn is_narrow(&self) -> bool {
-        self.filters_by_id()
+        self.id.is_some()
             || self.apps.is_some()
             || self.names.is_some()
             || self.session.is_some()
             || self.locks.is_some()
             || !self.readable.is_all()
-    }
-
-    /// Returns whether the filter selects by [`Self::id`]. The watch dispatcher indexes watchers by
-    /// kind, app, lock, session and lock request, but not by id, so it must check such a filter
-    /// against each event.
-    pub fn filters_by_id(&self) -> bool {
-        self.id.is_some()
     }
 
     /// Returns whether any event of the change matches.

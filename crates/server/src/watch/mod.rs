@@ -38,6 +38,7 @@ use roster_registry::version::Version;
 use roster_storage::history::{History, HistoryLimits};
 use roster_storage::version::Observer;
 use roster_storage::volume::Volume;
+use smol_str::SmolStr;
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
 use tokio::task::yield_now;
@@ -165,6 +166,8 @@ enum Topic {
     App(AppName),
     /// The events of all apps with this [`AppName::folded`] name.
     Name(AppName),
+    /// The events with this [`Event::id`] in any app, such as the assignments of one worker.
+    Id(SmolStr),
     LockQueue(LockKey),
     /// Events that affect this session: the session ends, one of its instances is added, changed or
     /// removed, or one of its lock requests changes.
@@ -475,11 +478,12 @@ impl Watches {
             let mut to_wake = Vec::new();
             for watcher in watchers.by_topic[&topic].values() {
                 let narrow = match &topic {
-                    Topic::Everything => watcher.interest.is_narrow(),
-                    Topic::App(_) | Topic::Name(_) | Topic::LockQueue(_) => {
-                        watcher.interest.filters_by_id()
-                    }
-                    Topic::Session(_) | Topic::LockRequest(..) => false,
+                    Topic::Everything | Topic::Id(_) => watcher.interest.is_narrow(),
+                    Topic::App(_)
+                    | Topic::Name(_)
+                    | Topic::LockQueue(_)
+                    | Topic::Session(_)
+                    | Topic::LockRequest(..) => false,
                 };
                 count += self.offer(watcher, change, kinds, narrow, &mut to_wake);
             }
@@ -494,8 +498,8 @@ impl Watches {
     /// A change can contain several events. `kinds` lists the kinds of the events that belong to
     /// the watcher's [`Topic`].
     ///
-    /// Set `narrow` if the filter has further conditions, such as an instance id. Each event is
-    /// then checked against the filter.
+    /// Set `narrow` if the filter has further conditions, such as an app. Each event is then
+    /// checked against the filter.
     fn offer(
         &self,
         watcher: &Arc<Watcher>,
@@ -621,6 +625,7 @@ fn topics_of(event: &Event) -> impl Iterator<Item = Topic> {
         Some(Topic::Everything),
         event.app().map(|app| Topic::App(app.clone())),
         event.app().map(|app| Topic::Name(app.folded())),
+        event.id().map(|id| Topic::Id(id.into())),
         event.affected_session().map(Topic::Session),
         lock_request.map(|(lock, _)| Topic::LockQueue(lock.clone())),
         lock_request.map(|(lock, by)| Topic::LockRequest(lock.clone(), by.clone())),
@@ -635,6 +640,9 @@ fn topics_wanted(interest: &EventFilter) -> Vec<Topic> {
     }
     if let Some(session) = interest.session {
         return vec![Topic::Session(session)];
+    }
+    if let Some(id) = interest.id.clone() {
+        return vec![Topic::Id(id)];
     }
     if let Some(names) = &interest.names {
         return names.iter().cloned().map(Topic::Name).collect();
