@@ -174,7 +174,7 @@ pub struct ShardTable {
     epoch: Revision,
     settings: Settings,
     workers: OrdMap<InstanceId, Worker>,
-    failing_workers: OrdMap<InstanceId, WorkerFailure>,
+    worker_failures: OrdMap<InstanceId, WorkerFailure>,
     /// The records of the shards, sorted by the hash of the shard id. A rebalance assigns shards in
     /// this order.
     shards: OrdMap<PlanKey, Shard>,
@@ -205,7 +205,7 @@ impl PartialEq for ShardTable {
             && self.epoch == other.epoch
             && self.workers == other.workers
             && self.settings == other.settings
-            && self.failing_workers == other.failing_workers
+            && self.worker_failures == other.worker_failures
             && self.shards == other.shards
     }
 }
@@ -248,7 +248,7 @@ impl ShardTable {
             epoch: Revision(0),
             settings: Settings::default(),
             workers: OrdMap::new(),
-            failing_workers: OrdMap::new(),
+            worker_failures: OrdMap::new(),
             shards: OrdMap::new(),
             index: Index::default(),
             available: 0,
@@ -311,7 +311,7 @@ impl ShardTable {
     pub fn remove_worker(&mut self, at: Revision, id: &InstanceId, departure: Departure) {
         let cause = match departure {
             Departure::Left => {
-                self.failing_workers.remove(id);
+                self.worker_failures.remove(id);
                 self.shorten_quarantines_after(id);
                 Cause::WorkerLeft
             }
@@ -531,8 +531,8 @@ impl ShardTable {
     }
 
     /// Restores the failures of workers from a snapshot.
-    pub fn set_failing_workers(&mut self, failing_workers: OrdMap<InstanceId, WorkerFailure>) {
-        self.failing_workers = failing_workers;
+    pub fn set_worker_failures(&mut self, failures: OrdMap<InstanceId, WorkerFailure>) {
+        self.worker_failures = failures;
     }
 
     // Read-only methods.
@@ -610,17 +610,17 @@ impl ShardTable {
 
     /// Returns the last failures of workers. Those that have crashed may not have returned yet.
     pub fn worker_failures(&self) -> &OrdMap<InstanceId, WorkerFailure> {
-        &self.failing_workers
+        &self.worker_failures
     }
 
     /// Returns the workers that get no shards for now, or one on trial, with their last failures.
     pub fn failing_workers(&self) -> impl Iterator<Item = (&InstanceId, &WorkerFailure)> {
-        self.failing_workers.iter().filter(|(_, failure)| failure.restricts())
+        self.worker_failures.iter().filter(|(_, failure)| failure.restricts())
     }
 
     /// Returns the last failure of one of the [failing workers](Self::failing_workers).
     pub fn failure_of(&self, worker: &InstanceId) -> Option<&WorkerFailure> {
-        self.failing_workers.get(worker).filter(|failure| failure.restricts())
+        self.worker_failures.get(worker).filter(|failure| failure.restricts())
     }
 
     /// Returns the approximate memory that the records of crashes and failures take, in bytes.
@@ -632,7 +632,7 @@ impl ShardTable {
     /// propose a rebalance then.
     pub fn next_due_ms(&self) -> Option<u64> {
         let of_shards = self.index.due.get_min().map(|(due_ms, _)| *due_ms);
-        self.failing_workers.values().map(|failure| failure.until_ms).chain(of_shards).min()
+        self.worker_failures.values().map(|failure| failure.until_ms).chain(of_shards).min()
     }
 
     pub fn worker(&self, id: &InstanceId) -> Option<&Worker> {

@@ -202,9 +202,9 @@ fn require_complete(drain: Option<DrainView>, kind: &str) -> Result<(), CommandE
         None => Ok(()),
         Some(ref drain) if let Some(worker) = drain.workers.first() => {
             Err(CommandError::TimedOut(format!(
-                "timed out waiting for {}. If you stop the {kind} now, these shards are unserved until \
-             they are reassigned. Run the command again to keep waiting, or check them with `roster \
-             shards list {} --worker {}`",
+                "timed out waiting for {}. If you stop the {kind} now, these shards are unserved \
+                 until they are reassigned. Run the command again to keep waiting, or check them \
+                 with `roster shards list {} --worker {}`",
                 drain.describe(),
                 escaped(&worker.set),
                 escaped(&worker.id),

@@ -537,7 +537,7 @@ impl Catalog {
             table.put_worker(&id, worker);
         }
         table.set_settings(record.config.settings);
-        table.set_failing_workers(record.failing_workers.clone());
+        table.set_worker_failures(record.failing_workers.clone());
         table.set_epoch(record.epoch);
         table
     }

@@ -80,7 +80,7 @@ impl ShardTable {
     /// share from the others after each restart.
     pub(super) fn count_early_crash(&mut self, worker: &InstanceId, shard: &ShardId) {
         let error = "the worker keeps crashing";
-        if self.failing_workers.contains_key(worker) {
+        if self.worker_failures.contains_key(worker) {
             self.back_off(worker, shard, error);
             return;
         }
@@ -92,7 +92,7 @@ impl ShardTable {
             until_ms: self.now_ms().saturating_add(Trouble::SURVIVAL_MS),
             trial_shards: None,
         };
-        self.failing_workers.insert(worker.clone(), first);
+        self.worker_failures.insert(worker.clone(), first);
     }
 
     /// Begins the next backoff of a worker. The other shards of one bad moment do not extend it.
@@ -111,22 +111,22 @@ impl ShardTable {
             until_ms: self.now_ms().saturating_add(pause_ms),
             trial_shards: None,
         };
-        self.failing_workers.insert(worker.clone(), failure);
+        self.worker_failures.insert(worker.clone(), failure);
     }
 
     /// Starts the trials of the workers whose backoff is over, and forgets the failures of those
     /// that have passed theirs.
     pub(super) fn advance_failing_workers(&mut self, now_ms: u64) {
-        for (id, failure) in self.failing_workers.clone() {
+        for (id, failure) in self.worker_failures.clone() {
             if now_ms < failure.until_ms {
                 continue;
             }
             if failure.trial_shards.is_some() || !failure.restricts() {
-                self.failing_workers.remove(&id);
+                self.worker_failures.remove(&id);
             } else {
                 let trial_shards = Some(self.load(&id) + 1);
                 let until_ms = now_ms.saturating_add(TRIAL_MS);
-                self.failing_workers
+                self.worker_failures
                     .insert(id, WorkerFailure { trial_shards, until_ms, ..failure });
             }
         }
@@ -146,7 +146,7 @@ impl ShardTable {
     /// Ends all quarantines and backoffs, also those of workers. Returns the number of shards that
     /// had one.
     pub fn retry_all(&mut self) -> usize {
-        if !std::mem::take(&mut self.failing_workers).is_empty() {
+        if !std::mem::take(&mut self.worker_failures).is_empty() {
             self.note(RebalanceReason::PlanInputChanged);
         }
         let waiting = self.index.quarantined.clone().union(self.index.failed.clone());
