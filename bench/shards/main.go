@@ -27,7 +27,7 @@ import (
 var (
 	workers = flag.Int("workers", 500, "number of workers")
 	shards  = flag.Int("shards", 100_000, "number of shards")
-	joins   = flag.Int("joins", 8, "number of workers that join, one after the other")
+	joins   = flag.Int("joins", 16, "number of workers that join, one after the other")
 )
 
 const (
