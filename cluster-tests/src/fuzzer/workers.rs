@@ -42,6 +42,9 @@ const POISONED: &str = "poisoned";
 /// The shard that crashes each worker that starts it, and how often it may do so.
 const POISON: &str = "0";
 const POISON_CRASHES_MAX: u32 = 5;
+/// The limit if it does so from the start. The first worker then gets all shards, so its crash
+/// narrows nothing down.
+const POISON_CRASHES_FROM_START_MAX: u32 = 10;
 
 /// The interval at which a worker writes to the store that checks fencing tokens.
 const WORK_EVERY: Duration = Duration::from_millis(50);
@@ -104,12 +107,18 @@ impl Fuzzer {
         }
 
         self.create_set(&workers, POISONED).await;
-        self.until("L11: all workers have to get shards", async |_| workers.are_all_busy()).await;
+        let crashes_max = if fastrand::bool() {
+            self.until("L11: all workers have to get shards", async |_| workers.are_all_busy())
+                .await;
+            POISON_CRASHES_MAX
+        } else {
+            POISON_CRASHES_FROM_START_MAX
+        };
         workers.poison_crashes.set(Some(0));
         self.until("L12: the poison shard has to be quarantined", async |it: &Self| {
             let view = it.shard_set(POISONED).await?;
             let crashes = workers.poison_crashes.get().unwrap_or(0);
-            assert!(crashes <= POISON_CRASHES_MAX, "L12: one shard has crashed {crashes} workers");
+            assert!(crashes <= crashes_max, "L12: one shard has crashed {crashes} workers");
             if view.counts.quarantined == 1 { Ok(()) } else { Err(format!("{view:?}")) }
         })
         .await;
@@ -250,7 +259,8 @@ impl Workers {
             }
             for shard in work.running.lock().iter() {
                 let ShardToken { shard: name, fencing_token } = shard;
-                if let Some(crashes) = self.poison_crashes.get().filter(|_| name == POISON) {
+                let is_poison = set == POISONED && name == POISON;
+                if let Some(crashes) = self.poison_crashes.get().filter(|_| is_poison) {
                     self.poison_crashes.set(Some(crashes + 1));
                     return;
                 }
