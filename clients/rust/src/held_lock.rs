@@ -174,6 +174,9 @@ impl Client {
     /// (at most 4,096 bytes) from the election. The future `stop` cancels the wait, as in
     /// [`Client::lock_unless`]; pass [`pending`] to wait indefinitely.
     ///
+    /// Other processes follow the leader with a [watch](Client::watch) of the election. With a
+    /// [`WatchRequest::subscriber`], it leaves a frozen node after 2 s.
+    ///
     /// # Errors
     /// Fails like [`Client::send`], or with [`Error::Unacknowledged`] if the cluster becomes
     /// unreachable during the wait. This process is then not a candidate.
