@@ -422,15 +422,20 @@ impl Client {
 ///
 /// If the peer reads the whole snapshot, this function releases the `permit` so that the next
 /// transfer can start. The peer then has `install_limit` to install the snapshot.
+///
+/// The `permit` is also released after a fifth of `limit` without progress, and `limit` then begins
+/// again. Otherwise each snapshot would wait behind the retries for a frozen peer, and might always
+/// be too old to continue from the log.
 async fn stalls(
     mut taken: watch::Receiver<()>,
     limit: Duration,
     install_limit: Duration,
     permit: SemaphorePermit<'_>,
 ) {
+    while let Ok(Ok(())) = timeout(limit / 5, taken.changed()).await {}
+    drop(permit);
     while let Ok(changed) = timeout(limit, taken.changed()).await {
         if changed.is_err() {
-            drop(permit);
             return sleep(install_limit).await;
         }
     }
@@ -513,6 +518,16 @@ mod tests {
         let installs = timeout(LIMIT * 2, stalls(taken, LIMIT, LIMIT * 4, permit));
         let (installs, next) = tokio::join!(installs, timeout(LIMIT, sending.acquire()));
         assert!(installs.is_err(), "it was given up while it installs");
+        drop(next.expect("in time").expect("it is open"));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_next_peer_gets_its_snapshot_while_the_last_one_is_frozen() {
+        let sending = Semaphore::new(1);
+        let permit = sending.acquire().await.expect("it is open");
+        let (_progress, taken) = watch::channel(());
+        let frozen = stalls(taken, LIMIT, LIMIT * 4, permit);
+        let ((), next) = tokio::join!(frozen, timeout(LIMIT / 2, sending.acquire()));
         drop(next.expect("in time").expect("it is open"));
     }
 
