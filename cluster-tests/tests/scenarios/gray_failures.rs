@@ -271,38 +271,98 @@ async fn followers_do_not_replace_a_leader_whose_transfer_holds_up_its_heartbeat
 
 #[apply(simulated)]
 async fn five_nodes_with_slow_uplinks_keep_their_leader_while_one_gets_log_entries() {
-    catch_up_over_slow_uplinks(three_nodes()).await;
+    catch_up_over_slow_uplinks(three_nodes(), 1).await;
 }
 
 #[apply(simulated)]
 async fn five_nodes_with_slow_uplinks_keep_their_leader_while_one_gets_a_snapshot() {
-    let log = catch_up_over_slow_uplinks(three_nodes().set("--snapshot-every", "10")).await;
+    let log = catch_up_over_slow_uplinks(three_nodes().snapshot_every(10), 1).await;
     assert!(log.contains("sending snapshot"), "{log}");
 }
 
-/// Lets a follower catch up by 1.3 MB while all nodes have 1 Mbit/s. Returns the leader's log.
-async fn catch_up_over_slow_uplinks(plan: Plan) -> String {
+#[apply(simulated)]
+async fn five_nodes_with_slow_uplinks_keep_their_leader_while_two_get_a_snapshot() {
+    let log = catch_up_over_slow_uplinks(three_nodes().snapshot_every(10), 2).await;
+    assert!(log.contains("sending snapshot"), "{log}");
+}
+
+/// Lets `count` followers catch up by 1.3 MB in all, while all nodes have 1 Mbit/s. Returns the
+/// leader's log.
+async fn catch_up_over_slow_uplinks(plan: Plan, count: usize) -> String {
     let mut cluster = plan.nodes(5).start().await;
     let client = cluster.client();
     let (leader, followers) = cluster.leader_and_followers().await;
     let term = view(&client, leader).await.term;
-    cluster.kill(followers[0]);
-    client.at(leader).post_once("/v1/instances:batch", "once", &batch(22)).await.expect("sent");
+    let (lagging, instances) = (&followers[..count], 22 / count);
+    for follower in lagging {
+        cluster.kill(*follower);
+    }
+    let large = batch(instances);
+    client.at(leader).post_once("/v1/instances:batch", "once", &large).await.expect("sent");
     for _ in 0..30 {
         wait_for_writes(&client, leader).await;
         sleep(Duration::from_millis(100)).await;
     }
 
     let _slow = impair(Impairment::Uplink(125), |from, to| from != CLIENTS && to != CLIENTS);
-    cluster.start(followers[0], &[]);
+    for follower in lagging {
+        cluster.start(*follower, &[]);
+    }
     for _ in 0..4 {
         sleep(Duration::from_secs(2)).await;
         client.at(leader).register("mail", "a", "10m").await.expect("the transfer leaves room");
     }
 
-    wait_for_instances(&cluster, followers[0], 22).await;
+    for follower in lagging {
+        wait_for_instances(&cluster, *follower, instances).await;
+    }
     assert_eq!(view(&client, leader).await.term, term);
     cluster.last_log(leader)
+}
+
+#[apply(simulated)]
+async fn a_snapshot_for_a_frozen_follower_does_not_delay_that_of_another() {
+    catch_up_beside(|cluster, other| cluster.pause(other)).await;
+}
+
+#[apply(simulated)]
+async fn a_snapshot_over_a_slow_link_does_not_delay_that_of_another_follower() {
+    catch_up_beside(|_, other| impair(Impairment::Bandwidth(50), move |_, to| to == other)).await;
+}
+
+/// Lets a follower catch up under steady writes, while `obstruct` holds up another follower that
+/// also needs a snapshot. A snapshot that had to wait would be too old to continue from the log.
+async fn catch_up_beside<Guard>(obstruct: impl FnOnce(&Cluster, u64) -> Guard) {
+    let mut cluster = three_nodes().nodes(5).snapshot_every(10).start().await;
+    let client = cluster.client();
+    let (leader, followers) = cluster.leader_and_followers().await;
+    let (follower, other) = (followers[0], followers[1]);
+    cluster.kill(follower);
+    cluster.network().cut([(leader, other)]);
+    client.at(leader).post_once("/v1/instances:batch", "once", &batch(22)).await.expect("sent");
+    let mut writes = 0;
+    let mut write = async || {
+        writes += 1;
+        client.at(leader).register("mail", &writes.to_string(), "10m").await.expect("registered");
+        sleep(Duration::from_millis(50)).await;
+        instance("mail", &writes.to_string())
+    };
+    for _ in 0..100 {
+        write().await;
+    }
+
+    let _obstructed = obstruct(&cluster, other);
+    cluster.network().cut([]);
+    for _ in 0..20 {
+        write().await;
+    }
+    cluster.start(follower, &[]);
+
+    until("the follower keeps up with the writes", WRITES_WITHIN, async || {
+        let written = write().await;
+        client.at(follower).get(&format!("{written}?consistency=stale")).await
+    })
+    .await;
 }
 
 #[apply(simulated)]

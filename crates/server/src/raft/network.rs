@@ -3,6 +3,9 @@
 //! Each peer has separate clients for log entries, heartbeats and snapshots. Each client has its
 //! own connection, so that a snapshot or a backlog of log entries never delays a heartbeat.
 //!
+//! Snapshots for different peers are sent concurrently. One that waited for a slow or frozen peer
+//! could be too old to continue from the log, and so could each of its successors.
+//!
 //! Pre-vote and vote requests to a peer share another connection. The pre-vote request opens this
 //! connection, so the vote request that follows takes only one round trip.
 
@@ -35,7 +38,7 @@ use roster_registry::names::{NodeId, Revision};
 use roster_storage::disk::SnapshotFile;
 use roster_storage::raft_types::{LogId, PeerNode, TypeConfig, Vote, alias};
 use roster_util::log_limiter::LogLimiter;
-use tokio::sync::{Semaphore, SemaphorePermit, watch};
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::link::{CallError, Link};
@@ -122,15 +125,12 @@ pub struct Network {
     acknowledged: Acknowledged,
     resignation: Arc<Resignation>,
     acks: QuorumAcks,
-    /// Allows one snapshot to be sent at a time.
-    sending: Arc<Semaphore>,
 }
 
 impl Network {
     pub fn new(peers: Arc<Peers>, reported: ReportedCommit, resignation: Arc<Resignation>) -> Self {
         let acknowledged = Acknowledged::default();
-        let sending = Arc::new(Semaphore::new(1));
-        Self { peers, reported, acknowledged, resignation, acks: QuorumAcks::default(), sending }
+        Self { peers, reported, acknowledged, resignation, acks: QuorumAcks::default() }
     }
 
     /// Returns the signal by which transfers are paced, so that the caller can connect it to Raft.
@@ -148,7 +148,6 @@ impl Network {
             peers: self.peers.clone(),
             resignation: self.resignation.clone(),
             acks: self.acks.clone(),
-            sending: self.sending.clone(),
             lane,
             is_retry: false,
             warnings: LogLimiter::default(),
@@ -194,7 +193,6 @@ pub struct Client {
     peers: Arc<Peers>,
     resignation: Arc<Resignation>,
     acks: QuorumAcks,
-    sending: Arc<Semaphore>,
     lane: Lane,
     /// True if the last snapshot transfer failed. Used to avoid logging the start of the transfer
     /// again on each retry.
@@ -358,9 +356,6 @@ impl Client {
         install_limit: Duration,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         let unreachable = |e: &CallError| StreamingError::Unreachable(Unreachable::new(e));
-        let Ok(one_at_a_time) = self.sending.acquire().await else {
-            return Err(unreachable(&CallError::NotSent("the node is stopping".into())));
-        };
         if snapshot.is_damaged() {
             return Err(unreachable(&CallError::NotSent("the snapshot is damaged".into())));
         }
@@ -386,7 +381,7 @@ impl Client {
             .map_err(|e| unreachable(&CallError::NotSent(e.to_string())))?;
         let response = tokio::select! {
             response = self.snapshots.send(path::SNAPSHOT.route, body, Duration::MAX) => response,
-            () = stalls(taken, SNAPSHOT_STALL_TIMEOUT, install_limit, one_at_a_time) => {
+            () = stalls(taken, SNAPSHOT_STALL_TIMEOUT, install_limit) => {
                 self.snapshots.disconnect().await;
                 let what = format!("{}, which makes no progress with the snapshot", self.link);
                 Err(CallError::NoResponse(what))
@@ -420,20 +415,8 @@ impl Client {
 /// Completes when a snapshot transfer stalls, meaning that data remains to be sent but the peer has
 /// read nothing for the `limit` duration.
 ///
-/// If the peer reads the whole snapshot, this function releases the `permit` so that the next
-/// transfer can start. The peer then has `install_limit` to install the snapshot.
-///
-/// The `permit` is also released after a fifth of `limit` without progress, and `limit` then begins
-/// again. Otherwise each snapshot would wait behind the retries for a frozen peer, and might always
-/// be too old to continue from the log.
-async fn stalls(
-    mut taken: watch::Receiver<()>,
-    limit: Duration,
-    install_limit: Duration,
-    permit: SemaphorePermit<'_>,
-) {
-    while let Ok(Ok(())) = timeout(limit / 5, taken.changed()).await {}
-    drop(permit);
+/// Once the peer has read the whole snapshot, it has `install_limit` to install it.
+async fn stalls(mut taken: watch::Receiver<()>, limit: Duration, install_limit: Duration) {
     while let Ok(changed) = timeout(limit, taken.changed()).await {
         if changed.is_err() {
             return sleep(install_limit).await;
@@ -495,8 +478,6 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_stalled_snapshot_transfer_is_aborted_and_a_slow_one_is_not() {
-        let sending = Semaphore::new(1);
-        let permit = sending.acquire().await.expect("it is open");
         let (progress, taken) = watch::channel(());
         let slow = async {
             for _ in 0..4 {
@@ -505,30 +486,17 @@ mod tests {
             }
         };
         let begun = Instant::now();
-        tokio::join!(slow, stalls(taken, LIMIT, LIMIT * 4, permit));
-        assert!(begun.elapsed() >= LIMIT * 3, "it was given up after {:?}", begun.elapsed());
+        tokio::join!(slow, stalls(taken, LIMIT, LIMIT * 4));
+        assert_eq!(begun.elapsed(), LIMIT * 3);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_next_peer_gets_its_snapshot_while_the_last_one_is_installed() {
-        let sending = Semaphore::new(1);
-        let permit = sending.acquire().await.expect("it is open");
+    async fn a_peer_that_has_read_the_whole_snapshot_gets_time_to_install_it() {
         let (progress, taken) = watch::channel(());
         drop(progress);
-        let installs = timeout(LIMIT * 2, stalls(taken, LIMIT, LIMIT * 4, permit));
-        let (installs, next) = tokio::join!(installs, timeout(LIMIT, sending.acquire()));
-        assert!(installs.is_err(), "it was given up while it installs");
-        drop(next.expect("in time").expect("it is open"));
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn the_next_peer_gets_its_snapshot_while_the_last_one_is_frozen() {
-        let sending = Semaphore::new(1);
-        let permit = sending.acquire().await.expect("it is open");
-        let (_progress, taken) = watch::channel(());
-        let frozen = stalls(taken, LIMIT, LIMIT * 4, permit);
-        let ((), next) = tokio::join!(frozen, timeout(LIMIT / 2, sending.acquire()));
-        drop(next.expect("in time").expect("it is open"));
+        let begun = Instant::now();
+        stalls(taken, LIMIT, LIMIT * 4).await;
+        assert_eq!(begun.elapsed(), LIMIT * 4);
     }
 
     /// The leader must record a commit index before followers can show it to clients, so that its
