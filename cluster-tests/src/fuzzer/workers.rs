@@ -36,8 +36,10 @@ const TTL: Duration = Duration::from_secs(2);
 
 /// The name of the set, and of its workers' app, in which the workers misbehave.
 const FAULTY: &str = "faulty";
-/// The name of the set, and of its workers' app, in which only [`POISON`] makes trouble.
-const POISONED: &str = "poisoned";
+/// The same for the sets in which only [`POISON`] makes trouble: once all workers have shards, and
+/// from the start.
+const POISONED_LATER: &str = "poisoned-later";
+const POISONED_FROM_START: &str = "poisoned-from-start";
 
 /// The shard that crashes each worker that starts it, and how often it may do so.
 const POISON: &str = "0";
@@ -64,7 +66,7 @@ pub struct Workers {
     faults_ended: CancellationToken,
     /// The last time that a worker worked on each shard of the current set, and its host.
     worked: RefCell<BTreeMap<String, (Duration, Host)>>,
-    /// `None` until [`POISON`] begins to crash workers.
+    /// `None` until [`POISON`] begins to crash the workers of the current set.
     poison_crashes: Cell<Option<u32>>,
     checker: Checker,
     probe: Probe,
@@ -90,10 +92,11 @@ impl Fuzzer {
         self.put(&format!("/v1/shard-sets/{name}"), body).await;
         workers.set.set(Some(name));
         workers.worked.borrow_mut().clear();
+        workers.poison_crashes.set(None);
     }
 
-    /// Checks that all shards run again (invariant L11). Then gives the workers a set with a poison
-    /// shard, and checks that only this one is quarantined (invariant L12).
+    /// Checks that all shards run again (invariant L11). Then gives the workers sets with a poison
+    /// shard.
     pub(super) async fn check_workers(&mut self) {
         let Some(workers) = self.workers.clone() else { return };
         let what = "L11: every sound shard has to run";
@@ -106,24 +109,30 @@ impl Fuzzer {
             .await;
         }
 
-        self.create_set(&workers, POISONED).await;
-        let crashes_max = if fastrand::bool() {
-            self.until("L11: all workers have to get shards", async |_| workers.are_all_busy())
-                .await;
-            POISON_CRASHES_MAX
-        } else {
-            POISON_CRASHES_FROM_START_MAX
-        };
+        self.create_set(&workers, POISONED_LATER).await;
+        self.until("L11: all workers have to get shards", async |_| workers.are_all_busy()).await;
+        self.check_poison(&workers, POISONED_LATER, POISON_CRASHES_MAX).await;
+
+        self.create_set(&workers, POISONED_FROM_START).await;
+        self.check_poison(&workers, POISONED_FROM_START, POISON_CRASHES_FROM_START_MAX).await;
+        workers.set.set(None);
+    }
+
+    /// Lets [`POISON`] crash its workers, and checks that only it is quarantined (invariant L12).
+    async fn check_poison(&mut self, workers: &Workers, set: &str, crashes_max: u32) {
         workers.poison_crashes.set(Some(0));
         self.until("L12: the poison shard has to be quarantined", async |it: &Self| {
-            let view = it.shard_set(POISONED).await?;
+            let view = it.shard_set(set).await?;
             let crashes = workers.poison_crashes.get().unwrap_or(0);
-            assert!(crashes <= crashes_max, "L12: one shard has crashed {crashes} workers");
+            assert!(
+                crashes <= crashes_max,
+                "L12: one shard has crashed {crashes} workers of {set}"
+            );
             if view.counts.quarantined == 1 { Ok(()) } else { Err(format!("{view:?}")) }
         })
         .await;
-        self.until(what, async |_| workers.are_running(1..SHARDS)).await;
-        workers.set.set(None);
+        self.until("L11: every sound shard has to run", async |_| workers.are_running(1..SHARDS))
+            .await;
     }
 
     async fn shard_set(&self, name: &str) -> Result<ShardSetView, String> {
@@ -259,7 +268,8 @@ impl Workers {
             }
             for shard in work.running.lock().iter() {
                 let ShardToken { shard: name, fencing_token } = shard;
-                let is_poison = set == POISONED && name == POISON;
+                let is_current_set = self.set.get() == Some(set);
+                let is_poison = is_current_set && name == POISON;
                 if let Some(crashes) = self.poison_crashes.get().filter(|_| is_poison) {
                     self.poison_crashes.set(Some(crashes + 1));
                     return;
@@ -267,7 +277,7 @@ impl Workers {
                 if self.is_exclusive() {
                     self.checker.work("S11", &format!("{set} {name}"), fencing_token.0, &who);
                 }
-                if self.set.get() == Some(set) {
+                if is_current_set {
                     self.worked.borrow_mut().insert(name.clone(), (now(), host));
                 }
                 if self.settings["cost"] == "reported" {
