@@ -1,7 +1,7 @@
 //! An xDS client for simulated tests, which can be made to misbehave. Real xDS clients are tested
 //! in `cluster-tests/xds`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -11,14 +11,33 @@ use h2::client::SendRequest;
 use h2::{RecvStream, SendStream};
 use prost::Message;
 use roster_agent::xds::messages::{
-    ASSIGNMENT, ClusterLoadAssignment, DiscoveryRequest, DiscoveryResponse, Locality, METHOD, Node,
-    PREFIX_BYTES, Status, framed,
+    ASSIGNMENT, ClusterLoadAssignment, DiscoveryRequest, DiscoveryResponse, LbEndpoint, Locality,
+    METHOD, Node, PREFIX_BYTES, Status, framed,
 };
 use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
 
 /// The priority and weight of each endpoint address. Empty if all calls should be dropped.
 pub type List = BTreeMap<SocketAddr, (u32, u32)>;
+
+/// The user agents of real clients.
+pub const GO: &str = "gRPC Go";
+pub const NODE: &str = "gRPC Node Pure JS";
+pub const PYTHON: &str = "gRPC C-core linux Python";
+
+/// What a client retains when it reconnects.
+#[derive(Clone, Default)]
+pub struct Memory {
+    /// The version of the last endpoint assignment that the client accepted.
+    accepted: String,
+    /// For each assignment, the names of the localities that have instances.
+    pub localities: BTreeMap<String, BTreeSet<String>>,
+}
+
+/// Returns the addresses that a client calls as long as it can connect to one of them.
+pub fn first_priority(list: &List) -> impl Iterator<Item = &SocketAddr> {
+    list.iter().filter(|(_, (priority, _))| *priority == 0).map(|(address, _)| address)
+}
 
 /// An HTTP/2 connection to an agent. Dropping it closes the socket without closing its streams
 /// first.
@@ -29,8 +48,9 @@ pub struct Connection {
 
 pub struct Stream {
     pub node: Node,
-    /// The version of the last endpoint assignment that the client accepted.
-    pub accepted: String,
+    pub memory: Memory,
+    /// True if the client, like Python and Node, would keep dialing a locality that is not retired.
+    keeps_localities: bool,
     names: Vec<String>,
     last: DiscoveryResponse,
     pub output: SendStream<Bytes>,
@@ -67,7 +87,8 @@ impl Connection {
         let node = Node { id: "caller".into(), cluster: "shop".into(), ..Node::default() };
         Ok(Stream {
             node,
-            accepted: String::default(),
+            memory: Memory::default(),
+            keeps_localities: false,
             names: Vec::new(),
             last: DiscoveryResponse::default(),
             output,
@@ -84,6 +105,13 @@ impl Stream {
         self
     }
 
+    #[must_use]
+    pub fn with_user_agent(mut self, name: &str) -> Self {
+        self.node.user_agent_name = name.into();
+        self.keeps_localities = [NODE, PYTHON].contains(&name);
+        self
+    }
+
     /// Subscribes to the named resources. The request does not ACK or NACK any response.
     pub fn ask(&mut self, kind: &str, names: &[&str]) {
         self.names = names.iter().map(stringify).collect();
@@ -96,14 +124,14 @@ impl Stream {
         let DiscoveryResponse { version_info, type_url, nonce, .. } =
             std::mem::take(&mut self.last);
         if rejection.is_none() {
-            self.accepted = version_info;
+            self.memory.accepted = version_info;
         }
         self.send(&type_url, nonce, rejection.map(|it| Status { message: it.into() }));
     }
 
     fn send(&mut self, kind: &str, response_nonce: String, error_detail: Option<Status>) {
         let request = DiscoveryRequest {
-            version_info: self.accepted.clone(),
+            version_info: self.memory.accepted.clone(),
             node: Some(std::mem::take(&mut self.node)),
             resource_names: self.names.clone(),
             type_url: kind.into(),
@@ -136,23 +164,48 @@ impl Stream {
         }
     }
 
-    /// Returns the name and the endpoint list from the next endpoint assignment.
+    /// Returns the name and the endpoint list from the next endpoint assignment, without its
+    /// placeholders. Panics if the assignment would harm a real client.
     pub async fn list(&mut self) -> Result<(String, List), String> {
         let [resource] = &self.response().await?.resources[..] else {
             return Err("expected exactly one resource".into());
         };
         let assignment = ClusterLoadAssignment::decode(&resource.value[..]).map_err(stringify)?;
         let mut list = List::new();
+        let mut addresses = BTreeSet::new();
+        let mut names = BTreeSet::new();
+        let mut with_instances = BTreeSet::new();
         for locality in assignment.endpoints.iter().filter(|_| assignment.policy.is_none()) {
-            let at = &locality.lb_endpoints.endpoint.address.socket_address;
-            let address =
-                SocketAddr::new(at.address.parse().map_err(stringify)?, at.port_value as u16);
-            let known = list
-                .insert(address, (locality.priority, locality.load_balancing_weight.unwrap_or(0)));
-            assert_eq!(known, None, "gRPC would reject {address} twice");
+            let name = &locality.locality.sub_zone;
+            assert!(names.insert(name), "gRPC would reject the locality {name} twice");
+            for endpoint in &locality.lb_endpoints {
+                let address = address_of(endpoint);
+                assert!(addresses.insert(address), "gRPC would reject {address} twice");
+                if !is_placeholder(address) {
+                    let weight = endpoint.load_balancing_weight.unwrap_or(0);
+                    list.insert(address, (locality.priority, weight));
+                    with_instances.insert(name.clone());
+                }
+            }
         }
+        let priorities = BTreeSet::from_iter(assignment.endpoints.iter().map(|it| it.priority));
+        let has_gap = (0..).zip(&priorities).any(|(expected, it)| *it != expected);
+        assert!(!has_gap, "gRPC would reject the priorities {priorities:?}");
+
+        let before = self.memory.localities.insert(assignment.cluster_name.clone(), with_instances);
+        let lost = before.into_iter().flatten().find(|name| !names.contains(name));
+        assert_eq!(lost.filter(|_| self.keeps_localities), None, "a locality was not retired");
         Ok((assignment.cluster_name, list))
     }
+}
+
+fn address_of(endpoint: &LbEndpoint) -> SocketAddr {
+    let at = &endpoint.endpoint.address.socket_address;
+    SocketAddr::new(at.address.parse().expect("an IP address"), at.port_value as u16)
+}
+
+fn is_placeholder(address: SocketAddr) -> bool {
+    address.port() == 1 && address.ip().to_string().starts_with("127.0.0.")
 }
 
 /// Subscribes to the named resources like a gRPC client, and reconnects when the stream fails.
@@ -160,22 +213,24 @@ impl Stream {
 /// sleeps for the duration that `pause` returns.
 pub async fn subscribe(
     agent: SocketAddr,
+    user_agent: &str,
     names: &[&str],
     pause: impl Fn() -> Duration,
     mut take: impl FnMut(String, List),
 ) -> Infallible {
-    let mut accepted = String::new();
+    let mut memory = Memory::default();
     loop {
         let subscription = async {
             let connection = Connection::to(agent).await?;
-            let mut stream = Stream { accepted: accepted.clone(), ..connection.stream().await? };
+            let mut stream = connection.stream().await?.with_user_agent(user_agent);
+            stream.memory = memory.clone();
             stream.ask(ASSIGNMENT, names);
             loop {
                 let (name, list) = stream.list().await?;
                 sleep(pause()).await;
                 take(name, list);
                 stream.respond(None);
-                accepted.clone_from(&stream.accepted);
+                memory = stream.memory.clone();
             }
         };
         let _: Result<Infallible, String> = subscription.await;

@@ -10,13 +10,14 @@ import signal
 import socket
 import subprocess
 import sys
+import time
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 import pytest
 
-from cluster import ApiError, Cluster, end_with_parent, free_ports, running_cluster, wait_until
+from cluster import TIMEOUT, ApiError, Cluster, end_with_parent, free_ports, running_cluster, wait_until
 
 HERE = Path(__file__).parent
 ROSTER, BUILT = os.environ["ROSTER"], os.environ["CALLERS"]
@@ -48,6 +49,18 @@ def is_open(port: int) -> bool:
         return probe.connect_ex(("127.0.0.1", port)) == 0
 
 
+def dials(port: int, seconds: float) -> int:
+    """Counts the attempts to connect to the port of a stopped server. Each one fails."""
+    count, end = 0, time.monotonic() + seconds
+    with socket.create_server(("127.0.0.1", port)) as listener:
+        listener.settimeout(0.1)
+        while time.monotonic() < end:
+            with contextlib.suppress(TimeoutError):
+                listener.accept()[0].close()
+                count += 1
+    return count
+
+
 def state(cluster: Cluster, instance: str) -> str | None:
     with contextlib.suppress(ApiError):
         return cluster.get(f"/v1/apps/pay/instances/{instance}")["state"]
@@ -63,6 +76,7 @@ class Host:
         self.directory, self.cluster = directory, cluster
         self.xds, self.dns = free_ports(2)
         self.started: list[subprocess.Popen[bytes]] = []
+        self.servers: dict[str, subprocess.Popen[bytes]] = {}
         # Each caller's process, with the file that records the outcomes of its calls.
         self.callers: dict[str, tuple[subprocess.Popen[bytes], Path]] = {}
 
@@ -76,10 +90,10 @@ class Host:
         self.started.append(process)
         return process
 
-    def start_agent(self, *options: str, first: str = "1") -> subprocess.Popen[bytes]:
+    def start_agent(self, *options: str, first: str = "1", ip: str = "127.0.0.1") -> subprocess.Popen[bytes]:
         agent = self.start(
             ROSTER, "agent", f"--endpoint={endpoints(self.cluster, first)}", "--hostname=h1", f"--data-dir={self.directory}/agent", "--no-listen",
-            f"--xds=127.0.0.1:{self.xds}", "--xds-app=pay", f"--dns=127.0.0.1:{self.dns}", "--dns-app=*", "--dns-zone=consul", *options,
+            f"--xds={ip}:{self.xds}", "--xds-app=pay", f"--dns=127.0.0.1:{self.dns}", "--dns-app=*", "--dns-zone=consul", *options,
         )  # fmt: skip
         wait_until("the agent serves xDS", lambda: is_open(self.xds))
         return agent
@@ -87,32 +101,36 @@ class Host:
     def bootstrap(self, *options: str) -> str:
         return subprocess.check_output([ROSTER, "agent", f"--xds=127.0.0.1:{self.xds}", *options, "--print-xds-bootstrap", "shop"], text=True)
 
-    def server(self, name: str) -> int:
+    def server(self, name: str, port: int = 0, more_ips: Iterable[str] = ()) -> int:
         """Starts a server that is not registered, and returns its port."""
-        [port] = free_ports(1)
-        self.start(sys.executable, HERE / "server.py", name, port)
+        port = port or free_ports(1)[0]
+        self.servers[name] = self.start(sys.executable, HERE / "server.py", name, *(f"{ip}:{port}" for ip in [*more_ips, "127.0.0.1"]))
         wait_until(f"{name} listens", lambda: is_open(port))
         return port
+
+    def kill_server(self, name: str) -> None:
+        self.servers[name].kill()
+        self.servers[name].wait(TIMEOUT)
 
     def run_server(self, name: str, *options: str, first: str = "1") -> subprocess.Popen[bytes]:
         """Starts a server of `pay` under `roster run`."""
         [port] = free_ports(1)
         server = self.start(
             ROSTER, "run", f"--endpoint={endpoints(self.cluster, first)}", "--hostname=h2", "--ip=127.0.0.1", "pay", f"--id={name}",
-            f"--port={port}", f"--check=tcp://127.0.0.1:{port}", *options, "--", sys.executable, HERE / "server.py", name, port,
+            f"--port={port}", f"--check=tcp://127.0.0.1:{port}", *options, "--", sys.executable, HERE / "server.py", name, f"127.0.0.1:{port}",
         )  # fmt: skip
         wait_until(f"{name} is up", lambda: state(self.cluster, f"{name}@h2") == "up")
         return server
 
-    def start_callers(self, kind: str) -> None:
-        """Starts a caller in each language, or one behind Envoy, and waits until their calls succeed."""
-        commands = {language: [*command, "xds:///pay"] for language, command in CALLERS.items()}
+    def start_callers(self, kind: str, target: str = "pay", held: int = 0) -> None:
+        """Starts a caller in each language, in one of them, or behind Envoy, and waits for their first calls."""
+        commands = {language: [*command, f"xds:///{target}", held] for language, command in CALLERS.items() if kind in ("grpc", language)}
         if kind == "envoy":
             [port], file = free_ports(1), self.directory / "envoy.yaml"
             file.write_text(example("yaml").replace("8502", str(self.xds)).replace("8080", str(port)))
             envoy = self.start("envoy", "--disable-hot-restart", "--concurrency", 1, "--log-level", "warn", "-c", file)
             wait_until("Envoy listens", lambda: is_open(port))
-            commands = {"envoy": [*CALLERS["python"], f"127.0.0.1:{port}"]}
+            commands = {"envoy": [*CALLERS["python"], f"127.0.0.1:{port}", held]}
         for name, command in commands.items():
             caller = self.start(*command, output=self.directory / name, GRPC_XDS_BOOTSTRAP_CONFIG=self.bootstrap())
             self.callers[name] = (envoy if kind == "envoy" else caller, self.directory / name)
@@ -131,8 +149,10 @@ class Host:
         expected = {f"ok {name}" for name in servers}
         wait_until(f"all call {servers} and no other", lambda: all(set(it) == expected for it in self.next_calls(30).values()))
 
-    def failures(self) -> dict[str, list[str]]:
-        failed = {name: [line for line in lines if not line.startswith("ok")][:3] for name, lines in self.outcomes().items()}
+    def failures(self, since: dict[str, list[str]] | None = None) -> dict[str, list[str]]:
+        """Returns the first failures of each caller. `since` is an earlier result of `outcomes`."""
+        later = {name: lines[len(since[name]) if since else 0 :] for name, lines in self.outcomes().items()}
+        failed = {name: [line for line in lines if not line.startswith("ok")][:3] for name, lines in later.items()}
         return {name: lines for name, lines in failed.items() if lines}
 
     @contextlib.contextmanager

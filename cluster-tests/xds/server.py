@@ -1,33 +1,40 @@
-"""server.py NAME PORT: a gRPC server that responds to each call with its name, as a StringValue.
+"""server.py NAME ADDRESS...: a gRPC server that responds to `Who` with its name, as a StringValue, and never responds to `Hold`.
 
 After SIGTERM it does not tell its callers to go away, because that would hide a drain that completed too early.
 Instead it fails each new call for a second, and then exits.
 """
 
+import asyncio
 import signal
 import sys
-import time
-from concurrent.futures import ThreadPoolExecutor
 
 import grpc
 
-name, port = sys.argv[1:]
-stopped = False
+name, *addresses = sys.argv[1:]
+stopped = asyncio.Event()
 
 
-def who(_: bytes, context: grpc.ServicerContext) -> bytes:
-    if stopped:
-        context.abort(grpc.StatusCode.FAILED_PRECONDITION, f"{name} was called after its drain")
-    time.sleep(0.01)
+async def who(_: bytes, context: grpc.aio.ServicerContext) -> bytes:
+    if stopped.is_set():
+        await context.abort(grpc.StatusCode.FAILED_PRECONDITION, f"{name} was called after its drain")
+    await asyncio.sleep(0.01)
     return b"\n" + bytes([len(name)]) + name.encode()
 
 
-signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
-service = grpc.method_handlers_generic_handler("pay.Pay", {"Who": grpc.unary_unary_rpc_method_handler(who)})
-server = grpc.server(ThreadPoolExecutor(16), [service])
-server.add_insecure_port(f"127.0.0.1:{port}")
-server.start()
-signal.sigwait([signal.SIGTERM])
-stopped = True
-time.sleep(1)
-server.stop(5).wait()
+async def hold(_: bytes, context: grpc.aio.ServicerContext) -> None:
+    await asyncio.Future()
+
+
+async def main() -> None:
+    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stopped.set)
+    methods = {"Who": grpc.unary_unary_rpc_method_handler(who), "Hold": grpc.unary_unary_rpc_method_handler(hold)}
+    server = grpc.aio.server(handlers=[grpc.method_handlers_generic_handler("pay.Pay", methods)])
+    for address in addresses:
+        server.add_insecure_port(address)
+    await server.start()
+    await stopped.wait()
+    await asyncio.sleep(1)
+    await server.stop(5)
+
+
+asyncio.run(main())

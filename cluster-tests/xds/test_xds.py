@@ -6,6 +6,7 @@ import contextlib
 import hashlib
 import os
 import signal
+import socket
 import subprocess
 import sys
 
@@ -13,8 +14,14 @@ import dns.message
 import dns.query
 import pytest
 
-from cluster import NODES, TIMEOUT, SecuredCluster, running_cluster, wait_until
-from conftest import Host, drain, endpoints, example, state
+from cluster import NODES, TIMEOUT, SecuredCluster, free_ports, running_cluster, wait_until
+from conftest import Host, dials, drain, endpoints, example, state
+
+AWAY = float(os.environ.get("XDS_AWAY", 6))
+
+
+def register_at(host: Host, ips: list[str], port: int) -> None:
+    host.cluster.register_all([{"app": "pay", "id": ip, "ip": ip, "port": port} for ip in ips])
 
 
 def test_servers_are_replaced_three_times_without_a_failed_call(kind: str, host: Host) -> None:
@@ -53,6 +60,106 @@ def test_servers_are_replaced_three_times_without_a_failed_call(kind: str, host:
     replace("a2", "a3")
     replace("b2", "b3", without_agent(signal.SIGKILL))
     assert host.failures() == {}
+
+
+def test_servers_restart_in_turn_at_their_addresses_and_are_not_dialed_meanwhile(host: Host) -> None:
+    cluster, ports = host.cluster, {name: host.server(name) for name in "ab"}
+    agent = host.start_agent()
+    for name, port in ports.items():
+        cluster.register("pay", name, ip="127.0.0.1", port=port)
+    host.start_callers("grpc")
+    host.until_all_call("a", "b")
+
+    def restart(name: str) -> int:
+        host.kill_server(name)
+        dialed = dials(ports[name], AWAY)
+        host.server(name, ports[name])
+        cluster.call("PUT", f"/v1/apps/pay/instances/{name}/health", {"status": "healthy"})
+        return dialed
+
+    assert drain(cluster, "a")["complete"]
+    dialed = {"a": restart("a")}
+    assert drain(cluster, "b")["complete"]
+    dialed["b"] = restart("b")
+    host.until_all_call("a", "b")
+
+    agent.kill()
+    agent.wait(TIMEOUT)
+    drain(cluster, "a", "0s")
+    host.start_agent()
+    host.until_all_call("b")
+    dialed["a, drained without an agent"] = restart("a")
+    assert drain(cluster, "b")["complete"]
+    host.until_all_call("a")
+    assert (host.failures(), dialed) == ({}, dict.fromkeys(dialed, 0))
+
+
+def test_python_does_not_call_one_of_500_instances_after_its_drain(host: Host) -> None:
+    ips = [f"127.1.{number // 250}.{1 + number % 250}" for number in range(499)]
+    register_at(host, ips, host.server("many", more_ips=ips))
+    host.cluster.register("pay", "heavy", ip="127.0.0.1", port=host.server("heavy"), weight=500)
+    host.start_agent()
+    host.start_callers("python")
+    host.until_all_call("many", "heavy")
+    assert drain(host.cluster, "heavy")["complete"]
+    assert host.next_calls(30) == {"python": {"ok many": 30}}
+
+
+def test_a_drained_instance_is_not_called_while_others_are_connecting(host: Host) -> None:
+    ips, [port] = [f"127.1.0.{number}" for number in range(1, 101)], free_ports(1)
+    with contextlib.ExitStack() as silent:
+        for ip in ips:
+            silent.enter_context(socket.create_server((ip, port)))
+        register_at(host, ips, port)
+        for name in "old", "other":
+            host.cluster.register("pay", name, ip="127.0.0.1", port=host.server(name))
+        host.start_agent()
+        host.start_callers("grpc")
+        wait_until("all call old", lambda: all("ok old" in lines for lines in host.outcomes().values()))
+        assert drain(host.cluster, "old")["complete"]
+        assert host.next_calls(50) == dict.fromkeys(host.callers, {"ok other": 50})
+
+
+def test_more_than_1024_calls_can_be_open(host: Host) -> None:
+    host.start_agent()
+    host.cluster.register("pay", "a", ip="127.0.0.1", port=host.server("a"))
+    host.start_callers("grpc", held=20)
+    # Each caller is frozen when it is done, so that the fast ones do not open ever more calls.
+    running = dict(host.callers)
+
+    def all_are_done() -> bool:
+        for name, lines in host.outcomes().items():
+            if len(lines) > 60 and name in running:
+                running.pop(name)[0].send_signal(signal.SIGSTOP)
+        return not running
+
+    wait_until("each caller has 1,200 calls open", all_are_done)
+    assert host.failures() == {}
+
+
+def test_a_target_can_be_a_dns_name_with_a_tag_and_a_port(host: Host) -> None:
+    host.start_agent()
+    host.cluster.register("pay", "untagged", ip="127.0.0.1", port=host.server("untagged"))
+    host.cluster.register("pay", "plain", ip="127.0.0.1", port=host.server("plain"), tags=["v2"])
+    metadata = {"gRPC_port": str(host.server("spring"))}
+    host.cluster.register("pay", "spring", ip="127.0.0.1", port=free_ports(1)[0], tags=["v2"], metadata=metadata)
+    host.start_callers("grpc", "v2.pay.service.consul:8080")
+    host.until_all_call("plain", "spring")
+    assert host.failures() == {}
+
+
+def test_a_caller_of_an_app_that_is_not_exposed_is_told_why_and_recovers(host: Host) -> None:
+    agent = host.start_agent(ip="0.0.0.0")
+    host.cluster.register("cart", "a", ip="127.0.0.1", port=host.server("a"))
+    host.start_callers("grpc", "cart")
+    advice = "give the agent --xds-app cart"
+    assert advice in (host.directory / f"{host.started.index(agent)}.log").read_text()
+    # Go does not show the reason.
+    assert {name for name, lines in host.outcomes().items() if advice in lines[-1]} == {"python", "java", "node"}
+    agent.terminate()
+    agent.wait(TIMEOUT)
+    host.start_agent("--xds-app=ca*", ip="0.0.0.0")
+    host.until_all_call("a")
 
 
 def test_the_drain_of_the_last_instance_stops_all_callers(kind: str, host: Host) -> None:
@@ -103,16 +210,25 @@ def test_callers_move_to_another_datacenter_and_back(kind: str, host: Host) -> N
         (host.directory / "token").write_text(token)
         host.start_agent(f"--remote=dc2={endpoints(far)}", f"--remote-ca-file=dc2={far.ca_file}", f"--remote-token-file=dc2={host.directory}/token")
         host.cluster.call("PUT", "/v1/apps/pay", {"failover": True})
-        near = [host.run_server(name, "--ttl=5s") for name in ("near-1", "near-2")]
+        near = {name: host.server(name) for name in ("near-1", "near-2")}
+        for name, port in near.items():
+            host.cluster.register("pay", name, ip="127.0.0.1", port=port)
         host.start_callers(kind)
         host.until_all_call("near-1", "near-2")
         assert ports_in_dns("pay.service.dc2") == set(ports.values())
         assert ports_in_dns("pay.service").isdisjoint(ports.values())
 
-        for server in near:
-            os.killpg(server.pid, signal.SIGKILL)
+        for name in near:
+            host.kill_server(name)
+        # gRPC turns to the other datacenter before the registry has noticed. Envoy would need health checks.
+        if kind == "grpc":
+            host.until_all_call("far-1", "far-2")
+        before = host.outcomes()
+        for name in near:
+            host.cluster.call("DELETE", f"/v1/apps/pay/instances/{name}")
         host.until_all_call("far-1", "far-2")
-        assert ports_in_dns("pay.service") == ports_in_dns("pay.query") == set(ports.values())
+        wait_until("DNS fails over", lambda: ports_in_dns("pay.service") == ports_in_dns("pay.query") == set(ports.values()))
+        before = before if kind == "grpc" else host.outcomes()
 
         with host.frozen_callers():
             held = drain(far, "far-1", "3s")
@@ -120,9 +236,10 @@ def test_callers_move_to_another_datacenter_and_back(kind: str, host: Host) -> N
         assert drain(far, "far-1")["complete"]
         host.until_all_call("far-2")
 
-        host.run_server("near-3")
-        host.until_all_call("near-3")
-        assert ports_in_dns("pay.service") == {host.cluster.get("/v1/apps/pay/instances/near-3@h2")["port"]}
+        host.cluster.register("pay", "near-1", ip="127.0.0.1", port=host.server("near-1", near["near-1"]))
+        host.until_all_call("near-1")
+        assert ports_in_dns("pay.service") == {near["near-1"]}
+        assert host.failures(since=before) == {}
 
 
 def test_the_example_in_python_works(host: Host) -> None:

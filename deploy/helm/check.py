@@ -20,7 +20,7 @@ CHART = Path(__file__).with_name("roster")
 ROSTER = os.environ["ROSTER"]
 OUTSIDE = "127.0.0.77"
 EVERYTHING = (
-    "backup.enabled=true,agents.enabled=true,agents.dnsApps={*},serviceMonitor.enabled=true,"
+    "backup.enabled=true,agents.enabled=true,agents.dnsApps={*},agents.xdsApps={pay-*},serviceMonitor.enabled=true,"
     f"external.enabled=true,external.sourceRanges={{192.0.2.0/24}},tls.extraNames={{roster.corp.example,{OUTSIDE}}},"
     "podAnnotations.of=node,agents.podAnnotations.of=agent,backup.podAnnotations.of=backup"
 )
@@ -56,6 +56,7 @@ def wrong_values_are_rejected():
     for values, message in {
         "replica=5": "'replica' not allowed",
         "agents.dnsApp=pay": "'dnsApp' not allowed",
+        "agents.dnsApps=null,agents.xdsApps=null": "agents.dnsApps or agents.xdsApps",
         "settings.max_state=1": "'max_state' not allowed",
         "tls.enabled=no": "'/tls/enabled': got string, want boolean",
         "podAnnotations.a=1": "'/podAnnotations/a': got number, want string",
@@ -109,7 +110,8 @@ def network_policies_admit_the_right_sources():
 
     chart, outside = render(), {"ipBlock": {"cidr": "192.0.2.0/24"}}
     clients = {"namespaceSelector": {"matchLabels": {"roster-clients": "true"}}}
-    assert admitted(chart, "roster-agent", "agent") == {"dns": ["all"], "dns-tcp": ["all"], "metrics": [clients]}
+    assert admitted(chart, "roster-agent", "agent") == {"dns": ["all"], "dns-tcp": ["all"], "xds": [clients], "metrics": [clients]}
+    assert admitted(render("agents.dnsApps=null"), "roster-agent", "agent") == {"xds": [clients], "metrics": [clients]}
     nodes = admitted(chart, "roster", "node")
     assert outside in nodes["api"] and clients in nodes["api"] and len(nodes["peer"]) == 1, nodes
     assert outside not in admitted(render("external.enabled=false"), "roster", "node")["api"]
@@ -166,7 +168,9 @@ def a_client_outside_needs_one_address(chart, apis):
 def prometheus_scrapes_nodes_and_agents(chart, apis, client):
     """Converts the ServiceMonitors to scrape jobs, as the Prometheus Operator does."""
     metrics, web = (f"127.0.0.1:{port}" for port in free_ports(2))
-    start(ROSTER, "agent", "--no-listen", "--data-dir=agent", "--dns=127.0.0.1:0", "--dns-app=*", f"--metrics-listen={metrics}", **client)
+    arguments = pods(render("agents.dnsApps=null"))["agent"]["spec"]["containers"][0]["args"]
+    names_and_apps = [it for it in arguments if it.startswith(("--dns-zone", "--xds-app"))]
+    start(ROSTER, "agent", "--no-listen", "--data-dir=agent", "--xds=127.0.0.1:0", *names_and_apps, f"--metrics-listen={metrics}", **client)
     files = {("roster-trust", "ca.crt"): "certs/ca.crt", ("roster-prometheus", "token"): "roster-prometheus"}
     names = {"action": "action", "replacement": "replacement", "targetLabel": "target_label", "sourceLabels": "source_labels"}
     jobs = []

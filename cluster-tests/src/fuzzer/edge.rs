@@ -29,7 +29,7 @@ use super::{Fuzzer, TICK, any, any_ms};
 use crate::client::{Client, instance};
 use crate::cluster::{Cluster, Plan};
 use crate::simulation::addresses;
-use crate::xds::{List, subscribe};
+use crate::xds::{GO, List, NODE, PYTHON, first_priority, subscribe};
 
 const HOST: Host = 109;
 const XDS_PORT: u16 = 8502;
@@ -91,9 +91,10 @@ fn record(host: Host, port: u16) -> Value {
     json!({"ip": address(host, port).ip(), "port": port, "persistent": true})
 }
 
+/// Returns the hosts of the list's first priority.
 fn hosts(list: &List) -> BTreeSet<Host> {
     let last = |ip| if let IpAddr::V4(ip) = ip { ip.octets()[3].into() } else { 0 };
-    list.keys().map(|address| last(address.ip())).collect()
+    first_priority(list).map(|address| last(address.ip())).collect()
 }
 
 impl Fuzzer {
@@ -141,7 +142,7 @@ impl Fuzzer {
     }
 
     /// Checks that callers fail over to the remote cluster while the home cluster has no instance,
-    /// and then fail back (invariant L9).
+    /// and then fail back, with the remote cluster as the fallback in xDS (invariant L9).
     pub(super) async fn check_failover(&mut self) {
         let Some(edge) = self.edge.clone().filter(|it| it.far.is_some()) else { return };
         for host in [FAR, HOST] {
@@ -154,6 +155,11 @@ impl Fuzzer {
             })
             .await;
         }
+        self.until("L9: an xDS caller has to know its fallback", async |_| {
+            let list = edge.lists.borrow().get(ROAMING).cloned().unwrap_or_default();
+            list.contains_key(&address(FAR, STAYING)).then_some(()).ok_or(format!("{list:?}"))
+        })
+        .await;
     }
 }
 
@@ -201,7 +207,7 @@ impl Edge {
             ..Settings::new("edge", address(HOST, 0).ip().to_string())
         };
         let agent = Agent::start(client, settings, Vec::new()).expect("it starts");
-        let server = xds::Server::new(&agent, Vec::new()).expect("a server");
+        let server = xds::Server::new(&agent, xds::Settings::of(Vec::new())).expect("a server");
         server.listen(address(HOST, XDS_PORT)).expect("it listens");
         let zone = Zone::new(&agent, dns::Settings::of(vec!["*".into()])).expect("a zone");
         let ask = async |app| {
@@ -236,8 +242,9 @@ impl Edge {
     async fn call(self: Rc<Self>) {
         let names = if self.far.is_some() { &[CALLED, HOMEBOUND, ROAMING][..] } else { &[CALLED] };
         let take = |name, list| drop(self.lists.borrow_mut().insert(name, list));
-        let subscription =
-            subscribe(address(HOST, XDS_PORT), names, || any_ms(1..=any([10, 10, 400])), take);
+        let pause = || any_ms(1..=any([10, 10, 400]));
+        let user_agent = any([GO, NODE, PYTHON]);
+        let subscription = subscribe(address(HOST, XDS_PORT), user_agent, names, pause, take);
         let calling = async {
             loop {
                 sleep(any_ms(1..=100)).await;

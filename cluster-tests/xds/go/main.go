@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"log"
 	"os"
+	"strconv"
 	"time"
 
 	"google.golang.org/grpc"
@@ -19,7 +20,11 @@ func main() {
 	if err != nil {
 		log.Fatal(err)
 	}
+	held, _ := strconv.Atoi(os.Args[2])
 	for ; ; time.Sleep(10 * time.Millisecond) {
+		for range held {
+			go conn.Invoke(context.Background(), "/pay.Pay/Hold", wrapperspb.String(""), &wrapperspb.StringValue{})
+		}
 		var name wrapperspb.StringValue
 		if err := conn.Invoke(context.Background(), "/pay.Pay/Who", wrapperspb.String(""), &name); err != nil {
 			fmt.Printf("failed %q\n", err)

@@ -14,7 +14,11 @@ public final class XdsClient {
         StringValue empty = StringValue.getDefaultInstance();
         MethodDescriptor<StringValue, StringValue> who = MethodDescriptor.newBuilder(ProtoUtils.marshaller(empty), ProtoUtils.marshaller(empty))
             .setType(MethodDescriptor.MethodType.UNARY).setFullMethodName("pay.Pay/Who").build();
+        MethodDescriptor<StringValue, StringValue> hold = who.toBuilder().setFullMethodName("pay.Pay/Hold").build();
         for (; ; Thread.sleep(10)) {
+            for (int held = 0; held < Integer.parseInt(arguments[1]); held++) {
+                ClientCalls.futureUnaryCall(channel.newCall(hold, CallOptions.DEFAULT), empty);
+            }
             try {
                 System.out.println("ok " + ClientCalls.blockingUnaryCall(channel, who, CallOptions.DEFAULT, empty).getValue());
             } catch (StatusRuntimeException e) {

@@ -33,6 +33,24 @@ pub(crate) enum Scope {
     Preferably(usize),
 }
 
+impl Scope {
+    fn first(self) -> usize {
+        match self {
+            Self::Only(dc_index) | Self::Preferably(dc_index) => dc_index,
+            Self::ByPolicy => HOME,
+        }
+    }
+
+    /// Returns true if callers of `app` may fail over. `near` is from the first datacenter.
+    fn may_leave(self, near: &Listing, app: Option<&AppName>) -> bool {
+        match self {
+            Self::Only(_) => false,
+            Self::ByPolicy => app.is_some_and(|it| near.policy(it).failover),
+            Self::Preferably(_) => true,
+        }
+    }
+}
+
 impl Datacenter {
     /// Returns the cached apps that match `name`, without waiting.
     ///
@@ -88,26 +106,14 @@ impl Datacenters {
         mut look: impl FnMut(usize) -> Option<Result<View, Unknown>>,
     ) -> Option<Result<View, Unknown>> {
         let has = |view: &View, is_wanted: fn(State) -> bool| {
-            let instances = app_in(&view.listing).and_then(|app| view.listing.apps.get(app));
-            instances.is_some_and(|all| all.values().any(|it| is_wanted(it.state)))
+            has_instance(view, app_in(&view.listing), is_wanted)
         };
-        let is_up = |state| state == State::Up;
-        let first = match scope {
-            Scope::Only(dc_index) | Scope::Preferably(dc_index) => dc_index,
-            Scope::ByPolicy => HOME,
-        };
+        let first = scope.first();
         let near = match look(first)? {
             Ok(view) => view,
             Err(why) => return Some(Err(why)),
         };
-        let may_leave = match scope {
-            Scope::Only(_) => false,
-            Scope::ByPolicy => {
-                app_in(&near.listing).is_some_and(|it| near.listing.policy(it).failover)
-            }
-            Scope::Preferably(_) => true,
-        };
-        if !may_leave || has(&near, is_up) {
+        if !scope.may_leave(&near.listing, app_in(&near.listing)) || has(&near, is_up) {
             return Some(Ok(near));
         }
         let mut unconfirmed = None;
@@ -128,4 +134,47 @@ impl Datacenters {
         let better = unconfirmed.filter(|_| !has(&near, State::is_in_service));
         Some(Ok(better.unwrap_or(near)))
     }
+
+    /// Returns the datacenter to which a client should turn if it cannot connect to any instance of
+    /// `chosen`, the result of [`Self::choose`]. The other arguments are the same, but a datacenter
+    /// for which `look` would have to wait is skipped.
+    ///
+    /// A list from the data directory is no fallback, because it may contain instances that a client
+    /// has dropped for their drain.
+    pub fn fallback(
+        &self,
+        scope: Scope,
+        chosen: &View,
+        app_in: impl Fn(&Listing) -> Option<&AppName>,
+        mut look: impl FnMut(usize) -> Option<Result<View, Unknown>>,
+    ) -> Option<View> {
+        let near = look(scope.first())?.ok()?;
+        if !scope.may_leave(&near.listing, app_in(&near.listing)) {
+            return None;
+        }
+        // Hosts may share one list of remotes, which then includes their own cluster. A cluster is
+        // recognized by its initial revision, which is the time of its creation.
+        let known = [near.listing.began_after, chosen.listing.began_after];
+        let mut stale = None;
+        for dc_index in 0..self.len() {
+            let Some(Ok(far)) = look(dc_index) else { continue };
+            let is_usable = far.was_confirmed
+                && !known.contains(&far.listing.began_after)
+                && has_instance(&far, app_in(&far.listing), is_up);
+            if is_usable && far.stale_for.is_none() {
+                return Some(far);
+            }
+            stale = stale.or(is_usable.then_some(far));
+        }
+        stale
+    }
+}
+
+fn has_instance(view: &View, app: Option<&AppName>, is_wanted: fn(State) -> bool) -> bool {
+    let instances = app.and_then(|app| view.listing.apps.get(app));
+    instances.is_some_and(|all| all.values().any(|it| is_wanted(it.state)))
+}
+
+fn is_up(state: State) -> bool {
+    state == State::Up
 }

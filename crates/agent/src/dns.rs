@@ -21,7 +21,9 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 
+pub(crate) use names::{Node, origin_of};
 pub use settings::Settings;
+pub(crate) use settings::{DEFAULT_ZONE, matches_any};
 use udp::Udp;
 pub use zone::{Transport, Zone};
 

@@ -369,15 +369,6 @@ impl Presence {
         Downstream::away(&mut self.downstreams.all(), former).map(|it| take(&mut it.lists));
     }
 
-    /// Returns true if all instances that the client may be using for `name` are from the local
-    /// datacenter. Returns false if their origin is unknown.
-    pub fn is_at_home(&self, name: &str) -> bool {
-        let all = self.downstreams.all.lock();
-        let marks_in_use =
-            all.get(&self.id).and_then(|it| it.lists.get(name)).map(List::marks_in_use);
-        matches!(marks_in_use.as_deref(), Some([Mark { remote: None, .. }]))
-    }
-
     pub fn unsubscribe(&self, name: &str) {
         self.change(|caller| drop(caller.lists.remove(name)));
         self.downstreams.changed.notify_one();

@@ -2,30 +2,36 @@
 //! and endpoint assignments over the aggregated stream (ADS). docs/guides/xds.md is the user guide,
 //! and describes what real clients need.
 //!
-//! A `feed` builds the endpoint lists for one name from the caches, and a `stream` sends them to
-//! one client.
+//! A `feed` builds each `list` of endpoints for one `target` from the caches, and a `stream` sends
+//! them to one client. The workarounds for single libraries are in `clients`.
 
+mod clients;
 mod feed;
+mod list;
 pub mod messages;
 mod stream;
+mod target;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use feed::{FeedContext, Feeds, NAME_BYTES_MAX, is_valid};
+use feed::{FeedContext, Feeds};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use roster_registry::names::AppName;
 use roster_util::log_limiter::LogLimiter;
 use roster_world::Socket;
 use serde_json::{Value, json};
 use stream::{BEGINS_WITHIN, NACK_LOG_LIMITS, Streams};
+use target::NAME_BYTES_MAX;
 use tokio::sync::Semaphore;
 use tokio::task::yield_now;
 use tokio::time::timeout;
 
 use crate::agent::Agent;
 use crate::connections::{Connection, accept, share_of_files};
+use crate::dns::{DEFAULT_ZONE, origin_of};
 use crate::error::AgentError;
 use crate::metrics::Metrics;
 use crate::tasks::Tasks;
@@ -48,6 +54,23 @@ const PROBED_EVERY: Duration = Duration::from_secs(10);
 /// How long a connection may be unresponsive before it is closed.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 
+/// The settings of the agent's xDS server.
+#[derive(Clone, Debug)]
+pub struct Settings {
+    /// The apps that clients on other hosts may see, each given as a name or as a prefix followed by
+    /// `*`. Envoy receives a cluster for each name, which may have any form that a target can have.
+    pub apps: Vec<String>,
+    /// The DNS zone whose names are accepted as targets, as in `xds:///pay.service.ZONE`.
+    pub zone: String,
+}
+
+impl Settings {
+    /// Returns the default settings for exposing `apps`.
+    pub fn of(apps: Vec<String>) -> Self {
+        Self { apps, zone: DEFAULT_ZONE.into() }
+    }
+}
+
 /// Serves xDS on any number of ports. Create at most one per agent.
 #[derive(Clone)]
 pub struct Server(Arc<Shared>);
@@ -63,27 +86,30 @@ struct Shared {
 }
 
 impl Server {
-    /// Creates the server. `named` lists the clusters that Envoy receives, each as `APP` or
-    /// `APP.DATACENTER`.
+    /// Creates the server.
     ///
     /// # Errors
-    /// Fails if one of the names is invalid.
-    pub fn new(agent: &Agent, named: Vec<String>) -> Result<Self, AgentError> {
-        if let Some(name) = named.iter().find(|name| !is_valid(name) || name.ends_with('*')) {
+    /// Fails if the settings are invalid.
+    pub fn new(agent: &Agent, settings: Settings) -> Result<Self, AgentError> {
+        let is_invalid =
+            |name: &&String| name.len() > NAME_BYTES_MAX || AppName::check(name).is_err();
+        if let Some(name) = settings.apps.iter().find(is_invalid) {
             return Err(AgentError::Invalid(format!(
-                "{name:?} is not a valid xDS cluster name; use a full app name of up to \
-                 {NAME_BYTES_MAX} bytes"
+                "cannot expose {name:?} over xDS: give an app's name of up to {NAME_BYTES_MAX} \
+                 bytes, or a prefix followed by *"
             )));
         }
         let streams_max = STREAMS_MAX.min(share_of_files(CONNECTIONS_MAX) * 7 / 8);
         let feeds = Feeds::new(
-            named.into_iter().collect(),
             agent.tasks().clone(),
             FeedContext {
+                origin: origin_of(&settings.zone)?,
+                exposed: settings.apps,
                 host_name: agent.settings().name.clone(),
                 datacenters: agent.datacenters().clone(),
                 downstreams: agent.downstreams().clone(),
                 omitted: agent.metrics().xds_omitted.clone(),
+                warnings: LogLimiter::default(),
                 queue: YieldQueue::new(),
             },
         );
@@ -108,7 +134,7 @@ impl Server {
     /// a free port.
     ///
     /// xDS clients are not authenticated. For safety, if `address` is not a loopback address,
-    /// clients can only see the apps that were passed to [`Self::new`].
+    /// clients can only see the apps in [`Settings::apps`].
     ///
     /// # Errors
     /// Fails if the address cannot be bound.

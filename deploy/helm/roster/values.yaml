@@ -89,12 +89,14 @@ backup:
     # The storage class must support ReadWriteMany, because the nodes mount the volume for a restore.
     className: ""
 
-# Runs an agent on every machine to serve DNS behind the service RELEASE-dns.
+# Runs an agent on every machine to serve DNS behind the service RELEASE-dns, and xDS behind RELEASE-xds.
 agents:
   enabled: false
   # The apps that every pod can resolve through DNS: names, prefixes such as pay-*, or *.
   dnsApps: []
   dnsZone: roster
+  # The apps that gRPC and Envoy can find through xDS, from the namespaces of clients. The forms are the same.
+  xdsApps: []
   # A secret whose key `token` contains a token that may read these apps.
   tokenSecretName: roster-agent
   # A fixed IP address for the service, to which CoreDNS can forward the zone.

@@ -86,7 +86,13 @@ async fn each_protocol_queries_another_datacenter_by_its_name() {
         assert_eq!(host.dig(name).await, expected, "{name}");
     }
     let port = host.serve_xds();
-    for (name, expected) in [("pay", 1), ("pay.dc1", 1), ("pay.dc2", SECOND), ("pay.dc2.dc1", 2)] {
+    for (name, expected) in [
+        ("pay", 1),
+        ("pay.dc1", 1),
+        ("pay.dc2", SECOND),
+        ("pay.dc2.dc1", 2),
+        ("pay.service.dc3.roster", THIRD),
+    ] {
         assert_eq!(XdsCaller::of(port, name).await.takes().await, [expected], "{name}");
     }
     let at = host.port.at(0);
@@ -113,28 +119,47 @@ async fn callers_fail_over_in_order_if_the_policy_allows_it_and_come_back() {
     );
 
     put(&home, "apps/pay", json!({"failover": true})).await;
-    let mut expect = async |id: u8| {
-        assert_eq!(caller.takes().await, [id]);
-        assert_eq!(host.dig("pay.service").await, format!("10.0.0.{id}"));
+    // xDS also has the next datacenter, as a second priority.
+    let mut expect = async |ids: &[u8]| {
+        caller.takes_until(&Vec::from_iter(ids.chunks(1))).await;
+        assert_eq!(host.dig("pay.service").await, format!("10.0.0.{}", ids[0]));
     };
-    expect(SECOND).await;
+    expect(&[SECOND, THIRD]).await;
     assert_eq!(host.dig("pay.service.dc1").await, "NXDOMAIN");
     set_health(&second, SECOND, "unhealthy").await;
-    expect(THIRD).await;
+    expect(&[THIRD]).await;
     set_health(&second, SECOND, "healthy").await;
-    expect(SECOND).await;
+    expect(&[SECOND, THIRD]).await;
     let cut = between_agent_and(SECOND, Impairment::Cut);
-    expect(THIRD).await;
+    expect(&[THIRD, SECOND]).await;
     drop(cut);
-    expect(SECOND).await;
+    expect(&[SECOND, THIRD]).await;
     set_health(&home, 1, "healthy").await;
-    expect(1).await;
+    expect(&[1, SECOND]).await;
 
     // When a whole datacenter dies, self-preservation leaves its instances in service.
     put(&home, "cluster/evictions", json!({"scope": "all", "mode": "suspend", "expires": "1h"}))
         .await;
     register(&home, "pay", 1, json!({"ttl": "1s"})).await;
-    expect(SECOND).await;
+    expect(&[SECOND, THIRD]).await;
+}
+
+#[apply(simulated)]
+async fn the_fallback_comes_after_the_other_zones_and_is_never_the_home_cluster() {
+    let (all, _) = three_datacenters().await;
+    put(&all[0], "apps/pay", json!({"failover": true, "own_zone_first": 1})).await;
+    register(&all[0], "pay", 2, json!({"zone": "a"})).await;
+    register(&all[1], "pay", SECOND, json!({"zone": "a"})).await;
+    let remotes = [("same", &all[0]), ("dc2", &all[1])].map(|(name, cluster)| Remote {
+        name: name.into(),
+        client: Client::new(&cluster.endpoints(0)).expect("a client"),
+    });
+    let settings = Settings { remotes: remotes.into(), zone: "a".into(), ..settings(2) };
+    let host = Host::with(&all[0].endpoints(0), None, settings, Vec::new());
+    let mut caller = XdsCaller::of(host.serve_xds(), "pay").await;
+    caller.takes_until(&[&[2], &[1], &[SECOND]]).await;
+    set_health(&all[0], 1, "unhealthy").await;
+    caller.takes_until(&[&[2], &[SECOND]]).await;
 }
 
 #[apply(simulated)]
@@ -142,7 +167,7 @@ async fn a_silent_home_is_no_reason_to_fail_over() {
     let ([home, _second, _third], host) = three_datacenters().await;
     put(&home, "apps/pay", json!({"failover": true})).await;
     let mut caller = XdsCaller::of(host.serve_xds(), "pay").await;
-    assert_eq!(caller.takes().await, [1]);
+    caller.takes_until(&[&[1], &[SECOND]]).await;
     home.pause(1);
     caller.gets_nothing_for(Duration::from_secs(60)).await;
     for (name, expected) in
@@ -158,15 +183,17 @@ async fn a_drain_waits_for_callers_in_another_datacenter_also_while_they_move() 
     put(&home, "apps/pay", json!({"failover": true})).await;
     let _far = between_agent_and(SECOND, Impairment::Delay(Duration::from_millis(100)));
     let mut caller = XdsCaller::of(host.serve_xds(), "pay").await;
-    caller.takes().await;
-    // The caller gets no empty list during the move.
-    let ((drained, _), list) = tokio::join!(drain(&home, "pay", 1, LEASE), caller.takes());
-    assert!(drained.complete && list == [SECOND], "{drained:?} {list:?}");
+    caller.takes_until(&[&[1], &[SECOND]]).await;
+    let moved = caller.takes_until(&[&[SECOND], &[THIRD]]);
+    let ((drained, _), ()) = tokio::join!(drain(&home, "pay", 1, LEASE), moved);
+    assert!(drained.complete, "{drained:?}");
 
     set_health(&home, 1, "healthy").await;
+    caller.takes_until(&[&[1], &[SECOND]]).await;
+    // The caller may turn to its fallback at any time.
     let (held, _) = drain(&second, "pay", SECOND, LEASE).await;
     assert!(!held.complete && held.describe().contains(" of app shop "), "{held:?}");
-    assert_eq!(caller.takes().await, [1]);
+    caller.takes_until(&[&[1], &[THIRD]]).await;
     assert!(drain(&second, "pay", SECOND, LEASE).await.0.complete);
 }
 
@@ -181,19 +208,21 @@ async fn a_drain_waits_for_a_caller_of_an_agent_that_watches_its_app_twice() {
 }
 
 #[apply(simulated)]
-async fn a_caller_that_returns_leaves_home_even_for_a_list_from_the_data_directory() {
+async fn a_caller_that_returns_keeps_its_fallback_rather_than_get_one_from_the_data_directory() {
     let (all, _) = three_datacenters().await;
     put(&all[0], "apps/pay", json!({"failover": true})).await;
     let host = agent_of(&all, lasting(2));
     let mut caller = XdsCaller::of(host.serve_xds(), "pay").await;
-    caller.takes().await;
-    host.dig("pay.service.dc2").await;
+    caller.takes_until(&[&[1], &[SECOND]]).await;
     host.agent.stop_for_restart().await;
     all[1].pause(SECOND.into());
     all[2].pause(THIRD.into());
     set_health(&all[0], 1, "unhealthy").await;
     let again = agent_of(&all, lasting(2));
-    assert_eq!(caller.returned(again.serve_xds()).await.takes().await, [SECOND]);
+    let mut caller = caller.returned(again.serve_xds()).await;
+    caller.gets_nothing_for(2 * LEASE).await;
+    all[1].resume_node(SECOND.into());
+    caller.takes_until(&[&[SECOND]]).await;
 }
 
 #[apply(simulated)]
@@ -201,6 +230,7 @@ async fn a_caller_that_returns_while_it_uses_a_remote_cluster_gets_only_what_tha
     let (all, _) = three_datacenters().await;
     put(&all[0], "apps/pay", json!({"failover": true})).await;
     set_health(&all[0], 1, "unhealthy").await;
+    set_health(&all[2], THIRD, "unhealthy").await;
     register(&all[1], "pay", SECOND + 1, json!({})).await;
     let host = agent_of(&all, lasting(2));
     let mut caller = XdsCaller::of(host.serve_xds(), "pay").await;
@@ -238,7 +268,7 @@ async fn a_remote_cluster_that_is_down_delays_no_local_response_and_a_failover_o
         tokio::join!(timed("pay.service.dc2"), timed("pay.service"), caller.takes());
     assert_eq!([far, near], [("Server Failure".into(), 30), ("10.0.0.1".into(), 0)]);
     set_health(&home, 1, "unhealthy").await;
-    assert_eq!(caller.takes().await, [THIRD]);
+    caller.takes_until(&[&[THIRD]]).await;
     for _ in 0..30 {
         assert_eq!(timed("pay.service").await, ("10.0.0.30".into(), 0));
         sleep(A_MOMENT).await;

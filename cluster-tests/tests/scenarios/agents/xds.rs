@@ -1,18 +1,19 @@
 //! The agent's xDS server: its lists, its role in drains (invariant S20), and invalid input.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::net::SocketAddr;
 use std::ops::{Deref, DerefMut};
 use std::time::Duration;
 
 use cluster_tests::cluster::Cluster;
-use cluster_tests::xds::{Connection, List, Stream};
+use cluster_tests::xds::{Connection, GO, List, NODE, PYTHON, Stream, first_priority};
 use cluster_tests::{apply, simulated};
 use futures::future::join_all;
 use hickory_proto::rr::RecordType;
 use prost::Message;
-use roster_agent::xds::Server;
 use roster_agent::xds::messages::{self, ASSIGNMENT, CLUSTER, LISTENER};
+use roster_agent::xds::{self, Server};
 use roster_agent::{Agent, Settings};
 use roster_client::{DrainView, WatchRequest};
 use roster_wire::subscriber::{CALLERS_RETURN_WITHIN, LEASE, STALLED_AFTER, SubscriberList};
@@ -34,6 +35,7 @@ const AGENT: simulator::Host = 100;
 /// An xDS client: one stream on a dedicated connection.
 pub(super) struct XdsCaller {
     stream: Stream,
+    user_agent: &'static str,
     _connection: Connection,
 }
 
@@ -53,23 +55,30 @@ impl DerefMut for XdsCaller {
 
 impl XdsCaller {
     async fn at(port: SocketAddr) -> Self {
+        Self::using("envoy", port).await
+    }
+
+    async fn using(user_agent: &'static str, port: SocketAddr) -> Self {
         let connection = Connection::to(port).await.expect("a connection");
-        Self { stream: connection.stream().await.expect("a stream"), _connection: connection }
+        let stream = connection.stream().await.expect("a stream").with_user_agent(user_agent);
+        Self { stream, user_agent, _connection: connection }
     }
 
     /// Returns a caller that has subscribed to the assignment for `name`.
     pub async fn of(port: SocketAddr, name: &str) -> Self {
-        let mut caller = Self::at(port).await;
-        caller.ask(ASSIGNMENT, &[name]);
-        caller
+        Self::at(port).await.asking(name)
+    }
+
+    fn asking(mut self, name: &str) -> Self {
+        self.ask(ASSIGNMENT, &[name]);
+        self
     }
 
     /// Reconnects as a new caller that reports the versions that `self` has accepted.
     pub async fn returned(self, port: SocketAddr) -> Self {
-        let mut caller = Self::at(port).await;
-        caller.accepted.clone_from(&self.accepted);
-        caller.ask(ASSIGNMENT, &["pay"]);
-        caller
+        let mut caller = Self::using(self.user_agent, port).await;
+        caller.memory = self.memory.clone();
+        caller.asking("pay")
     }
 
     pub async fn gets(&mut self) -> List {
@@ -81,6 +90,29 @@ impl XdsCaller {
         let list = self.gets().await;
         self.respond(None);
         list.keys().map(last_number).collect()
+    }
+
+    /// Acknowledges lists until one has these last octets in its priorities.
+    pub async fn takes_until(&mut self, expected: &[&[u8]]) {
+        loop {
+            let list = self.gets().await;
+            self.respond(None);
+            let mut priorities = Vec::<Vec<u8>>::new();
+            for (address, (priority, _)) in &list {
+                let priority = *priority as usize;
+                priorities.resize(priorities.len().max(priority + 1), Vec::new());
+                priorities[priority].push(last_number(address));
+            }
+            assert!(!priorities.is_empty(), "an empty list came before {expected:?}");
+            if priorities == expected {
+                return;
+            }
+        }
+    }
+
+    /// Returns the names of the localities in which the caller has instances of `pay`.
+    fn localities(&self) -> BTreeSet<String> {
+        self.memory.localities["pay"].clone()
     }
 
     pub async fn gets_nothing_for(&mut self, span: Duration) {
@@ -95,7 +127,8 @@ fn last_number(address: &SocketAddr) -> u8 {
 
 impl Host {
     pub(super) fn serve_xds(&self) -> SocketAddr {
-        let server = Server::new(&self.agent, vec!["cart".into(), "pay".into()]).expect("a server");
+        let settings = xds::Settings::of(["cart", "pay", "shop-*"].map(Into::into).into());
+        let server = Server::new(&self.agent, settings).expect("a server");
         server.listen(address(MAIN_HOST, 0)).expect("it listens")
     }
 }
@@ -368,7 +401,7 @@ async fn the_nodes_learn_of_a_first_caller_immediately_and_skip_an_agent_that_ha
                 roster_agent::dns::Settings::of(vec!["pay".into()]),
             )
             .expect("a zone");
-            Server::new(&agent, vec!["pay".into()])
+            Server::new(&agent, xds::Settings::of(vec!["pay".into()]))
                 .expect("a server")
                 .listen(port)
                 .expect("it listens");
@@ -519,15 +552,147 @@ async fn dns_and_xds_prefer_a_zone_as_the_test_vectors_specify() {
             naming.list().await.expect("a list").1,
             XdsCaller::of(host.serve_xds(), &app).await.gets().await,
         ] {
-            let first = list.iter().filter(|(_, (priority, _))| *priority == 0);
             assert_eq!(
-                Vec::from_iter(first.map(|(it, _)| last_number(it))),
+                Vec::from_iter(first_priority(&list).map(last_number)),
                 expected,
                 "xDS: {}",
                 case.name
             );
         }
     }
+}
+
+#[apply(simulated)]
+async fn python_gets_few_localities_and_a_change_renames_only_one() {
+    let cluster = three_nodes().nodes(1).start().await;
+    for id in 1..=200 {
+        register(&cluster, "pay", id, json!({})).await;
+    }
+    let host = Host::start(&cluster, 1).await;
+    let mut caller = XdsCaller::using(PYTHON, host.serve_xds()).await.asking("pay");
+    assert_eq!(caller.takes().await.len(), 200);
+    let mut seen = caller.localities();
+    assert!(seen.len() <= 32, "{seen:?}");
+
+    // The group has its first members again, but must not get its first name.
+    for (status, count) in [("unhealthy", 199), ("healthy", 200)] {
+        put(&cluster, "apps/pay/instances/7/health", json!({"status": status})).await;
+        assert_eq!(caller.takes().await.len(), count);
+        assert_eq!(caller.localities().difference(&seen).count(), 1);
+        seen.extend(caller.localities());
+    }
+}
+
+#[apply(simulated)]
+async fn an_agent_without_any_stored_state_retires_the_localities_of_its_predecessor() {
+    let cluster = cluster().await;
+    register(&cluster, "pay", 4, json!({"weight": 5})).await;
+    let host = Host::start(&cluster, 1).await;
+    let port = host.serve_xds();
+    let mut callers = Vec::new();
+    for user_agent in [PYTHON, NODE] {
+        let mut caller = XdsCaller::using(user_agent, port).await.asking("pay");
+        assert_eq!(caller.takes().await, [1, 2, 3, 4]);
+        callers.push(caller);
+    }
+    host.agent.stop().await;
+    put(&cluster, "apps/pay/instances/4/health", json!({"status": "unhealthy"})).await;
+
+    let host = Host::start(&cluster, 2).await;
+    let port = host.serve_xds();
+    for caller in callers {
+        let before = caller.localities();
+        let mut caller = caller.returned(port).await;
+        // This also checks that the locality that has gone is retired.
+        assert_eq!(caller.takes().await, [1, 2, 3]);
+        assert!(caller.localities().is_subset(&before), "the others would be reconnected");
+    }
+}
+
+#[apply(simulated)]
+async fn an_instance_that_restarts_without_leaving_the_list_gets_a_new_locality() {
+    let cluster = cluster().await;
+    let host = Host::start(&cluster, 1).await;
+    let port = host.serve_xds();
+    for user_agent in [PYTHON, GO] {
+        let mut caller = XdsCaller::using(user_agent, port).await.asking("pay");
+        caller.takes().await;
+        let before = caller.localities();
+        let record = json!({"ip": "10.0.0.2", "port": 80, "ttl": "1h"});
+        put(&cluster, "apps/pay/instances/2?takeover=true", record).await;
+        assert_eq!(caller.takes().await, [1, 2, 3]);
+        assert_eq!(caller.localities().difference(&before).count(), 1, "{user_agent}");
+    }
+}
+
+#[apply(simulated)]
+async fn a_target_can_be_a_dns_name_and_have_a_port() {
+    let cluster = three_nodes().start().await;
+    register(&cluster, "pay", 1, json!({"tags": ["V1.2"]})).await;
+    register(&cluster, "pay", 2, json!({"metadata": {"gRPC_port": "9090"}})).await;
+    register(&cluster, "pay", 3, json!({"port": 0})).await;
+    register(&cluster, "CART", 4, json!({})).await;
+    let host = Host::start(&cluster, 1).await;
+    let port = host.serve_xds();
+    for (user_agent, name, expected) in [
+        (GO, "pay", "1:80 2:9090"),
+        ("envoy", "pay", "1:80 2:80"),
+        (GO, "pay:8080", "1:80 2:9090 3:8080"),
+        (GO, "pay.dc1:8080", "1:80 2:9090 3:8080"),
+        (GO, "pay.service.roster", "1:80 2:9090"),
+        (GO, "Pay.service.dc1.roster.:8080", "1:80 2:9090 3:8080"),
+        (GO, "pay.query.roster", "1:80 2:9090"),
+        (GO, "v1.2.pay.service.roster", "1:80"),
+        (GO, "_pay._tcp.service.roster", "1:80 2:9090"),
+        (GO, "v3.pay.service.roster", ""),
+        (GO, "pay.service.dc9.roster", ""),
+        (GO, "pay.service.consul", ""),
+        (GO, "cart", ""),
+        (GO, "cart.service.roster", "4:80"),
+    ] {
+        let list = XdsCaller::using(user_agent, port).await.asking(name).gets().await;
+        let found = list.keys().map(|it| format!("{}:{}", last_number(it), it.port()));
+        assert_eq!(Vec::from_iter(found).join(" "), expected, "{name}");
+    }
+}
+
+#[apply(simulated)]
+async fn a_drain_waits_for_a_caller_that_spells_the_app_as_dns_does() {
+    let cluster = cluster().await;
+    register(&cluster, "MAIL", 1, json!({})).await;
+    let host = Host::start(&cluster, 1).await;
+    let mut caller = XdsCaller::of(host.serve_xds(), "mail.service.roster").await;
+    assert_eq!(caller.takes().await, [1]);
+    sleep(2 * A_MOMENT).await;
+    assert!(!drain(&cluster, "MAIL", 1, LEASE).await.0.complete);
+    assert!(caller.takes().await.is_empty());
+    drain_completes(&cluster, "MAIL", 1).await;
+}
+
+#[apply(simulated)]
+async fn other_hosts_see_only_the_exposed_apps_and_grpc_is_told_why() {
+    let cluster = cluster().await;
+    for app in ["shop-web", "SHOP-db", "pay.secret"] {
+        register(&cluster, app, 9, json!({})).await;
+    }
+    let host = Host::start(&cluster, 1).await;
+    let settings = xds::Settings::of(["pay", "shop-*"].map(Into::into).into());
+    let server = Server::new(&host.agent, settings).expect("a server");
+    // In the simulation, the last octet of an address names its host.
+    let port = server.listen(([192, 0, 2, MAIN_HOST as u8], 0).into()).expect("it listens");
+    for (name, expected) in [
+        ("pay.dc1:80", &[1, 2, 3][..]),
+        ("shop-web.service.roster", &[9]),
+        ("shop-db.service.roster", &[]),
+        ("pay.secret", &[]),
+        ("cart.service.roster", &[]),
+    ] {
+        assert_eq!(XdsCaller::of(port, name).await.takes().await, expected, "{name}");
+    }
+
+    let mut caller = XdsCaller::using(GO, port).await.asking("cart");
+    let assignment = &caller.response().await.expect("a response").resources[0];
+    assert!(String::from_utf8_lossy(&assignment.value).contains("give the agent --xds-app cart"));
 }
 
 #[apply(simulated)]

@@ -8,8 +8,23 @@ use hickory_proto::rr::RecordType::{self, A, AAAA, SRV};
 use roster_wire::app::dns_label;
 use roster_wire::consul::datacenter_name;
 
+use crate::error::AgentError;
+use crate::service::is_host_name;
+
+/// Maximum length of the zone name, so that all names under it stay within the DNS length limit.
+const ZONE_BYTES_MAX: usize = 128;
+
+/// Parses the name of the agent's DNS zone.
+pub(crate) fn origin_of(zone: &str) -> Result<Name, AgentError> {
+    let zone = zone.trim_matches('.');
+    let origin = Name::from_ascii(format!("{zone}.")).ok();
+    origin
+        .filter(|_| is_host_name(zone) && zone.len() <= ZONE_BYTES_MAX)
+        .ok_or_else(|| AgentError::Invalid(format!("the DNS zone {zone:?} is not a domain name")))
+}
+
 /// The meaning of a queried DNS name. All strings are in lower case.
-pub(super) enum Node {
+pub(crate) enum Node {
     Apex,
     /// A name that exists only because there are names below it.
     Empty,

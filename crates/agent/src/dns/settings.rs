@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+pub(crate) const DEFAULT_ZONE: &str = "roster";
+
 /// The settings of the agent's DNS server.
 #[derive(Clone, Debug)]
 pub struct Settings {
@@ -20,14 +22,19 @@ pub struct Settings {
 impl Settings {
     /// Returns the default settings for exposing `apps`.
     pub fn of(apps: Vec<String>) -> Self {
-        Self { zone: "roster".into(), apps, ttl: Duration::ZERO, truncates: true }
+        Self { zone: DEFAULT_ZONE.into(), apps, ttl: Duration::ZERO, truncates: true }
     }
 
     /// Returns whether `name` matches one of the exposed apps, using `equals` to compare strings.
     pub(super) fn shows(&self, name: &str, equals: fn(&str, &str) -> bool) -> bool {
-        self.apps.iter().any(|pattern| match pattern.strip_suffix('*') {
-            Some(prefix) => name.get(..prefix.len()).is_some_and(|it| equals(it, prefix)),
-            None => equals(name, pattern),
-        })
+        matches_any(&self.apps, name, equals)
     }
+}
+
+/// Returns whether `name` matches one of the patterns, each a name or a prefix followed by `*`.
+pub(crate) fn matches_any(patterns: &[String], name: &str, equals: fn(&str, &str) -> bool) -> bool {
+    patterns.iter().any(|pattern| match pattern.strip_suffix('*') {
+        Some(prefix) => name.get(..prefix.len()).is_some_and(|it| equals(it, prefix)),
+        None => equals(name, pattern),
+    })
 }

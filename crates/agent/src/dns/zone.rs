@@ -15,7 +15,7 @@ use roster_wire::app::dns_label;
 use roster_wire::zones::stays_in;
 
 use super::addresses::{Addresses, Found, LookupError};
-use super::names::Node;
+use super::names::{Node, origin_of};
 use super::query_log::{self, QueryLog, Reason, StateCounts};
 use super::settings::Settings;
 use super::target::{Host, Target};
@@ -23,7 +23,6 @@ use crate::agent::Agent;
 use crate::cache::{Cache, Freshness, Listed, Listing, Unknown, View};
 use crate::datacenters::{Datacenters, HOME, Scope};
 use crate::error::AgentError;
-use crate::service::is_host_name;
 
 /// Maximum size of a UDP response without EDNS.
 const PLAIN_BYTES: u16 = 512;
@@ -53,9 +52,6 @@ const SRV_BYTES: usize = 6;
 /// The TTL of `HEX.addr.ZONE` records, which never change. With a TTL of 0, nginx would query them
 /// every second.
 const ADDRESS_TTL: u32 = 24 * 60 * 60;
-
-/// Maximum length of the zone name, so that all names under it stay within the DNS length limit.
-const ZONE_BYTES_MAX: usize = 128;
 
 /// Maximum number of CNAME records in a response.
 const ALIASES_MAX: usize = 3;
@@ -205,12 +201,7 @@ impl Zone {
     /// # Errors
     /// Fails if the settings are invalid.
     pub fn new(agent: &Agent, settings: Settings) -> Result<Arc<Self>, AgentError> {
-        let zone = settings.zone.trim_matches('.');
-        let origin = Name::from_ascii(format!("{zone}.")).ok();
-        let origin = origin.filter(|_| is_host_name(zone) && zone.len() <= ZONE_BYTES_MAX);
-        let origin = origin.ok_or_else(|| {
-            AgentError::Invalid(format!("the DNS zone {zone:?} is not a domain name"))
-        })?;
+        let origin = origin_of(&settings.zone)?;
         if settings.apps.is_empty() {
             return Err(AgentError::Invalid(
                 "specify the apps to expose over DNS, or * for all".into(),

@@ -31,6 +31,10 @@ const PROTOCOL_OPTIONS: &str = "envoy.extensions.upstreams.http.v3.HttpProtocolO
 const EDS: i32 = 3;
 const V3: i32 = 2;
 
+/// The limit on a client's open requests to a cluster: the largest that all clients accept. Without
+/// one they assume 1,024, whereas gRPC without xDS has no limit.
+const OPEN_REQUESTS_MAX: u32 = i32::MAX as u32;
+
 #[derive(Message)]
 pub struct DiscoveryRequest {
     /// The version of the last response of this type that the client accepted, possibly on an
@@ -216,6 +220,8 @@ pub struct Cluster {
     r#type: i32,
     #[prost(message, required, tag = "3")]
     eds_cluster_config: EdsClusterConfig,
+    #[prost(message, required, tag = "10")]
+    circuit_breakers: CircuitBreakers,
     #[prost(btree_map = "string, message", tag = "36")]
     typed_extension_protocol_options: BTreeMap<String, Any>,
 }
@@ -230,9 +236,24 @@ impl Cluster {
             name: name.into(),
             r#type: EDS,
             eds_cluster_config: EdsClusterConfig { eds_config },
+            circuit_breakers: CircuitBreakers {
+                thresholds: Thresholds { max_requests: Some(OPEN_REQUESTS_MAX) },
+            },
             typed_extension_protocol_options: [(PROTOCOL_OPTIONS.into(), options)].into(),
         }
     }
+}
+
+#[derive(Message)]
+struct CircuitBreakers {
+    #[prost(message, required, tag = "1")]
+    thresholds: Thresholds,
+}
+
+#[derive(Message)]
+struct Thresholds {
+    #[prost(message, optional, tag = "4")]
+    max_requests: Option<u32>,
 }
 
 #[derive(Message)]
@@ -278,13 +299,14 @@ impl ClusterLoadAssignment {
         Self { cluster_name: name.into(), endpoints, policy: None }
     }
 
-    /// Returns an assignment that tells the client to fail all calls immediately. Even such an
-    /// assignment must contain an endpoint, so `endpoint` is included as a placeholder.
-    pub(super) fn dropping_all(name: &str, endpoint: SocketAddr) -> Self {
-        let category = "the app has no instance in service".into();
+    /// Returns an assignment that tells the client to fail all calls immediately, for the reason
+    /// `why`. Even such an assignment must contain an endpoint, so it has a `placeholder`.
+    pub(super) fn dropping_all(name: &str, placeholder: SocketAddr, why: &str) -> Self {
+        let category = why.into();
         let drop_overloads =
             DropOverload { category, drop_percentage: FractionalPercent { numerator: 100 } };
-        let endpoints = vec![LocalityLbEndpoints::of(endpoint, "", 1, 0)];
+        let placeholder = vec![LbEndpoint::new(placeholder, 1)];
+        let endpoints = vec![LocalityLbEndpoints::new(Locality::default(), 0, placeholder)];
         Self { policy: Some(Policy { drop_overloads }), ..Self::new(name, endpoints) }
     }
 }
@@ -313,8 +335,8 @@ struct FractionalPercent {
 pub struct LocalityLbEndpoints {
     #[prost(message, required, tag = "1")]
     pub locality: Locality,
-    #[prost(message, required, tag = "2")]
-    pub lb_endpoints: LbEndpoint,
+    #[prost(message, repeated, tag = "2")]
+    pub lb_endpoints: Vec<LbEndpoint>,
     #[prost(message, optional, tag = "3")]
     pub load_balancing_weight: Option<u32>,
     #[prost(uint32, tag = "5")]
@@ -322,18 +344,11 @@ pub struct LocalityLbEndpoints {
 }
 
 impl LocalityLbEndpoints {
-    /// Returns a locality that contains a single endpoint. The weight is set on both, because gRPC
-    /// reads only locality weights and Envoy reads only endpoint weights.
-    pub(super) fn of(address: SocketAddr, zone: &str, weight: u32, priority: u32) -> Self {
-        let socket_address =
-            SocketAddress { address: address.ip().to_string(), port_value: address.port().into() };
-        let endpoint = Endpoint { address: Address { socket_address } };
-        Self {
-            locality: Locality { zone: zone.into(), sub_zone: address.to_string() },
-            lb_endpoints: LbEndpoint { endpoint, load_balancing_weight: Some(weight) },
-            load_balancing_weight: Some(weight),
-            priority,
-        }
+    /// Returns a locality whose weight is the sum of its endpoints' weights. gRPC reads only the
+    /// weights of localities, and Envoy only those of endpoints.
+    pub(super) fn new(locality: Locality, priority: u32, lb_endpoints: Vec<LbEndpoint>) -> Self {
+        let load_balancing_weight = lb_endpoints.iter().map(|it| it.load_balancing_weight).sum();
+        Self { locality, lb_endpoints, load_balancing_weight, priority }
     }
 }
 
@@ -343,6 +358,15 @@ pub struct LbEndpoint {
     pub endpoint: Endpoint,
     #[prost(message, optional, tag = "4")]
     pub load_balancing_weight: Option<u32>,
+}
+
+impl LbEndpoint {
+    pub(super) fn new(address: SocketAddr, weight: u32) -> Self {
+        let socket_address =
+            SocketAddress { address: address.ip().to_string(), port_value: address.port().into() };
+        let endpoint = Endpoint { address: Address { socket_address } };
+        Self { endpoint, load_balancing_weight: Some(weight) }
+    }
 }
 
 #[derive(Message)]

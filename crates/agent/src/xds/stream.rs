@@ -7,7 +7,7 @@
 //! to the last message that it received.
 //!
 //! Each version string starts with the client's id. A reconnecting client sends the last version
-//! string that it received, which lets the agent recognize the client.
+//! string that it received, which lets the agent recognize the client and its [`Groups`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -30,11 +30,13 @@ use roster_wire::subscriber::STALLED_AFTER;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep_until, timeout};
 
+use super::clients::{Groups, Library};
 use super::feed::{FEEDS_MAX, Feed, FeedUpdate, Feeds, ListStatus};
 use super::messages::{
     ASSIGNMENT, CLUSTER, Cluster, DiscoveryRequest, LISTENER, Listener, METHOD, PREFIX_BYTES,
     Resources,
 };
+use super::target;
 use crate::checks::short;
 use crate::downstreams::{DownstreamIdentity, Downstreams, LISTS_MAX, Presence};
 use crate::metrics::{GaugeGuard, Metrics};
@@ -184,7 +186,7 @@ async fn converse(shared: &Streams, peer: &Peer, call: &mut Call) -> End {
         peer,
         presence: shared.downstreams.enter(&short(&node.id), who),
         zone: zone.unwrap_or_else(|| shared.host_zone.clone()),
-        is_java: node.user_agent_name.contains("Java"),
+        library: Library::of(&node.user_agent_name),
         listeners: None,
         clusters: None,
         assignments: None,
@@ -275,7 +277,7 @@ struct Stream<'a> {
     peer: &'a Peer,
     presence: Presence,
     zone: String,
-    is_java: bool,
+    library: Library,
     /// The listener names that the client subscribes to, or `None` before its first request for
     /// that type. The next two fields do the same for clusters and assignments.
     listeners: Option<BTreeSet<String>>,
@@ -298,23 +300,24 @@ struct Subscription {
     /// The sequence number of the last response that carried an endpoint list for this
     /// subscription.
     sent_as: u64,
+    /// The groups in the last endpoint list that the client accepted.
+    groups: Groups,
 }
 
 struct Sent {
     name: String,
     version: String,
+    groups: Groups,
     at: Instant,
 }
 
 impl Subscription {
     /// Returns the endpoint list that should be sent to the client now, if any.
-    fn due(&mut self, is_at_home: impl FnOnce() -> bool) -> Option<FeedUpdate> {
+    fn due(&mut self) -> Option<FeedUpdate> {
         let update = self.updates.borrow_and_update().clone()?;
-        let has_no_newer = self.sent.is_some() || !self.came_with_one;
         let is_better = match update.status {
             ListStatus::Confirmed => true,
-            ListStatus::Unconfirmed => has_no_newer,
-            ListStatus::LeavesHome => has_no_newer || is_at_home(),
+            ListStatus::Unconfirmed => self.sent.is_some() || !self.came_with_one,
             ListStatus::Withheld => self.sent.is_none() && !self.came_with_one,
         };
         (is_better && self.sent != Some(update.list.version)).then_some(update)
@@ -396,7 +399,7 @@ impl Stream<'_> {
                     return Ok(Some(Resources::new(kind, listeners)));
                 }
                 if wants_all {
-                    names.extend(shared.feeds.named.iter().cloned());
+                    names.extend(shared.feeds.named().cloned());
                     // Resend the assignments, because Envoy activates an updated cluster only after
                     // it receives one.
                     for (_, subscription) in self.assignments.iter_mut().flatten() {
@@ -411,7 +414,11 @@ impl Stream<'_> {
                     request.response_nonce == sent.version
                         && (rejection.is_some() || request.version_info == sent.version)
                 };
-                if let Some(Sent { name, .. }) = self.unacknowledged.take_if(is_response) {
+                if let Some(Sent { name, groups, .. }) = self.unacknowledged.take_if(is_response) {
+                    let subscription = self.assignments.as_mut().and_then(|it| it.get_mut(&name));
+                    if let Some(subscription) = subscription.filter(|_| rejection.is_none()) {
+                        subscription.groups = groups;
+                    }
                     self.note(&name, rejection.as_deref());
                     self.presence.record_response(&name, rejection);
                 }
@@ -440,7 +447,7 @@ impl Stream<'_> {
     fn subscribe(&mut self, names: BTreeSet<String>, version: &str) -> Result<(), End> {
         let earlier = Some(version).filter(|it| !it.is_empty() && self.assignments.is_none());
         let came_with_one = earlier.is_some();
-        let former = earlier.and_then(|it| Some(it.rsplit_once('/')?.0));
+        let (former, after_id) = earlier.and_then(|it| it.rsplit_once('/')).unzip();
         let all = self.assignments.get_or_insert_default();
         for (name, _) in all.extract_if(.., |name, _| !names.contains(name)) {
             self.presence.unsubscribe(&name);
@@ -453,16 +460,24 @@ impl Stream<'_> {
             if all.contains_key(&name) {
                 continue;
             }
-            let feed = self.shared.feeds.get(&name, self.peer.shows_all);
+            let feed = self.shared.feeds.get(&target::Request {
+                name: name.clone(),
+                is_grpc: self.library.is_grpc(),
+                is_trusted: self.peer.shows_all,
+            });
             let feed = feed.ok_or_else(|| too_many(FEEDS_MAX, "different names"))?;
             if !self.presence.subscribe(&name, feed.newest.clone(), former) {
                 return Err(too_many(LISTS_MAX, "subscriptions"));
             }
-            let updates = feed.updates.clone();
-            all.insert(
-                name,
-                Subscription { _feed: feed, updates, came_with_one, sent: None, sent_as: 0 },
-            );
+            let subscription = Subscription {
+                updates: feed.updates.clone(),
+                _feed: feed,
+                came_with_one,
+                sent: None,
+                sent_as: 0,
+                groups: Groups::from_version(after_id.unwrap_or_default(), &name),
+            };
+            all.insert(name, subscription);
         }
         if came_with_one {
             self.presence.finish_reconnect(former);
@@ -474,16 +489,19 @@ impl Stream<'_> {
     /// recently. Returns `None` while an earlier assignment is unacknowledged.
     fn next_assignment(&mut self) -> Option<[Bytes; 2]> {
         let all = self.assignments.as_mut().filter(|_| self.unacknowledged.is_none())?;
-        let due = all
-            .iter_mut()
-            .filter_map(|(name, it)| Some((it.due(|| self.presence.is_at_home(name))?, name, it)));
+        let due = all.iter_mut().filter_map(|(name, it)| Some((it.due()?, name, it)));
         let (update, name, subscription) = due.min_by_key(|(.., it)| it.sent_as)?;
         subscription.sent = Some(update.list.version);
         subscription.sent_as = self.responses + 1;
         self.presence.record_sent(name, update.sources);
-        let resources = update.list.respond(name, &self.zone, self.is_java);
+        let (resources, groups) =
+            update.list.respond(name, &self.zone, self.library, &subscription.groups);
         let name = name.clone();
-        let sent = Sent { name, version: self.next_version(), at: Instant::now() };
+        let all_groups = Groups::to_version(all.iter().map(|(other, subscription)| {
+            (other.as_str(), if *other == name { &groups } else { &subscription.groups })
+        }));
+        let version = self.next_version() + &all_groups;
+        let sent = Sent { name, version, groups, at: Instant::now() };
         Some(resources.framed(&self.unacknowledged.insert(sent).version))
     }
 }

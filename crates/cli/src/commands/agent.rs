@@ -64,8 +64,9 @@ pub struct AgentCommand {
     /// all; can be repeated
     #[arg(long, value_name = "APP", requires = "dns")]
     dns_app: Vec<String>,
-    /// DNS domain to serve, as in APP.service.ZONE. Set it to "consul" to replace Consul
-    #[arg(long, default_value = "roster", value_name = "ZONE", requires = "dns")]
+    /// Domain of the names in DNS and xDS, as in APP.service.ZONE. Set it to "consul" to replace
+    /// Consul
+    #[arg(long, default_value = "roster", value_name = "ZONE")]
     dns_zone: String,
     /// How long resolvers may cache a response
     #[arg(long, default_value = "0s", value_name = "DURATION", requires = "dns")]
@@ -78,8 +79,8 @@ pub struct AgentCommand {
     /// [default: off]
     #[arg(long, value_name = "ADDRESS")]
     xds: Vec<SocketAddr>,
-    /// App to send to Envoy as a cluster, given as APP or APP.DATACENTER; can be repeated. On a
-    /// non-loopback address, xDS exposes only these apps
+    /// App to expose over xDS on a non-loopback address, without authentication: a name, a prefix
+    /// such as 'pay-*', or '*' for all; can be repeated. Envoy gets a cluster for each full name
     #[arg(long, value_name = "APP", requires = "xds")]
     xds_app: Vec<String>,
     /// Print the GRPC_XDS_BOOTSTRAP_CONFIG value that points a gRPC client to the --xds address,
@@ -362,7 +363,8 @@ impl AgentCommand {
             let zone = dns::Zone::new(agent, settings)?;
             ports.extend(self.dns.iter().map(|address| (*address, Port::Dns(zone.clone()))));
         }
-        let server = xds::Server::new(agent, self.xds_app.clone())?;
+        let settings = xds::Settings { apps: self.xds_app.clone(), zone: self.dns_zone.clone() };
+        let server = xds::Server::new(agent, settings)?;
         ports.extend(self.xds.iter().map(|address| (*address, Port::Xds(server.clone()))));
         ports.extend(self.metrics_listen.map(|address| (address, Port::Metrics)));
         Ok(ports)

@@ -35,7 +35,7 @@ impl DevAgent {
             Err(_) => dns::serve(&agent, at(0), all).await?,
         };
         let consul = consul::Server::new(&agent);
-        let xds = xds::Server::new(&agent, Vec::new())?;
+        let xds = xds::Server::new(&agent, xds::Settings::of(Vec::new()))?;
         let others = || {
             let consul = consul.listen(at(CONSUL_PORT)).or_else(|_| consul.listen(at(0)))?;
             Ok([consul, xds.listen(at(xds::USUAL_PORT)).or_else(|_| xds.listen(at(0)))?])

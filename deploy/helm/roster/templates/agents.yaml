@@ -1,5 +1,7 @@
 {{- if .Values.agents.enabled }}
-{{- if not .Values.agents.dnsApps }}{{ fail "set agents.dnsApps to the apps to expose through DNS, or to * for all" }}{{ end }}
+{{- $dns := .Values.agents.dnsApps }}
+{{- $xds := .Values.agents.xdsApps }}
+{{- if not (or $dns $xds) }}{{ fail "set agents.dnsApps or agents.xdsApps to the apps to expose through DNS or xDS, or to * for all" }}{{ end }}
 apiVersion: v1
 kind: Service
 metadata:
@@ -11,9 +13,23 @@ spec:
   {{- end }}
   selector: {{ include "roster.labels" (list . "agent") }}
   ports:
+    {{- if $dns }}
     - { name: dns, port: 53, targetPort: dns, protocol: UDP }
     - { name: dns-tcp, port: 53, targetPort: dns-tcp, protocol: TCP }
+    {{- end }}
     - { name: metrics, port: 7600, targetPort: metrics }
+{{- if $xds }}
+---
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ .Release.Name }}-xds
+  labels: {{ include "roster.labels" (list . "xds") }}
+spec:
+  selector: {{ include "roster.labels" (list . "agent") }}
+  ports:
+    - { name: xds, port: 8502, targetPort: xds }
+{{- end }}
 {{- if .Values.networkPolicy.enabled }}
 ---
 apiVersion: networking.k8s.io/v1
@@ -25,16 +41,21 @@ spec:
     matchLabels: {{ include "roster.labels" (list . "agent") }}
   policyTypes: [Ingress]
   ingress:
+    {{- if $dns }}
     # Allow DNS from anywhere: every pod can query it through CoreDNS anyway, and a node-local DNS cache does not send
     # its queries from a pod address.
     - ports:
         - { port: dns, protocol: UDP }
         - { port: dns-tcp, protocol: TCP }
+    {{- end }}
     - from:
         - namespaceSelector:
             matchLabels: {{ toJson .Values.networkPolicy.clientNamespaceLabels }}
       ports:
         - { port: metrics }
+        {{- if $xds }}
+        - { port: xds }
+        {{- end }}
 {{- end }}
 ---
 apiVersion: apps/v1
@@ -65,10 +86,18 @@ spec:
             - --ip=$(POD_IP)
             - --data-dir=/var/lib/roster/agent
             - --metrics-listen=0.0.0.0:7600
-            - --dns=0.0.0.0:8600
             - --dns-zone={{ .Values.agents.dnsZone }}
-            {{- range .Values.agents.dnsApps }}
+            {{- if $dns }}
+            - --dns=0.0.0.0:8600
+            {{- end }}
+            {{- range $dns }}
             - {{ printf "--dns-app=%s" . | quote }}
+            {{- end }}
+            {{- if $xds }}
+            - --xds=0.0.0.0:8502
+            {{- end }}
+            {{- range $xds }}
+            - {{ printf "--xds-app=%s" . | quote }}
             {{- end }}
           env:
             - name: POD_IP
@@ -76,13 +105,18 @@ spec:
                 fieldRef: { fieldPath: status.podIP }
             {{- include "roster.client" . | nindent 12 }}
           ports:
+            {{- if $dns }}
             - { name: dns, containerPort: 8600, protocol: UDP }
             - { name: dns-tcp, containerPort: 8600, protocol: TCP }
+            {{- end }}
+            {{- if $xds }}
+            - { name: xds, containerPort: 8502 }
+            {{- end }}
             - { name: metrics, containerPort: 7600 }
           # Do not use /readyz: it fails on all agents while no node responds, and the service would then stop serving
           # their cached responses.
           readinessProbe:
-            tcpSocket: { port: dns-tcp }
+            tcpSocket: { port: {{ if $dns }}dns-tcp{{ else }}xds{{ end }} }
             periodSeconds: 2
           lifecycle:
             preStop:

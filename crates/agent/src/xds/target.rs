@@ -1,0 +1,155 @@
+//! Parses the name in a target such as `xds:///pay`, and selects the instances that it refers to.
+
+use std::net::{IpAddr, SocketAddr};
+
+use hickory_proto::rr::Name;
+use roster_registry::names::AppName;
+
+use crate::cache::{Listed, Listing};
+use crate::datacenters::{Datacenters, HOME, Scope};
+use crate::dns::{Node, matches_any};
+
+/// Maximum length of a resource name.
+pub(super) const NAME_BYTES_MAX: usize = 255;
+
+/// The metadata in which grpc-spring registers the port of its gRPC server. The instance's own port
+/// is then that of its web server.
+const GRPC_PORT: &str = "gRPC_port";
+
+/// What a client asks for. Clients with equal requests share a feed.
+#[derive(Clone, PartialEq, Eq, Hash)]
+pub(super) struct Request {
+    pub name: String,
+    pub is_grpc: bool,
+    /// True if the client may see the app, whatever `--xds-app` says.
+    pub is_trusted: bool,
+}
+
+pub(super) enum ParseError {
+    /// The name may end with that of the home datacenter, which the agent has yet to learn.
+    HomeUnknown,
+    /// The name has no list. The text says why, and what to do.
+    Invalid(String),
+}
+
+/// The instances that a name refers to.
+pub(super) struct Target {
+    pub app: AppName,
+    pub scope: Scope,
+    /// True for a DNS name, in which the case of the app does not matter.
+    ignores_case: bool,
+    tag: Option<String>,
+    /// The port in the name. It applies to instances that have none.
+    port: Option<u16>,
+    is_grpc: bool,
+    /// The patterns of the apps that the client may see.
+    exposed: Vec<String>,
+}
+
+impl Target {
+    /// Parses `APP`, `APP.DATACENTER` or the name of an app in the DNS zone `origin`. Each may be
+    /// followed by `:PORT`. `exposed` has the values of `--xds-app`.
+    pub fn parse(
+        request: &Request,
+        origin: &Name,
+        exposed: &[String],
+        datacenters: &Datacenters,
+    ) -> Result<Self, ParseError> {
+        let invalid = || {
+            ParseError::Invalid(format!(
+                "the name must have the form APP, APP.DATACENTER or \
+                 [TAG.]APP.service[.DATACENTER].{origin} and at most {NAME_BYTES_MAX} bytes"
+            ))
+        };
+        if request.name.len() > NAME_BYTES_MAX {
+            return Err(invalid());
+        }
+        let (host, port) = split_port(&request.name);
+        let in_zone = Name::from_ascii(host).ok().and_then(|name| Node::of(&name, origin));
+        let (app, tag, scope, ignores_case) = match in_zone {
+            Some((Node::App { label, tag, .. }, datacenter)) => {
+                let only = datacenter.map(|it| existing(&it, datacenters)).transpose()?;
+                (label, tag, only.map_or(Scope::ByPolicy, Scope::Only), true)
+            }
+            Some((Node::Query { label, .. }, datacenter)) => {
+                let first = datacenter.map(|it| existing(&it, datacenters)).transpose()?;
+                (label, None, Scope::Preferably(first.unwrap_or(HOME)), true)
+            }
+            Some(_) | None => {
+                let (app, scope) = split_datacenter(host, datacenters)?;
+                (app.into(), None, scope, false)
+            }
+        };
+        let app = AppName::new(app).map_err(|_| invalid())?;
+
+        let is_exposed = request.is_trusted || exposed.contains(&request.name);
+        let exposed = if is_exposed { vec!["*".into()] } else { exposed.to_vec() };
+        let equals = if ignores_case { str::eq_ignore_ascii_case } else { <str as PartialEq>::eq };
+        if !matches_any(&exposed, app.as_str(), equals) {
+            return Err(ParseError::Invalid(format!(
+                "other hosts and containers may not see this app; give the agent --xds-app {app}"
+            )));
+        }
+        Ok(Self { app, scope, ignores_case, tag, port, is_grpc: request.is_grpc, exposed })
+    }
+
+    /// Finds the app among those whose names differ only in case. It is the one that DNS chooses.
+    pub fn app_in<'a>(&self, listing: &'a Listing) -> Option<&'a AppName> {
+        let apps = listing.apps.keys().filter(|app| self.ignores_case || **app == self.app);
+        apps.filter(|app| matches_any(&self.exposed, app.as_str(), <str as PartialEq>::eq))
+            .min_by_key(|app| **app != self.app)
+    }
+
+    /// Returns true if the instance is in service and has the name's tag.
+    pub fn selects(&self, listed: &Listed) -> bool {
+        let tags = listed.instance.profile.tags();
+        let has_tag = |tag: &String| tags.iter().any(|it| it.eq_ignore_ascii_case(tag));
+        listed.state.is_in_service() && self.tag.as_ref().is_none_or(has_tag)
+    }
+
+    /// Returns the address at which to call an instance, or `None` if it has no IP address or no
+    /// port. A host name will not do, because gRPC rejects the whole list if any endpoint has one.
+    pub fn address_of(&self, listed: &Listed) -> Option<SocketAddr> {
+        let profile = &listed.instance.profile;
+        let ip = profile.ip().parse::<IpAddr>().ok()?.to_canonical();
+        let port = match profile.metadata().get(GRPC_PORT).filter(|_| self.is_grpc) {
+            Some(port) => port.parse().ok()?,
+            None if profile.port() == 0 => self.port?,
+            None => u16::try_from(profile.port()).ok()?,
+        };
+        (port > 0 && !ip.is_unspecified()).then(|| (ip, port).into())
+    }
+}
+
+fn split_port(name: &str) -> (&str, Option<u16>) {
+    let split = name.rsplit_once(':').and_then(|(host, port)| Some((host, port.parse().ok()?)));
+    split.map_or((name, None), |(host, port)| (host, Some(port)))
+}
+
+/// Splits off a `.DATACENTER` suffix, if that is the name of a datacenter.
+fn split_datacenter<'a>(
+    name: &'a str,
+    datacenters: &Datacenters,
+) -> Result<(&'a str, Scope), ParseError> {
+    let Some((app, last)) = name.rsplit_once('.').filter(|(app, _)| !app.is_empty()) else {
+        return Ok((name, Scope::ByPolicy));
+    };
+    let index = index_of(last, datacenters)?;
+    Ok(index.map_or((name, Scope::ByPolicy), |index| (app, Scope::Only(index))))
+}
+
+fn existing(datacenter: &str, datacenters: &Datacenters) -> Result<usize, ParseError> {
+    index_of(datacenter, datacenters)?.ok_or_else(|| {
+        ParseError::Invalid(format!(
+            "there is no datacenter {datacenter}; correct it, or give the agent a --remote for it"
+        ))
+    })
+}
+
+fn index_of(datacenter: &str, datacenters: &Datacenters) -> Result<Option<usize>, ParseError> {
+    if let Some(index) = datacenters.index_of_remote(datacenter) {
+        return Ok(Some(index));
+    }
+    let home = datacenters.home_cache().try_datacenter().ok_or(ParseError::HomeUnknown)?;
+    Ok((home == datacenter).then_some(HOME))
+}
