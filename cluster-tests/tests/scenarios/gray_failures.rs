@@ -365,6 +365,64 @@ async fn catch_up_beside<Guard>(obstruct: impl FnOnce(&Cluster, u64) -> Guard) {
     .await;
 }
 
+/// A link on which the snapshot of [`fall_behind`] takes 13 s.
+const SNAPSHOT_LINK: Impairment = Impairment::Bandwidth(100);
+
+/// Stops `nodes`, and writes until they need a snapshot of 1.3 MB.
+async fn fall_behind(cluster: &mut Cluster, leader: u64, nodes: &[u64]) {
+    nodes.iter().for_each(|node| cluster.kill(*node));
+    let client = cluster.client();
+    client.at(leader).post_once("/v1/instances:batch", "once", &batch(22)).await.expect("sent");
+    for _ in 0..100 {
+        wait_for_writes(&client, leader).await;
+        sleep(Duration::from_millis(50)).await;
+    }
+}
+
+#[apply(simulated)]
+async fn a_node_that_cannot_take_a_snapshot_rejects_it_before_its_end() {
+    let mut cluster = three_nodes().snapshot_every(10).start().await;
+    let (leader, followers) = cluster.leader_and_followers().await;
+    let follower = followers[0];
+    fall_behind(&mut cluster, leader, &[follower]).await;
+
+    let _slow = impair(SNAPSHOT_LINK, move |from, to| (from, to) == (leader, follower));
+    // An emptied node rejects calls in the same way as one that is loading its state.
+    cluster.wipe(follower);
+    cluster.start(follower, &[]);
+
+    sleep(Duration::from_secs(5)).await;
+    let log = cluster.last_log(leader);
+    let rejection = format!("cannot send a snapshot, trying again: node {follower} at");
+    assert!(log.contains(&rejection), "{log}");
+}
+
+#[apply(simulated)]
+async fn a_standby_that_waits_for_a_snapshot_gets_no_vote() {
+    let mut cluster = three_nodes().snapshot_every(10).start().await;
+    let (leader, _) = cluster.leader_and_followers().await;
+    let standbys = [cluster.join(leader), cluster.join(leader)];
+    cluster.ready().await;
+    let client = cluster.client();
+    fall_behind(&mut cluster, leader, &standbys).await;
+
+    let slow = impair(SNAPSHOT_LINK, move |from, to| from == leader && standbys.contains(&to));
+    standbys.iter().for_each(|id| cluster.start(*id, &[]));
+    sleep(Duration::from_secs(3)).await;
+    let five = json!({"count": 5});
+    holds_throughout("the voters stay", Duration::from_secs(5), async || {
+        drop(client.at(leader).put("/v1/cluster/voters", &five).await);
+        let voters = view(&client, leader).await.nodes.iter().filter(|it| it.votes).count();
+        if voters == 3 { Ok(()) } else { Err(format!("there are {voters}")) }
+    })
+    .await;
+
+    drop(slow);
+    cluster.ready().await;
+    client.at(leader).put("/v1/cluster/voters", &five).await.expect("both have caught up");
+    wait_until_voter(&client, leader, standbys[0]).await;
+}
+
 #[apply(simulated)]
 async fn a_leader_whose_firewall_opens_only_for_moments_is_replaced() {
     let cluster = three_nodes().start().await;

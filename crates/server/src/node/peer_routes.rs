@@ -52,6 +52,10 @@ use crate::replica::subscribers::respond_about_subscribers;
 /// Maximum time between two chunks of a received snapshot.
 const SNAPSHOT_PIECE_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// Maximum time for reading the body of a rejected request. A snapshot on a slow link would otherwise
+/// be sent twice to a node that was still starting when its transfer began.
+const REJECTED_BODY_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// Maximum size of the [`SnapshotHead`] that precedes a snapshot's bytes. The head includes the
 /// membership, so it grows with the cluster.
 const SNAPSHOT_HEAD_BYTES_MAX: usize = 1 << 20;
@@ -198,7 +202,8 @@ async fn members_only(State(peer): State<Peer>, request: Request, next: Next) ->
             // The rest of the request is read first: closing a socket with unread data resets the
             // connection, and the caller might lose the reason.
             let mut rest = Limited::new(request.into_body(), CALL_BYTES_MAX);
-            while let Some(Ok(_)) = rest.frame().await {}
+            let read = async { while let Some(Ok(_)) = rest.frame().await {} };
+            drop(timeout(REJECTED_BODY_TIMEOUT, read).await);
             rejected.into_response()
         }
     }

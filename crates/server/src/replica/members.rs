@@ -46,7 +46,7 @@ const RETRY: Duration = Duration::from_millis(20);
 const LEADER_LAG_MAX: u64 = 100;
 
 /// Placeholder lag value that makes a member count as far behind. It is used if the member's disk
-/// is full, or if the member has not acknowledged any entries to this leader yet.
+/// is full, if it needs a snapshot, or if it has not acknowledged any entries to this leader yet.
 const UNKNOWN_LAG: u64 = u64::MAX;
 
 /// Time that a leadership transfer may take before the leader tries the next candidate. The leader
@@ -96,6 +96,7 @@ fn view_members(raft: &Raft, led_for: Duration) -> MembershipView {
     let status = |id: &NodeId| {
         let last_response = heard.and_then(|heard| *heard.get(id)?);
         let matched = matched.and_then(|matched| *matched.get(id)?);
+        let matched = matched.filter(|entry| Some(*entry) >= metrics.purged);
         let is_self = *id == metrics.id;
         MemberStatus {
             votes: voters.contains(id),
