@@ -37,6 +37,10 @@ const CRASH_BATCH_MAX: usize = 3;
 const DEATHS_MAX: usize = 8;
 const DEATHS_WITHIN: Duration = Duration::from_secs(60);
 
+/// Minimum time between two crashes of workers. Roster forgets a crash after 2 minutes. If they came
+/// faster, it would take some shards for their cause.
+const WORKER_DEATH_EVERY: Duration = Duration::from_secs(150);
+
 /// Minimum and maximum number of simulated cache servers on the demo's hash ring.
 const CACHES_MIN: usize = 3;
 const CACHES_MAX: usize = 8;
@@ -66,6 +70,7 @@ pub(super) struct Churn<'a> {
     drained: Vec<Drained>,
     /// Times of the recent simulated crashes of instances and workers.
     deaths: Vec<Instant>,
+    last_worker_death: Instant,
     happened: u32,
 }
 
@@ -87,6 +92,7 @@ impl<'a> Churn<'a> {
             // The demo's scripted part has just simulated some crashes. Start as if `DEATHS_MAX`
             // was already reached, so that no more follow in the first minute.
             deaths: vec![Instant::now(); DEATHS_MAX],
+            last_worker_death: Instant::now(),
             happened: 0,
         }
     }
@@ -228,7 +234,7 @@ impl<'a> Churn<'a> {
                 return Ok(format!("{signal}: {id} released its shards and left"));
             }
         }
-        if !self.may_die(1) {
+        if self.last_worker_death.elapsed() < WORKER_DEATH_EVERY || !self.may_die(1) {
             return self.move_services().await;
         }
         let ids: Vec<String> = self.fleet.workers.keys().cloned().collect();
@@ -238,6 +244,7 @@ impl<'a> Churn<'a> {
         drop(self.fleet.workers.remove(id));
         self.fleet.work_log.died(id);
         self.died(1);
+        self.last_worker_death = Instant::now();
         Ok(format!("{id} died; the others take over its shards in {} s", TTL.as_secs()))
     }
 

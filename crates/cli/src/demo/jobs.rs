@@ -47,6 +47,9 @@ impl Jobs {
         let ordinary = (1..=ORDINARY_SHARDS).map(|number| format!("job-{number}"));
         let shards = Vec::from_iter(ordinary.chain([HOT.into(), POISON.into()]));
         let set = json!({"workers": name, "shards": shards, "cost": "reported"});
+        // With this policy, /metrics has the load of each worker, and the heaviest shards.
+        let policy = json!({"metrics": true});
+        self.client.send(Call::put(path(&["v1", "apps", &name])?).json(&policy)?).await?;
         self.client.send(Call::put(path(&["v1", "shard-sets", &name])?).json(&set)?).await?;
         for number in 0..WORKERS {
             let worker = self.start_worker(number).await?;
