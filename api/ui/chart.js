@@ -8,8 +8,8 @@ const NARROW = 560;
 /** Maximum number of steps on the value axis. */
 const AXIS_STEPS_MAX = 5;
 
-/** Width in pixels that a bar needs for its label. */
-const LABEL_WIDTH = 18;
+/** Width in pixels that a bar needs for each character of its label. */
+const CHARACTER_WIDTH = 9;
 
 /** Draws a small line chart without axes. `points` is an array of `{ at, value }` objects, oldest first. An unknown
  *  `value` is null. */
@@ -66,7 +66,8 @@ export function stepChart(series, from, to, label) {
     el('figcaption', { class: 'legend' }, series.map((each) => el('span', { class: `key key-${each.kind}` }, each.label))));
 }
 
-/** Draws a bar for each `{ label, title, value, vars }`, and a dashed line at `mean`. `vars` has the bar's colour. */
+/** Draws a bar for each `{ labels, title, value, vars }`, and a dashed line at `mean`. The first of `labels` that fits is
+ *  shown. `vars` has the bar's colour. */
 export function barChart(bars, mean, label) {
   const width = window.innerWidth < NARROW ? 340 : 720;
   const height = 180;
@@ -78,11 +79,12 @@ export function barChart(bars, mean, label) {
   return el('figure', { class: 'chart' },
     svg('svg', { viewBox: `0 0 ${width} ${height}`, role: 'img', 'aria-label': label },
       grid,
-      bars.map(({ label: text, title, value, vars }, index) => {
+      bars.map(({ labels, title, value, vars }, index) => {
+        const text = labels.find((each) => each.length * CHARACTER_WIDTH <= slot);
         const middle = left + (index + 0.5) * slot;
         return [
           svg('rect', { class: 'load-bar', vars, x: middle - barWidth / 2, width: barWidth, y: y(value), height: y(0) - y(value) }, svg('title', null, title)),
-          slot >= LABEL_WIDTH ? svg('text', { class: 'axis', x: middle, y: height - 6, 'text-anchor': 'middle' }, text) : null,
+          text ? svg('text', { class: 'axis', x: middle, y: height - 6, 'text-anchor': 'middle' }, text) : null,
         ];
       }),
       svg('path', { class: 'series series-desired', d: `M${left} ${y(mean)}H${width - 8}` })),

@@ -255,7 +255,7 @@ async function showSet({ parts: [set], query, root, signal }) {
 function loadChart(workers, colours) {
   if (workers.length === 0) return empty('No workers are registered.');
   const bars = workers.map(({ id, total_cost: value }) => (
-    { label: colours.get(id).label, title: `${escaped(id)}: ${number(value)}`, value, vars: colourVars(colours.get(id)) }));
+    { labels: [escaped(id), colours.get(id).label], title: `${escaped(id)}: ${number(value)}`, value, vars: colourVars(colours.get(id)) }));
   const total = bars.reduce((sum, bar) => sum + bar.value, 0);
   const mean = total / Math.max(1, workers.filter((worker) => worker.state === 'up').length);
   return barChart(bars, mean, `Load of ${plural(workers.length, 'worker')}; the table of workers has the same data`);
@@ -277,10 +277,11 @@ function shardTable(caption) {
 }
 
 /** Says why a shard is not running, or else why it last moved. */
-function explanation({ detail, holder, retry_at: retryAt, last_move: move }) {
-  if (detail) return [name(detail, { class: 'sentence' }), retryAt ? ['; next attempt at ', time(retryAt)] : null];
-  if (!move?.from) return null;
-  return [move.from === holder ? 'restarted' : ['moved from ', name(move.from)], ' at ', time(move.time), ` (${escaped(move.reason)})`];
+function explanation({ state: value, detail, holder, retry_at: retryAt, last_move: move }) {
+  const why = detail ? [name(detail, { class: 'sentence' }), retryAt ? ['; next attempt at ', time(retryAt)] : null] : null;
+  if (!move?.from || (why && value !== 'held')) return why;
+  const moved = move.from === holder ? 'restarted' : ['moved from ', name(move.from)];
+  return [moved, ' at ', time(move.time), ` (${escaped(move.reason)})`, why ? ['; ', why] : null];
 }
 
 /** Describes the holder of a shard, and whether the shard is about to move or be deleted. */

@@ -326,7 +326,12 @@ fn shard_detail(shard: &SetShardView) -> Option<String> {
         from if shard.holder.as_ref() == Some(from) => Some(format!("restarted ({})", last.reason)),
         from => Some(format!("moved from {from} ({})", last.reason)),
     });
-    let detail = shard.detail.clone().or(last_move)?;
+    let detail = match (shard.detail.clone(), last_move) {
+        (Some(trouble), Some(last_move)) if shard.state == ShardState::Held => {
+            format!("{last_move}; {trouble}")
+        }
+        (detail, last_move) => detail.or(last_move)?,
+    };
     Some(match shard.retry_at {
         Some(time) => format!("{detail}; waits until {time}"),
         None => detail,
