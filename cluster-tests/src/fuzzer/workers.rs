@@ -88,6 +88,11 @@ impl Fuzzer {
     async fn create_set(&mut self, workers: &Workers, name: &'static str) {
         let mut body = workers.settings.clone();
         body["workers"] = name.into();
+        if name != FAULTY {
+            // With reduced limits, a worker may see a handover seconds late. A short timeout would
+            // count that as its failure, and leave too few workers for invariant L12.
+            body["prepare_timeout"] = Value::Null;
+        }
         self.put(&format!("/v1/apps/{name}"), json!({})).await;
         self.put(&format!("/v1/shard-sets/{name}"), body).await;
         workers.set.set(Some(name));
