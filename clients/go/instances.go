@@ -16,8 +16,6 @@ import (
 )
 
 const (
-	// The fraction of its weight that an instance gets at the start of its warm-up.
-	initialWeightFraction = 0.1
 	// The maximum time for which in-flight calls to an out-of-service instance delay a drain.
 	callsEndWithin = 5 * time.Second
 	// If a subscriber has been disconnected from all nodes for this long, drains stop waiting for it.
@@ -60,26 +58,23 @@ type list struct {
 	changed chan struct{}
 }
 
-// policy is the part of an app's policy that affects load balancing.
-type policy struct {
-	WarmUp       span `json:"warm_up"`
-	OwnZoneFirst int  `json:"own_zone_first"`
-}
-
-// staysIn reports whether calls from the given zone should go only to instances in that zone. They should if the zone
-// has at least OwnZoneFirst instances that are up and pass the accept filter.
-func (l *list) staysIn(zone string, accept func(Instance) bool) bool {
-	if zone == "" || l.OwnZoneFirst == 0 {
-		return false
-	}
-	up := 0
+// candidates returns the members that pass the accept filter, with their present warmth.
+func (l *list) candidates(accept func(Instance) bool) []candidate {
+	candidates := make([]candidate, 0, len(l.members))
+	now := time.Now()
 	for at := range l.members {
-		if m := &l.members[at]; m.Zone == zone && m.State == "up" && accept(m.Instance) {
-			up++
+		c := candidate{&l.members[at], 1}
+		if age := now.Sub(c.since); l.WarmUp > 0 && age < time.Duration(l.WarmUp) {
+			c.warmth = max(warmthMin, float64(age)/float64(l.WarmUp))
+		}
+		if accept(c.Instance) {
+			candidates = append(candidates, c)
 		}
 	}
-	return up >= l.OwnZoneFirst
+	return candidates
 }
+
+func acceptAll(Instance) bool { return true }
 
 type member struct {
 	record
@@ -131,11 +126,13 @@ func (i *Instances) List() (instances []Instance, changed <-chan struct{}) {
 
 // Borrow is like [Instances.List], but is meant for a load balancer that picks instances itself. Call the returned done
 // function once the balancer has switched to a newer list. If one of the returned instances is being drained (taken out
-// of service), the drain waits up to 5 s for done to be called.
+// of service), the drain waits up to 5 s for done to be called. Borrow omits the versions to which the app's split gives
+// no calls.
 func (i *Instances) Borrow() (instances []Instance, changed <-chan struct{}, done func()) {
 	list := i.list.Load()
-	for _, member := range list.members {
-		if member.calls.open.Add(1); !member.calls.isFormer.Load() {
+	weights := list.weights(list.candidates(acceptAll), "")
+	for at, member := range list.members {
+		if member.calls.open.Add(1); !member.calls.isFormer.Load() && weights[at] > 0 {
 			instances = append(instances, member.Instance)
 		}
 	}
@@ -146,34 +143,26 @@ func (i *Instances) Borrow() (instances []Instance, changed <-chan struct{}, don
 	})
 }
 
-// Choose picks an instance by weighted random choice. ok is false if there is no instance. A new instance's weight
-// ramps up during the app's warm-up. Instances in [Config.Zone] are preferred if the app's policy says so. Choose sends
-// no request and takes no lock.
+// Choose picks an instance by weighted random choice. ok is false if there is no instance. The app's split, its warm-up
+// and its preference for [Config.Zone] apply, as docs/reference/balancing.md specifies. Choose sends no request and takes
+// no lock.
 //
 // Call the returned done function when the request to the instance has finished. A drain of the instance waits up to 5
 // s for done to be called.
 func (i *Instances) Choose() (instance Instance, done func(), ok bool) {
-	return i.ChooseFunc(func(Instance) bool { return true })
+	return i.ChooseFunc(acceptAll)
 }
 
 // ChooseFunc is like [Instances.Choose], but considers only the instances for which accept returns true.
 func (i *Instances) ChooseFunc(accept func(Instance) bool) (instance Instance, done func(), ok bool) {
 	for {
 		var chosen *member
-		list, now, sum := i.list.Load(), time.Now(), 0.0
-		zone, warmUp := i.client.config.Zone, time.Duration(list.WarmUp)
-		stays := list.staysIn(zone, accept)
-		for at := range list.members {
-			member := &list.members[at]
-			if stays && member.Zone != zone || !accept(member.Instance) {
-				continue
-			}
-			weight := float64(member.Weight)
-			if age := now.Sub(member.since); age < warmUp && warmUp > 0 {
-				weight *= max(initialWeightFraction, float64(age)/float64(warmUp))
-			}
+		list := i.list.Load()
+		candidates := list.candidates(accept)
+		sum := 0.0
+		for at, weight := range list.weights(candidates, i.client.config.Zone) {
 			if sum += weight; rand.Float64()*sum < weight {
-				chosen = member
+				chosen = candidates[at].member
 			}
 		}
 		if chosen == nil {

@@ -186,6 +186,21 @@ def test_the_shards_page_shows_the_assignments(cluster: Cluster, browser: Browse
     assert titles == [f"{each['shard']}: held by {each['holder']}" for each in shards]
 
 
+def test_the_page_of_an_app_follows_its_traffic_policy(cluster: Cluster, browser: Browser) -> None:
+    # The page is still open when the app is deleted.
+    browser.allow(r"/v1/apps/canary.* status of 404")
+    cluster.call("PUT", to("apps", "canary"), {"split": {"<b>": 10, "v1": 90}, "retries": 2, "call_timeout": "3s"})
+    try:
+        browser.open(cluster.base("1"), "apps", "canary")
+        stats = browser.stats()
+        assert "".join(stats["Split"].split()) == "v190%<b>10%"
+        assert stats["Retries"].startswith("2") and stats["Call timeout"].startswith("3s")
+        cluster.call("PUT", to("apps", "canary"), {})
+        wait_until("the split is gone", lambda: "Split" not in browser.stats())
+    finally:
+        cluster.call("DELETE", to("apps", "canary"))
+
+
 def test_the_page_of_a_shard_set_shows_the_load_and_why_a_shard_is_not_running(cluster: Cluster, browser: Browser) -> None:
     # The page is still open when the set is deleted.
     browser.allow(r"/v1/shard-sets/loaded.* status of 404")

@@ -109,20 +109,25 @@ def test_instances_are_chosen_by_weight_and_warm_up(language: str, cluster: Clus
     wait_until("it has its whole weight", lambda: shares()["new"] == pytest.approx(0.5, abs=0.03))
 
 
-def test_a_caller_keeps_to_its_zone_as_the_vectors_say(language: str, cluster: Cluster, processes: Processes) -> None:
-    cases = json.loads((Path(__file__).parents[2] / "crates/registry/tests/vectors/zones.json").read_text())
+def test_a_caller_divides_its_calls_as_the_vectors_say(language: str, cluster: Cluster, processes: Processes) -> None:
+    cases = json.loads((Path(__file__).parents[2] / "crates/registry/tests/vectors/balancing.json").read_text())
+    # Each client's own tests have the cases with a warm-up.
+    cases = [case for case in cases if all(it["warmth"] == 1 for it in case["instances"])]
     callers = {zone: processes.driver(language, endpoints(cluster), ROSTER_ZONE=zone) for zone in {case["zone"] for case in cases}}
     cluster.call("PUT", "/v1/cluster/evictions", {"scope": "all", "mode": "suspend", "expires": "1h"})
     for number, case in enumerate(cases):
-        cluster.call("PUT", f"/v1/apps/{number}", {"own_zone_first": case["own_zone_first"]})
-        for name, zone, state in case["instances"]:
-            more = {"up": {}, "suspect": {"ttl": "1s"}}.get(state, {"health": {"status": state}})
-            cluster.register(str(number), name, zone=zone, **more)
+        cluster.call("PUT", f"/v1/apps/{number}", {"own_zone_first": case["own_zone_first"], "split": case["split"]})
+        for name, it in enumerate(case["instances"]):
+            more = {"up": {}, "suspect": {"ttl": "1s"}}.get(it["state"], {"health": {"status": it["state"]}})
+            cluster.register(str(number), str(name), version=it["version"], zone=it["zone"], weight=it["weight"], **more)
     for number, case in enumerate(cases):
-        states = [state for _, _, state in case["instances"]]
+        states = [it["state"] for it in case["instances"]]
         wait_until("the states are reached", lambda: [it["state"] for it in cluster.get(f"/v1/apps/{number}/instances")["instances"]] == states)
         caller = callers[case["zone"]].do(f"subscribe {number}")
-        assert {caller.ask("choose") for _ in range(100)} == set(case["used"] or [""]), case["name"]
+        shares = {name: count / 400 for name, count in Counter(caller.ask("choose") for _ in range(400)).items()}
+        expected = {str(name): it["share"] for name, it in enumerate(case["instances"]) if it["share"]}
+        # The tolerance is six standard deviations.
+        assert shares == pytest.approx(expected or {"": 1}, abs=0.15), case["name"]
 
 
 def test_the_leader_is_killed(language: str, cluster: Cluster, processes: Processes) -> None:

@@ -53,7 +53,7 @@ def test_deadlines_retries_and_health_checks_of_the_caller_apply(language: str, 
 
 
 @pytest.mark.parametrize("language", ["go", *JAVAS])
-@pytest.mark.parametrize("policy", ["round_robin", "pick_first"])
+@pytest.mark.parametrize("policy", ["roster", "round_robin", "pick_first"])
 def test_the_last_instance_gets_no_call_after_its_drain(language: str, policy: str, cluster: Cluster, processes: Processes) -> None:
     serve(cluster, processes, "last")
     outcomes = call(language, cluster, processes, {"loadBalancingPolicy": policy})
@@ -62,6 +62,25 @@ def test_the_last_instance_gets_no_call_after_its_drain(language: str, policy: s
     wait_until("calls fail, although its server runs", lambda: all("unavailable" in it.lower() for it in outcomes()[-50:]))
     serve(cluster, processes, "next")
     wait_until("the next one is called", lambda: outcomes()[-1] == "ok")
+
+
+@pytest.mark.parametrize("language", ["go", *JAVAS])
+def test_the_balancer_follows_a_split(language: str, cluster: Cluster, processes: Processes) -> None:
+    def shares_after(percent: int, has_arrived: Callable[[list[str]], bool]) -> None:
+        cluster.call("PUT", "/v1/apps/pay", {"split": {"v1": 100 - percent, "v2": percent}})
+        begin = len(outcomes())
+        wait_until(f"v2 gets {percent} %", lambda: len(outcomes()) > begin + 200 and has_arrived(outcomes()[-200:]))
+
+    cluster.call("PUT", "/v1/apps/pay", {"split": {"v1": 100}})
+    serve(cluster, processes, "old", "-version", "v1")
+    # The calls to the canary can be told by their error.
+    serve(cluster, processes, "canary", "-version", "v2", "-flaky")
+    outcomes = call(language, cluster, processes, {"loadBalancingPolicy": "roster"})
+    shares_after(0, lambda _: True)
+    assert set(outcomes()) == {"ok"}
+    shares_after(10, lambda last: 170 <= last.count("ok") <= 190)
+    shares_after(100, lambda last: "ok" not in last)
+    assert all(it == "ok" or "flaky" in it for it in outcomes())
 
 
 @pytest.mark.parametrize("language", JAVAS)

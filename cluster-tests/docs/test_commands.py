@@ -135,3 +135,7 @@ def test_tutorial(reader):
 
 def test_shards_guide(reader):
     reader.follow("docs/guides/shards.md")
+
+
+def test_traffic_guide(reader):
+    reader.follow("docs/guides/traffic.md")

@@ -99,10 +99,8 @@ impl Connection {
 }
 
 impl Stream {
-    #[must_use]
-    pub fn in_zone(mut self, zone: &str) -> Self {
+    pub fn set_zone(&mut self, zone: &str) {
         self.node.locality = Some(Locality { zone: zone.into(), ..Locality::default() });
-        self
     }
 
     #[must_use]

@@ -1,5 +1,7 @@
 """server.py NAME ADDRESS...: a gRPC server that responds to `Who` with its name, as a StringValue, and never responds to `Hold`.
 
+If NAME is `flaky`, it fails the first two attempts of each call. If it is `stuck`, it never responds.
+
 After SIGTERM it does not tell its callers to go away, because that would hide a drain that completed too early.
 Instead it fails each new call for a second, and then exits.
 """
@@ -17,7 +19,9 @@ stopped = asyncio.Event()
 async def who(_: bytes, context: grpc.aio.ServicerContext) -> bytes:
     if stopped.is_set():
         await context.abort(grpc.StatusCode.FAILED_PRECONDITION, f"{name} was called after its drain")
-    await asyncio.sleep(0.01)
+    if name == "flaky" and dict(context.invocation_metadata()).get("grpc-previous-rpc-attempts") != "2":
+        await context.abort(grpc.StatusCode.UNAVAILABLE, "try again")
+    await (asyncio.Future() if name == "stuck" else asyncio.sleep(0.01))
     return b"\n" + bytes([len(name)]) + name.encode()
 
 

@@ -15,7 +15,7 @@ import dns.query
 import pytest
 
 from cluster import NODES, TIMEOUT, SecuredCluster, free_ports, running_cluster, wait_until
-from conftest import Host, dials, drain, endpoints, example, state
+from conftest import ROSTER, Host, dials, drain, endpoints, example, state
 
 AWAY = float(os.environ.get("XDS_AWAY", 6))
 
@@ -98,6 +98,7 @@ def test_python_does_not_call_one_of_500_instances_after_its_drain(host: Host) -
     ips = [f"127.1.{number // 250}.{1 + number % 250}" for number in range(499)]
     register_at(host, ips, host.server("many", more_ips=ips))
     host.cluster.register("pay", "heavy", ip="127.0.0.1", port=host.server("heavy"), weight=500)
+    host.cluster.call("PUT", "/v1/apps/pay", {})
     host.start_agent()
     host.start_callers("python")
     host.until_all_call("many", "heavy")
@@ -195,6 +196,57 @@ def test_weights_and_zones_count_and_odd_instances_spoil_no_list(kind: str, host
     assert {it["detail"] for it in streams} == {
         "xDS omits 2 instance(s) that lack an IP address or a port: by-name, no-port"
     }
+
+
+def test_a_canary_goes_from_0_to_10_to_100_percent_and_back_without_a_failed_call(kind: str, host: Host) -> None:
+    def split(percent: int) -> None:
+        subprocess.run([ROSTER, "app", "split", f"--endpoint={endpoints(host.cluster)}", "pay", f"v1={100 - percent}", f"v2={percent}"], check=True)
+
+    def all_have_called(server: str) -> bool:
+        return all(f"ok {server}" in lines for lines in host.outcomes().values())
+
+    split(0)
+    host.start_agent()
+    for name, version in ("old-1", "v1"), ("old-2", "v1"), ("canary", "v2"):
+        host.cluster.register("pay", name, ip="127.0.0.1", port=host.server(name), version=version)
+    host.start_callers(kind)
+    host.until_all_call("old-1", "old-2")
+    assert not any("ok canary" in lines for lines in host.outcomes().values())
+    split(10)
+    wait_until("all call the canary", lambda: all_have_called("canary"))
+    for caller, outcomes in host.next_calls(400).items():
+        assert outcomes["ok canary"] == pytest.approx(40, abs=32), caller
+    split(100)
+    host.until_all_call("canary")
+    split(0)
+    host.until_all_call("old-1", "old-2")
+    # A version at 0 is the last resort.
+    assert drain(host.cluster, "old-1")["complete"] and drain(host.cluster, "old-2")["complete"]
+    host.until_all_call("canary")
+    assert host.failures() == {}
+
+
+def test_retries_and_the_timeout_reach_callers_that_are_running(host: Host) -> None:
+    def until_all_fail_with(text: str) -> None:
+        wait_until(text, lambda: all(text in lines[-1].upper().replace("_", "") for lines in host.outcomes().values()))
+
+    host.cluster.call("PUT", "/v1/apps/pay", {"retries": 2})
+    host.cluster.register("pay", "a", ip="127.0.0.1", port=host.server("flaky"))
+    agent = host.start_agent()
+    host.start_callers("grpc")
+    agent.kill()
+    agent.wait(TIMEOUT)
+    host.start_agent()
+    host.next_calls(5)
+    assert host.failures() == {}
+
+    host.cluster.call("PUT", "/v1/apps/pay", {"retries": 1, "call_timeout": "1s"})
+    until_all_fail_with("TRY AGAIN")
+    host.cluster.register("pay", "a", ip="127.0.0.1", port=host.server("stuck"))
+    until_all_fail_with("DEADLINE")
+    # Python would fail each call at once if it got so short a timeout.
+    host.cluster.register("pay", "a", ip="127.0.0.1", port=host.server("sound"))
+    host.until_all_call("sound")
 
 
 def test_callers_move_to_another_datacenter_and_back(kind: str, host: Host) -> None:

@@ -104,6 +104,25 @@ async fn app_put_changes_only_the_options_that_are_given() {
 }
 
 #[tokio::test]
+async fn app_split_and_app_put_keep_each_others_settings() {
+    let shell = Shell::start().await;
+    let policy = async || shell.fields("app show pay", &["split", "retries", "call_timeout"]).await;
+    shell.expect("app split pay v1=100", 3, "pay").await;
+    shell.run("app put pay --retries 2").await;
+    shell.run("instance register pay a --ip 192.0.2.1 --version v1 --persistent").await;
+    shell.expect("app split pay v1=90 v2=10", 0, r#"version "v2" has no instance"#).await;
+    shell.run("app put pay --call-timeout 3s").await;
+    shell.expect("app split pay v2=10", 2, "must add up to 100").await;
+    shell.expect("app split pay v1=50 v1=100", 2, "twice").await;
+    assert_eq!(policy().await, json!([{"v1": 90, "v2": 10}, 2, "3s"]));
+    let table = shell.run("app split pay --no-headers").await;
+    assert_eq!(Vec::from_iter(table.split_whitespace()).join(" "), "v1 90% 1 100% v2 10% 0 0%");
+    shell.run("app split pay --clear").await;
+    assert_eq!(policy().await, json!([null, 2, "3s"]));
+    shell.0.stop().await;
+}
+
+#[tokio::test]
 async fn a_persistent_instance_keeps_what_a_new_registration_does_not_give() {
     let shell = Shell::start().await;
     let fields = ["ip", "port", "metadata", "persistent"];

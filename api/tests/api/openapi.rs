@@ -244,7 +244,8 @@ fn probes(document: &Document, schema: &Value) -> Vec<Value> {
     for (name, field) in fields.map(|(name, field)| (name.clone(), field)).chain(keys) {
         found.extend(probes(document, field).into_iter().map(|probe| json!({&name: probe})));
         // A value in a map of numbers is left out by leaving out its key.
-        let is_in_map = name == "key" && document.resolved(field)["type"] == "number";
+        let is_in_map = name == "key"
+            && matches!(document.resolved(field)["type"].as_str(), Some("number" | "integer"));
         if field.is_object() && !is_in_map && !among("required").any(|required| *required == *name)
         {
             let fits = validate(&document.0, field, &Value::Null);

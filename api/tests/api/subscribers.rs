@@ -320,6 +320,14 @@ async fn bad_names_and_waits_are_rejected_before_anything_is_written() {
         ("PUT /v1/apps/pay/instances/a/health?wait=1h", r#"{"status":"draining"}"#, "invalid-wait"),
         ("PUT /v1/apps/pay", r#"{"warm_up":"2h"}"#, "invalid-warm_up"),
         ("PUT /v1/apps/pay", r#"{"settle":"1h"}"#, "invalid-settle"),
+        ("PUT /v1/apps/pay", r#"{"split":{"v2":10}}"#, "invalid-split"),
+        ("PUT /v1/apps/pay", r#"{"split":{"v1":356}}"#, "invalid-split"),
+        ("PUT /v1/apps/pay", r#"{"split":{"v1":18446744073709551615,"v2":101}}"#, "invalid-split"),
+        ("PUT /v1/apps/pay", r#"{"split":{"v\n":100}}"#, "invalid-split"),
+        ("PUT /v1/apps/pay", r#"{"retries":5}"#, "invalid-retries"),
+        ("PUT /v1/apps/pay", r#"{"retries":256}"#, "invalid-retries"),
+        ("PUT /v1/apps/pay", r#"{"call_timeout":"0s"}"#, "invalid-call_timeout"),
+        ("PUT /v1/apps/pay", r#"{"call_timeout":"25h"}"#, "invalid-call_timeout"),
     ];
     for (line, body, code) in cases {
         let (status, actual) = server.call(line, body).await.problem();

@@ -191,6 +191,12 @@ export async function open({ parts: [app], query, root, signal }) {
   });
 }
 
+/** Shows each version of a split with its percentage, the largest first. */
+function splitStat(split) {
+  const shares = Object.entries(split).sort(([, one], [, other]) => other - one);
+  return stat('Split', el('span', { class: 'tags' }, shares.map(([version, percent]) => el('span', { class: 'tag' }, version ? name(version) : 'no version', ` ${percent}%`))));
+}
+
 function appStats(app) {
   return el('dl', { class: 'stats' },
     STATES.map((each) => stat(state(each), number(app.counts[each]))),
@@ -200,6 +206,9 @@ function appStats(app) {
     stat('Deleted when empty', app.remove_when_empty_after ? `after ${app.remove_when_empty_after}` : 'never'),
     app.self_preservation === null ? null : stat('Self-preservation', app.self_preservation ? 'on' : 'off'),
     app.min_available === undefined ? null : stat('Min available', number(app.min_available), 'healthy instances that a drain must leave'),
+    app.split ? splitStat(app.split) : null,
+    app.retries ? stat('Retries', number(app.retries), 'for gRPC with xDS') : null,
+    app.call_timeout ? stat('Call timeout', app.call_timeout, 'for gRPC with xDS') : null,
     app.warm_up ? stat('Warm-up', app.warm_up) : null,
     app.settle ? stat('Settling time', app.settle) : null,
     app.own_zone_first ? stat('Own zone first', `from ${number(app.own_zone_first)} up`) : null,

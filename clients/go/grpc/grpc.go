@@ -2,7 +2,7 @@
 //
 //	conn, err := rostergrpc.NewClient(client, "roster:///pay", credentials)
 //
-// Calls are balanced by [roster.Instances.Choose], so weights, warm-up and zones apply, and the drain of an instance
+// Calls are balanced by [roster.Instances.Choose], so the split, weights, warm-up and zones apply, and the drain of an instance
 // waits for its in-flight calls.
 //
 // The caller's own service config applies as it does with dns:///, including its balancer, which is pick_first by

@@ -13,8 +13,8 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use roster_wire::app::AppView;
+use roster_wire::balancing::{Candidate, Rules, Split, WARMTH_MIN};
 use roster_wire::subscriber::LEASE;
-use roster_wire::zones::stays_in;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -23,9 +23,6 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::subscriber::new_subscriber_id;
 use crate::{Action, Client, Error, Event, Instance, Item, Revision, Watch, WatchRequest};
-
-/// The fraction of its weight that an instance gets at the start of its warm-up.
-const INITIAL_WEIGHT_FRACTION: f64 = 0.1;
 
 /// Maximum time to wait for in-flight calls to finish when an instance is drained (taken out of
 /// service).
@@ -99,8 +96,7 @@ struct List {
     members: BTreeMap<String, Arc<Member>>,
     warm_up: Duration,
     own_zone_first: Option<u16>,
-    /// Whether only members in this process's zone are chosen.
-    stays_in_zone: bool,
+    split: Split,
 }
 
 impl List {
@@ -157,26 +153,31 @@ impl InstanceCache {
     /// Picks an instance by weighted random choice, or returns `None` if there is none. Sends no
     /// request and takes no lock.
     ///
-    /// A new instance's weight ramps up during the app's `warm_up`. If the app sets
-    /// `own_zone_first`, only instances in the client's zone are picked while enough of them are
-    /// up.
+    /// The app's `split`, `own_zone_first` and `warm_up` apply, as docs/reference/balancing.md
+    /// specifies.
     pub fn choose(&self) -> Option<Chosen> {
         let list = self.list.load();
         let now = Instant::now();
-        let weight = |member: &Member| {
+        let candidates = Vec::from_iter(list.members.values().map(|member| {
             let age = now.saturating_duration_since(member.seen.0) + member.seen.1;
             let warmth = if age < list.warm_up { age.div_duration_f64(list.warm_up) } else { 1.0 };
-            f64::from(member.instance.weight) * warmth.max(INITIAL_WEIGHT_FRACTION)
-        };
-        let zone = self.client.options.zone.as_str();
-        let near =
-            || list.members.values().filter(|it| !list.stays_in_zone || it.instance.zone == zone);
-        let mut left = fastrand::f64() * near().map(|it| weight(it)).sum::<f64>();
-        let chosen = near().find(|member| {
-            left -= weight(member);
-            left < 0.0
-        });
-        chosen.or_else(|| near().next_back()).cloned().map(Chosen)
+            let Instance { version, zone, state, weight, .. } = &member.instance;
+            let warmth = warmth.max(WARMTH_MIN);
+            Candidate { version, zone, is_up: state == "up", weight: *weight, warmth }
+        }));
+        let zone = &self.client.options.zone;
+        let rules = Rules { split: &list.split, own_zone_first: list.own_zone_first, zone };
+        let weights = rules.weights(&candidates);
+        let mut left = fastrand::f64() * weights.iter().sum::<f64>();
+        let mut chosen = None;
+        for (member, weight) in list.members.values().zip(weights).filter(|(_, it)| *it > 0.0) {
+            chosen = Some(member);
+            left -= weight;
+            if left < 0.0 {
+                break;
+            }
+        }
+        chosen.cloned().map(Chosen)
     }
 
     /// Returns whether 5 s have passed since a node last confirmed that the instance list is up to
@@ -361,7 +362,8 @@ impl CacheUpdater {
         }
         let policy = event.value_as::<AppView>();
         let warm_up = policy.as_ref().and_then(|app| app.warm_up);
-        list.own_zone_first = policy.and_then(|app| app.own_zone_first);
+        list.own_zone_first = policy.as_ref().and_then(|app| app.own_zone_first);
+        list.split = policy.map(|app| app.split).unwrap_or_default();
         list.warm_up = warm_up.map(|it| it.duration()).unwrap_or_default();
     }
 
@@ -412,9 +414,6 @@ impl CacheUpdater {
         for (id, successor) in self.retained.extract_if(.., |id, _| !self.grace.contains_key(id)) {
             list.set(&id, successor);
         }
-        let up = list.members.values().map(|it| &it.instance).filter(|it| it.state == "up");
-        let zones = up.map(|it| it.zone.as_str());
-        list.stays_in_zone = stays_in(&self.client.options.zone, list.own_zone_first, zones);
         self.removed.retain(RemovedMember::delays_drains);
         for (id, member) in &before.members {
             if list.members.get(id).is_none_or(|now| !Arc::ptr_eq(now, member)) {

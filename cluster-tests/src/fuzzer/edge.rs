@@ -2,9 +2,10 @@
 //! Roster agent. In some runs, the agent can fail over from its local cluster to a second, remote
 //! cluster. The fuzzer restarts the agent, kills it, and partitions it from either cluster.
 //!
-//! This tests three invariants from ARCHITECTURE.md. Clients stop using an instance once it has
+//! This tests four invariants from ARCHITECTURE.md. Clients stop using an instance once it has
 //! been taken out of service (S20). The agent fails over only if an app has no local instance that
-//! is up (S23). Clients do fail over when allowed to, and later switch back (L9).
+//! is up (S23). Clients do fail over when allowed to, and later switch back (L9). They call no
+//! version without a share while one with a share is in service (S28).
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -44,6 +45,12 @@ const HOMEBOUND: &str = "homebound";
 /// The name of an app that can fail over to the remote cluster. Its instance in the agent's local
 /// cluster comes and goes during the run.
 const ROAMING: &str = "roaming";
+
+/// An app whose split between `v1` and `v2` keeps changing. It has an instance of each of
+/// [`VERSIONS`], at the port with that number.
+const SPLIT: &str = "split";
+const VERSIONS: [u16; 3] = [1, 2, UNNAMED];
+const UNNAMED: u16 = 3;
 
 /// The port that the instances of the test apps [`HOMEBOUND`] and [`ROAMING`] use in the agent's
 /// own datacenter. In the remote datacenter, each app has one instance that is never removed. Those
@@ -91,6 +98,10 @@ fn record(host: Host, port: u16) -> Value {
     json!({"ip": address(host, port).ip(), "port": port, "persistent": true})
 }
 
+fn split(percent_of_v2: u32) -> Value {
+    json!({"split": {"v1": 100 - percent_of_v2, "v2": percent_of_v2}})
+}
+
 /// Returns the hosts of the list's first priority.
 fn hosts(list: &List) -> BTreeSet<Host> {
     let last = |ip| if let IpAddr::V4(ip) = ip { ip.octets()[3].into() } else { 0 };
@@ -99,6 +110,12 @@ fn hosts(list: &List) -> BTreeSet<Host> {
 
 impl Fuzzer {
     pub(super) async fn start_edge(&mut self, has_far_cluster: bool) {
+        self.put(&format!("/v1/apps/{SPLIT}"), split(0)).await;
+        for port in VERSIONS {
+            let mut record = record(HOST, port);
+            record["version"] = format!("v{port}").into();
+            self.put(&instance(SPLIT, &port.to_string()), record).await;
+        }
         let mut far = None;
         if has_far_cluster {
             for app in [HOMEBOUND, ROAMING] {
@@ -134,6 +151,7 @@ impl Fuzzer {
         });
         edge.spawn("caller of xDS", Edge::call);
         spawn_local(self.probe.apart("faults of the edge", edge.clone().inject_faults()));
+        spawn_local(self.probe.apart("splits", edge.clone().change_split(self.client())));
         if has_far_cluster {
             spawn_local(self.probe.apart("far servers", edge.clone().replace_far_servers()));
             spawn_local(self.probe.apart("roaming", edge.clone().come_and_go()));
@@ -158,6 +176,21 @@ impl Fuzzer {
         self.until("L9: an xDS caller has to know its fallback", async |_| {
             let list = edge.lists.borrow().get(ROAMING).cloned().unwrap_or_default();
             list.contains_key(&address(FAR, STAYING)).then_some(()).ok_or(format!("{list:?}"))
+        })
+        .await;
+    }
+
+    /// Checks that the xDS caller gets the weights of a new split (invariant L8).
+    pub(super) async fn check_split(&mut self) {
+        let Some(edge) = self.edge.clone() else { return };
+        self.until("L8: an xDS caller has to follow the split", async |it: &Self| {
+            let path = format!("/v1/apps/{SPLIT}");
+            drop(it.client().at(it.any_member()).put(&path, &split(25)).await);
+            let list = edge.lists.borrow().get(SPLIT).cloned().unwrap_or_default();
+            match Vec::from_iter(list.values())[..] {
+                [(0, v1), (0, v2), (1, _)] if *v1 == 3 * v2 => Ok(()),
+                _ => Err(format!("{list:?}")),
+            }
         })
         .await;
     }
@@ -240,7 +273,8 @@ impl Edge {
     /// contain no endpoint that the client must not use, such as a server that was taken out of
     /// service.
     async fn call(self: Rc<Self>) {
-        let names = if self.far.is_some() { &[CALLED, HOMEBOUND, ROAMING][..] } else { &[CALLED] };
+        let names = [CALLED, SPLIT, HOMEBOUND, ROAMING];
+        let names = if self.far.is_some() { &names } else { &names[..2] };
         let take = |name, list| drop(self.lists.borrow_mut().insert(name, list));
         let pause = || any_ms(1..=any([10, 10, 400]));
         let user_agent = any([GO, NODE, PYTHON]);
@@ -260,6 +294,10 @@ impl Edge {
     fn check(&self, app: &str, list: &List) {
         if app == HOMEBOUND {
             assert!(!hosts(list).contains(&FAR), "S23: xDS failed over despite a home instance");
+        }
+        if app == SPLIT {
+            let calls_unnamed = first_priority(list).any(|it| it.port() == UNNAMED);
+            assert!(!calls_unnamed, "S28: xDS prefers a version without a share: {list:?}");
         }
         if app == ROAMING {
             let stopped = list.keys().find(|it| self.stopped.borrow().contains(&it.port()));
@@ -351,6 +389,15 @@ impl Edge {
                 self.stopped.borrow_mut().insert(port);
             }
             at.delete(&path).await.expect("it has no faults");
+        }
+    }
+
+    async fn change_split(self: Rc<Self>, client: Client) {
+        while self.has_faults.get() {
+            let node = *fastrand::choice(&self.nodes).expect("a node");
+            let policy = split(any([0, 1, 50, 100]));
+            drop(client.at(node).put(&format!("/v1/apps/{SPLIT}"), &policy).await);
+            sleep(any_ms(0..=10_000)).await;
         }
     }
 

@@ -122,6 +122,7 @@ impl Fuzzer {
         self.check_shards().await;
         self.check_agents().await;
         self.check_failover().await;
+        self.check_split().await;
         self.clients.kill_all();
         self.check_workers().await;
         self.until("L1: sessions without heartbeats have to expire", async |it: &Self| {

@@ -14,6 +14,7 @@ mod outside;
 mod rejections;
 mod remotes;
 mod tenants;
+mod traffic;
 mod xds;
 
 use std::fs;

@@ -26,6 +26,6 @@ mod reader;
 mod scripts;
 
 pub(crate) use driver::CacheDriver;
-pub(crate) use listing::{Listed, Listing};
+pub(crate) use listing::{Listed, Listing, Policy};
 pub(crate) use machine::{Freshness, Stats, Unknown};
 pub(crate) use reader::{Cache, Owner, View};

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use roster_client::Client;
 use roster_registry::catalog::State;
 use roster_registry::names::AppName;
+use roster_wire::balancing::has_share;
 
 use crate::cache::{Cache, Listing, Unknown, View};
 
@@ -45,7 +46,7 @@ impl Scope {
     fn may_leave(self, near: &Listing, app: Option<&AppName>) -> bool {
         match self {
             Self::Only(_) => false,
-            Self::ByPolicy => app.is_some_and(|it| near.policy(it).failover),
+            Self::ByPolicy => near.policy(app).failover,
             Self::Preferably(_) => true,
         }
     }
@@ -97,25 +98,25 @@ impl Datacenters {
     /// Several cached apps can have the same name apart from letter case. The `app_in` callback
     /// picks the one that the client requested.
     ///
-    /// Failover happens only if the preferred datacenter has no instance that is up. An unreachable
-    /// cluster never causes a failover.
+    /// Failover happens only to a datacenter with a higher [`Readiness`]. An unreachable cluster
+    /// never causes a failover.
     pub fn choose(
         &self,
         scope: Scope,
         app_in: impl Fn(&Listing) -> Option<&AppName>,
         mut look: impl FnMut(usize) -> Option<Result<View, Unknown>>,
     ) -> Option<Result<View, Unknown>> {
-        let has = |view: &View, is_wanted: fn(State) -> bool| {
-            has_instance(view, app_in(&view.listing), is_wanted)
-        };
+        let readiness = |view: &View| Readiness::of(&view.listing, app_in(&view.listing));
         let first = scope.first();
         let near = match look(first)? {
             Ok(view) => view,
             Err(why) => return Some(Err(why)),
         };
-        if !scope.may_leave(&near.listing, app_in(&near.listing)) || has(&near, is_up) {
+        let may_leave = scope.may_leave(&near.listing, app_in(&near.listing));
+        if !may_leave || readiness(&near) == Readiness::Ready {
             return Some(Ok(near));
         }
+        let mut last_resort = None;
         let mut unconfirmed = None;
         for dc_index in (0..self.len()).filter(|dc_index| *dc_index != first) {
             let view = look(dc_index)?.inspect_err(|error| {
@@ -126,12 +127,19 @@ impl Datacenters {
                     "cannot fail over to this datacenter"
                 );
             });
-            match view.ok().filter(|far| has(far, is_up)) {
-                Some(far) if far.stale_for.is_none() => return Some(Ok(far)),
-                far => unconfirmed = unconfirmed.or(far),
+            let Ok(far) = view else { continue };
+            match readiness(&far) {
+                Readiness::Empty | Readiness::Suspect => {}
+                _ if far.stale_for.is_some() => unconfirmed = unconfirmed.or(Some(far)),
+                Readiness::LastResort => last_resort = last_resort.or(Some(far)),
+                Readiness::Ready => return Some(Ok(far)),
             }
         }
-        let better = unconfirmed.filter(|_| !has(&near, State::is_in_service));
+        let better = match readiness(&near) {
+            Readiness::Empty => last_resort.or(unconfirmed),
+            Readiness::Suspect => last_resort,
+            Readiness::LastResort | Readiness::Ready => None,
+        };
         Some(Ok(better.unwrap_or(near)))
     }
 
@@ -160,7 +168,7 @@ impl Datacenters {
             let Some(Ok(far)) = look(dc_index) else { continue };
             let is_usable = far.was_confirmed
                 && !known.contains(&far.listing.began_after)
-                && has_instance(&far, app_in(&far.listing), is_up);
+                && Readiness::of(&far.listing, app_in(&far.listing)) == Readiness::Ready;
             if is_usable && far.stale_for.is_none() {
                 return Some(far);
             }
@@ -170,11 +178,33 @@ impl Datacenters {
     }
 }
 
-fn has_instance(view: &View, app: Option<&AppName>, is_wanted: fn(State) -> bool) -> bool {
-    let instances = app.and_then(|app| view.listing.apps.get(app));
-    instances.is_some_and(|all| all.values().any(|it| is_wanted(it.state)))
+/// How well a datacenter can serve an app, judged by its best instance there.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Readiness {
+    /// No instance is in service.
+    Empty,
+    /// No instance is up.
+    Suspect,
+    /// Only versions without a share in the app's split are up.
+    LastResort,
+    Ready,
 }
 
-fn is_up(state: State) -> bool {
-    state == State::Up
+impl Readiness {
+    fn of(listing: &Listing, app: Option<&AppName>) -> Self {
+        let split = &listing.policy(app).traffic.split;
+        let instances = app.and_then(|app| listing.apps.get(app));
+        let mut best = Self::Empty;
+        for listed in instances.into_iter().flat_map(|all| all.values()) {
+            if listed.state == State::Up {
+                if has_share(split, listed.instance.profile.version()) {
+                    return Self::Ready;
+                }
+                best = Self::LastResort;
+            } else if listed.state.is_in_service() {
+                best = best.max(Self::Suspect);
+            }
+        }
+        best
+    }
 }

@@ -32,6 +32,7 @@ use tokio::time::timeout;
 use crate::agent::Agent;
 use crate::connections::{Connection, accept, share_of_files};
 use crate::dns::{DEFAULT_ZONE, origin_of};
+use crate::downstreams::LISTS_MAX;
 use crate::error::AgentError;
 use crate::metrics::Metrics;
 use crate::tasks::Tasks;
@@ -120,6 +121,7 @@ impl Server {
             metrics: agent.metrics().clone(),
             permits: Semaphore::new(streams_max),
             streams_max,
+            listener_permits: Semaphore::new(LISTS_MAX),
             nack_log: LogLimiter::new(NACK_LOG_LIMITS),
         };
         Ok(Self(Arc::new(Shared {

@@ -54,6 +54,9 @@ pub const SAFEGUARDS_SINCE: u32 = 2;
 /// shards and the crashes and failures of their workers.
 pub const SHARD_SETTINGS_SINCE: u32 = 2;
 
+/// The cluster version from which apps have a [`TrafficPolicy`].
+pub const TRAFFIC_POLICY_SINCE: u32 = 2;
+
 /// A command together with the type of its reply.
 pub trait Operation: Into<Command> {
     type Reply;
@@ -211,6 +214,7 @@ impl Command {
             | Self::DrainHost(DrainHost { force: true, .. })
             | Self::DeleteToken(DeleteToken { delete_persistent: true, .. })
             | Self::TransferHost(_) => SAFEGUARDS_SINCE,
+            Self::PutApp(c) if c.policy.traffic.is_some() => TRAFFIC_POLICY_SINCE,
             Self::PutShardSet(c) if c.config.has_settings() => SHARD_SETTINGS_SINCE,
             Self::Release(c) if !c.errors.is_empty() => SHARD_SETTINGS_SINCE,
             Self::ReadyShards(_) | Self::MoveShards(_) | Self::RetryShards(_) | Self::SetCosts(_) => {
@@ -330,6 +334,30 @@ pub struct AppPolicy {
     /// maintenance must leave. If `None`, a host drain must leave one, and the others none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub min_available: Option<u32>,
+    /// Boxed, because few apps have one, and it would enlarge every event.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub traffic: Option<Box<TrafficPolicy>>,
+}
+
+impl AppPolicy {
+    /// Returns the approximate memory that the policy uses beyond its fixed size, in bytes.
+    pub fn heap_bytes(&self) -> usize {
+        const TRAFFIC_BYTES: usize = 1_024;
+        let names = |it: &TrafficPolicy| it.split.keys().map(SmolStr::len).sum::<usize>();
+        self.traffic.as_ref().map_or(0, |it| TRAFFIC_BYTES + names(it))
+    }
+}
+
+/// How callers call an app. The registry only stores it. See docs/guides/traffic.md.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct TrafficPolicy {
+    /// The percentage of the calls for each version. It is empty, or adds up to 100.
+    pub split: BTreeMap<SmolStr, u8>,
+    /// How often gRPC repeats a call that has failed with `UNAVAILABLE`.
+    pub retries: u8,
+    /// The deadline of a gRPC call, including its retries.
+    pub call_timeout_ms: Option<u64>,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

@@ -8,7 +8,7 @@ use std::fmt;
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, Serializer};
 use smol_str::SmolStr;
 
 pub use watch_cache::{Compacted, WatchCache, WatchCacheLimits};
@@ -171,11 +171,28 @@ pub struct InstanceState {
     pub state: State,
 }
 
+/// Serializes a policy with the names of its fields if it has `traffic`. The history otherwise
+/// stores fields by position, and would read that one as an omitted `min_available`.
+fn serialize_policy<S: Serializer>(policy: &AppPolicy, serializer: S) -> Result<S::Ok, S::Error> {
+    #[derive(Serialize)]
+    struct ByName<'a> {
+        #[serde(flatten)]
+        policy: &'a AppPolicy,
+    }
+
+    if policy.traffic.is_some() {
+        ByName { policy }.serialize(serializer)
+    } else {
+        policy.serialize(serializer)
+    }
+}
+
 /// A single change. All events of one log entry share its revision and are delivered together.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Event {
     AppPut {
         app: AppName,
+        #[serde(serialize_with = "serialize_policy")]
         policy: AppPolicy,
         /// The app did not exist before.
         created: bool,
@@ -704,6 +721,7 @@ impl Event {
             }
             Self::InstanceDeleted { last, .. } => seen(last),
             Self::DocumentPut { document, .. } => COPIES * document.value.len(),
+            Self::AppPut { policy, .. } => policy.heap_bytes(),
             Self::RingPut { ring, .. } => ring.memory_bytes(),
             Self::AssignmentPut { .. }
             | Self::AssignmentEnded { .. }

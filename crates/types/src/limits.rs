@@ -181,6 +181,16 @@ pub const WARM_UP_MS_MAX: u64 = 60 * 60 * 1000;
 /// how long the drain waits for those clients to stop using the instance.
 pub const SETTLE_MS_MAX: u64 = 10 * 60 * 1000;
 
+/// Maximum number of versions in an app's split. Error if exceeded: `invalid-split`.
+pub const SPLIT_VERSIONS_MAX: usize = 16;
+
+/// Maximum of an app's `retries`. gRPC makes at most five attempts. Error if exceeded:
+/// `invalid-retries`.
+pub const RETRIES_MAX: u8 = 4;
+
+/// Maximum of an app's `call_timeout`, in milliseconds. Error if exceeded: `invalid-call_timeout`.
+pub const CALL_TIMEOUT_MS_MAX: u64 = 24 * 60 * 60 * 1000;
+
 /// How long an app's size at an operator's drain is remembered, in milliseconds. Within this time,
 /// instances that have left are expected to register again.
 pub const RECENT_SIZE_MS: u64 = 60 * 60 * 1000;

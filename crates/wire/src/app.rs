@@ -1,13 +1,17 @@
 //! Apps and their policies.
 
+use std::collections::BTreeMap;
+
 use roster_types::health::State;
 use roster_types::names::Revision;
 use serde::{Deserialize, Serialize};
+use smol_str::SmolStr;
 
+use crate::balancing::Split;
 use crate::scalar::{Integer, Millis};
 
 #[cfg(feature = "openapi")]
-use crate::schemas::AppKind;
+use crate::schemas::{AppKind, Retries, VersionSplit};
 
 /// The policy of an app. Omitted fields get their default values.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -67,11 +71,26 @@ pub struct PolicyBody {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<u32>, maximum = 4294967295_u32))]
     pub min_available: Option<Integer<u32>>,
+    /// Divides the app's calls among the versions of its instances, as in `{"v1":90,"v2":10}`. A
+    /// version at 0, or one that is not named, gets calls only if no other is in service.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<VersionSplit>))]
+    pub split: Option<BTreeMap<SmolStr, Integer<u64>>>,
+    /// How often gRPC clients with xDS repeat a call that has failed with `UNAVAILABLE`
+    /// [default: 0].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<Retries>))]
+    pub retries: Option<Integer<u64>>,
+    /// The deadline that gRPC clients with xDS give each call, including its retries: 1ms to 24h.
+    /// It also ends streaming calls. If omitted, there is none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub call_timeout: Option<Millis>,
 }
 
 impl From<&AppView> for PolicyBody {
     /// Returns the body that leaves an app's policy as it is.
     fn from(app: &AppView) -> Self {
+        let split = app.split.iter().map(|(version, it)| (version.clone(), Integer((*it).into())));
         Self {
             kind: Some(Integer(app.kind)),
             ttl: app.ttl,
@@ -85,6 +104,9 @@ impl From<&AppView> for PolicyBody {
             own_zone_first: app.own_zone_first.map(Integer),
             failover: Some(app.failover),
             min_available: app.min_available.map(Integer),
+            split: (!app.split.is_empty()).then(|| split.collect()),
+            retries: app.retries.map(|it| Integer(it.into())),
+            call_timeout: app.call_timeout,
         }
     }
 }
@@ -127,6 +149,16 @@ pub struct AppView {
     /// if it is not set.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub min_available: Option<u32>,
+    /// The percentage of the calls that each version gets. Absent if versions do not count.
+    #[serde(default, skip_serializing_if = "Split::is_empty")]
+    #[cfg_attr(feature = "openapi", schema(value_type = VersionSplit))]
+    pub split: Split,
+    /// How often gRPC clients with xDS repeat a call. Absent if they do not.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub retries: Option<u8>,
+    /// The deadline that gRPC clients with xDS give each call. Absent if there is none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub call_timeout: Option<Millis>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub counts: Option<CountsView>,
     #[cfg_attr(feature = "openapi", schema(value_type = u64))]

@@ -13,6 +13,7 @@
 
 pub mod app;
 pub mod assignment;
+pub mod balancing;
 pub mod batch;
 pub mod cluster;
 #[cfg(feature = "registry")]
@@ -44,4 +45,3 @@ pub mod shard;
 pub mod shard_set;
 pub mod subscriber;
 pub mod token;
-pub mod zones;

@@ -5,9 +5,9 @@ use roster_registry::events::{Kind, Reason};
 use roster_registry::health::HealthStatus;
 use roster_registry::limits::{
     CAMPAIGN_VALUE_BYTES_MAX, HEALTH_DETAIL_BYTES_MAX, ID_BYTES_MAX, OWNER_BYTES_MAX,
-    PAYLOAD_BYTES_MAX, REASON_BYTES_MAX, RING_KEY_BYTES_MAX, RING_KEYS_MAX, RING_REPLICAS_MAX,
-    RING_SEED_MAX, SHARD_COPIES_MAX, SHARD_COST_MAX, SHARD_ID_BYTES_MAX, TAGS_MAX, TEXT_BYTES_MAX,
-    TOKEN_NAME_BYTES_MAX, WEIGHT_MAX,
+    PAYLOAD_BYTES_MAX, REASON_BYTES_MAX, RETRIES_MAX, RING_KEY_BYTES_MAX, RING_KEYS_MAX,
+    RING_REPLICAS_MAX, RING_SEED_MAX, SHARD_COPIES_MAX, SHARD_COST_MAX, SHARD_ID_BYTES_MAX,
+    SPLIT_VERSIONS_MAX, TAGS_MAX, TEXT_BYTES_MAX, TOKEN_NAME_BYTES_MAX, WEIGHT_MAX,
 };
 use roster_types::shard::{CostSource, HandoverMode};
 use utoipa::openapi::schema::{ArrayBuilder, ObjectBuilder, Type};
@@ -145,6 +145,14 @@ described! {
     /// holder has stopped. With `prepare`, it loads what it needs before the holder stops. With
     /// `overlap`, it starts before the holder stops.
     HandoverName = words(HandoverMode::ALL.map(HandoverMode::as_str));
+    /// The percentage of an app's calls that the instances of each version get: at most 16 whole
+    /// numbers that add up to 100, or none.
+    VersionSplit = ObjectBuilder::new()
+        .property_names(Some(text_up_to(TEXT_BYTES_MAX).pattern(Some(NO_CONTROLS))))
+        .additional_properties(Some(Schema::from(integer(0, 100).build())))
+        .max_properties(Some(SPLIT_VERSIONS_MAX));
+    /// How often a failed call is repeated, from 0 to 4.
+    Retries = integer(0, RETRIES_MAX.into());
     /// A number from 0 to 4,294,967,295.
     Count = integer(0, u32::MAX.into());
     /// The state of an instance. The states `up` and `suspect` (expired, but not evicted yet)

@@ -197,7 +197,7 @@ pub(super) fn encode(change: &Change, out: &mut Vec<u8>) -> Option<()> {
 mod tests {
     use super::*;
     use roster_registry::catalog::At;
-    use roster_registry::command::{AppPolicy, Stamp};
+    use roster_registry::command::{AppPolicy, Stamp, TrafficPolicy};
     use roster_registry::events::{Event, Reason};
     use roster_registry::names::{AppName, SessionId};
 
@@ -253,6 +253,22 @@ mod tests {
         let expected = change(7);
         assert_eq!(visible, expected.visible().collect::<Vec<_>>());
         assert_eq!(changes.iter().map(|c| c.at).collect::<Vec<_>>(), [change(5).at, change(7).at]);
+    }
+
+    #[test]
+    fn a_policy_is_read_back_with_any_of_its_optional_fields() {
+        let traffic = Box::new(TrafficPolicy { retries: 2, ..TrafficPolicy::default() });
+        for min_available in [None, Some(1)] {
+            for traffic in [None, Some(traffic.clone())] {
+                let policy = AppPolicy { min_available, traffic, ..AppPolicy::default() };
+                let app = AppName::new("pay").expect("a name");
+                let events = vec![Event::AppPut { app, policy, created: true }];
+                let block = block(&[Change::new(change(5).at, events.clone())]);
+                let bytes = joined(&block);
+                let read = check(&block.row, &bytes).and_then(|it| it.changes());
+                assert_eq!(read.expect("it is whole")[0].events, events);
+            }
+        }
     }
 
     #[test]

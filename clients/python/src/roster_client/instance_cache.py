@@ -12,6 +12,7 @@ from datetime import datetime
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Dict, Iterator, List, Mapping, Optional, Set, Tuple, Type
 
+from .balancing import WARMTH_MIN, weights
 from .durations import parse_duration
 from .errors import NotFound, RosterError
 from .forks import PerProcess, Process
@@ -22,9 +23,6 @@ if TYPE_CHECKING:
     from .client import Client
 
 _log = logging.getLogger(__name__)
-
-# The fraction of its weight that an instance gets at the start of its warm-up.
-_COLD_FRACTION = 0.1
 
 # Maximum time for which in-flight calls to an out-of-service instance delay a drain.
 _CALLS_END_SECONDS = 5.0
@@ -97,10 +95,9 @@ class InstanceCache:
 
     @contextlib.contextmanager
     def choose(self) -> Iterator[Mapping[str, Any]]:
-        """Picks an instance by weighted random choice. A new instance's weight ramps up during the
-        app's ``warm_up``, and instances in the client's zone are preferred if the app sets
-        ``own_zone_first``. Sends no request and takes no lock. A drain of the instance waits up to
-        5 s for the ``with`` block to finish::
+        """Picks an instance by weighted random choice. The app's ``split``, ``own_zone_first`` and
+        ``warm_up`` apply, as docs/reference/balancing.md specifies. Sends no request and takes no
+        lock. A drain of the instance waits up to 5 s for the ``with`` block to finish::
 
             with cache.choose() as instance:
                 ...
@@ -146,7 +143,8 @@ class _Subscription:
         self.confirmed_at = 0.0
         self._client, self._app, self._process = client, app, Process()
         self._id = new_subscriber_id()
-        self._warm_up, self._own_zone_first = 0.0, 0
+        self._policy: Mapping[str, Any] = {}
+        self._warm_up = 0.0
         self._former: List[_Calls] = []
         self._events: List[Event] = []
         # The revision at which the cluster was created or restored.
@@ -170,16 +168,13 @@ class _Subscription:
         members, now, warm_up = list(self.members.values()), time.monotonic(), self._warm_up
         if not members:
             raise NotFound(f"the app {self._app!r} has no instance in service")
-        if self._own_zone_first and self._client.zone:
-            near = [member for member in members if member[0]["zone"] == self._client.zone]
-            if sum(instance["state"] == "up" for instance, _ in near) >= self._own_zone_first:
-                members = near
-        weights = [
-            instance["weight"]
-            * (min(max((now - calls.since) / warm_up, _COLD_FRACTION), 1) if warm_up else 1)
-            for instance, calls in members
+        warmths = [
+            min(max((now - calls.since) / warm_up, WARMTH_MIN), 1) if warm_up else 1
+            for _, calls in members
         ]
-        return random.choices(members, weights)[0]
+        instances = [instance for instance, _ in members]
+        shares = weights(self._policy, self._client.zone, instances, warmths)
+        return random.choices(members, shares)[0]
 
     def close(self) -> None:
         self._closed.set()
@@ -296,7 +291,7 @@ class _Subscription:
             value = event.value or {}
             if event.kind == "app":
                 self._warm_up = parse_duration(value.get("warm_up", "0s"))
-                self._own_zone_first = value.get("own_zone_first", 0)
+                self._policy = value
                 if event.event == "delete" and event.reason != "expired":
                     self._grace.clear()
                 continue

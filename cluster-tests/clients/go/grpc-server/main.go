@@ -26,6 +26,7 @@ func main() {
 	graceful := flag.Bool("graceful", false, "finish in-flight calls; otherwise only the drain protects them")
 	flaky := flag.Bool("flaky", false, "fail each call that is not a retry")
 	sick := flag.Bool("sick", false, "fail each call, and fail health checks")
+	version := flag.String("version", "", "the version of the instance")
 	flag.Parse()
 	stopped, _ := signal.NotifyContext(context.Background(), syscall.SIGTERM)
 
@@ -49,7 +50,7 @@ func main() {
 
 	config := roster.ConfigFromEnv()
 	config.RetryTimeout = time.Minute
-	instance := roster.Instance{App: "pay", ID: *id, IP: "127.0.0.1", Port: listener.Addr().(*net.TCPAddr).Port}
+	instance := roster.Instance{App: "pay", ID: *id, Version: *version, IP: "127.0.0.1", Port: listener.Addr().(*net.TCPAddr).Port}
 	registration := must(must(roster.New(config)).Register(context.Background(), instance))
 	<-stopped.Done()
 	if err := registration.Drain(context.Background(), *wait); err != nil {

@@ -163,6 +163,29 @@ async fn the_fallback_comes_after_the_other_zones_and_is_never_the_home_cluster(
 }
 
 #[apply(simulated)]
+async fn another_datacenter_comes_before_a_version_without_a_share() {
+    let ([home, second, third], host) = three_datacenters().await;
+    put(&home, "apps/pay", json!({"failover": true, "split": {"v2": 100}})).await;
+    register(&home, "pay", 2, json!({"version": "v2"})).await;
+    let mut caller = XdsCaller::of(host.serve_xds(), "pay").await;
+    let mut expect = async |ids: &[u8]| {
+        caller.takes_until(&Vec::from_iter(ids.chunks(1))).await;
+        assert_eq!(host.dig("pay.service").await, format!("10.0.0.{}", ids[0]));
+    };
+    expect(&[2, SECOND, 1]).await;
+    set_health(&home, 2, "unhealthy").await;
+    expect(&[SECOND, THIRD]).await;
+
+    // Each datacenter has its own split.
+    put(&second, "apps/pay", json!({"split": {"v2": 100}})).await;
+    expect(&[THIRD]).await;
+    set_health(&third, THIRD, "unhealthy").await;
+    expect(&[1]).await;
+    set_health(&home, 1, "unhealthy").await;
+    expect(&[SECOND]).await;
+}
+
+#[apply(simulated)]
 async fn a_silent_home_is_no_reason_to_fail_over() {
     let ([home, _second, _third], host) = three_datacenters().await;
     put(&home, "apps/pay", json!({"failover": true})).await;

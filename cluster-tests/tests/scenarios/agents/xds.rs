@@ -7,23 +7,21 @@ use std::ops::{Deref, DerefMut};
 use std::time::Duration;
 
 use cluster_tests::cluster::Cluster;
-use cluster_tests::xds::{Connection, GO, List, NODE, PYTHON, Stream, first_priority};
+use cluster_tests::xds::{Connection, GO, List, NODE, PYTHON, Stream};
 use cluster_tests::{apply, simulated};
 use futures::future::join_all;
-use hickory_proto::rr::RecordType;
 use prost::Message;
 use roster_agent::xds::messages::{self, ASSIGNMENT, CLUSTER, LISTENER};
 use roster_agent::xds::{self, Server};
 use roster_agent::{Agent, Settings};
 use roster_client::{DrainView, WatchRequest};
 use roster_wire::subscriber::{CALLERS_RETURN_WITHIN, LEASE, STALLED_AFTER, SubscriberList};
-use serde::Deserialize;
 use serde_json::{Value, json};
 use simulator::MAIN_HOST;
 use simulator::network::address;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{Host, dns, lasting, node_with_tokens, put_token, settings};
+use super::{Host, lasting, node_with_tokens, put_token, settings};
 use crate::three_nodes;
 
 /// Longer than any protocol step takes, but shorter than any timeout of a drain or stream.
@@ -58,7 +56,7 @@ impl XdsCaller {
         Self::using("envoy", port).await
     }
 
-    async fn using(user_agent: &'static str, port: SocketAddr) -> Self {
+    pub async fn using(user_agent: &'static str, port: SocketAddr) -> Self {
         let connection = Connection::to(port).await.expect("a connection");
         let stream = connection.stream().await.expect("a stream").with_user_agent(user_agent);
         Self { stream, user_agent, _connection: connection }
@@ -121,7 +119,7 @@ impl XdsCaller {
     }
 }
 
-fn last_number(address: &SocketAddr) -> u8 {
+pub(super) fn last_number(address: &SocketAddr) -> u8 {
     address.ip().to_string().rsplit('.').next().and_then(|it| it.parse().ok()).expect("IPv4")
 }
 
@@ -504,62 +502,6 @@ async fn weights_rise_during_the_warm_up_and_what_xds_cannot_carry_is_left_out()
         assert_eq!(weights().await, [70, 2 * tenths]);
     }
     assert!((100..=101).contains(&began.elapsed().as_secs()));
-}
-
-#[apply(simulated)]
-async fn dns_and_xds_prefer_a_zone_as_the_test_vectors_specify() {
-    #[derive(Deserialize)]
-    struct Case {
-        name: String,
-        zone: String,
-        own_zone_first: Option<u16>,
-        instances: Vec<[String; 3]>,
-        used: Vec<String>,
-    }
-    let cases = include_str!("../../../../crates/registry/tests/vectors/zones.json");
-    let cluster = three_nodes().start().await;
-    put(&cluster, "cluster/evictions", json!({"scope": "all", "mode": "suspend", "expires": "1h"}))
-        .await;
-    for (number, case) in
-        serde_json::from_str::<Vec<Case>>(cases).expect("cases").into_iter().enumerate()
-    {
-        let app = format!("app{number}");
-        let mut expected = Vec::new();
-        put(&cluster, &format!("apps/{app}"), json!({"own_zone_first": case.own_zone_first})).await;
-        for (id, [name, zone, state]) in (1..).zip(&case.instances) {
-            let more = match state.as_str() {
-                "up" => json!({"zone": zone}),
-                "suspect" => json!({"zone": zone, "ttl": "1s"}),
-                status => json!({"zone": zone, "health": {"status": status}}),
-            };
-            register(&cluster, &app, id, more).await;
-            expected.extend(case.used.contains(name).then_some(id));
-        }
-        sleep(LEASE).await;
-        let in_zone = Settings { zone: case.zone.clone(), ..settings(number) };
-        let host = Host::with(&cluster.endpoints(0), None, in_zone, Vec::new());
-        let found = dns::ask(&host.zone, &format!("{app}.service.roster"), RecordType::A).await;
-        let found =
-            found.split(", ").filter_map(|ip| ip.strip_prefix("10.0.0.")?.parse::<u8>().ok());
-        assert_eq!(Vec::from_iter(found), expected, "DNS: {}", case.name);
-
-        // A stream uses the zone that it specifies, and defaults to its agent's zone.
-        let elsewhere = Host::start(&cluster, 100 + number).await;
-        let connection = Connection::to(elsewhere.serve_xds()).await.expect("a connection");
-        let mut naming = connection.stream().await.expect("a stream").in_zone(&case.zone);
-        naming.ask(ASSIGNMENT, &[&app]);
-        for list in [
-            naming.list().await.expect("a list").1,
-            XdsCaller::of(host.serve_xds(), &app).await.gets().await,
-        ] {
-            assert_eq!(
-                Vec::from_iter(first_priority(&list).map(last_number)),
-                expected,
-                "xDS: {}",
-                case.name
-            );
-        }
-    }
 }
 
 #[apply(simulated)]

@@ -69,7 +69,9 @@ pub(super) fn apply(apps: &mut Apps, Change { app: name, kind }: Change, now: In
     let Some(app) = apps.get_mut(&name) else { return };
     match kind {
         ChangeKind::PutApp(policy) => {
-            app.policy = policy.unwrap_or(app.policy);
+            if let Some(policy) = policy {
+                app.policy = policy;
+            }
             app.is_deleted = false;
         }
         ChangeKind::DeleteApp(Cause::Loss) if !app.retained.is_empty() => app.is_deleted = true,
@@ -92,7 +94,7 @@ pub(super) fn group(changes: Vec<Change>, now: Instant) -> BTreeMap<AppName, App
 /// revision at which the cluster was created or restored.
 pub(super) fn reload(apps: &mut Apps, before: Apps, began_after: Revision) {
     for (name, old) in before {
-        let deleted = App { policy: old.policy, is_deleted: true, ..App::default() };
+        let deleted = App { policy: old.policy.clone(), is_deleted: true, ..App::default() };
         let new = apps.entry(name).or_insert(deleted);
         let hidden = old.retained.iter().filter(|(_, it)| it.is_none()).map(|(id, _)| (id, None));
         for (id, known) in old.listed().map(|(id, listed)| (id, Some(listed))).chain(hidden) {

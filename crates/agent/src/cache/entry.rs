@@ -124,7 +124,7 @@ impl Entry {
         for (name, app) in self.state.apps() {
             let listed = app.listed().map(|(id, listed)| (id.clone(), listed.clone()));
             apps.insert(name.clone(), listed.collect());
-            policies.insert(name.clone(), app.policy);
+            policies.insert(name.clone(), app.policy.clone());
         }
         local.apply(&mut apps, &mut policies);
         let before = self.listing.take().map(|(listing, ..)| listing);

@@ -3,15 +3,17 @@
 
 use std::any::Any;
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use roster_client::{Health, HealthStatus, Registration, Revision};
 use roster_registry::catalog::{Instance, State};
+use roster_registry::command::TrafficPolicy;
 use roster_registry::instance_profile::Profile;
 use roster_registry::names::{AppName, InstanceId, SessionId};
 use roster_wire::app::AppView;
+use roster_wire::balancing::Rules;
 use roster_wire::consul::Extras;
 use roster_wire::instance::{InstanceView, service_id};
 use serde::{Deserialize, Serialize};
@@ -36,17 +38,35 @@ pub(crate) struct Listed {
 }
 
 /// The parts of an app's policy that affect how clients choose instances.
-#[derive(Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Policy {
     /// The warm-up period in milliseconds, or 0 if there is no warm-up.
     pub warm_up_ms: u64,
     pub own_zone_first: Option<u16>,
     pub failover: bool,
+    #[serde(default)]
+    pub traffic: TrafficPolicy,
 }
 
 impl From<AppView> for Policy {
-    fn from(AppView { warm_up, own_zone_first, failover, .. }: AppView) -> Self {
-        Self { warm_up_ms: warm_up.map_or(0, |it| it.0), own_zone_first, failover }
+    fn from(app: AppView) -> Self {
+        Self {
+            warm_up_ms: app.warm_up.map_or(0, |it| it.0),
+            own_zone_first: app.own_zone_first,
+            failover: app.failover,
+            traffic: TrafficPolicy {
+                split: app.split,
+                retries: app.retries.unwrap_or(0),
+                call_timeout_ms: app.call_timeout.map(|it| it.0),
+            },
+        }
+    }
+}
+
+impl Policy {
+    /// Returns the rules by which a caller in `zone` divides its calls.
+    pub fn rules<'a>(&'a self, zone: &'a str) -> Rules<'a> {
+        Rules { split: &self.traffic.split, own_zone_first: self.own_zone_first, zone }
     }
 }
 
@@ -58,6 +78,7 @@ impl From<InstanceView> for Listed {
             ip: view.ip,
             port: view.port,
             hostname: view.hostname,
+            version: view.version,
             zone: view.zone,
             weight: view.weight,
             metadata: Arc::new(view.metadata.iter().map(|(k, v)| (k.into(), v.into())).collect()),
@@ -120,6 +141,7 @@ fn profile_of(record: &Registration) -> Profile {
         ip: record.ip.as_str().into(),
         port: record.port.into(),
         hostname: record.hostname.as_str().into(),
+        version: record.version.as_str().into(),
         zone: record.zone.as_str().into(),
         weight: record.weight.unwrap_or(1),
         metadata: Arc::new(record.metadata.iter().map(|(k, v)| (k.into(), v.into())).collect()),
@@ -266,8 +288,10 @@ impl Listing {
         Arc::new(Self { apps, policies, revision, began_after, derived: Mutex::default() })
     }
 
-    pub fn policy(&self, app: &AppName) -> Policy {
-        self.policies.get(app).copied().unwrap_or_default()
+    /// Returns the policy of `app`, or the default policy if there is no such app.
+    pub fn policy(&self, app: Option<&AppName>) -> &Policy {
+        static DEFAULT: LazyLock<Policy> = LazyLock::new(Policy::default);
+        app.and_then(|app| self.policies.get(app)).unwrap_or(&DEFAULT)
     }
 
     /// Returns the value cached under `key` for this listing, calling `make` to compute it on a

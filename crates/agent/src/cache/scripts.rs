@@ -460,7 +460,7 @@ fn describe(found: Found<'_>) -> String {
         };
         instances.extend(listed.iter().map(describe));
         instances.extend(listed.is_empty().then(|| "an empty app".to_owned()));
-        instances.extend(listing.policy(name).failover.then(|| "with failover".to_owned()));
+        instances.extend(listing.policy(Some(name)).failover.then(|| "with failover".to_owned()));
     }
     let stale = found.stale_for.map(|age| format!(", stale for {age:?}")).unwrap_or_default();
     let unconfirmed = if found.was_confirmed { "" } else { ", unconfirmed" };

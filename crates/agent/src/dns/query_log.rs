@@ -8,6 +8,7 @@ use std::net::IpAddr;
 use hickory_proto::op::{Query, ResponseCode};
 use hickory_proto::rr::RecordType;
 use roster_registry::catalog::State;
+use roster_wire::balancing::{Split, has_share};
 
 use super::addresses::LookupError;
 use super::target::{Host, Target};
@@ -82,23 +83,27 @@ pub(super) fn has_tag(listed: &Listed, tag: Option<&str>) -> bool {
 /// Counts the instances that are in service but have no record of the `wanted` type, by cause, as
 /// in "2 in another zone, 1 without a port". Returns `None` if there are none.
 ///
-/// `selected` has the targets that remain after filtering by tag and availability zone.
+/// `selected` has the targets that remain after filtering by tag, version and zone.
 pub(super) fn explain_omitted<'a>(
     instances: impl Iterator<Item = &'a Listed>,
     tag: Option<&str>,
-    selected: &[Target],
+    split: &Split,
+    selected: &[(Target, f64)],
     wanted: RecordType,
 ) -> Option<String> {
     use RecordType::{A, AAAA, SRV};
     // A host name needs a CNAME record, which cannot be combined with address records.
-    let has_ips = selected.iter().any(|target| matches!(target.host, Host::Ip(_)));
-    let selected = BTreeSet::from_iter(selected);
+    let has_ips = selected.iter().any(|(target, _)| matches!(target.host, Host::Ip(_)));
+    let selected = BTreeSet::from_iter(selected.iter().map(|(target, _)| target));
     let mut counts = BTreeMap::<&str, usize>::new();
     for listed in instances.filter(|it| it.state.is_in_service()) {
         let cause = match Target::of(&listed.instance.profile) {
             _ if !has_tag(listed, tag) => "without the tag",
             None => "without a usable address",
-            Some(target) if !selected.contains(&target) => "in another zone",
+            Some(target) if !selected.contains(&target) => {
+                let is_in_split = has_share(split, listed.instance.profile.version());
+                if is_in_split { "in another zone" } else { "without a share in the split" }
+            }
             Some(target) => match (wanted, &target.host) {
                 (SRV, _) if target.port == 0 => "without a port",
                 (A, Host::Ip(IpAddr::V6(_))) => "with an IPv6 address",

@@ -2,18 +2,20 @@
 
 use std::net::IpAddr;
 
+use roster_registry::catalog::State;
 use roster_registry::instance_profile::PackedProfile;
+use roster_wire::balancing::{Candidate, Rules};
 use roster_wire::consul::Extras;
 
+use crate::cache::Listed;
 use crate::service::is_host_name;
 
-/// The address, port and weight of an instance that can receive calls.
+/// The address and port of an instance that can receive calls.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Target {
     pub host: Host,
     /// The port, or 0 if the instance has none.
     pub port: u16,
-    pub weight: u16,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -24,13 +26,28 @@ pub(super) enum Host {
 
 impl Target {
     pub fn of(profile: &PackedProfile) -> Option<Self> {
-        let weight = Extras::of(profile.payload()).weights_at(profile.weight()).passing;
-        Some(Self {
-            host: Host::of(profile.ip())?,
-            port: profile.port().try_into().unwrap_or(0),
-            weight,
-        })
+        Some(Self { host: Host::of(profile.ip())?, port: profile.port().try_into().unwrap_or(0) })
     }
+}
+
+/// Targets with the weights that their SRV records are proportional to.
+pub(super) type Weighted = Vec<(Target, f64)>;
+
+/// Returns the targets that get a share of the calls under `rules`. DNS has no warm-up.
+pub(super) fn weighted(rules: Rules, serving: Vec<(Target, &Listed)>) -> Weighted {
+    let candidates = Vec::from_iter(serving.iter().map(|(_, listed)| {
+        let profile = &listed.instance.profile;
+        Candidate {
+            version: profile.version(),
+            zone: profile.zone(),
+            is_up: listed.state == State::Up,
+            weight: Extras::of(profile.payload()).weights_at(profile.weight()).passing.max(1),
+            warmth: 1.0,
+        }
+    }));
+    let weights = rules.weights(&candidates);
+    let targets = serving.into_iter().map(|(target, _)| target);
+    targets.zip(weights).filter(|(_, weight)| *weight > 0.0).collect()
 }
 
 impl Host {

@@ -9,16 +9,15 @@ use hickory_proto::op::{Edns, Message, OpCode, ResponseCode};
 use hickory_proto::rr::rdata::{CNAME, NS, SOA, SRV};
 use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
 use prometheus_client::metrics::counter::Counter;
-use roster_registry::catalog::State;
 use roster_registry::names::AppName;
 use roster_wire::app::dns_label;
-use roster_wire::zones::stays_in;
+use roster_wire::balancing::Rules;
 
 use super::addresses::{Addresses, Found, LookupError};
 use super::names::{Node, origin_of};
 use super::query_log::{self, QueryLog, Reason, StateCounts};
 use super::settings::Settings;
-use super::target::{Host, Target};
+use super::target::{Host, Target, Weighted, weighted};
 use crate::agent::Agent;
 use crate::cache::{Cache, Freshness, Listed, Listing, Unknown, View};
 use crate::datacenters::{Datacenters, HOME, Scope};
@@ -135,7 +134,7 @@ struct Search {
 
 /// Maps each lower-case tag to the addresses of the app's instances that have the tag. The DNS
 /// records for a tag are built when the tag is first queried.
-type Tagged = BTreeMap<String, (Vec<Target>, OnceLock<Arc<Records>>)>;
+type Tagged = BTreeMap<String, (Weighted, OnceLock<Arc<Records>>)>;
 
 /// The records of a name, without duplicates.
 #[derive(Default)]
@@ -419,7 +418,7 @@ impl Zone {
             Some(true)
         };
         let at = |found: Found| {
-            let target = |host: &Host| Target { host: host.clone(), port: 0, weight: 1 };
+            let target = |host: &Host| (Target { host: host.clone(), port: 0 }, 1.0);
             (Arc::new(self.records(&Vec::from_iter(found.iter().map(target)))), &[A, AAAA][..])
         };
         let Some((node, datacenter)) = Node::of(name, &self.origin) else {
@@ -519,30 +518,33 @@ impl Zone {
         let View { listing, stale_for, .. } =
             chosen.map_err(|error| search.explain(|| Reason::LookupFailed(error))).ok()?;
         let app = self.app_in(&listing, label);
-        let own_zone_first = app.and_then(|it| listing.policy(it).own_zone_first);
+        let rules = listing.policy(app).rules(&self.host_zone);
         let serving = || {
             let instances = app.into_iter().flat_map(|app| listing.apps[app].values());
             let serving = instances.filter(|it| it.state.is_in_service());
             serving.filter_map(|it| Some((Target::of(&it.instance.profile)?, it)))
         };
-        let near = |candidates| self.near(own_zone_first, candidates);
         let records = match &tag {
-            None => listing.derived("dns", || self.records(&near(serving().collect()))),
+            None => listing.derived("dns", || self.records(&weighted(rules, serving().collect()))),
             // Group by all tags in one pass, so that queries for random tags are cheap.
-            Some(tag) => match listing.derived("dns by tag", || by_tag(serving(), near)).get(tag) {
-                Some((targets, records)) => {
-                    records.get_or_init(|| self.records(targets).into()).clone()
+            Some(tag) => {
+                match listing.derived("dns by tag", || by_tag(serving(), rules)).get(tag) {
+                    Some((targets, records)) => {
+                        records.get_or_init(|| self.records(targets).into()).clone()
+                    }
+                    None => Arc::default(),
                 }
-                None => Arc::default(),
-            },
+            }
         };
         // If a CNAME leads to another app, keep the counts of the app that was queried.
         if let Some(app) = app.filter(|_| query_log::is_enabled() && search.instances.is_none()) {
             let instances = listing.apps[app].values();
             let tag = tag.as_deref();
-            let selected = near(serving().filter(|(_, it)| query_log::has_tag(it, tag)).collect());
+            let tagged = serving().filter(|(_, it)| query_log::has_tag(it, tag));
+            let selected = weighted(rules, tagged.collect());
             search.instances = Some(StateCounts::of(instances.clone()));
-            search.omitted = query_log::explain_omitted(instances, tag, &selected, wanted);
+            search.omitted =
+                query_log::explain_omitted(instances, tag, rules.split, &selected, wanted);
         }
         if !records.exists {
             search.explain(|| {
@@ -570,22 +572,12 @@ impl Zone {
         listing.apps.keys().filter(is_shown).min_by_key(|app| app.as_str() != label)
     }
 
-    /// Returns the targets in this host's availability zone if enough instances are up there.
-    /// Otherwise returns all targets.
-    fn near(&self, own_zone_first: Option<u16>, all: Vec<(Target, &Listed)>) -> Vec<Target> {
-        let zone = self.host_zone.as_str();
-        let up = all.iter().filter(|(_, it)| it.state == State::Up);
-        let stays = stays_in(zone, own_zone_first, up.map(|(_, it)| it.instance.profile.zone()));
-        let used = all.into_iter().filter(|(_, it)| !stays || it.instance.profile.zone() == zone);
-        used.map(|(target, _)| target).collect()
-    }
-
-    fn records(&self, targets: &[Target]) -> Records {
-        let mut weights = BTreeMap::<_, u64>::new();
-        for target in targets {
-            *weights.entry((&target.host, target.port)).or_default() += u64::from(target.weight);
+    fn records(&self, targets: &[(Target, f64)]) -> Records {
+        let mut weights = BTreeMap::<_, f64>::new();
+        for (target, weight) in targets {
+            *weights.entry((&target.host, target.port)).or_default() += weight;
         }
-        let largest = weights.values().copied().max().unwrap_or_default().max(1);
+        let largest = weights.values().copied().fold(0.0, f64::max);
         let mut records = Records { exists: !targets.is_empty(), ..Records::default() };
         let mut last = None;
         for ((host, port), weight) in weights {
@@ -603,7 +595,7 @@ impl Zone {
             }
             let Some(name) = self.name_of(host).filter(|_| port > 0) else { continue };
             // HAProxy divides weights by 256, so they use the whole range.
-            let weight = (weight * u64::from(u16::MAX) / largest).max(1) as u16;
+            let weight = (weight * f64::from(u16::MAX) / largest).max(1.0) as u16;
             let bytes = POINTER_BYTES + RECORD_BYTES + SRV_BYTES + name_bytes(&name);
             let data = RData::SRV(SRV::new(1, weight, port, name));
             records.srv.push(Data { data, bytes, hash: hash(&(host, port)), glue: ip });
@@ -623,10 +615,7 @@ impl Zone {
     }
 }
 
-fn by_tag<'a>(
-    serving: impl Iterator<Item = (Target, &'a Listed)>,
-    near: impl Fn(Vec<(Target, &'a Listed)>) -> Vec<Target>,
-) -> Tagged {
+fn by_tag<'a>(serving: impl Iterator<Item = (Target, &'a Listed)>, rules: Rules) -> Tagged {
     let mut tagged = BTreeMap::<_, Vec<_>>::new();
     for (target, listed) in serving {
         let tags =
@@ -635,7 +624,7 @@ fn by_tag<'a>(
             tagged.entry(tag).or_default().push((target.clone(), listed));
         }
     }
-    tagged.into_iter().map(|(tag, all)| (tag, (near(all), OnceLock::new()))).collect()
+    tagged.into_iter().map(|(tag, all)| (tag, (weighted(rules, all), OnceLock::new()))).collect()
 }
 
 /// Returns as many records as fit into `space` bytes, and the space that remains. If not all fit,

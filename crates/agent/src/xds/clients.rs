@@ -6,7 +6,7 @@
 //! - **The C core** (grpcio 1.86.1; also C++, Ruby and PHP) needs time that is quadratic in the
 //!   number of localities, so instances are grouped. It calls a removed instance for as long as
 //!   another one in its locality is connecting, so a group gets a new name whenever its members
-//!   change.
+//!   change. It also ends a route's timeout 1 to 2 s early (grpc issue 34547), so it gets 2 s more.
 //! - **Node** (grpc-js-xds 1.14.1) never frees a locality, so it gets few, with fixed names.
 //! - **Both** keep dialing the addresses of a locality that has left the list, and resume it with
 //!   the backoff that has grown meanwhile. So a locality is *retired*: it is sent once more, with a
@@ -17,12 +17,16 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash};
 use std::net::{Ipv4Addr, SocketAddr};
+use std::time::Duration;
 
-use super::messages::{LbEndpoint, Locality, LocalityLbEndpoints};
+use super::messages::{CallPolicy, LbEndpoint, Locality, LocalityLbEndpoints};
 
 /// The number of groups into which the C core's instances of one priority and weight are divided.
 /// A change reconnects the other members of its group.
 const GROUPS: u32 = 32;
+
+/// The most by which the C core ends a timeout early.
+const CORE_TIMEOUT_ERROR: Duration = Duration::from_secs(2);
 
 /// The port of a placeholder, on which nothing is expected to listen.
 const PLACEHOLDER_PORT: u16 = 1;
@@ -59,6 +63,12 @@ impl Library {
 
     pub fn ignores_empty_lists(self) -> bool {
         self == Self::Java
+    }
+
+    /// Returns the policy to send, so that this library follows `calls`.
+    pub fn adjusted(self, calls: CallPolicy) -> CallPolicy {
+        let error = if self == Self::Core { CORE_TIMEOUT_ERROR } else { Duration::ZERO };
+        CallPolicy { timeout: calls.timeout.map(|it| it + error), ..calls }
     }
 
     /// Returns true if this library's lists must be built by [`Groups::update`].

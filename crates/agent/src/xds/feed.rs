@@ -15,6 +15,7 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use super::list::{Content, Endpoints, List};
+use super::messages::CallPolicy;
 use super::target::{ParseError, Request, Target};
 use crate::cache::{Freshness, Listing, Unknown, View};
 use crate::checks::short;
@@ -98,6 +99,7 @@ pub(super) struct Feed {
 #[derive(Clone)]
 pub(super) struct FeedUpdate {
     pub list: Arc<List>,
+    pub calls: CallPolicy,
     pub status: ListStatus,
     pub sources: SourceVersions,
 }
@@ -111,6 +113,18 @@ pub(super) enum ListStatus {
     /// The endpoint list is empty because the name is invalid, or the client is not allowed to see
     /// the app. A client that already has an endpoint list keeps that list.
     Withheld,
+}
+
+impl ListStatus {
+    /// Returns true if data of this status may be sent to a client. `came_with_one` says that the
+    /// client may still have the resource from a previous stream.
+    pub fn may_be_sent(self, was_sent_before: bool, came_with_one: bool) -> bool {
+        match self {
+            Self::Confirmed => true,
+            Self::Unconfirmed => was_sent_before || !came_with_one,
+            Self::Withheld => !was_sent_before && !came_with_one,
+        }
+    }
 }
 
 impl Feed {
@@ -167,15 +181,16 @@ struct Selection<'a> {
 
 impl<'a> Selection<'a> {
     fn of(target: &Target, listing: &'a Listing) -> Self {
-        let mut selection = Self::default();
-        let Some(app) = target.app_in(listing) else { return selection };
-        let warm_up_ms = listing.policy(app).warm_up_ms;
+        let Some(app) = target.app_in(listing) else { return Self::default() };
+        let policy = listing.policy(Some(app));
+        let mut selection = Self { endpoints: Endpoints::new(policy), ..Self::default() };
+        let warm_up_ms = policy.warm_up_ms;
         let now_ms = wall_ms();
         for (id, listed) in listing.apps[app].iter().filter(|(_, it)| target.selects(it)) {
             let age_ms = now_ms.saturating_sub(listed.serving_since_ms);
             let steps = age_ms.saturating_mul(STEPS).checked_div(warm_up_ms).unwrap_or(STEPS);
             selection.is_warming_up |= steps < STEPS;
-            let warmth = steps.clamp(1, STEPS) as u32;
+            let warmth = steps.clamp(1, STEPS) as f64 / STEPS as f64;
             match target.address_of(listed) {
                 Some(address) => selection.endpoints.add(address, listed, warmth),
                 None => selection.omitted.push(id.as_str()),
@@ -279,24 +294,25 @@ impl FeedUpdater {
     fn withhold(&mut self, content: Content) {
         self.made_of.clear();
         self.set_omitted(0);
-        self.publish(Some(content), ListStatus::Withheld, SourceVersions::default());
+        let calls = CallPolicy::default();
+        self.publish(Some(content), calls, ListStatus::Withheld, SourceVersions::default());
     }
 
     fn make(&mut self, target: &Target, view: &View, fallback: Option<&View>, marks: Arc<[Mark]>) {
         let status =
             if view.was_confirmed { ListStatus::Confirmed } else { ListStatus::Unconfirmed };
         let sources = SourceVersions { marks, ..self.newest.lock().clone() };
+        let traffic = &view.listing.policy(target.app_in(&view.listing)).traffic;
+        let timeout = traffic.call_timeout_ms.map(Duration::from_millis);
+        let calls = CallPolicy { retries: traffic.retries, timeout };
         let listings =
             Vec::from_iter([view].into_iter().chain(fallback).map(|it| it.listing.clone()));
         if listings.iter().map(Arc::as_ptr).eq(self.made_of.iter().map(Arc::as_ptr)) {
-            return self.publish(None, status, sources);
+            return self.publish(None, calls, status, sources);
         }
         let Selection { endpoints, omitted, is_warming_up } = Selection::of(target, &view.listing);
         let fallback = fallback.map(|it| Selection::of(target, &it.listing)).unwrap_or_default();
-        let policy = target.app_in(&view.listing).map(|app| view.listing.policy(app));
-        let own_zone_first = policy.and_then(|it| it.own_zone_first);
-        let content =
-            Content::new(endpoints, fallback.endpoints, own_zone_first, &self.context.host_name);
+        let content = Content::new(endpoints, fallback.endpoints, &self.context.host_name);
         let detail = (!omitted.is_empty()).then(|| {
             let count = omitted.len();
             let first = &omitted[..omitted.len().min(NAMED_MAX)];
@@ -316,6 +332,7 @@ impl FeedUpdater {
         self.made_of = if is_warming_up || fallback.is_warming_up { Vec::new() } else { listings };
         self.publish(
             Some(content),
+            calls,
             status,
             SourceVersions { detail: detail.map(Into::into), ..sources },
         );
@@ -326,9 +343,15 @@ impl FeedUpdater {
         self.context.omitted.inc_by(more);
     }
 
-    /// Publishes an endpoint list. Notifies the subscribed xDS streams if the list's content or its
-    /// status has changed. If `content` is `None`, the previous content is kept.
-    fn publish(&self, content: Option<Content>, status: ListStatus, sources: SourceVersions) {
+    /// Publishes an endpoint list. Notifies the subscribed xDS streams if anything but `sources` has
+    /// changed. If `content` is `None`, the previous content is kept.
+    fn publish(
+        &self,
+        content: Option<Content>,
+        calls: CallPolicy,
+        status: ListStatus,
+        sources: SourceVersions,
+    ) {
         self.sender.send_if_modified(|update| {
             let before = update.take();
             let list = match (content, before.clone()) {
@@ -342,8 +365,9 @@ impl FeedUpdater {
             let version = list.version;
             let sources = SourceVersions { version, ..sources };
             *self.newest.lock() = sources.clone();
-            *update = Some(FeedUpdate { list, status, sources });
-            before.is_none_or(|it| (it.list.version, it.status) != (version, status))
+            *update = Some(FeedUpdate { list, calls, status, sources });
+            before
+                .is_none_or(|it| (it.list.version, it.calls, it.status) != (version, calls, status))
         });
         self.context.downstreams.progress.send_replace(());
     }

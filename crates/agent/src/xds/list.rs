@@ -6,28 +6,31 @@ use std::net::SocketAddr;
 
 use parking_lot::Mutex;
 use roster_registry::catalog::State;
-use roster_wire::zones::stays_in;
+use roster_wire::balancing::{Candidate, Rules, Split};
 
 use super::clients::{Groups, Library, Member, placeholder};
 use super::messages::{
     ASSIGNMENT, ClusterLoadAssignment, LbEndpoint, Locality, LocalityLbEndpoints, Resources,
 };
-use crate::cache::Listed;
+use crate::cache::{Listed, Policy};
 
 /// Maximum number of endpoints in a list, and of further ones in its fallback. These limits and
-/// `ZONE_BYTES_MAX` keep a list below gRPC's 4 MiB message limit. `WEIGHT_MAX` ensures that the sum
-/// of the weights of one priority fits in 32 bits.
+/// `ZONE_BYTES_MAX` keep a list below gRPC's 4 MiB message limit. They also keep the sum of the
+/// weights of one priority within 31 bits.
 const ENDPOINTS_MAX: usize = 10_000;
 const FALLBACK_ENDPOINTS_MAX: usize = 1_000;
-const WEIGHT_MAX: u32 = u32::MAX / ENDPOINTS_MAX as u32;
 const ZONE_BYTES_MAX: usize = 128;
+
+/// The factor by which weights are multiplied before they are rounded, so that the steps of a warm-up
+/// are whole numbers.
+const WEIGHT_SCALE: f64 = 10.0;
 
 pub(super) struct List {
     pub version: u64,
     pub content: Content,
     /// A cache of the responses that do not depend on the client's earlier ones. The key is the
-    /// availability zone whose endpoints the client should prefer, or `None` if no zone is preferred.
-    encoded: Mutex<BTreeMap<Option<String>, Resources>>,
+    /// client's zone, or an empty string if that makes no difference.
+    encoded: Mutex<BTreeMap<String, Resources>>,
 }
 
 #[derive(Default, PartialEq)]
@@ -35,63 +38,80 @@ pub(super) struct Content {
     endpoints: Endpoints,
     /// The endpoints of another datacenter, for clients that cannot connect to any of `endpoints`.
     fallback: Endpoints,
-    own_zone_first: Option<u16>,
     /// Why the name has no list, if that is a mistake in the configuration.
     problem: Option<String>,
 }
 
-/// Endpoints by their addresses, because gRPC rejects lists with duplicate addresses.
+/// The instances of an app in one datacenter, with the parts of its policy that decide their shares.
 #[derive(Default, PartialEq)]
-pub(super) struct Endpoints(BTreeMap<SocketAddr, Endpoint>);
+pub(super) struct Endpoints {
+    instances: Vec<Endpoint>,
+    split: Split,
+    own_zone_first: Option<u16>,
+}
 
-#[derive(Default, PartialEq)]
+#[derive(PartialEq)]
 struct Endpoint {
+    address: SocketAddr,
+    version: String,
     zone: String,
-    weight: u32,
-    /// The number of instances at this address that are up.
-    up: usize,
-    /// The newest incarnation at this address.
+    is_up: bool,
+    weight: u16,
+    warmth: f64,
     incarnation: u64,
 }
 
 impl Endpoints {
-    /// Adds an instance, whose weight is multiplied by `warmth`.
-    pub fn add(&mut self, address: SocketAddr, listed: &Listed, warmth: u32) {
+    pub fn new(policy: &Policy) -> Self {
+        let split = policy.traffic.split.clone();
+        Self { instances: Vec::new(), split, own_zone_first: policy.own_zone_first }
+    }
+
+    pub fn add(&mut self, address: SocketAddr, listed: &Listed, warmth: f64) {
         let profile = &listed.instance.profile;
-        let new = || Endpoint { zone: profile.zone().into(), ..Endpoint::default() };
-        let endpoint = self.0.entry(address).or_insert_with(new);
-        endpoint.weight =
-            (endpoint.weight + u32::from(profile.weight()) * warmth).clamp(1, WEIGHT_MAX);
-        endpoint.up += usize::from(listed.state == State::Up);
-        endpoint.incarnation = endpoint.incarnation.max(listed.instance.incarnation.0);
+        self.instances.push(Endpoint {
+            address,
+            version: profile.version().into(),
+            zone: profile.zone().into(),
+            is_up: listed.state == State::Up,
+            weight: profile.weight(),
+            warmth,
+            incarnation: listed.instance.incarnation.0,
+        });
+    }
+
+    /// Returns the instances that get calls from a client in `zone` under `split`, with their
+    /// weights.
+    fn weighted(&self, split: &Split, zone: &str) -> Vec<(&Endpoint, f64)> {
+        let candidates = Vec::from_iter(self.instances.iter().map(|it| Candidate {
+            version: &it.version,
+            zone: &it.zone,
+            is_up: it.is_up,
+            weight: it.weight,
+            warmth: it.warmth,
+        }));
+        let rules = Rules { split, own_zone_first: self.own_zone_first, zone };
+        let all = self.instances.iter().zip(rules.weights(&candidates));
+        all.filter(|(_, weight)| *weight > 0.0).collect()
     }
 
     /// Keeps at most `limit` endpoints. Each host keeps a different subset, which stays mostly the
     /// same when the list changes.
     fn shorten(&mut self, limit: usize, host: &str) {
-        if self.0.len() > limit {
-            let rank = |address: &SocketAddr| {
-                BuildHasherDefault::<DefaultHasher>::new().hash_one((host, address))
-            };
-            let mut ranks = Vec::from_iter(self.0.keys().map(rank));
-            let first_beyond = *ranks.select_nth_unstable(limit).1;
-            self.0.retain(|address, _| rank(address) < first_beyond);
+        if self.instances.len() > limit {
+            let hasher = BuildHasherDefault::<DefaultHasher>::new();
+            self.instances.sort_by_cached_key(|it| hasher.hash_one((host, it.address)));
+            self.instances.truncate(limit);
         }
     }
 }
 
 impl Content {
     /// Returns the content for the agent on `host`.
-    pub fn new(
-        mut endpoints: Endpoints,
-        mut fallback: Endpoints,
-        own_zone_first: Option<u16>,
-        host: &str,
-    ) -> Self {
+    pub fn new(mut endpoints: Endpoints, mut fallback: Endpoints, host: &str) -> Self {
         endpoints.shorten(ENDPOINTS_MAX, host);
-        fallback.0.retain(|address, _| !endpoints.0.contains_key(address));
         fallback.shorten(FALLBACK_ENDPOINTS_MAX, host);
-        Self { endpoints, fallback, own_zone_first, problem: None }
+        Self { endpoints, fallback, problem: None }
     }
 
     /// Returns an empty list, with a reason that gRPC puts into the error of each call.
@@ -100,23 +120,41 @@ impl Content {
     }
 
     fn is_empty(&self) -> bool {
-        self.endpoints.0.is_empty() && self.fallback.0.is_empty()
+        self.endpoints.instances.is_empty() && self.fallback.instances.is_empty()
     }
 
-    /// Returns each endpoint with its zone. Those in the zone `near` have the first priority, the
-    /// others the second, and the fallback the third. gRPC allows no gaps, so an empty priority is
-    /// skipped.
-    fn members(&self, near: Option<&str>) -> Vec<(Member, &str)> {
-        let (own_zone, other_zones): (Vec<_>, Vec<_>) =
-            self.endpoints.0.iter().partition(|(_, it)| near == Some(it.zone.as_str()));
-        let tiers = [own_zone, other_zones, self.fallback.0.iter().collect()];
-        let mut members = Vec::new();
-        for (priority, tier) in (0..).zip(tiers.into_iter().filter(|it| !it.is_empty())) {
-            for (&address, &Endpoint { ref zone, weight, incarnation, .. }) in tier {
-                members.push((Member { address, priority, weight, incarnation }, zone.as_str()));
+    /// Returns the members for a client in `zone`, each with its own zone. Their priorities are:
+    ///
+    /// 1. the instances that get calls
+    /// 2. those that get none only because they are in another zone
+    /// 3. the fallback
+    /// 4. the versions without a share in the split
+    ///
+    /// gRPC allows no gaps, so an empty priority is skipped. It also rejects a list that has an
+    /// address twice, so the instances at one address are merged.
+    fn members(&self, zone: &str) -> Vec<(Member, &str)> {
+        let Self { endpoints, fallback, .. } = self;
+        let tiers = [
+            endpoints.weighted(&endpoints.split, zone),
+            endpoints.weighted(&endpoints.split, ""),
+            fallback.weighted(&fallback.split, ""),
+            endpoints.weighted(&Split::new(), ""),
+        ];
+        let mut members = BTreeMap::new();
+        let mut priority = 0;
+        for tier in tiers {
+            let count_before = members.len();
+            for (&Endpoint { address, ref zone, incarnation, .. }, weight) in tier {
+                let new = Member { address, priority, weight: 0, incarnation };
+                let (member, _) = members.entry(address).or_insert((new, zone.as_str()));
+                if member.priority == priority {
+                    member.weight += (weight * WEIGHT_SCALE).round().max(1.0) as u32;
+                }
+                member.incarnation = member.incarnation.max(incarnation);
             }
+            priority += u32::from(members.len() > count_before);
         }
-        members
+        members.into_values().collect()
     }
 }
 
@@ -145,17 +183,17 @@ impl List {
             return (drops_all("the app has no instance in service"), Groups::default());
         }
 
-        let endpoints = content.endpoints.0.values();
-        let up = endpoints.flat_map(|it| std::iter::repeat_n(it.zone.as_str(), it.up));
-        let near = stays_in(zone, content.own_zone_first, up).then_some(zone);
         if library.needs_groups() {
-            let members = Vec::from_iter(content.members(near).into_iter().map(|(it, _)| it));
+            let members = Vec::from_iter(content.members(zone).into_iter().map(|(it, _)| it));
             let (localities, groups) = groups.update(library, &members);
             return (encode(ClusterLoadAssignment::new(name, localities)), groups);
         }
+        let Endpoints { instances, own_zone_first, .. } = &content.endpoints;
+        let zone_counts = own_zone_first.is_some() && instances.iter().any(|it| it.zone == zone);
+        let zone = if zone_counts { zone } else { "" };
         let mut encoded = self.encoded.lock();
-        let shared = encoded.entry(near.map(Into::into)).or_insert_with(|| {
-            let localities = content.members(near).into_iter().map(locality_of_one);
+        let shared = encoded.entry(zone.into()).or_insert_with(|| {
+            let localities = content.members(zone).into_iter().map(locality_of_one);
             encode(ClusterLoadAssignment::new(name, localities.collect()))
         });
         (shared.clone(), Groups::default())

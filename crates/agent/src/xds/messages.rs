@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use bytes::Bytes;
 use prost::Message;
@@ -130,19 +131,36 @@ impl Any {
     }
 }
 
-#[derive(Message)]
-pub(super) struct Listener {
+/// What a gRPC channel does with each call.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub struct CallPolicy {
+    /// How often a call is repeated after `UNAVAILABLE`.
+    pub retries: u8,
+    pub timeout: Option<Duration>,
+}
+
+#[derive(PartialEq, Message)]
+pub struct Listener {
     #[prost(string, tag = "1")]
-    name: String,
+    pub name: String,
     #[prost(message, required, tag = "19")]
     api_listener: ApiListener,
 }
 
 impl Listener {
     /// Returns the listener of a gRPC channel, which sends all calls to the cluster of the same name.
-    pub fn new(name: &str) -> Self {
-        let routes =
-            Route { r#match: RouteMatch::default(), route: RouteAction { cluster: name.into() } };
+    pub fn new(name: &str, CallPolicy { retries, timeout }: CallPolicy) -> Self {
+        let route = RouteAction {
+            cluster: name.into(),
+            // gRPC rejects a policy with 0 retries.
+            retry_policy: (retries > 0).then(|| RetryPolicy {
+                retry_on: "unavailable".into(),
+                num_retries: Some(retries.into()),
+            }),
+            max_stream_duration: timeout
+                .map(|it| MaxStreamDuration { max_stream_duration: it.into() }),
+        };
+        let routes = Route { r#match: RouteMatch::default(), route };
         let virtual_hosts = VirtualHost { name: name.into(), domains: "*".into(), routes };
         let manager = HttpConnectionManager {
             route_config: RouteConfiguration { virtual_hosts },
@@ -153,7 +171,7 @@ impl Listener {
     }
 }
 
-#[derive(Message)]
+#[derive(PartialEq, Message)]
 struct ApiListener {
     #[prost(message, required, tag = "1")]
     api_listener: Any,
@@ -210,6 +228,40 @@ struct RouteMatch {
 struct RouteAction {
     #[prost(string, tag = "1")]
     cluster: String,
+    #[prost(message, optional, tag = "9")]
+    retry_policy: Option<RetryPolicy>,
+    /// gRPC takes its deadline from this field, and ignores the route's `timeout`.
+    #[prost(message, optional, tag = "36")]
+    max_stream_duration: Option<MaxStreamDuration>,
+}
+
+#[derive(Message)]
+struct RetryPolicy {
+    #[prost(string, tag = "1")]
+    retry_on: String,
+    #[prost(message, optional, tag = "2")]
+    num_retries: Option<u32>,
+}
+
+#[derive(Message)]
+struct MaxStreamDuration {
+    #[prost(message, required, tag = "1")]
+    max_stream_duration: ProtoDuration,
+}
+
+/// `google.protobuf.Duration`, if it is not negative.
+#[derive(Message)]
+struct ProtoDuration {
+    #[prost(uint64, tag = "1")]
+    seconds: u64,
+    #[prost(uint32, tag = "2")]
+    nanos: u32,
+}
+
+impl From<Duration> for ProtoDuration {
+    fn from(duration: Duration) -> Self {
+        Self { seconds: duration.as_secs(), nanos: duration.subsec_nanos() }
+    }
 }
 
 #[derive(Message)]

@@ -1,8 +1,9 @@
 //! Serves one `StreamAggregatedResources` call.
 //!
-//! Listener and cluster resources are generated from their names alone, so they are sent
-//! immediately. Endpoint lists (`ClusterLoadAssignment`) are sent one at a time: the agent waits
-//! for the client's response before sending the next list. Otherwise the agent could not match
+//! Clusters are generated from their names alone, so they are sent immediately. A listener carries
+//! its app's retries and timeout, so it is sent once the app is known, and whenever they change.
+//! Endpoint lists (`ClusterLoadAssignment`) are sent one at a time: the agent waits for the client's
+//! response before sending the next list. Otherwise the agent could not match
 //! responses to lists, because a NACK does not name a resource, and a lagging client responds only
 //! to the last message that it received.
 //!
@@ -27,14 +28,14 @@ use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use prost::Message;
 use roster_util::log_limiter::{LogLimiter, LogLimits};
 use roster_wire::subscriber::STALLED_AFTER;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::{Semaphore, SemaphorePermit, watch};
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::clients::{Groups, Library};
-use super::feed::{FEEDS_MAX, Feed, FeedUpdate, Feeds, ListStatus};
+use super::feed::{FEEDS_MAX, Feed, FeedUpdate, Feeds};
 use super::messages::{
-    ASSIGNMENT, CLUSTER, Cluster, DiscoveryRequest, LISTENER, Listener, METHOD, PREFIX_BYTES,
-    Resources,
+    ASSIGNMENT, CLUSTER, CallPolicy, Cluster, DiscoveryRequest, LISTENER, Listener, METHOD,
+    PREFIX_BYTES, Resources,
 };
 use super::target;
 use crate::checks::short;
@@ -78,6 +79,8 @@ pub(super) struct Streams {
     /// Limits the number of open streams to `streams_max`.
     pub permits: Semaphore,
     pub streams_max: usize,
+    /// Limits the subscriptions to listeners, as [`Downstreams`] limits those to assignments.
+    pub listener_permits: Semaphore,
     pub nack_log: LogLimiter<()>,
 }
 
@@ -278,14 +281,39 @@ struct Stream<'a> {
     presence: Presence,
     zone: String,
     library: Library,
-    /// The listener names that the client subscribes to, or `None` before its first request for
-    /// that type. The next two fields do the same for clusters and assignments.
-    listeners: Option<BTreeSet<String>>,
+    /// The listeners that the client subscribes to, or `None` before its first request for that
+    /// type. The next two fields do the same for clusters and assignments.
+    listeners: Option<BTreeMap<String, ListenerSubscription<'a>>>,
     clusters: Option<BTreeSet<String>>,
     assignments: Option<BTreeMap<String, Subscription>>,
     unacknowledged: Option<Sent>,
     /// The number of responses sent so far.
     responses: u64,
+}
+
+struct ListenerSubscription<'a> {
+    _permit: SemaphorePermit<'a>,
+    _feed: Arc<Feed>,
+    updates: watch::Receiver<Option<FeedUpdate>>,
+    /// True if the client may still have this listener from a previous xDS stream.
+    came_with_one: bool,
+    sent: Option<CallPolicy>,
+}
+
+impl ListenerSubscription<'_> {
+    /// Takes the feed's latest policy for the next response, and returns true if one is needed.
+    fn update(&mut self) -> bool {
+        let Some(update) = &*self.updates.borrow_and_update() else { return false };
+        update.status.may_be_sent(self.sent.is_some(), self.came_with_one)
+            && self.sent.replace(update.calls) != Some(update.calls)
+    }
+
+    /// Returns the policy to put into a response, or `None` if the client should go on waiting. A
+    /// listener that the client has must be in every response, or the client deletes it.
+    fn policy(&self) -> Option<CallPolicy> {
+        let latest = || self.updates.borrow().as_ref().map(|it| it.calls).unwrap_or_default();
+        self.sent.or_else(|| self.came_with_one.then(latest))
+    }
 }
 
 struct Subscription {
@@ -315,11 +343,7 @@ impl Subscription {
     /// Returns the endpoint list that should be sent to the client now, if any.
     fn due(&mut self) -> Option<FeedUpdate> {
         let update = self.updates.borrow_and_update().clone()?;
-        let is_better = match update.status {
-            ListStatus::Confirmed => true,
-            ListStatus::Unconfirmed => self.sent.is_some() || !self.came_with_one,
-            ListStatus::Withheld => self.sent.is_none() && !self.came_with_one,
-        };
+        let is_better = update.status.may_be_sent(self.sent.is_some(), self.came_with_one);
         (is_better && self.sent != Some(update.list.version)).then_some(update)
     }
 }
@@ -332,6 +356,9 @@ impl Stream<'_> {
         loop {
             if let Some(response) = request.take().map(|it| self.take(it)).transpose()?.flatten() {
                 call.send(response.framed(&self.next_version())).await?;
+            }
+            if let Some(listeners) = self.changed_listeners() {
+                call.send(listeners.framed(&self.next_version())).await?;
             }
             if let Some(assignment) = self.next_assignment() {
                 call.send(assignment).await?;
@@ -357,10 +384,12 @@ impl Stream<'_> {
                 format!("the assignment {name:?} was not acknowledged within {RESPONSES_WITHIN:?}");
             return Err(End::Rejected(Code::DeadlineExceeded, why));
         }
-        let Some(all) = self.assignments.as_mut().filter(|it| !it.is_empty()) else {
+        let listeners = self.listeners.iter_mut().flatten().map(|(_, it)| &mut it.updates);
+        let assignments = self.assignments.iter_mut().flatten().map(|(_, it)| &mut it.updates);
+        let changes = Vec::from_iter(listeners.chain(assignments).map(|it| it.changed().boxed()));
+        if changes.is_empty() {
             return pending().await;
-        };
-        let changes = all.values_mut().map(|it| it.updates.changed().boxed());
+        }
         select_all(changes).await.0.map_err(|_| End::Lost)
     }
 
@@ -382,8 +411,16 @@ impl Stream<'_> {
         let kind = request.type_url.as_str();
         let rejection = request.error_detail.as_ref().map(|it| short(&it.message));
         Ok(match kind {
-            LISTENER | CLUSTER => {
-                let known = if kind == LISTENER { &mut self.listeners } else { &mut self.clusters };
+            LISTENER => {
+                self.note(kind, rejection.as_deref());
+                // There are no listeners for a wildcard, which Envoy may ask for.
+                names.remove("*");
+                let is_wildcard = names.is_empty() && self.listeners.is_none();
+                self.subscribe_to_listeners(names, &request.version_info)?;
+                is_wildcard.then(|| Resources::new::<()>(kind, []))
+            }
+            CLUSTER => {
+                let known = &mut self.clusters;
                 // An empty list is a wildcard only until the client has subscribed to specific
                 // names.
                 if names.is_empty() && known.as_ref().is_none_or(|it| it.contains("*")) {
@@ -393,12 +430,7 @@ impl Stream<'_> {
                     self.note(kind, rejection.as_deref());
                     return Ok(None);
                 }
-                let wants_all = names.remove("*");
-                if kind == LISTENER {
-                    let listeners = names.iter().map(|name| Listener::new(name));
-                    return Ok(Some(Resources::new(kind, listeners)));
-                }
-                if wants_all {
+                if names.remove("*") {
                     names.extend(shared.feeds.named().cloned());
                     // Resend the assignments, because Envoy activates an updated cluster only after
                     // it receives one.
@@ -444,11 +476,60 @@ impl Stream<'_> {
         }
     }
 
+    fn feed(&self, name: &str) -> Result<Arc<Feed>, End> {
+        let feed = self.shared.feeds.get(&target::Request {
+            name: name.into(),
+            is_grpc: self.library.is_grpc(),
+            is_trusted: self.peer.shows_all,
+        });
+        feed.ok_or_else(|| too_many(FEEDS_MAX, "different names"))
+    }
+
+    fn subscribe_to_listeners(
+        &mut self,
+        names: BTreeSet<String>,
+        version: &str,
+    ) -> Result<(), End> {
+        let came_with_one = self.listeners.is_none() && !version.is_empty();
+        let mut all = self.listeners.take().unwrap_or_default();
+        all.retain(|name, _| names.contains(name));
+        for name in names {
+            if all.contains_key(&name) {
+                continue;
+            }
+            let permit = self.shared.listener_permits.try_acquire();
+            let feed = self.feed(&name)?;
+            let subscription = ListenerSubscription {
+                _permit: permit.map_err(|_| too_many(LISTS_MAX, "subscriptions"))?,
+                updates: feed.updates.clone(),
+                _feed: feed,
+                came_with_one,
+                sent: None,
+            };
+            all.insert(name, subscription);
+        }
+        self.listeners = Some(all);
+        Ok(())
+    }
+
+    /// Returns all listeners, if one of them is new to the client or has changed.
+    fn changed_listeners(&mut self) -> Option<Resources> {
+        let all = self.listeners.as_mut()?;
+        let mut has_changed = false;
+        for subscription in all.values_mut() {
+            has_changed |= subscription.update();
+        }
+        let listeners = all.iter().filter_map(|(name, subscription)| {
+            Some(Listener::new(name, self.library.adjusted(subscription.policy()?)))
+        });
+        has_changed.then(|| Resources::new(LISTENER, listeners))
+    }
+
     fn subscribe(&mut self, names: BTreeSet<String>, version: &str) -> Result<(), End> {
         let earlier = Some(version).filter(|it| !it.is_empty() && self.assignments.is_none());
         let came_with_one = earlier.is_some();
         let (former, after_id) = earlier.and_then(|it| it.rsplit_once('/')).unzip();
-        let all = self.assignments.get_or_insert_default();
+        let mut all = self.assignments.take().unwrap_or_default();
         for (name, _) in all.extract_if(.., |name, _| !names.contains(name)) {
             self.presence.unsubscribe(&name);
             // Clients do not acknowledge resources from which they have unsubscribed.
@@ -460,12 +541,7 @@ impl Stream<'_> {
             if all.contains_key(&name) {
                 continue;
             }
-            let feed = self.shared.feeds.get(&target::Request {
-                name: name.clone(),
-                is_grpc: self.library.is_grpc(),
-                is_trusted: self.peer.shows_all,
-            });
-            let feed = feed.ok_or_else(|| too_many(FEEDS_MAX, "different names"))?;
+            let feed = self.feed(&name)?;
             if !self.presence.subscribe(&name, feed.newest.clone(), former) {
                 return Err(too_many(LISTS_MAX, "subscriptions"));
             }
@@ -479,6 +555,7 @@ impl Stream<'_> {
             };
             all.insert(name, subscription);
         }
+        self.assignments = Some(all);
         if came_with_one {
             self.presence.finish_reconnect(former);
         }

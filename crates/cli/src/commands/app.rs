@@ -15,6 +15,7 @@ use serde::de::IgnoredAny;
 use serde_json::value::RawValue;
 
 use crate::commands::lists::{Paging, Source, WatchOption, changes_of, each_page};
+use crate::commands::split::{self, Split};
 use crate::commands::subscribers::Subscribers;
 use crate::commands::target::{Target, read_optional};
 use crate::show::escape::{escaped, escaped_json};
@@ -43,6 +44,13 @@ enum AppCommand {
         after_help = "Example: roster app put pay --ttl 30s --remove-when-empty-after 1h"
     )]
     Put(Put),
+    /// Divide an app's calls among the versions of its instances, or show how they are divided
+    ///
+    /// The percentages must add up to 100. A version without an instance in service gives its share
+    /// to the others. A version at 0, or one that is not named, gets calls only if no other is in
+    /// service.
+    #[command(after_help = "Example: roster app split pay v1=90 v2=10")]
+    Split(Split),
     /// Delete an app. Without --cascade, this fails if the app has instances or documents
     ///
     /// The command asks before it deletes anything but the app itself: instances, documents, a hash
@@ -140,10 +148,18 @@ struct Put {
     /// even the last instance can be drained with its host [default: 1 for host drains, else 0]
     #[arg(long, value_name = "COUNT")]
     min_available: Option<u32>,
+    /// How often gRPC clients with xDS repeat a call that has failed with UNAVAILABLE, at most 4
+    /// [default: 0]
+    #[arg(long, value_name = "COUNT")]
+    retries: Option<u64>,
+    /// Deadline that gRPC clients with xDS give each call, including its retries. It also ends
+    /// streaming calls [default: none]
+    #[arg(long, value_name = "DURATION")]
+    call_timeout: Option<Span>,
     /// Reset these options to their defaults
     #[arg(long, value_name = "OPTION,…", value_delimiter = ',')]
     reset: Vec<PolicyOption>,
-    /// Reset all options that are not given to their defaults
+    /// Reset all options that are not given to their defaults, and remove the split
     #[arg(long, conflicts_with = "reset")]
     replace: bool,
     /// Fail if the app already exists
@@ -172,6 +188,8 @@ enum PolicyOption {
     OwnZoneFirst,
     Failover,
     MinAvailable,
+    Retries,
+    CallTimeout,
 }
 
 impl PolicyOption {
@@ -189,6 +207,8 @@ impl PolicyOption {
             Self::OwnZoneFirst => policy.own_zone_first = None,
             Self::Failover => policy.failover = None,
             Self::MinAvailable => policy.min_available = None,
+            Self::Retries => policy.retries = None,
+            Self::CallTimeout => policy.call_timeout = None,
         }
     }
 }
@@ -280,6 +300,7 @@ impl App {
             AppCommand::List(list) => list.run().await,
             AppCommand::Show(show) => show.run().await,
             AppCommand::Put(put) => put.run().await,
+            AppCommand::Split(split) => split.run().await,
             AppCommand::Delete(delete) => delete.run().await,
             AppCommand::Subscribers(subscribers) => subscribers.run().await,
             AppCommand::Documents(documents) => documents.run().await,
@@ -292,7 +313,7 @@ impl App {
     }
 }
 
-const COLUMNS: [&str; 22] = [
+const COLUMNS: [&str; 25] = [
     "APP",
     ">INSTANCES",
     ">UP",
@@ -314,6 +335,9 @@ const COLUMNS: [&str; 22] = [
     "+>OWN ZONE FIRST",
     "+FAILOVER",
     "+>MIN AVAILABLE",
+    "+SPLIT",
+    "+>RETRIES",
+    "+CALL TIMEOUT",
     "+>REVISION",
 ];
 
@@ -380,6 +404,9 @@ fn row(table: &mut Table, app: &AppView) {
         &or_dash(app.own_zone_first),
         &app.failover,
         &or_dash(app.min_available),
+        &or_dash((!app.split.is_empty()).then(|| split::describe(&app.split))),
+        &or_dash(app.retries),
+        &or_dash(app.call_timeout),
         &app.revision,
     ]);
 }
@@ -475,6 +502,9 @@ impl Put {
             own_zone_first: self.own_zone_first.map(Integer).or(current.own_zone_first),
             failover: self.failover.then_some(true).or(current.failover),
             min_available: self.min_available.map(Integer).or(current.min_available),
+            split: current.split,
+            retries: self.retries.map(Integer).or(current.retries),
+            call_timeout: millis(self.call_timeout).or(current.call_timeout),
         }
     }
 }

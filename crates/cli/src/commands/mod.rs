@@ -22,6 +22,7 @@ pub(crate) mod ring;
 pub(crate) mod run_service;
 pub(crate) mod session;
 pub(crate) mod shards;
+mod split;
 mod subscribers;
 mod target;
 pub(crate) mod token;

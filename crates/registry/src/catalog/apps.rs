@@ -16,6 +16,7 @@ use crate::events::{Event, InstanceState, Reason};
 use crate::eviction::Scope;
 use crate::limits::APPS_WITH_METRICS_MAX;
 use crate::names::{AppName, InstanceKey, Revision};
+use crate::quota::Usage;
 
 impl Catalog {
     pub(super) fn put_app(
@@ -30,11 +31,16 @@ impl Catalog {
         if c.policy.metrics && others() >= APPS_WITH_METRICS_MAX {
             return Err(Rejection::TooManyAppsWithMetrics { limit: APPS_WITH_METRICS_MAX as u64 });
         }
-        match current {
-            Some(_) => self.change_app(&c.app, |record| {
-                record.policy = c.policy.clone();
-                record.revision = at.revision;
-            }),
+        match self.apps.get(&c.app) {
+            Some(old) => {
+                let payer = old.record.token.clone();
+                let before = Usage::of_app(&c.app, &old.record.policy);
+                self.charge(payer.as_ref(), before, Usage::of_app(&c.app, &c.policy));
+                self.change_app(&c.app, |record| {
+                    record.policy = c.policy.clone();
+                    record.revision = at.revision;
+                });
+            }
             None => self.make_app(at, &c.app, c.policy.clone()),
         }
         let created = current.is_none();

@@ -33,7 +33,7 @@ pub struct Inconsistent(pub(super) String);
 impl Catalog {
     pub(super) fn insert_app(&mut self, name: AppName, record: AppRecord) {
         self.hash.change_app(&name, None, Some(&record));
-        self.charge(record.token.as_ref(), Usage::default(), Usage::of_app(&name));
+        self.charge(record.token.as_ref(), Usage::default(), Usage::of_app(&name, &record.policy));
         let instances = OrdMap::new();
         let documents = OrdMap::new();
         let app = App {
@@ -62,7 +62,8 @@ impl Catalog {
         debug_assert!(app.ring.is_none(), "the ring is removed before its app");
         self.folded_names.remove(&(name.folded(), name.clone()));
         self.hash.change_app(name, Some(&app.record), None);
-        self.charge(app.record.token.as_ref(), Usage::of_app(name), Usage::default());
+        let usage = Usage::of_app(name, &app.record.policy);
+        self.charge(app.record.token.as_ref(), usage, Usage::default());
         self.move_timer(empty_app_timer(&app), None, || Timer::EmptyApp(name.clone()));
     }
 

@@ -15,7 +15,7 @@ use super::{
     App, CachedResponse, Catalog, Document, HostRecord, Instance, Override, Session, ShardSet,
 };
 use crate::access::Level;
-use crate::command::{BatchItem, Command, Patch, Register, Rejection};
+use crate::command::{AppPolicy, BatchItem, Command, Patch, Register, Rejection};
 use crate::instance_profile::PackedProfile;
 use crate::limits::{
     IDEMPOTENCY_BYTES_COUNTED_MIN, QUOTA_BYTES_DEFAULT, QUOTA_OBJECTS_DEFAULT,
@@ -68,8 +68,8 @@ impl Usage {
         Self { objects: 1, bytes: bytes as u64, ..Self::default() }
     }
 
-    pub(super) fn of_app(name: &AppName) -> Self {
-        Self::of_object(CONTAINER_BYTES + NAME_COPIES * name.as_str().len())
+    pub(super) fn of_app(name: &AppName, policy: &AppPolicy) -> Self {
+        Self::of_object(CONTAINER_BYTES + NAME_COPIES * name.as_str().len() + policy.heap_bytes())
     }
 
     /// Returns the storage used by an app's hash ring. Excludes the ids of the instances that are
@@ -329,7 +329,10 @@ impl Catalog {
                 let old = self.override_of(&c.key).map(|old| (&old.token, old.reason.len()));
                 replacing(old, c.reason.len())
             }
-            Command::PutApp(c) => Growth::of(self.app(&c.app).is_none(), false),
+            Command::PutApp(c) => {
+                let old = self.app(&c.app).map(|old| old.record.policy.heap_bytes());
+                Growth::of(old.is_none(), c.policy.heap_bytes() > old.unwrap_or(0))
+            }
             Command::PutRing(c) => Growth::of(false, self.ring(&c.app).is_none()),
             Command::PutShardSet(c) => {
                 let is_new = self.shard_set(&c.set).is_none();
@@ -379,7 +382,10 @@ impl Catalog {
         }
         let token_of = |session| if has_tokens { self.token_of(session) } else { None };
         for (name, app) in &self.apps {
-            add(app.record.token.as_ref(), Usage::of_app(name) + Usage::of_ring(app));
+            add(
+                app.record.token.as_ref(),
+                Usage::of_app(name, &app.record.policy) + Usage::of_ring(app),
+            );
             for (id, instance) in &app.instances {
                 add(token_of(instance.session), Usage::of_instance(id, instance));
             }

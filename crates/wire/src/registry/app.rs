@@ -14,6 +14,7 @@ impl AppView {
         counts: Option<Counts>,
         revision: Revision,
     ) -> Self {
+        let traffic = policy.traffic.as_deref().cloned().unwrap_or_default();
         Self {
             app: app.as_str().into(),
             dns_label: dns_label(app.as_str()),
@@ -29,6 +30,9 @@ impl AppView {
             own_zone_first: policy.own_zone_first,
             failover: policy.failover,
             min_available: policy.min_available,
+            split: traffic.split,
+            retries: Some(traffic.retries).filter(|it| *it > 0),
+            call_timeout: traffic.call_timeout_ms.map(Millis),
             counts: counts.map(CountsView::from),
             revision,
         }

@@ -68,9 +68,14 @@ pub(super) struct Cluster {
     pub fingerprint: String,
 }
 
+/// Raise this when the cache begins to keep a further field of apps or instances.
+const CACHE_FORMAT: u32 = 1;
+
 /// The cache as it is stored in the data directory.
 #[derive(Default, Serialize, Deserialize)]
 pub(crate) struct PersistedCache {
+    #[serde(default)]
+    format: u32,
     cluster: Cluster,
     /// The names that have apps, each with the revision of its last change.
     entries: BTreeMap<AppName, (Revision, State)>,
@@ -136,7 +141,11 @@ pub(super) fn size(name: &AppName) -> usize {
 impl Machine {
     /// Creates the machine. `first_sequence` must exceed the numbers that earlier agents with the
     /// same subscriber id have used.
-    pub fn new(persisted: PersistedCache, first_sequence: u64, now: Instant) -> Self {
+    pub fn new(mut persisted: PersistedCache, first_sequence: u64, now: Instant) -> Self {
+        if persisted.format != CACHE_FORMAT {
+            // Its records may lack fields. Without a fingerprint, the node sends them all again.
+            persisted.cluster.fingerprint.clear();
+        }
         let mut entries = BTreeMap::new();
         for (version, (name, (changed, state))) in (1..).zip(persisted.entries) {
             let mut entry = Entry::new(version, now);
@@ -178,6 +187,10 @@ impl Machine {
     pub fn to_persisted(&self) -> PersistedCache {
         let with_apps = self.entries.iter().filter(|(_, entry)| entry.state.has_apps());
         let entries = with_apps.map(|(name, it)| (name.clone(), (it.changed, it.state.clone())));
-        PersistedCache { cluster: self.cluster.clone(), entries: entries.collect() }
+        PersistedCache {
+            format: CACHE_FORMAT,
+            cluster: self.cluster.clone(),
+            entries: entries.collect(),
+        }
     }
 }

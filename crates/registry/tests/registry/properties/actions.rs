@@ -970,7 +970,11 @@ fn item() -> impl Strategy<Value = Item> {
 
 fn policy() -> impl Strategy<Value = AppPolicy> {
     let ms = || prop::option::of(select(vec![1_000, 8_000, 20_000]));
-    let for_callers = (ms(), ms(), prop::option::of(1..3_u16), any::<bool>());
+    let traffic = prop::option::of(select(vec!["v1", "a-longer-version"]).prop_map(|version| {
+        let split = [(version.into(), 100)].into();
+        Box::new(roster_registry::command::TrafficPolicy { split, ..Default::default() })
+    }));
+    let for_callers = (ms(), ms(), prop::option::of(1..3_u16), any::<bool>(), traffic);
     let min_available = prop::option::of(0..3_u32);
     let all =
         (ms(), ms(), ms(), ms(), any::<bool>(), any::<Option<bool>>(), for_callers, min_available);
@@ -982,7 +986,7 @@ fn policy() -> impl Strategy<Value = AppPolicy> {
             empty,
             metrics,
             self_preservation,
-            (warm_up_ms, settle_ms, own_zone_first, failover),
+            (warm_up_ms, settle_ms, own_zone_first, failover, traffic),
             min_available,
         )| {
             AppPolicy {
@@ -998,6 +1002,7 @@ fn policy() -> impl Strategy<Value = AppPolicy> {
                 own_zone_first,
                 failover,
                 min_available,
+                traffic,
             }
         },
     )

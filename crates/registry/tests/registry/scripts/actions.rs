@@ -346,6 +346,7 @@ impl<'a> Words<'a> {
             own_zone_first: None,
             failover: false,
             min_available: self.number("min_available")?,
+            traffic: None,
         })
     }
 

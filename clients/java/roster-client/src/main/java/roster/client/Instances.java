@@ -4,7 +4,6 @@ import com.google.gson.JsonObject;
 import java.io.IOException;
 import java.time.Instant;
 import java.util.ArrayList;
-import java.util.Collection;
 import java.util.Collections;
 import java.util.HashMap;
 import java.util.HashSet;
@@ -22,6 +21,7 @@ import java.util.concurrent.atomic.AtomicInteger;
 import java.util.function.Consumer;
 import java.util.function.Predicate;
 import java.util.stream.Collectors;
+import java.util.stream.IntStream;
 
 /**
  * A cache of an app's available instances. While the cluster is unreachable, it keeps the last known list.
@@ -31,8 +31,6 @@ import java.util.stream.Collectors;
  * instance. The cluster no longer waits for the cache once the cache is closed.
  */
 public final class Instances implements AutoCloseable {
-    /** The fraction of its weight that an instance gets at the start of its warm-up. */
-    private static final double INITIAL_WEIGHT_FRACTION = 0.1;
     /** The maximum time for which in-flight calls to an out-of-service instance delay a drain. */
     private static final long CALLS_END_WITHIN_MS = 5_000;
 
@@ -43,12 +41,7 @@ public final class Instances implements AutoCloseable {
     private final Watch watch;
     private final List<Notifier> listeners = new CopyOnWriteArrayList<>();
     private volatile Map<String, Member> members = Collections.emptyMap();
-    private volatile long warmUpMs;
-    /**
-     * Minimum number of available instances that this process's zone must have for calls to stay within the zone. A
-     * value of 0 means that zones are ignored.
-     */
-    private volatile int ownZoneFirst;
+    private volatile Balancing balancing;
 
     // Only the watch thread uses these fields.
     private final List<Calls> former = new ArrayList<>();
@@ -96,16 +89,18 @@ public final class Instances implements AutoCloseable {
         final Instance instance;
         final int weight;
         final Calls calls;
-        final boolean isNear;
+        final String version;
+        final String zone;
         final boolean isUp;
         /** 0 for a persistent instance. */
         final long ttlMs;
 
-        Member(Instance instance, Calls calls, String ownZone, JsonObject record) {
+        Member(Instance instance, Calls calls, JsonObject record) {
             this.instance = instance;
             this.weight = instance.weight();
             this.calls = calls;
-            this.isNear = !ownZone.isEmpty() && ownZone.equals(instance.zone());
+            this.version = instance.version();
+            this.zone = instance.zone();
             this.isUp = record.get("state").getAsString().equals("up");
             this.ttlMs = Lease.millis(record.get("ttl").getAsString());
         }
@@ -167,6 +162,7 @@ public final class Instances implements AutoCloseable {
         this.nodes = nodes;
         this.app = app;
         this.ownZone = ownZone;
+        balancing = new Balancing(new JsonObject(), ownZone);
         id = Watch.newSubscriberId();
         String query = "kind=app,instance&app=" + Nodes.encode(app)
             + "&subscriber=" + Nodes.encode(id) + (ownApp == null ? "" : "&subscriber_app=" + Nodes.encode(ownApp));
@@ -189,26 +185,31 @@ public final class Instances implements AutoCloseable {
     }
 
     /**
-     * Like {@link #list}, but prefers this process's zone. If the app's policy sets {@code own_zone_first} and at least
-     * that many instances are up in the zone, returns only the zone's instances. Otherwise returns all instances.
-     * Intended for load balancers that pick instances themselves.
+     * Like {@link #list}, but omits the instances that get no calls from this process, because of the app's
+     * {@code own_zone_first} or its split. Intended for load balancers that pick instances themselves.
      */
     public List<Instance> near() {
-        return near(any -> true).stream().map(member -> member.instance).collect(Collectors.toList());
+        List<Member> all = new ArrayList<>(members.values());
+        double[] weights = weights(all);
+        return IntStream.range(0, all.size()).filter(at -> weights[at] > 0).mapToObj(at -> all.get(at).instance)
+            .collect(Collectors.toList());
     }
 
-    private Collection<Member> near(Predicate<Instance> isWanted) {
-        Collection<Member> all = members.values();
-        int needed = ownZoneFirst;
-        if (needed == 0 || all.stream().filter(it -> it.isNear && it.isUp && isWanted.test(it.instance)).count() < needed) {
-            return all;
+    private double[] weights(List<Member> wanted) {
+        Balancing balancing = this.balancing;
+        long now = Call.nowMs();
+        List<Balancing.Candidate> candidates = new ArrayList<>(wanted.size());
+        for (Member it : wanted) {
+            double warmth = balancing.warmth(now - it.calls.sinceMs);
+            candidates.add(new Balancing.Candidate(it.version, it.zone, it.isUp, it.weight, warmth));
         }
-        return all.stream().filter(it -> it.isNear).collect(Collectors.toList());
+        return balancing.weights(candidates);
     }
 
     /**
-     * Picks an instance by weighted random choice from those that {@link #near} returns. A new instance's weight ramps
-     * up during the app's warm-up. Sends no request and takes no lock. The result is empty if there is no instance.
+     * Picks an instance by weighted random choice. The app's split, zones and warm-up apply, as
+     * docs/reference/balancing.md specifies. Sends no request and takes no lock. The result is empty if there is no
+     * instance.
      */
     public Optional<Choice> choose() {
         return choose(any -> true);
@@ -217,16 +218,14 @@ public final class Instances implements AutoCloseable {
     /** Like {@link #choose()}, but considers only matching instances, for example to skip a failed one on a retry. */
     public Optional<Choice> choose(Predicate<Instance> isWanted) {
         while (true) {
+            List<Member> wanted = new ArrayList<>(members.values());
+            wanted.removeIf(member -> !isWanted.test(member.instance));
+            double[] weights = weights(wanted);
             Member chosen = null;
             double sum = 0;
-            long now = Call.nowMs();
-            long warmUpMs = this.warmUpMs;
-            for (Member member : near(isWanted)) {
-                double warmth = warmUpMs == 0 ? 1 : (double) (now - member.calls.sinceMs) / warmUpMs;
-                double weight = isWanted.test(member.instance)
-                        ? member.weight * Math.min(Math.max(warmth, INITIAL_WEIGHT_FRACTION), 1) : 0;
-                sum += weight;
-                chosen = ThreadLocalRandom.current().nextDouble() * sum < weight ? member : chosen;
+            for (int at = 0; at < weights.length; at++) {
+                sum += weights[at];
+                chosen = ThreadLocalRandom.current().nextDouble() * sum < weights[at] ? wanted.get(at) : chosen;
             }
             if (chosen == null) {
                 return Optional.empty();
@@ -307,7 +306,7 @@ public final class Instances implements AutoCloseable {
             // A retained instance has been serving all along, although this is a new registration.
             calls = new Calls(incarnation, wasRetained ? calls.sinceMs : Call.nowMs() - ageMs);
         }
-        return new Member(Instance.of(app, id, "", 0).updated(record), calls, ownZone, record);
+        return new Member(Instance.of(app, id, "", 0).updated(record), calls, record);
     }
 
     private void publish(List<JsonObject> events, boolean isInitial) {
@@ -323,8 +322,7 @@ public final class Instances implements AutoCloseable {
             JsonObject value = event.has("value") ? event.getAsJsonObject("value") : new JsonObject();
             boolean isLoss = event.has("reason") && event.get("reason").getAsString().matches("expired|revoked");
             if (event.get("kind").getAsString().equals("app")) {
-                warmUpMs = value.has("warm_up") ? Lease.millis(value.get("warm_up").getAsString()) : 0;
-                ownZoneFirst = value.has("own_zone_first") ? value.get("own_zone_first").getAsInt() : 0;
+                balancing = new Balancing(value, ownZone);
                 if (event.get("event").getAsString().equals("delete") && !isLoss) {
                     graceEndsMs.clear();
                 }

@@ -1,5 +1,6 @@
 package roster.grpc;
 
+import io.grpc.Attributes;
 import io.grpc.EquivalentAddressGroup;
 import io.grpc.NameResolver;
 import io.grpc.Status;
@@ -12,6 +13,7 @@ import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.logging.Logger;
 import java.util.stream.Collectors;
+import roster.client.Instance;
 import roster.client.Instances;
 import roster.client.Roster;
 import roster.client.RosterException;
@@ -87,7 +89,7 @@ final class RosterResolver extends NameResolver {
     private synchronized void update(Instances instances) {
         isUpdateDue.set(false);
         List<EquivalentAddressGroup> addresses = instances.near().stream().filter(it -> it.port() > 0 && it.port() < 65_536)
-            .map(it -> new EquivalentAddressGroup(new InetSocketAddress(it.ip(), it.port()))).collect(Collectors.toList());
+            .map(RosterResolver::addressOf).collect(Collectors.toList());
         Set<EquivalentAddressGroup> before = passed;
         passed = new HashSet<>(addresses);
         if (passed.equals(before)) {
@@ -97,16 +99,21 @@ final class RosterResolver extends NameResolver {
         Collections.shuffle(addresses);
         CompletableFuture<Void> applied = new CompletableFuture<>();
         args.getSynchronizationContext().execute(() -> {
-            replace(addresses);
+            replace(addresses, instances);
             // The channel has only queued the addresses so far.
             args.getSynchronizationContext().execute(() -> applied.complete(null));
         });
         applied.join();
     }
 
-    private void replace(List<EquivalentAddressGroup> addresses) {
+    private static EquivalentAddressGroup addressOf(Instance instance) {
+        Attributes attributes = Attributes.newBuilder().set(RosterBalancer.KEY, RosterBalancer.keyOf(instance)).build();
+        return new EquivalentAddressGroup(new InetSocketAddress(instance.ip(), instance.port()), attributes);
+    }
+
+    private void replace(List<EquivalentAddressGroup> addresses, Instances instances) {
         // After an empty list or an error, round_robin would keep calling its previous addresses.
-        pass(addresses.isEmpty() ? NOWHERE : addresses);
+        pass(addresses.isEmpty() ? NOWHERE : addresses, instances);
         if (addresses.isEmpty()) {
             fail(Status.UNAVAILABLE.withDescription("the app " + app + " has no instance in service"));
         }
@@ -116,9 +123,10 @@ final class RosterResolver extends NameResolver {
      * Passes the addresses to the gRPC channel. The result contains no service config, so that the channel keeps the
      * config that the application has set.
      */
-    private void pass(List<EquivalentAddressGroup> addresses) {
+    private void pass(List<EquivalentAddressGroup> addresses, Instances instances) {
         if (!isShutDown) {
-            listener.onResult(ResolutionResult.newBuilder().setAddresses(addresses).build());
+            Attributes attributes = Attributes.newBuilder().set(RosterBalancer.CACHE, instances).build();
+            listener.onResult(ResolutionResult.newBuilder().setAddresses(addresses).setAttributes(attributes).build());
         }
     }
 

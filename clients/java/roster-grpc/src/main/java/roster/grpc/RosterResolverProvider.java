@@ -6,13 +6,14 @@ import java.net.URI;
 import roster.client.Roster;
 
 /**
- * A gRPC name resolver for targets of the form {@code roster:///APP}. Weights and warm-up do not apply. The channel's
- * service config and balancer apply as they do with {@code dns:///}; the default is {@code pick_first}.
+ * A gRPC name resolver for targets of the form {@code roster:///APP}. The channel's service config and balancer
+ * apply as they do with {@code dns:///}; the default is {@code pick_first}. The percentages of a split, weights and
+ * warm-up need the {@link RosterBalancerProvider policy roster}.
  *
  * <pre>{@code
  * NameResolverRegistry.getDefaultRegistry().register(new RosterResolverProvider(roster));
  * ManagedChannel channel = ManagedChannelBuilder.forTarget("roster:///pay")
- *     .defaultLoadBalancingPolicy("round_robin").usePlaintext().build();
+ *     .defaultLoadBalancingPolicy("roster").usePlaintext().build();
  * }</pre>
  */
 public final class RosterResolverProvider extends NameResolverProvider {
