@@ -1,7 +1,7 @@
 # Image of one Roster node: `docker build -t roster .`
 # Needs BuildKit for the cache mounts (default since Docker 23; set DOCKER_BUILDKIT=1 before that).
 
-ARG RUST_IMAGE=rust:1.95-slim-bookworm
+ARG RUST_IMAGE=rust:1.100-slim-bookworm
 # Contains glibc, libgcc and a non-root user, but no shell. Must be the same Debian release as the image above, because the
 # binary is linked against its glibc.
 ARG BASE_IMAGE=gcr.io/distroless/cc-debian12:nonroot

@@ -102,7 +102,7 @@ impl Hostile {
             let rejections = self.rejections.clone();
             let request = request.clone();
             self.tasks.spawn(async move {
-                for round in 0.. {
+                for round in 0..=u64::MAX {
                     let next = Instant::now() + pause;
                     let request = request(round);
                     let mut stream = None;
@@ -235,7 +235,7 @@ async fn start(
         ("none", POWERLESS, json!([])),
         ("b", DECENT, json!(["join b-*"])),
     ] {
-        let sha256 = format!("{:x}", Sha256::digest(secret));
+        let sha256 = hex::encode(Sha256::digest(secret));
         let token = json!({"grants": grants, "sha256": sha256, "quotas": {"objects": 5_000}});
         admin.at(1).put(&format!("/v1/tokens/{name}"), &token).await.expect("created");
     }

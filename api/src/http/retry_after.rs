@@ -61,7 +61,7 @@ impl RetryAfter {
         let longest = now + SPAN_MAX * PER_SECOND;
         let after = |last: u64| (last.max(now) + 1).min(longest);
         let queue = |last| Some(after(last));
-        let last = match self.last.fetch_update(Ordering::Relaxed, Ordering::Relaxed, queue) {
+        let last = match self.last.try_update(Ordering::Relaxed, Ordering::Relaxed, queue) {
             Ok(last) | Err(last) => after(last),
         };
         let span = (last - now).div_ceil(PER_SECOND).clamp(SPAN_MIN, SPAN_MAX);

@@ -374,7 +374,7 @@ impl Edge {
     async fn replace_far_servers(self: Rc<Self>) {
         let Some((far, _)) = &self.far else { return };
         let client = far.client().with_timeout(Duration::from_secs(60));
-        for port in STAYING + 1.. {
+        for port in STAYING + 1..=u16::MAX {
             let at = client.at(FAR);
             let path = instance(ROAMING, &port.to_string());
             at.put(&path, &record(FAR, port)).await.expect("it has no faults");

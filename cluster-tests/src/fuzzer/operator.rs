@@ -348,5 +348,5 @@ fn new_token() -> String {
 }
 
 fn token_body(token: &str) -> Value {
-    json!({"grants": ["operate *"], "sha256": format!("{:x}", Sha256::digest(token)), "overlap": "3s"})
+    json!({"grants": ["operate *"], "sha256": hex::encode(Sha256::digest(token)), "overlap": "3s"})
 }

@@ -178,7 +178,7 @@ pub fn token_body(name: &str) -> Value {
             quotas[quota.as_str()] = fastrand::u8(1..=3).into();
         }
     }
-    let sha256 = format!("{:x}", Sha256::digest(token_secret(name)));
+    let sha256 = hex::encode(Sha256::digest(token_secret(name)));
     // A node whose clock is an hour ahead takes the agents' token for expired.
     let expires = (name == AGENTS).then_some("30m");
     json!({"grants": [grant], "quotas": quotas, "sha256": sha256, "expires": expires})

@@ -145,7 +145,7 @@ async fn put_token(cluster: &Cluster, mut body: Value) -> Option<String> {
     let token = format!("rst_hosts_{}", "A".repeat(43));
     let client = cluster.client();
     if client.at(1).get("/v1/tokens/hosts").await.is_err() {
-        body["sha256"] = format!("{:x}", Sha256::digest(&token)).into();
+        body["sha256"] = hex::encode(Sha256::digest(&token)).into();
     }
     client.at(1).put("/v1/tokens/hosts", &body).await.expect("it is set");
     Some(token)
@@ -154,7 +154,7 @@ async fn put_token(cluster: &Cluster, mut body: Value) -> Option<String> {
 /// Creates a token or rotates its secret. Returns the new secret, which is built from `letter`.
 async fn put_secret(cluster: &Cluster, name: &str, letter: &str, mut body: Value) -> String {
     let token = format!("rst_{name}_{}", letter.repeat(43));
-    body["sha256"] = format!("{:x}", Sha256::digest(&token)).into();
+    body["sha256"] = hex::encode(Sha256::digest(&token)).into();
     cluster.client().at(1).put(&format!("/v1/tokens/{name}"), &body).await.expect("it is set");
     token
 }

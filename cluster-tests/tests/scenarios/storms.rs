@@ -52,7 +52,8 @@ async fn sessions_return_from_an_outage_without_a_thundering_herd() {
     assert_eq!(registering.await, REGISTRATIONS, "all were registered in the end");
 
     let calls = fleet.calls(returned..fleet.slot());
-    let seconds: Vec<u64> = calls.chunks_exact(SECOND).map(|second| second.iter().sum()).collect();
+    let seconds: Vec<u64> =
+        calls.as_chunks::<SECOND>().0.iter().map(|second| second.iter().sum()).collect();
     println!("heartbeats per second after the outage: {seconds:?}");
     let busiest = calls.windows(SECOND).map(|second| second.iter().sum::<u64>()).max();
     assert!(

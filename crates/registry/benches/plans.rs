@@ -4,6 +4,8 @@
 //! cargo bench --package roster-registry
 //! ```
 
+#![expect(clippy::disallowed_methods, reason = "a benchmark reads the clock")]
+
 use std::io::{Write, stdout};
 use std::time::{Duration, Instant};
 

@@ -503,7 +503,7 @@ pub(crate) fn new_token(name: &TokenName) -> Result<String, CommandError> {
 
 /// Returns the SHA-256 hash of a token. The cluster stores only this hash.
 pub(crate) fn sha256(token: &str) -> String {
-    format!("{:x}", Sha256::digest(token))
+    hex::encode(Sha256::digest(token))
 }
 
 /// Formats the caller's token name and grants.

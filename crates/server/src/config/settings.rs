@@ -105,9 +105,13 @@ macro_rules! settings {
     };
 }
 
+fn parse_default<T: std::str::FromStr<Err: ToString>>(text: &str) -> Result<T, String> {
+    text.parse::<T>().map_err(|e| e.to_string())
+}
+
 macro_rules! default {
     ($type:ident, $default:literal) => {
-        concat!($default).parse::<$type>().map_err(|e| e.to_string())
+        parse_default::<$type>(concat!($default))
     };
     ($type:ident, $default:literal, $computed:expr) => {
         Ok::<$type, String>($computed)

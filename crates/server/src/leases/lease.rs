@@ -225,7 +225,7 @@ impl<A: Atomic, L: Lock<Revision>> Lease<A, L> {
             let word = Word(word);
             (!word.is_ending()).then(|| word.heard_at(now).by(via).0)
         };
-        self.word.fetch_update(Ordering::AcqRel, Ordering::Acquire, heartbeat).ok()?;
+        self.word.try_update(Ordering::AcqRel, Ordering::Acquire, heartbeat).ok()?;
         if let Some(heartbeat_version) = heartbeat_version {
             self.heartbeat_version.store(heartbeat_version, Ordering::Relaxed);
         }
@@ -240,7 +240,7 @@ impl<A: Atomic, L: Lock<Revision>> Lease<A, L> {
             let word = Word(word);
             (!word.is_ending()).then(|| word.heard_at(now).0)
         };
-        let before = self.word.fetch_update(Ordering::AcqRel, Ordering::Acquire, heartbeat).ok()?;
+        let before = self.word.try_update(Ordering::AcqRel, Ordering::Acquire, heartbeat).ok()?;
         Some((self.ttl_ms.load(Ordering::Relaxed), Word(before).heard()))
     }
 
@@ -254,7 +254,7 @@ impl<A: Atomic, L: Lock<Revision>> Lease<A, L> {
         *last_touched = touched;
         self.ttl_ms.store(ttl_ms, Ordering::Release);
         let touch = |word| Some(Word(word).heard_at(now).0);
-        match self.word.fetch_update(Ordering::AcqRel, Ordering::Acquire, touch) {
+        match self.word.try_update(Ordering::AcqRel, Ordering::Acquire, touch) {
             Ok(word) | Err(word) => Word(word).heard_at(now).heard() + ttl_ms,
         }
     }

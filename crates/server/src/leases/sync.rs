@@ -18,7 +18,7 @@ pub trait Atomic {
         failure: Ordering,
     ) -> Result<u64, u64>;
 
-    fn fetch_update(
+    fn try_update(
         &self,
         set_order: Ordering,
         fetch_order: Ordering,
@@ -53,13 +53,13 @@ macro_rules! impl_atomic {
                 self.compare_exchange(current, new, success, failure)
             }
 
-            fn fetch_update(
+            fn try_update(
                 &self,
                 set_order: Ordering,
                 fetch_order: Ordering,
                 update: impl FnMut(u64) -> Option<u64>,
             ) -> Result<u64, u64> {
-                self.fetch_update(set_order, fetch_order, update)
+                self.try_update(set_order, fetch_order, update)
             }
         }
     };
