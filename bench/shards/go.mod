@@ -1,6 +1,6 @@
 module shards
 
-go 1.22
+go 1.27.0
 
 require roster.example/roster/clients/go v0.1.0
 

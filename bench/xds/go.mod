@@ -1,6 +1,6 @@
 module xds
 
-go 1.26.0
+go 1.27.0
 
 require (
 	github.com/envoyproxy/go-control-plane v0.14.0

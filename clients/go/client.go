@@ -13,6 +13,7 @@ import (
 	"fmt"
 	"io"
 	"log/slog"
+	"maps"
 	"math/rand/v2"
 	"net/http"
 	"net/url"
@@ -149,11 +150,12 @@ type request struct {
 
 // path builds an API path from /v1 and the escaped segments.
 func path(segments ...string) string {
-	joined := "/v1"
+	var joined strings.Builder
+	joined.WriteString("/v1")
 	for _, segment := range segments {
-		joined += "/" + url.PathEscape(segment)
+		joined.WriteString("/" + url.PathEscape(segment))
 	}
-	return joined
+	return joined.String()
 }
 
 func number(n uint64) []string { return []string{strconv.FormatUint(n, 10)} }
@@ -306,9 +308,7 @@ func (c *Client) open(ctx context.Context, node string, r request, wait time.Dur
 // exchange is like open, but ignores earlier rejections of the token.
 func (c *Client) exchange(ctx context.Context, node string, r request, wait time.Duration) (*http.Response, *Error) {
 	query, body := url.Values{}, r.body
-	for name, values := range r.query {
-		query[name] = values
-	}
+	maps.Copy(query, r.query)
 	// A wait of 0 would take a waiter out of the queue of its lock.
 	if formatted := duration(max(wait, time.Millisecond)); r.wait > 0 && r.waitInBody {
 		body.(map[string]string)["wait"] = formatted
@@ -325,9 +325,7 @@ func (c *Client) exchange(ctx context.Context, node string, r request, wait time
 		if err != nil {
 			return nil, &Error{Code: "invalid-request", Detail: err.Error(), Node: node, cause: err}
 		}
-		for name, values := range r.header {
-			sent.Header[name] = values
-		}
+		maps.Copy(sent.Header, r.header)
 		response, again, err := c.credentials.send(sent)
 		if again && !isRetry {
 			if err == nil {
@@ -387,9 +385,7 @@ func sleep(ctx context.Context, d time.Duration) bool {
 func poll[T any](ctx context.Context, c *Client, path string, query url.Values, read func(T, error) bool) {
 	for index := uint64(0); ; {
 		r := request{method: "GET", path: path, query: url.Values{}}
-		for name, values := range query {
-			r.query[name] = values
-		}
+		maps.Copy(r.query, query)
 		if index > 0 {
 			r.query["index"], r.wait = number(index), pollWait
 		}

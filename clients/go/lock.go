@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"iter"
 	"math/rand/v2"
 	"net"
 	"net/http"
@@ -76,7 +77,7 @@ func (c *Client) Leader(ctx context.Context, election string) (string, error) {
 // a flag that is true if there is a leader. The iterator yields the current state and then each change, until ctx is
 // done. It leaves a silent node after 2 s. While no node responds, it yields nothing. A slow consumer skips to
 // the newest value.
-func (c *Client) WatchLeader(ctx context.Context, election string) func(yield func(string, bool) bool) {
+func (c *Client) WatchLeader(ctx context.Context, election string) iter.Seq2[string, bool] {
 	return func(yield func(string, bool) bool) {
 		type leader struct {
 			Value  string

@@ -29,7 +29,7 @@ func parseNodes(config Config) (*nodes, error) {
 		scheme = "https://"
 	}
 	var all []string
-	for _, address := range strings.Split(config.Endpoints, ",") {
+	for address := range strings.SplitSeq(config.Endpoints, ",") {
 		address = strings.TrimRight(strings.TrimSpace(address), "/")
 		if !strings.Contains(address, "://") {
 			address = scheme + address

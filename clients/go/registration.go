@@ -198,7 +198,7 @@ func (r *Registration) heartbeat(last *registered) error {
 	current, _ := r.state()
 	put := last.heartbeat(r.path + "/heartbeat")
 	put.query = url.Values{"incarnation": number(current.number)}
-	response := registered{timing: timing{sent: time.Now()}}
+	response := registered{sent: time.Now()}
 	if _, err := r.client.call(r.ctx, put, &response); err != nil {
 		if isGone(err) {
 			current.end(err)

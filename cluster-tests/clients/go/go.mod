@@ -1,10 +1,9 @@
 module drivers
 
-go 1.26.0
-
-require google.golang.org/grpc v1.86.0
+go 1.27.0
 
 require (
+	google.golang.org/grpc v1.86.0
 	roster.example/roster/clients/go v0.1.0
 	roster.example/roster/clients/go/grpc v0.1.0
 )

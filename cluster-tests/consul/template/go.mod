@@ -1,6 +1,6 @@
 module roster/cluster-tests/consul/template
 
-go 1.25.8
+go 1.27.0
 
 require github.com/hashicorp/consul-template v0.41.1
 
