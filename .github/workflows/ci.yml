@@ -27,18 +27,25 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-go@v6
         with:
-          go-version: "1.26"
+          go-version: "1.27"
           cache: false
       - uses: actions/setup-node@v6
         with:
-          node-version: 20
+          node-version: 26
+      - uses: actions/setup-java@v5
+        with:
+          distribution: temurin
+          java-version: 25
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.15"
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none
-      - name: Install Java and Python
+      - name: Install Maven and system tools
         run: |
           apt-get update
-          apt-get install --yes --no-install-recommends default-jdk-headless maven python3-dev python3-venv iproute2 procps
+          apt-get install --yes --no-install-recommends maven iproute2 procps
       - name: Let root use the checkout of the runner's user
         run: git config --global --add safe.directory "$PWD"
       # The systemd step boots its own container, which may be impossible inside this one. If it does boot, it must

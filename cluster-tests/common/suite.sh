@@ -85,7 +85,7 @@ needs_from_conda() {
 # create_python DIRECTORY ARGUMENT...: creates a virtual environment in DIRECTORY/venv, runs `pip install` with the arguments in
 # it, and sets `python`. PYTHON selects the interpreter (default: python3).
 create_python() {
-    local venv=$1/venv interpreter=${PYTHON:-python3} version=0.13.15
+    local venv=$1/venv interpreter=${PYTHON:-python3} version=0.14.1
     local uv=$tools/uv-$version/bin/uv
     shift
     needs "$interpreter"

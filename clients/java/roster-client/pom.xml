@@ -10,6 +10,11 @@
   <name>Roster client</name>
   <description>Registrations, cached lists of instances, locks, elections, rings and shard workers</description>
 
+  <properties>
+    <!-- The jars for Sentinel contain this one, and need Java 8. -->
+    <maven.compiler.release>8</maven.compiler.release>
+  </properties>
+
   <dependencies>
     <dependency>
       <groupId>com.google.code.gson</groupId>
@@ -20,7 +25,7 @@
     <dependency>
       <groupId>at.yawk.lz4</groupId>
       <artifactId>lz4-java</artifactId>
-      <version>1.14.1</version>
+      <version>1.17.1</version>
     </dependency>
     <dependency>
       <groupId>org.junit.jupiter</groupId>

@@ -10,11 +10,6 @@
   <name>Roster starter for Spring Boot</name>
   <description>Registration, discovery, load balancing and drains for Spring Boot 3.5 and 4</description>
 
-  <properties>
-    <!-- That of Spring Boot. -->
-    <maven.compiler.release>17</maven.compiler.release>
-  </properties>
-
   <dependencies>
     <dependency>
       <groupId>example.roster</groupId>

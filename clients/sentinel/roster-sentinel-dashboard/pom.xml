@@ -42,7 +42,7 @@
     <plugins>
       <plugin>
         <artifactId>maven-shade-plugin</artifactId>
-        <version>3.5.2</version>
+        <version>3.6.2</version>
         <executions>
           <execution>
             <phase>package</phase>

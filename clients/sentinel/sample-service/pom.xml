@@ -36,7 +36,7 @@
       <!-- `java -jar target/sample-service-*.jar` finds the other jars in target/lib. -->
       <plugin>
         <artifactId>maven-dependency-plugin</artifactId>
-        <version>3.6.1</version>
+        <version>3.11.0</version>
         <executions>
           <execution>
             <phase>package</phase>

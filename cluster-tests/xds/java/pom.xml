@@ -2,6 +2,6 @@
   <modelVersion>4.0.0</modelVersion>
   <groupId>callers</groupId><artifactId>xds</artifactId><version>1</version>
   <dependencies>
-    <dependency><groupId>io.grpc</groupId><artifactId>grpc-xds</artifactId><version>1.85.1</version></dependency>
+    <dependency><groupId>io.grpc</groupId><artifactId>grpc-xds</artifactId><version>1.86.0</version></dependency>
   </dependencies>
 </project>
