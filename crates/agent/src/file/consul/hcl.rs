@@ -23,6 +23,8 @@ const UNESCAPED: &str = "`${…}` contains a backslash or a quote; escape every 
                          inside the braces, and replace the `$` with a backslash followed by \
                          `u0024`";
 
+const UNENDED_HEREDOC: &str = "the end of this heredoc needs a line of its own";
+
 /// Maximum number of labels on a block. Each label adds one level of nesting.
 const LABELS_MAX: usize = 4;
 
@@ -90,7 +92,7 @@ fn kind(text: &str, expression: &Expression) -> Result<NodeKind, At<String>> {
             let rest = text.get(at + source.len()..).unwrap_or_default();
             let ends_line = rest.starts_with(['\r', '\n']) || rest.is_empty();
             let value = heredoc(source, it.delimiter.as_str()).filter(|_| ends_line);
-            value.map(Value::from).ok_or("the end of this heredoc needs a line of its own")
+            value.map(Value::from).ok_or(UNENDED_HEREDOC)
         }
         _ => Err("expected a quoted string, a number, true, false, a list or an object"),
     };
@@ -150,6 +152,13 @@ fn explain(text: &str, error: &Error) -> At<String> {
     let (before, rest) = text.split_at_checked(at).unwrap_or_default();
     let line = before.rsplit('\n').next().unwrap_or_default();
     let is_word = |it: char| it.is_alphanumeric() || it == '_';
+    // If a heredoc has no end, the error is at the start of its text.
+    if let Some((head, marker)) = before.rsplit_once("<<")
+        && line.is_empty()
+        && marker.trim_start_matches('-').trim_end().chars().all(is_word)
+    {
+        return (head.len(), UNENDED_HEREDOC.into());
+    }
     let fix = match rest.trim_start_matches([' ', '\t']).chars().next() {
         _ if message.contains("redefined") => "this key is defined twice; merge the definitions",
         _ if message.contains("escape sequence") => {
