@@ -25,8 +25,8 @@ def settings(url: str, **options: Any) -> Settings:
 
 
 def test_a_url_has_the_nodes_and_options() -> None:
-    parsed = settings("roster://host1:7401,host2,[::1]:7403/?timeout=7.5&namespace=cloud/")
-    assert parsed.endpoints == ("host1:7401", "host2:7400", "[::1]:7403")
+    parsed = settings("roster://[::1]:7403,host1:7401,host2/?timeout=7.5&namespace=cloud/")
+    assert parsed.endpoints == ("[::1]:7403", "host1:7401", "host2:7400")
     assert (parsed.timeout, parsed.namespace, parsed.token_file) == (7.5, "cloud/", None)
 
 
