@@ -110,6 +110,13 @@ impl State {
     }
 
     fn hiccup(&mut self, place: Mark) -> Option<Duration> {
+        // With a reduced step, one request passes this place dozens of times. The sum of its stalls
+        // would exceed the time that a fault-free period allows.
+        if place.text == "a watcher stalled while it caught up"
+            && self.parts.iter().any(|part| part == "STEP")
+        {
+            return None;
+        }
         let Hiccups { longest, salt, random } = self.hiccups.as_mut()?;
         let is_chosen = hash((*salt, place.text)).is_multiple_of(5);
         (is_chosen && random.u8(..3) == 0).then(|| longest.mul_f64(random.f64()))
