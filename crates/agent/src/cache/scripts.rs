@@ -14,7 +14,7 @@
 //! | `callers APP/ID[@REVISION][!]…` | sets the callers; `@` marks a lagging, `!` a stalled one |
 //! | `arrived`, `responded`, `own-app APP`, `stop` | the other events |
 //! | `wait SECONDS`, `idle SECONDS` | lets time pass; `idle` sends a bookmark every second |
-//! | `restart` | continues from the persisted cache |
+//! | `restart [upgraded]` | continues from the persisted cache, which an older version may have written |
 //! | `stats`, `show NAME…` | shows the statistics; shows the states of names without reading them |
 //! | `clear` | hides the block's output so far, which only sets the scene |
 //!
@@ -158,8 +158,10 @@ impl World {
                     self.step(Event::Bookmark(self.revision));
                 }
             }
-            ["restart"] => {
-                let bytes = rmp_serde::to_vec_named(&self.machine.to_persisted()).unwrap();
+            ["restart", ref how @ ..] => {
+                let mut persisted = self.machine.to_persisted();
+                persisted.format -= u32::from(how == ["upgraded"]);
+                let bytes = rmp_serde::to_vec_named(&persisted).unwrap();
                 let first_sequence = self.sequence + 100;
                 self.machine =
                     Machine::new(rmp_serde::from_slice(&bytes).unwrap(), first_sequence, now);

@@ -75,7 +75,7 @@ const CACHE_FORMAT: u32 = 1;
 #[derive(Default, Serialize, Deserialize)]
 pub(crate) struct PersistedCache {
     #[serde(default)]
-    format: u32,
+    pub format: u32,
     cluster: Cluster,
     /// The names that have apps, each with the revision of its last change.
     entries: BTreeMap<AppName, (Revision, State)>,
