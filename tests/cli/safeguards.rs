@@ -113,6 +113,7 @@ async fn app_split_and_app_put_keep_each_others_settings() {
     shell.expect("app split pay v1=90 v2=10", 0, r#"version "v2" has no instance"#).await;
     shell.run("app put pay --call-timeout 3s").await;
     shell.expect("app split pay v2=10", 2, "must add up to 100").await;
+    shell.expect("app split pay v1=90,v2=10", 2, "by spaces").await;
     shell.expect("app split pay v1=50 v1=100", 2, "twice").await;
     assert_eq!(policy().await, json!([{"v1": 90, "v2": 10}, 2, "3s"]));
     let table = shell.run("app split pay --no-headers").await;

@@ -32,6 +32,9 @@ pub(super) struct Split {
 
 fn parse_share(text: &str) -> Result<(String, u8), &'static str> {
     let (version, percent) = text.rsplit_once('=').ok_or("expected a form such as v2=10")?;
+    if version.contains('=') && version.contains(',') {
+        return Err("separate the versions by spaces, as in v1=90 v2=10");
+    }
     let percent = percent.strip_suffix('%').unwrap_or(percent).parse().ok();
     let percent = percent.filter(|it| *it <= 100).ok_or("expected a whole number from 0 to 100")?;
     Ok((version.into(), percent))
