@@ -94,6 +94,19 @@ def test_servers_restart_in_turn_at_their_addresses_and_are_not_dialed_meanwhile
     assert (host.failures(), dialed) == ({}, dict.fromkeys(dialed, 0))
 
 
+def test_a_server_that_restarts_without_leaving_the_list_is_called_at_once(host: Host) -> None:
+    port = host.server("a")
+    host.start_agent()
+    host.cluster.register("pay", "a", ip="127.0.0.1", port=port)
+    host.start_callers("grpc")
+    host.kill_server("a")
+    dials(port, 2 * AWAY)
+    host.server("a", port)
+    host.cluster.call("PUT", "/v1/apps/pay/instances/a?takeover=true", {"ip": "127.0.0.1", "port": port, "ttl": "1h"})
+    assert host.cluster.get("/v1/apps/pay/subscribers?wait=40s")["drain"]["complete"]
+    assert host.next_calls(20) == dict.fromkeys(host.callers, {"ok a": 20})
+
+
 def test_python_does_not_call_one_of_500_instances_after_its_drain(host: Host) -> None:
     ips = [f"127.1.{number // 250}.{1 + number % 250}" for number in range(499)]
     register_at(host, ips, host.server("many", more_ips=ips))

@@ -7,7 +7,8 @@
 //!   number of localities, so instances are grouped. It calls a removed instance for as long as
 //!   another one in its locality is connecting, so a group gets a new name whenever its members
 //!   change. It also ends a route's timeout 1 to 2 s early (grpc issue 34547), so it gets 2 s more.
-//! - **Node** (grpc-js-xds 1.14.1) never frees a locality, so it gets few, with fixed names.
+//! - **Node** (grpc-js-xds 1.14.1) never frees a locality, so it gets few, with fixed names. It
+//!   ends its backoff only if the list changes, so each endpoint carries its incarnation.
 //! - **Both** keep dialing the addresses of a locality that has left the list, and resume it with
 //!   the backoff that has grown meanwhile. So a locality is *retired*: it is sent once more, with a
 //!   placeholder instead of its instances.
@@ -86,6 +87,16 @@ pub(super) struct Member {
     pub incarnation: u64,
 }
 
+impl Member {
+    fn endpoint_for(&self, library: Library) -> LbEndpoint {
+        let mut endpoint = LbEndpoint::new(self.address, self.weight);
+        if library == Library::Node {
+            endpoint.endpoint.hostname = format!("{:x}", self.incarnation);
+        }
+        endpoint
+    }
+}
+
 /// The names of the localities in which a client has instances. Each begins with its priority and a
 /// hyphen.
 #[derive(Clone, Default)]
@@ -111,7 +122,7 @@ impl Groups {
                 format!("{priority}-{rank}")
             };
             retired.remove(&name);
-            let endpoints = members.iter().map(|it| LbEndpoint::new(it.address, it.weight));
+            let endpoints = members.iter().map(|it| it.endpoint_for(library));
             localities.push(LocalityLbEndpoints::new(named(name), priority, endpoints.collect()));
         }
         let updated = Self(localities.iter().map(|it| it.locality.sub_zone.clone()).collect());

@@ -416,7 +416,7 @@ impl LbEndpoint {
     pub(super) fn new(address: SocketAddr, weight: u32) -> Self {
         let socket_address =
             SocketAddress { address: address.ip().to_string(), port_value: address.port().into() };
-        let endpoint = Endpoint { address: Address { socket_address } };
+        let endpoint = Endpoint { address: Address { socket_address }, hostname: String::new() };
         Self { endpoint, load_balancing_weight: Some(weight) }
     }
 }
@@ -425,6 +425,9 @@ impl LbEndpoint {
 pub struct Endpoint {
     #[prost(message, required, tag = "1")]
     pub address: Address,
+    /// Clients use it only if a route asks them to.
+    #[prost(string, tag = "3")]
+    pub hostname: String,
 }
 
 #[derive(Message)]
