@@ -150,12 +150,11 @@ type request struct {
 
 // path builds an API path from /v1 and the escaped segments.
 func path(segments ...string) string {
-	var joined strings.Builder
-	joined.WriteString("/v1")
+	joined := "/v1"
 	for _, segment := range segments {
-		joined.WriteString("/" + url.PathEscape(segment))
+		joined += "/" + url.PathEscape(segment)
 	}
-	return joined.String()
+	return joined
 }
 
 func number(n uint64) []string { return []string{strconv.FormatUint(n, 10)} }

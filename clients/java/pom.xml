@@ -37,6 +37,7 @@
     <revision>0.1.0</revision>
     <project.build.sourceEncoding>UTF-8</project.build.sourceEncoding>
     <maven.compiler.release>25</maven.compiler.release>
+    <!-- Also in the modules that are built for Java 8. -->
     <maven.compiler.testRelease>25</maven.compiler.testRelease>
   </properties>
 

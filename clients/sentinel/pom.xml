@@ -22,7 +22,7 @@
   </modules>
 
   <properties>
-    <!-- These jars are loaded into Sentinel, which is built for Java 8. Its Spring cannot read newer classes. -->
+    <!-- These jars are loaded into Sentinel, which is built for Java 8. -->
     <maven.compiler.release>8</maven.compiler.release>
     <sentinel.version>1.8.9</sentinel.version>
     <!-- That of the dashboard. -->

@@ -100,7 +100,8 @@ def test_a_server_that_restarts_without_leaving_the_list_is_called_at_once(host:
     host.cluster.register("pay", "a", ip="127.0.0.1", port=port)
     host.start_callers("grpc")
     host.kill_server("a")
-    dials(port, 2 * AWAY)
+    # The callers keep dialing, and their backoff grows.
+    assert dials(port, 2 * AWAY) > 0
     host.server("a", port)
     host.cluster.call("PUT", "/v1/apps/pay/instances/a?takeover=true", {"ip": "127.0.0.1", "port": port, "ttl": "1h"})
     assert host.cluster.get("/v1/apps/pay/subscribers?wait=40s")["drain"]["complete"]

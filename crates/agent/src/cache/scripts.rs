@@ -160,7 +160,9 @@ impl World {
             }
             ["restart", ref how @ ..] => {
                 let mut persisted = self.machine.to_persisted();
-                persisted.format -= u32::from(how == ["upgraded"]);
+                if how == ["upgraded"] {
+                    persisted.format = 0;
+                }
                 let bytes = rmp_serde::to_vec_named(&persisted).unwrap();
                 let first_sequence = self.sequence + 100;
                 self.machine =
