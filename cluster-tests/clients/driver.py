@@ -25,9 +25,23 @@ Each TTL is 5 s.
     work SET APP ID JOURNAL     starts a worker, which appends `start|stop ID SHARD TOKEN` to the file JOURNAL. If ID
                                 is `clumsy`, its first start and its first stop of each shard fail without any effect.
                                 While the file JOURNAL.SHARD exists, a stop hangs after appending `hangs ID SHARD TOKEN`.
-                                While the file JOURNAL.loading exists, preparing a shard hangs. If ID is `broken`, that
-                                fails with "no space left". If ID is `costly`, each shard costs 3
+                                While the file JOURNAL.loading exists, preparing a shard hangs after appending
+                                `loads ID SHARD TOKEN`. If ID is `broken`, preparing fails with "no space left". If ID
+                                is `costly`, each shard costs 3
     stop-working
+    admit KEY                   passes a request through that worker's guard, and ends it: `SHARD TOKEN` or `rejected`
+    begin-request KEY           the same, but an admitted request goes on running
+    request-is-awaited          whether the shard of that request is waiting for it, in order to stop
+    end-request
+    route SET                   starts a router
+    locate KEY SECONDS          the key's owner, for which it waits that long: `SHARD TOKEN ID PORT`
+    call KEY SECONDS RESULT...  calls the key's owner through the router, with that deadline, and replies with the owner's
+                                id for each attempt: `a a b`. Nothing is sent. Each attempt has the next RESULT, and the
+                                last one repeats: `ok`, `rejected`, `unreachable` (no connection could be made), `broken`
+                                (any other error, with the message "broken"), or an absolute path. With a path, the
+                                attempt creates that file, and succeeds when the file no longer exists
+
+The CODE of an error is not checked for the commands of the guard and the router.
 
 The commands of test_go.py and test_java.py are described in those drivers.
 """

@@ -30,6 +30,10 @@ class Journal:
         """Returns the shards whose stop has hung on an `obstacle` file."""
         return [line.split()[2] for line in self.path.read_text().split("\n")[:-1] if line.startswith("hangs")]
 
+    def loads(self) -> list[str]:
+        """Returns the shards whose preparation has hung on the `loading` file."""
+        return [line.split()[2] for line in self.path.read_text().split("\n")[:-1] if line.startswith("loads")]
+
     def holders(self) -> dict[str, str]:
         """Returns the current worker of each shard. Fails if a shard ever had two workers, or its fencing token decreased."""
         holders: dict[str, str] = {}
