@@ -51,7 +51,7 @@ import os
 import sys
 import time
 
-from roster_client import Client, Ended, Registration, RingWatcher, RosterError, ShardWorker
+from roster_client import Client, Ended, NotConnected, NotOwner, Registration, RingWatcher, RosterError, Router, ShardWorker
 
 TTL = 5
 
@@ -60,7 +60,8 @@ class Driver:
     def __init__(self):
         settings = {"ca_file": os.environ.get("ROSTER_CA_FILE"), "token_file": os.environ.get("ROSTER_TOKEN_FILE")}
         self.client = Client(os.environ["ROSTER_ENDPOINT"], app="driver", zone=os.environ.get("ROSTER_ZONE", ""), **settings)
-        self.call = contextlib.ExitStack()
+        self.choice = contextlib.ExitStack()
+        self.request = contextlib.ExitStack()
 
     def register(self, app, instance, port, if_absent=False):
         self.keep_alive = self.client.keep_alive(app, instance, Registration("127.0.0.1", int(port), ttl=TTL), if_absent=if_absent)
@@ -91,11 +92,11 @@ class Driver:
         return self.cache.error is not None
 
     def choose(self):
-        self.call.close()
-        return self.call.enter_context(self.cache.choose())["id"] if self.cache.instances else ""
+        self.choice.close()
+        return self.choice.enter_context(self.cache.choose())["id"] if self.cache.instances else ""
 
     def call_ended(self):
-        self.call.close()
+        self.choice.close()
 
     def unsubscribe(self):
         self.cache.close()
@@ -131,7 +132,9 @@ class Driver:
                 tried.add(call)
                 raise SystemExit("a callback fails")
 
-        def prepare(_shard, _token):
+        def prepare(shard, token):
+            if os.path.exists(f"{path}.loading"):
+                os.write(journal, f"loads {worker} {shard} {token}\n".encode())
             while os.path.exists(f"{path}.loading"):
                 time.sleep(0.02)
             if worker == "broken":
@@ -158,6 +161,49 @@ class Driver:
     def stop_working(self):
         self.worker.stop()
         self.leave()
+
+    def admit(self, key):
+        try:
+            with self.worker.admit(key) as admission:
+                return f"{admission.shard} {admission.fencing_token}"
+        except NotOwner:
+            return "rejected"
+
+    def begin_request(self, key):
+        try:
+            self.admission = self.request.enter_context(self.worker.admit(key))
+        except NotOwner:
+            return "rejected"
+        return f"{self.admission.shard} {self.admission.fencing_token}"
+
+    def request_is_awaited(self):
+        return self.admission.stopping.is_set()
+
+    def end_request(self):
+        self.request.close()
+
+    def route(self, name):
+        self.router = Router(self.client, name)
+
+    def locate(self, key, seconds):
+        route = self.router.locate(key, int(seconds))
+        return f"{route.shard} {route.fencing_token} {route.worker} {route.port}"
+
+    def call(self, key, seconds, *results):
+        owners = []
+
+        def send(route):
+            result = results[min(len(owners), len(results) - 1)]
+            owners.append(route.worker)
+            if result.startswith("/"):
+                open(result, "w").close()
+                while os.path.exists(result):
+                    time.sleep(0.02)
+            elif result != "ok":
+                raise {"rejected": NotOwner(), "unreachable": NotConnected(), "broken": RosterError("broken")}[result]
+
+        self.router.call(key, send, int(seconds))
+        return " ".join(owners)
 
 
 if __name__ == "__main__":

@@ -7,7 +7,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from roster_client import instance_cache
+from roster_client import instance_cache, subscription
 from roster_client.watch import Event
 
 # The first revision of a cluster that has replaced the original one.
@@ -30,7 +30,7 @@ class Cache:
     def __init__(self, monkeypatch: pytest.MonkeyPatch, *initial: Event) -> None:
         self.now = self.connected_at = 100.0
         self._initial = [*initial, Event("initial-state-end", 1)]
-        monkeypatch.setattr(instance_cache, "threading", Mock())
+        monkeypatch.setattr(subscription, "threading", Mock())
         clock = Mock(monotonic=lambda: self.now, time=lambda: 2e9)
         monkeypatch.setattr(instance_cache, "time", clock)
         self.subscription = instance_cache._Subscription(Mock(watch=lambda **_: self), "pay")

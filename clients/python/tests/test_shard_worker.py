@@ -45,6 +45,8 @@ class Shards:
         self.events: List[Dict[str, Any]] = []
         # Watches cannot resume before this revision.
         self.compacted = 0
+        # The number of shards, if the set routes keys.
+        self.key_shards: Optional[int] = None
         self._published: Dict[Tuple[str, str], Dict[str, Any]] = {}
 
     def set(self, **held: Tuple[int, bool]) -> None:
@@ -80,7 +82,7 @@ class Shards:
         assignments: Dict[Tuple[str, str], Dict[str, Any]] = {}
         for shard, (fencing_token, revoking) in self.held.items():
             value = {"shard": shard, "fencing_token": fencing_token, "revoking": revoking}
-            assignments["worker", shard] = value
+            assignments["worker", shard] = {**value, "key_shards": self.key_shards}
         for shard, (fencing_token, handover) in self.incoming.items():
             value = {"shard": shard, "fencing_token": fencing_token, "revoking": False}
             assignments["handover", shard] = {**value, "handover": handover}

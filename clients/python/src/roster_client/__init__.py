@@ -7,6 +7,7 @@
 - :class:`LeaderWatch`: follows the leader of an election
 - :class:`RingView`, :class:`RingWatcher`: the owners of keys, computed locally
 - :class:`ShardWorker`: starts and stops work on the shards that are assigned to this process
+- :class:`Router`: calls the worker that owns a key, whose guard is :meth:`ShardWorker.admit`
 - :class:`Watch`: every change, once and in order
 
 Background work uses ``threading``, so all of it also runs under eventlet's monkey patching.
@@ -20,7 +21,9 @@ from .errors import (
     InvalidRequest,
     LockHeld,
     LockLost,
+    NotConnected,
     NotFound,
+    NotOwner,
     Outcome,
     PreconditionFailed,
     RingError,
@@ -34,6 +37,7 @@ from .errors import (
 from .held_lock import HeldLock, SessionHandle
 from .instance_cache import InstanceCache
 from .keep_alive import Ended, KeepAlive
+from .keys import shard_of
 from .leader_watch import LeaderWatch
 from .models import (
     AcquiredLock,
@@ -57,12 +61,14 @@ from .models import (
 )
 from .ring import RingView
 from .ring_watcher import RingWatcher
-from .shard_worker import Lease, ShardWorker
+from .router import Route, Router
+from .shard_worker import Admission, Lease, ShardWorker
 from .transport import ApiResponse, Call, Cancellation, path
 from .watch import Event, Watch
 
 __all__ = [
     "AcquiredLock",
+    "Admission",
     "ApiResponse",
     "Call",
     "Campaigned",
@@ -88,7 +94,9 @@ __all__ = [
     "LockHolder",
     "LockLost",
     "LockView",
+    "NotConnected",
     "NotFound",
+    "NotOwner",
     "OpenedSession",
     "Outcome",
     "Owner",
@@ -102,6 +110,8 @@ __all__ = [
     "RingWatcher",
     "RingView",
     "RosterError",
+    "Route",
+    "Router",
     "ShardWorker",
     "StaleFencingToken",
     "TooLarge",
@@ -113,4 +123,5 @@ __all__ = [
     "WorkerView",
     "path",
     "session_number",
+    "shard_of",
 ]

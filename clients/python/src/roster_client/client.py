@@ -368,6 +368,7 @@ class Client:
         prepare_timeout: Optional[float] = None,
         release_timeout: Optional[float] = None,
         rebalance_delay: Optional[float] = None,
+        route_keys: Optional[bool] = None,
     ) -> None:
         """Creates or changes a shard set.
 
@@ -387,6 +388,8 @@ class Client:
         - ``release_timeout``: when a revoked shard is taken from a worker that has not released it.
           Only the fencing token then protects its data
         - ``rebalance_delay``: how long the shards of a worker that has left wait for its return
+        - ``route_keys``: divides all keys among the shards, for a :class:`Router`. ``shards`` must
+          be a count. It, ``workers`` and this setting cannot be changed afterwards
         """
         body: Dict[str, Any] = {
             "workers": workers,
@@ -409,6 +412,7 @@ class Client:
             prepare_timeout=_duration(prepare_timeout),
             release_timeout=_duration(release_timeout),
             rebalance_delay=_duration(rebalance_delay),
+            route_keys=route_keys,
         )
         self.send(Call("PUT", _set_path(name), body=json_body(body), headers=_JSON))
 

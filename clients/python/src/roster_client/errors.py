@@ -115,6 +115,22 @@ class StaleFencingToken(Conflict):
     """The fencing token is no longer the current one (``stale-fencing-token``). Nothing changed."""
 
 
+class NotOwner(RosterError):
+    """A worker does not hold the shard of a key, so its guard has rejected the request before any
+    work. :meth:`ShardWorker.admit` raises this, and :meth:`Router.call` retries after it."""
+
+    def __init__(self, detail: str = "the worker does not hold the key's shard") -> None:
+        super().__init__(detail, retryable=True)
+
+
+class NotConnected(RosterError):
+    """No connection to the owner of a key could be made, so the request was certainly not sent.
+    Raise this to make :meth:`Router.call` retry. Never raise it for a connection that broke."""
+
+    def __init__(self, detail: str = "no connection could be made") -> None:
+        super().__init__(detail, retryable=True)
+
+
 class Compacted(RosterError):
     """The changes after the requested revision have been compacted (410). List the objects again,
     and watch from the revision of that list."""
@@ -130,7 +146,7 @@ class TooLarge(RosterError):
 
 class Unavailable(RosterError):
     """No node served the call in time: every attempt got either no response, or status 429 or
-    5xx."""
+    5xx. From a :class:`Router`: no owner of the key served the call in time."""
 
 
 class Untrusted(Unavailable):

@@ -3,53 +3,34 @@
 from __future__ import annotations
 
 import contextlib
-import logging
 import random
-import threading
 import time
-from dataclasses import dataclass, field
 from datetime import datetime
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Dict, Iterator, List, Mapping, Optional, Set, Tuple, Type
+from typing import TYPE_CHECKING, Any, Dict, Iterator, List, Mapping, Optional, Tuple, Type
 
 from .balancing import WARMTH_MIN, weights
 from .durations import parse_duration
 from .errors import NotFound, RosterError
-from .forks import PerProcess, Process
-from .transport import Call, json_body, path
-from .watch import LEASE_SECONDS, Event, new_subscriber_id
+from .forks import PerProcess
+from .subscription import Calls, Subscription
+from .watch import LEASE_SECONDS, Event
 
 if TYPE_CHECKING:
     from .client import Client
-
-_log = logging.getLogger(__name__)
-
-# Maximum time for which in-flight calls to an out-of-service instance delay a drain.
-_CALLS_END_SECONDS = 5.0
-
-# Pause after the cluster has rejected the watch.
-_RETRY_SECONDS = 2.0
 
 # The reasons for a deletion after which the instance may still be healthy.
 _LOSSES = ("expired", "revoked")
 
 
-@dataclass
-class _Calls:
+class _Calls(Calls):
     """The in-flight calls to one incarnation of an instance."""
 
-    incarnation: int
-    since: float
-    """When the instance came into service, on the monotonic clock."""
-    open: Set[object] = field(default_factory=set)
-    is_former: bool = False
-    count_until: float = 0.0
-    """Set when the instance is removed from the list. Until this deadline, drains wait for its
-    in-flight calls."""
-
-    @property
-    def are_over(self) -> bool:
-        return not self.open or time.monotonic() >= self.count_until
+    def __init__(self, incarnation: int, since: float) -> None:
+        super().__init__()
+        self.incarnation = incarnation
+        # When the instance came into service, on the monotonic clock.
+        self.since = since
 
 
 _Member = Tuple[Mapping[str, Any], _Calls]
@@ -136,16 +117,12 @@ class InstanceCache:
         self.close()
 
 
-class _Subscription:
+class _Subscription(Subscription):
     def __init__(self, client: Client, app: str) -> None:
         self.members: _Members = {}
-        self.error: Optional[RosterError] = None
         self.confirmed_at = 0.0
-        self._client, self._app, self._process = client, app, Process()
-        self._id = new_subscriber_id()
         self._policy: Mapping[str, Any] = {}
         self._warm_up = 0.0
-        self._former: List[_Calls] = []
         self._events: List[Event] = []
         # The revision at which the cluster was created or restored.
         self._began_after: Optional[int] = None
@@ -156,18 +133,12 @@ class _Subscription:
         # The instances whose loss or restore waits for the end of their grace period, each with the
         # member that is listed afterwards, if any.
         self._retained: Dict[str, Optional[_Member]] = {}
-        self._closed = threading.Event()
-        self._begin_watch()
-        for event in self._watch:
-            self._take(event)
-            if event.event == "initial-state-end":
-                break
-        threading.Thread(target=self._run, name=f"roster-instances-{app}", daemon=True).start()
+        super().__init__(client, app, ["app", "instance"])
 
     def pick(self) -> _Member:
         members, now, warm_up = list(self.members.values()), time.monotonic(), self._warm_up
         if not members:
-            raise NotFound(f"the app {self._app!r} has no instance in service")
+            raise NotFound(f"the app {self.app!r} has no instance in service")
         warmths = [
             min(max((now - calls.since) / warm_up, WARMTH_MIN), 1) if warm_up else 1
             for _, calls in members
@@ -175,31 +146,6 @@ class _Subscription:
         instances = [instance for instance, _ in members]
         shares = weights(self._policy, self._client.zone, instances, warmths)
         return random.choices(members, shares)[0]
-
-    def close(self) -> None:
-        self._closed.set()
-        self._watch.close()
-        self._client.send(Call("DELETE", path("v1", "subscribers", self._id)))
-
-    def _begin_watch(self, position: Optional[int] = None) -> None:
-        self._watch = self._client.watch(
-            apps=[self._app], kinds=["app", "instance"], from_revision=position, subscriber=self._id
-        )
-
-    def _run(self) -> None:
-        while not self._closed.is_set():
-            try:
-                for event in self._watch:
-                    if not self._process.is_current:
-                        return
-                    self._take(event)
-            except RosterError as error:
-                if self.error is None:
-                    _log.warning("the instances of %s may be outdated: %s", self._app, error)
-                self.error = error
-                self._closed.wait(_RETRY_SECONDS)
-                # Unlike a new initial state, the missed changes say why an instance is gone.
-                self._begin_watch(self._watch.position)
 
     def _take(self, event: Event) -> None:
         if event.event == "initial-state-begin":
@@ -224,9 +170,6 @@ class _Subscription:
             if not event.listed and not event.more:
                 self._resume()
                 self._publish(is_initial=False)
-        elif event.event == "ack-request":
-            arguments = (event.revision, self._former)
-            threading.Thread(target=self._acknowledge, args=arguments, daemon=True).start()
 
     def _resume(self) -> None:
         """Ends the gap, if the watch has reconnected since its last revision or confirmation."""
@@ -310,14 +253,4 @@ class _Subscription:
         members = {name: member for name, member in updated.items() if member}
         self.members, self.error = members, None
         gone = [it for name, (_, it) in before.items() if members.get(name, (0, 0))[1] is not it]
-        for calls in gone:
-            calls.is_former, calls.count_until = True, time.monotonic() + _CALLS_END_SECONDS
-        self._former = [calls for calls in self._former + gone if not calls.are_over]
-
-    def _acknowledge(self, revision: int, former: List[_Calls]) -> None:
-        while not all(calls.are_over for calls in former):
-            time.sleep(0.005)
-        target, body = path("v1", "subscribers", self._id), json_body({"revision": revision})
-        # If the acknowledgement fails, the node requests it again.
-        with contextlib.suppress(RosterError):
-            self._client.send(Call("PUT", target, body=body))
+        self._retire(gone)

@@ -126,6 +126,7 @@ class KeepAlive:
         self._unknown_outcome_until: Optional[float] = None
         self._stop = threading.Event()
         self._done = threading.Event()
+        self._is_leaving = False
         sent_at = lease_now()
         if if_absent:
             registered = client.register(app, instance, registration, if_absent=True)
@@ -158,6 +159,11 @@ class KeepAlive:
     def ended(self) -> Optional[Ended]:
         """The reason why heartbeats have ended; ``None`` while they continue."""
         return self._ended if self._process.is_current else Ended.FORKED
+
+    @property
+    def is_leaving(self) -> bool:
+        """True while :meth:`leave` waits for the cluster to confirm the deregistration."""
+        return self._is_leaving
 
     def is_safe(self) -> bool:
         """Returns whether the instance is guaranteed to be registered right now. After an eviction,
@@ -211,6 +217,13 @@ class KeepAlive:
 
         Raises a :class:`RosterError` if the instance may still be registered. In that case, the
         instance is left to expire."""
+        self._is_leaving = True
+        try:
+            self._deregister()
+        finally:
+            self._is_leaving = False
+
+    def _deregister(self) -> None:
         self.stop()
         if self.ended in (Ended.REPLACED, Ended.FORKED):
             return

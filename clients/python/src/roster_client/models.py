@@ -174,6 +174,8 @@ class WorkerShard:
     handover: Optional[str] = None
     """``prepare`` or ``overlap`` while another worker still holds the shard. With ``prepare``, this
     worker must not start it yet."""
+    key_shards: Optional[int] = None
+    """The number of shards in the set, if it routes keys. An incoming shard may not have it."""
 
 
 @dataclass(frozen=True)
@@ -360,6 +362,7 @@ def parse_worker_shard(entry: Dict[str, Any]) -> WorkerShard:
         ip=entry.get("ip"),
         port=entry.get("port"),
         handover=entry.get("handover"),
+        key_shards=entry.get("key_shards"),
     )
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import enum
 import itertools
 import logging
@@ -16,6 +17,8 @@ from typing import (
     Deque,
     Dict,
     Iterable,
+    Iterator,
+    List,
     Optional,
     Protocol,
     Sequence,
@@ -25,10 +28,12 @@ from typing import (
 )
 
 from .durations import format_duration
-from .errors import Compacted, InvalidRequest, Outcome, RosterError, TooLarge, Unavailable
+from .errors import Compacted, InvalidRequest, NotOwner, Outcome, RosterError, TooLarge, Unavailable
 from .forks import Process
 from .keep_alive import KeepAlive
+from .keys import routes_no_keys, shard_of
 from .models import Released, WorkerShard, WorkerView
+from .ring import Key
 from .shard_feed import updated_views
 from .transport import Backoff
 from .watch import Watch, new_subscriber_id
@@ -71,6 +76,11 @@ _BLOCKED_SECONDS_MAX = 30.0
 _RETRY_SECONDS_MIN = 0.2
 _RETRY_SECONDS_MAX = 5.0
 
+# How long a request waits for a shard that is starting or stopping, and the interval at which it
+# checks the lease meanwhile.
+_ADMISSION_SECONDS_MAX = 5.0
+_ADMISSION_CHECK_SECONDS = 0.02
+
 # Error codes which mean that this worker holds no shards. It must stop all work, since other
 # workers may have its shards.
 _HOLDS_NOTHING = ("unknown-shard-set", "unknown-instance", "unknown-app", "stale-incarnation")
@@ -87,6 +97,16 @@ class Lease(Protocol):
     def safe_for(self) -> float:
         """Returns how many seconds the lease lasts without another acknowledged heartbeat; 0 if it
         has ended."""
+
+
+@dataclass(frozen=True)
+class Admission:
+    """A request that :meth:`ShardWorker.admit` has admitted. Its shard runs until it ends."""
+
+    shard: str
+    fencing_token: int
+    stopping: threading.Event
+    """Set when the shard waits for this request in order to stop. A long request should then end."""
 
 
 class _Stage(enum.Enum):
@@ -144,6 +164,10 @@ class _Work:
     is revoked, this is the time for a later assignment of the shard, which waits for it."""
     is_reported_ready: bool = False
     cost: Optional[float] = None
+    requests: List[int] = field(default_factory=list)
+    """The admitted requests that are still running, each as the id of its thread."""
+    stopping: threading.Event = field(default_factory=threading.Event)
+    """Tells these requests that the work is revoked."""
 
     def next_step(self) -> Optional[_Step]:
         """Returns the callback to call next, or ``None`` if there is none for now."""
@@ -163,6 +187,10 @@ class _Work:
         if self.handover is None or self.is_revoked:
             return False
         return self.stage is (_Stage.PREPARED if self.handover == "prepare" else _Stage.STARTED)
+
+    @property
+    def admits_requests(self) -> bool:
+        return self.stage is _Stage.STARTED and self.handover is None and not self.is_revoked
 
     @property
     def may_be_running(self) -> bool:
@@ -209,6 +237,8 @@ class ShardWorker:
     is retried until it succeeds. ``discard`` is not retried. Each type of exception is logged once
     per assignment and callback.
 
+    In a set that routes keys, pass each request through :meth:`admit`.
+
     To hand over the shards before this process ends, call :meth:`KeepAlive.drain` before
     :meth:`stop`.
 
@@ -245,7 +275,10 @@ class ShardWorker:
         self._release_error: Optional[RosterError] = None
         self._ready_error: Optional[RosterError] = None
         # Guards the state of the shards. It is never held during a callback.
-        self._changed = threading.Condition()
+        lock = threading.RLock()
+        self._changed = threading.Condition(lock)
+        # Wakes the requests that wait for a shard, and the shards that wait for their requests.
+        self._guard = threading.Condition(lock)
         self._work: Dict[str, _Work] = {}
         # Queue of the shards whose next callback no thread has picked up yet.
         self._due: Deque[str] = deque()
@@ -264,6 +297,11 @@ class ShardWorker:
         # list of assigned shards that was applied.
         self._incarnation, self._revision = 0, 0
         self._prepare_timeout: Optional[float] = None
+        # The shards that the worker holds according to that list.
+        self._held: Set[str] = set()
+        # Whether their set routes keys, and the number of shards in the last set that did.
+        self._routes_keys = True
+        self._key_shards: Optional[int] = None
         # The watch that keeps that list up to date.
         self._watch: Optional[Watch] = None
         self._stopped = threading.Event()
@@ -299,6 +337,38 @@ class ShardWorker:
                 if work.stage is _Stage.STARTED
             }
 
+    @contextlib.contextmanager
+    def admit(self, key: Key, timeout: float = _ADMISSION_SECONDS_MAX) -> Iterator[Admission]:
+        """The guard of a set that routes keys. Do all work for a request inside the block::
+
+            with worker.admit(key) as admission:
+                ...
+
+        The block runs only after ``start`` has returned for the key's shard, and ``stop`` is not
+        called before it has ended. While the shard is starting or stopping, the request waits for
+        up to ``timeout`` seconds, and never for more than 5.
+
+        Raises :class:`NotOwner` if this worker does not run the shard. Tell the caller so, whose
+        :class:`Router` then retries. Raises :class:`InvalidRequest`, which no retry can fix, if the
+        worker's shards are of a set that does not route keys, and in a forked child."""
+        if not self._process.is_current:
+            raise InvalidRequest(
+                f"worker {self._worker} runs its shards in the parent of this process; "
+                "create the ShardWorker after the fork"
+            )
+        request = threading.get_ident()
+        with self._guard:
+            shard, work = self._await_running(key, min(timeout, _ADMISSION_SECONDS_MAX))
+            work.requests.append(request)
+        try:
+            yield Admission(shard, work.fencing_token, work.stopping)
+        finally:
+            if self._process.is_current:
+                with self._guard:
+                    work.requests.remove(request)
+                    if work.is_revoked and not work.requests:
+                        self._guard.notify_all()
+
     def set_cost(self, shard: str, cost: float) -> None:
         """Sets what a shard costs at the moment, in a set with ``cost="reported"``. The worker
         reports the latest cost of each shard every 10 s, and the cluster averages the reports. Does
@@ -330,7 +400,10 @@ class ShardWorker:
         shards until it deregisters (:meth:`KeepAlive.leave`). Raises :class:`RuntimeError` if your
         callback for stopping a shard fails. That shard's work may still be running, so call this
         method again before the worker deregisters. If called from a callback, it returns without
-        waiting for the work to stop. It never waits for ``prepare``."""
+        waiting for the work to stop. It never waits for ``prepare``.
+
+        It waits for the requests that :meth:`admit` has admitted, so inside one of them it raises
+        :class:`RuntimeError`. New requests wait until the worker deregisters, so do that next."""
         if not self._process.is_current:
             return
         with self._changed:
@@ -342,12 +415,44 @@ class ShardWorker:
             self._want({})
             if threading.current_thread() in self._callers:
                 return
+            if any(threading.get_ident() in work.requests for work in self._work.values()):
+                raise RuntimeError("a shard waits for this request; call stop() again outside it")
             self._changed.wait_for(
                 lambda: all(it.has_failed or it.step is _Step.PREPARE for it in self._work.values())
             )
             running = [shard for shard in self._work if not self._has_stopped(shard)]
             if running:
                 raise RuntimeError(f"the work on these shards has not stopped: {running}")
+
+    def _await_running(self, key: Key, timeout: float) -> Tuple[str, _Work]:
+        """Returns the shard of a key and the work on it, once that admits requests."""
+        deadline = time.monotonic() + timeout
+        while True:
+            if not self._routes_keys:
+                raise routes_no_keys(self._name)
+            if self._key_shards is None:
+                raise self._rejection("holds no shards")
+            shard = shard_of(key, self._key_shards)
+            has_lease = self._lease.safe_incarnation() == self._incarnation
+            # A deregistration ends the lease before the caller can learn the next owner.
+            is_deregistering = isinstance(self._lease, KeepAlive) and self._lease.is_leaving
+            if not (has_lease or is_deregistering):
+                raise self._rejection(f"has no lease for shard {shard}")
+            work = self._work.get(shard)
+            if has_lease and work is not None and work.admits_requests:
+                return shard, work
+            is_starting = shard in self._wanted
+            is_leaving = shard in self._unreleased or self._stopped.is_set() and shard in self._held
+            if not (is_starting or is_leaving):
+                raise self._rejection(f"does not hold shard {shard}")
+            left = deadline - time.monotonic()
+            if left <= 0:
+                action = "starting" if is_starting else "stopping"
+                raise self._rejection(f"is still {action} shard {shard}")
+            self._guard.wait(min(left, _ADMISSION_CHECK_SECONDS))
+
+    def _rejection(self, why: str) -> NotOwner:
+        return NotOwner(f"worker {self._worker} {why} of the set {self._name!r}")
 
     def _warn(self, action: str, last: Optional[RosterError], error: RosterError) -> None:
         """Logs the error of a repeated request, unless it is like the ``last`` one."""
@@ -439,6 +544,7 @@ class ShardWorker:
                     with self._changed:
                         self._spent.clear()
                         self._unreleased.clear()
+                        self._note_held(())
                         self._want({})
                 self._stopped.wait(backoff.next(error.retry_after))
             else:
@@ -490,9 +596,17 @@ class ShardWorker:
             self._prepare_timeout = view.prepare_timeout
             self._watch = watch
             listed = {held.shard: held for held in (*view.incoming, *view.shards)}
+            self._note_held(view.shards)
             self._update_spent(listed)
             self._want({shard: held for shard, held in listed.items() if shard not in self._spent})
             return True
+
+    def _note_held(self, shards: Sequence[WorkerShard]) -> None:
+        """Tells the guard which shards the worker holds, and how their set maps keys to them."""
+        self._held = {held.shard for held in shards}
+        self._routes_keys = not shards or shards[0].key_shards is not None
+        if shards:
+            self._key_shards = shards[0].key_shards
 
     def _update_spent(self, listed: Dict[str, WorkerShard]) -> None:
         """Forgets the spent assignments that are no longer listed, and adds the revoked ones."""
@@ -521,6 +635,7 @@ class ShardWorker:
             self._adjust(shard)
         self._add_thread()
         self._changed.notify_all()
+        self._guard.notify_all()
 
     def _adjust(self, shard: str) -> None:
         """Queues a shard if a callback must be called for it. A shard is not prepared or started
@@ -536,6 +651,7 @@ class ShardWorker:
             work.handover = wanted.handover
         elif not work.is_revoked:
             work.is_revoked = True
+            work.stopping.set()
             work.prepare_until = self._prepare_deadline(_BLOCKED_SECONDS_MAX)
             work.hurry.set()
         if work.is_ready and not work.is_reported_ready:
@@ -578,6 +694,8 @@ class ShardWorker:
             with self._changed:
                 work = self._work[shard]
                 step = self._begin_step(shard, work)
+                if step is _Step.STOP:
+                    self._guard.wait_for(lambda: not work.requests)
             if step is None:
                 return
             try:
@@ -626,6 +744,8 @@ class ShardWorker:
         self._adjust(shard)
         if shard in self._unreported:
             self._changed.notify_all()
+        if step is _Step.START:
+            self._guard.notify_all()
 
     def _step_failed(self, shard: str, work: _Work, step: _Step, error: BaseException) -> float:
         """Handles the failure of a callback, and returns the pause before the next call."""
@@ -656,6 +776,7 @@ class ShardWorker:
                     for shard in _confirmed(results) & releases.keys():
                         if self._unreleased.get(shard) is releases[shard]:
                             del self._unreleased[shard]
+                    self._guard.notify_all()
                 _check_confirmed(releases, results, "released")
                 self._release_error = None
                 backoff.reset()
