@@ -8,7 +8,7 @@
   </parent>
   <artifactId>roster-grpc</artifactId>
   <name>Roster for gRPC</name>
-  <description>Resolves the gRPC target roster:///APP</description>
+  <description>Resolves the gRPC target roster:///APP, and routes calls to the owners of their keys</description>
 
   <dependencies>
     <dependency>

@@ -6,7 +6,9 @@ import java.io.FileOutputStream;
 import java.io.IOException;
 import java.io.InputStreamReader;
 import java.io.UncheckedIOException;
+import java.net.ConnectException;
 import java.time.Duration;
+import java.util.ArrayList;
 import java.util.Arrays;
 import java.util.List;
 import java.util.Objects;
@@ -17,14 +19,19 @@ import java.util.concurrent.atomic.AtomicInteger;
 import java.util.concurrent.locks.LockSupport;
 import java.util.function.Supplier;
 import java.util.stream.Collectors;
+import roster.client.Admission;
 import roster.client.Drain;
 import roster.client.Instance;
 import roster.client.Instances;
 import roster.client.Lock;
+import roster.client.NotConnectedException;
+import roster.client.NotOwnerException;
 import roster.client.Registration;
 import roster.client.Ring;
 import roster.client.Roster;
 import roster.client.RosterException;
+import roster.client.Route;
+import roster.client.Router;
 import roster.client.Shard;
 import roster.client.ShardWorker;
 
@@ -42,6 +49,8 @@ public final class Driver {
     private Supplier<Ring> ring;
     private Supplier<Optional<String>> leader;
     private ShardWorker worker;
+    private Admission request;
+    private Router router;
 
     public static void main(String[] arguments) throws IOException {
         Driver driver = new Driver();
@@ -163,9 +172,63 @@ public final class Driver {
             case "work" -> worker = roster.work(words[1], Instance.of(words[2], words[3], "", 0).withTtl(ttl),
                 new Journal(words[4], new FileOutputStream(words[4], true), words[3], ConcurrentHashMap.newKeySet()));
             case "stop-working" -> worker.close();
+            case "admit", "begin-request" -> {
+                return admit(words[1], words[0].equals("begin-request"));
+            }
+            case "request-is-awaited" -> {
+                return request.isStopping();
+            }
+            case "end-request" -> request.close();
+            case "route" -> router = roster.route(words[1]);
+            case "locate" -> {
+                Route route = router.locate(words[1], Duration.ofSeconds(Long.parseLong(words[2])));
+                return "%s %d %s %d".formatted(route.shard(), route.fencingToken(), route.owner().id(), route.owner().port());
+            }
+            case "call" -> {
+                return call(words[1], Duration.ofSeconds(Long.parseLong(words[2])), List.of(words).subList(3, words.length));
+            }
             default -> throw new IllegalArgumentException(words[0]);
         }
         return "ok";
+    }
+
+    private String admit(String key, boolean keepsRunning) {
+        try {
+            Admission admission = worker.admit(key);
+            if (keepsRunning) {
+                request = admission;
+            } else {
+                admission.close();
+            }
+            return admission.shard() + " " + admission.fencingToken();
+        } catch (NotOwnerException e) {
+            return "rejected";
+        } catch (IllegalStateException e) {
+            return "error - " + e.getMessage();
+        }
+    }
+
+    private String call(String key, Duration timeout, List<String> results) {
+        List<String> owners = new ArrayList<>();
+        try {
+            return router.call(key, timeout, route -> {
+                String result = results.get(Math.min(owners.size(), results.size() - 1));
+                owners.add(route.owner().id());
+                switch (result) {
+                    case "ok" -> { }
+                    case "rejected" -> throw new NotOwnerException("no");
+                    case "unreachable" -> throw new NotConnectedException(new ConnectException());
+                    case "broken" -> throw new IOException("broken");
+                    default -> {
+                        new FileOutputStream(result).close();
+                        hangWhile(new File(result));
+                    }
+                }
+                return String.join(" ", owners);
+            });
+        } catch (IOException e) {
+            return "error - " + e.getMessage();
+        }
     }
 
     private static String ids(List<Instance> instances) {
@@ -201,7 +264,11 @@ public final class Driver {
     private record Journal(String path, FileOutputStream file, String worker, Set<String> tried) implements ShardWorker.Listener {
         @Override
         public void prepare(Shard shard) throws IOException {
-            hangWhile(new File(path + ".loading"));
+            File loading = new File(path + ".loading");
+            if (loading.exists()) {
+                write("loads", shard.name(), shard.fencingToken());
+            }
+            hangWhile(loading);
             if (worker.equals("broken")) {
                 throw new IOException("no space left");
             }

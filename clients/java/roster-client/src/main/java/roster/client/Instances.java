@@ -14,10 +14,8 @@ import java.util.Set;
 import java.util.TreeMap;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.CopyOnWriteArrayList;
-import java.util.concurrent.ExecutionException;
 import java.util.concurrent.ThreadLocalRandom;
 import java.util.concurrent.atomic.AtomicBoolean;
-import java.util.concurrent.atomic.AtomicInteger;
 import java.util.function.Consumer;
 import java.util.function.Predicate;
 import java.util.stream.Collectors;
@@ -31,20 +29,14 @@ import java.util.stream.IntStream;
  * instance. The cluster no longer waits for the cache once the cache is closed.
  */
 public final class Instances implements AutoCloseable {
-    /** The maximum time for which in-flight calls to an out-of-service instance delay a drain. */
-    private static final long CALLS_END_WITHIN_MS = 5_000;
-
-    private final Nodes nodes;
     private final String app;
-    private final String id;
     private final String ownZone;
-    private final Watch watch;
+    private final Subscription subscription;
     private final List<Notifier> listeners = new CopyOnWriteArrayList<>();
     private volatile Map<String, Member> members = Collections.emptyMap();
     private volatile Balancing balancing;
 
     // Only the watch thread uses these fields.
-    private final List<Calls> former = new ArrayList<>();
     /** The revision at which the cluster was created or restored. */
     private Long beganAfter;
     /** Whether the current stream is the first one from a new or restored cluster. */
@@ -56,32 +48,16 @@ public final class Instances implements AutoCloseable {
      * afterwards, or null.
      */
     private final Map<String, Member> retained = new HashMap<>();
-    /**
-     * Completes when all listeners have been notified of the pending changes. The cache waits for this future before it
-     * acknowledges those changes to the node.
-     */
-    private CompletableFuture<Void> listenersNotified = CompletableFuture.completedFuture(null);
 
     /** Counts the in-flight calls to one incarnation of an instance. */
-    private static final class Calls {
-        final AtomicInteger open = new AtomicInteger();
+    private static final class Calls extends Subscription.Calls {
         final long incarnation;
         /** When the instance came into service. */
         final long sinceMs;
-        volatile boolean isFormer;
-        /**
-         * The deadline for in-flight calls, set when the instance is removed from the list. A request to drain the
-         * instance (take it out of service) stops waiting for these calls at the deadline.
-         */
-        long countUntilMs;
 
         Calls(long incarnation, long sinceMs) {
             this.incarnation = incarnation;
             this.sinceMs = sinceMs;
-        }
-
-        boolean areOver() {
-            return open.get() == 0 || Call.nowMs() >= countUntilMs;
         }
     }
 
@@ -159,24 +135,11 @@ public final class Instances implements AutoCloseable {
     }
 
     Instances(Nodes nodes, String app, String ownApp, String ownZone) throws RosterException {
-        this.nodes = nodes;
         this.app = app;
         this.ownZone = ownZone;
         balancing = new Balancing(new JsonObject(), ownZone);
-        id = Watch.newSubscriberId();
-        String query = "kind=app,instance&app=" + Nodes.encode(app)
-            + "&subscriber=" + Nodes.encode(id) + (ownApp == null ? "" : "&subscriber_app=" + Nodes.encode(ownApp));
-        watch = new Watch(nodes, query, this::publish, this::onAckRequest, new Grace());
-        try {
-            watch.loaded.get();
-        } catch (InterruptedException e) {
-            watch.close();
-            throw Call.interrupted("the instances of " + app, e);
-        } catch (ExecutionException e) {
-            watch.close();
-            throw e.getCause() instanceof RosterException ? (RosterException) e.getCause()
-                : Call.noResponse("cannot watch " + app + ": " + e.getCause().getMessage(), e);
-        }
+        subscription = new Subscription(nodes, app, this::listenersNotified);
+        subscription.start("app,instance", ownApp, this::publish, new Grace());
     }
 
     /** Returns the instances, sorted by id. To pick one for a call, use {@link #choose}. */
@@ -262,14 +225,14 @@ public final class Instances implements AutoCloseable {
      * may still contain instances that have been drained (taken out of service).
      */
     public boolean isStale() {
-        return Call.nowMs() - watch.confirmedMs > Watch.LEASE_MS;
+        return Call.nowMs() - subscription.watch().confirmedMs > Watch.LEASE_MS;
     }
 
     /**
      * Returns the reason why the list may be outdated, such as a revoked token or an outage. The cache keeps retrying.
      */
     public Optional<IOException> failure() {
-        return Optional.ofNullable(watch.failure);
+        return Optional.ofNullable(subscription.watch().failure);
     }
 
     /**
@@ -280,8 +243,7 @@ public final class Instances implements AutoCloseable {
      */
     @Override
     public void close() throws RosterException {
-        watch.close();
-        new Call(nodes, "DELETE", Call.path("subscribers", id)).send();
+        subscription.close();
     }
 
     /**
@@ -353,35 +315,14 @@ public final class Instances implements AutoCloseable {
         members = next;
         before.forEach((id, member) -> {
             if (!next.containsKey(id) || next.get(id).calls != member.calls) {
-                member.calls.isFormer = true;
-                member.calls.countUntilMs = Call.nowMs() + CALLS_END_WITHIN_MS;
-                former.add(member.calls);
+                subscription.retire(member.calls);
             }
         });
-        former.removeIf(Calls::areOver);
         listeners.forEach(Notifier::changed);
     }
 
-    private void onAckRequest(long revision) {
-        // Requests must not pile up behind a listener that hangs. The node asks again.
-        if (listenersNotified.isDone()) {
-            List<Calls> open = new ArrayList<>(former);
-            listenersNotified = CompletableFuture.allOf(
-                    listeners.stream().map(Notifier::notified).toArray(CompletableFuture<?>[]::new));
-            listenersNotified.thenRunAsync(() -> acknowledge(revision, open), Background.THREADS);
-        }
-    }
-
-    private void acknowledge(long revision, List<Calls> former) {
-        while (!former.stream().allMatch(Calls::areOver)) {
-            Call.sleep(5);
-        }
-        JsonObject body = new JsonObject();
-        body.addProperty("revision", revision);
-        try {
-            new Call(nodes, "PUT", Call.path("subscribers", id)).body(body).send();
-        } catch (RosterException e) {
-            Background.LOG.fine("cannot acknowledge a drain; the node will ask again: " + e.getMessage());
-        }
+    /** Returns a future that completes when all listeners have been notified of the changes so far. */
+    private CompletableFuture<Void> listenersNotified() {
+        return CompletableFuture.allOf(listeners.stream().map(Notifier::notified).toArray(CompletableFuture<?>[]::new));
     }
 }

@@ -183,6 +183,16 @@ public final class Roster {
     }
 
     /**
+     * Creates a router, which finds the owners of keys in a shard set. Returns once its table has arrived.
+     *
+     * @throws RosterException with the code {@code unknown-shard-set} if the set does not exist, with {@code
+     *                         invalid-request} if it does not route keys, or as {@link #watchInstances} does
+     */
+    public Router route(String set) throws RosterException {
+        return new Router(nodes, set, app);
+    }
+
+    /**
      * A local copy of a value in the cluster, updated in the background. While no node responds, it keeps the last
      * known value.
      */

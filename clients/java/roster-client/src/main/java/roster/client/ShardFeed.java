@@ -18,12 +18,15 @@ final class ShardFeed {
     static final class Assignment {
         final long token;
         final boolean isRevoking;
+        /** The number of shards in the set, or 0 if it does not route keys. It may also be 0 for an incoming shard. */
+        final int keyShards;
         /** {@code prepare} or {@code overlap} while another worker still holds the shard, and otherwise empty. */
         private final String handover;
 
         Assignment(JsonObject json) {
             token = json.get("fencing_token").getAsLong();
             isRevoking = json.get("revoking").getAsBoolean();
+            keyShards = text(json, "key_shards").isEmpty() ? 0 : json.get("key_shards").getAsInt();
             handover = text(json, "handover");
         }
 

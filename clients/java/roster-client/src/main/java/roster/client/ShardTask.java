@@ -61,10 +61,14 @@ final class ShardTask {
     private final CompletableFuture<Void> earlierEnded;
     private final CompletableFuture<Void> allowed = new CompletableFuture<>();
     private final CompletableFuture<Void> revoked = new CompletableFuture<>();
+    /** Completes when the task is revoked and its last request has ended. */
+    private final CompletableFuture<Void> requestsEnded = new CompletableFuture<>();
     private final CompletableFuture<Void> ownWorkStopped = new CompletableFuture<>();
     /** The thread that is in the listener's prepare, if any. */
     private Thread preparer;
     private boolean hasCalledStart;
+    /** The number of admitted requests that are still running. */
+    private int requests;
 
     /** @param earlier the previous task for this shard, or null if it has ended */
     ShardTask(Context context, String name, long token, Lease lease, ShardTask earlier) {
@@ -112,6 +116,27 @@ final class ShardTask {
         }
         if (!mayBeWorking) {
             ownWorkStopped.complete(null);
+        }
+        checkRequests();
+    }
+
+    /** Counts a request, if the shard is running. Returns whether it is. */
+    synchronized boolean beginRequest() {
+        boolean isRunning = started.isDone() && isWanted();
+        if (isRunning) {
+            requests++;
+        }
+        return isRunning;
+    }
+
+    synchronized void endRequest() {
+        requests--;
+        checkRequests();
+    }
+
+    private synchronized void checkRequests() {
+        if (isRevoked() && requests == 0) {
+            requestsEnded.complete(null);
         }
     }
 
@@ -168,7 +193,7 @@ final class ShardTask {
         String error = errorOf("start", () -> context.listener.start(shard.name(), shard.fencingToken()));
         if (error == null) {
             started.complete(null);
-            revoked.thenRunAsync(() -> stop(0), context.calls);
+            requestsEnded.thenRunAsync(() -> stop(0), context.calls);
         } else {
             retryOrFail(attempt, error, context.calls, () -> start(attempt + 1));
         }

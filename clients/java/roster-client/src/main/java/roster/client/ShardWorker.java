@@ -21,6 +21,8 @@ public final class ShardWorker implements AutoCloseable {
     private static final int SHARDS_PER_REQUEST = 10_000;
     private static final long RETRY_MS = 200;
     private static final long REPORT_COSTS_EVERY_MS = 10_000;
+    /** How long a request waits for a shard that is starting or stopping. */
+    private static final Duration ADMISSION_WAIT_MAX = Duration.ofSeconds(5);
 
     /**
      * Callbacks for the work on a shard. Each assignment gets {@code prepare}, and then either {@code start} and {@code
@@ -77,7 +79,7 @@ public final class ShardWorker implements AutoCloseable {
         // Only the thread that sends releases changes these fields.
         /** Null unless the shard has failed. */
         String error;
-        boolean isConfirmed;
+        volatile boolean isConfirmed;
 
         Release(String shard, long token, String error) {
             this.shard = shard;
@@ -87,6 +89,8 @@ public final class ShardWorker implements AutoCloseable {
     }
 
     private final Nodes nodes;
+    private final String set;
+    private final String id;
     private final String path;
     private final Duration overlap;
     private final ShardTask.Context context;
@@ -105,9 +109,17 @@ public final class ShardWorker implements AutoCloseable {
     /** Whether a shard may have become ready or releasable since the last reports began. */
     private boolean hasNews;
     private volatile boolean isClosed;
+    /** True while {@link #close} waits for the cluster to confirm the deregistration. */
+    private boolean isDeregistering;
+    /** The latest assignments, whether their set routes keys, and the number of shards in the last set that did. */
+    private View view = View.EMPTY;
+    private boolean routesKeys = true;
+    private int keyShards;
 
     ShardWorker(Nodes nodes, String set, Instance worker, Listener listener) throws RosterException {
         this.nodes = nodes;
+        this.set = set;
+        this.id = worker.id();
         this.path = Call.path("shard-sets", set, "workers", worker.id());
         overlap = listener.overlap();
         context = new ShardTask.Context(listener, this::fail);
@@ -129,8 +141,53 @@ public final class ShardWorker implements AutoCloseable {
     }
 
     /**
-     * Stops all work and deregisters the worker. Its shards are unserved until other workers have started them. To hand
-     * them over first, {@link Registration#drain drain} the {@link #registration} before this call.
+     * The guard of a set that routes keys. Call it before any work for a request, and close the result afterwards.
+     *
+     * <p>A request is admitted only after {@link Listener#start} has returned for the key's shard, and {@link
+     * Listener#stop} is not called before the result is closed.
+     *
+     * @param timeout how long to wait while the shard is starting or stopping. The wait never exceeds 5 s
+     * @throws NotOwnerException     if this worker does not run the shard, or the thread is interrupted while it waits.
+     *                               Tell the caller so, whose {@link Router} then retries
+     * @throws IllegalStateException if the worker's shards are of a set that does not route keys. No retry can fix that
+     */
+    public synchronized Admission admit(byte[] key, Duration timeout) throws NotOwnerException {
+        long untilMs = Call.nowMs() + (timeout.compareTo(ADMISSION_WAIT_MAX) < 0 ? timeout : ADMISSION_WAIT_MAX).toMillis();
+        while (true) {
+            if (!routesKeys) {
+                throw new IllegalStateException(Keys.routesNoKeys(set));
+            }
+            if (keyShards == 0) {
+                throw new NotOwnerException("worker " + id + " holds no shards of the set " + set);
+            }
+            String shard = Keys.shardOf(key, keyShards);
+            ShardTask task = tasks.get(shard);
+            if (task != null && !incoming.containsKey(shard) && task.beginRequest()) {
+                return new Admission(task);
+            }
+            // A deregistration ends the lease before the caller can learn the next owner.
+            if (!served.isSafe() && !isDeregistering) {
+                throw rejection("has no lease for", shard);
+            }
+            Release release = spent.get(shard);
+            if (!view.shards.containsKey(shard) || release != null && release.isConfirmed) {
+                throw rejection("does not hold", shard);
+            }
+            if (!awaitChange(untilMs)) {
+                throw rejection(release != null || isClosed ? "is still stopping" : "is still starting", shard);
+            }
+        }
+    }
+
+    /** Like {@link #admit(byte[], Duration)}, for the UTF-8 encoding of the key, and with the longest wait. */
+    public Admission admit(String key) throws NotOwnerException {
+        return admit(Keys.bytes(key), ADMISSION_WAIT_MAX);
+    }
+
+    /**
+     * Lets the admitted requests finish, stops all work and deregisters the worker. Its shards are unserved until other
+     * workers have started them. To hand them over first, {@link Registration#drain drain} the {@link #registration}
+     * before this call.
      *
      * @throws IllegalStateException if some work has not stopped within the TTL. The worker then keeps its shards, and
      *                               you can call this method again
@@ -151,7 +208,35 @@ public final class ShardWorker implements AutoCloseable {
                 throw new IllegalStateException("some work of " + path + " has not stopped, so the worker keeps its shards", e);
             }
         }
-        registration.close();
+        setDeregistering(true);
+        try {
+            registration.close();
+        } finally {
+            setDeregistering(false);
+        }
+    }
+
+    private synchronized void setDeregistering(boolean isDeregistering) {
+        this.isDeregistering = isDeregistering;
+        notifyAll();
+    }
+
+    private NotOwnerException rejection(String why, String shard) {
+        return new NotOwnerException("worker " + id + " " + why + " shard " + shard + " of the set " + set, shard);
+    }
+
+    /** Waits until a shard may have changed. Returns false if the time is over, or the thread is interrupted. */
+    private synchronized boolean awaitChange(long untilMs) {
+        long leftMs = untilMs - Call.nowMs();
+        try {
+            if (leftMs > 0) {
+                wait(leftMs);
+            }
+            return leftMs > 0;
+        } catch (InterruptedException e) {
+            Thread.currentThread().interrupt();
+            return false;
+        }
     }
 
     private void run() {
@@ -169,6 +254,12 @@ public final class ShardWorker implements AutoCloseable {
 
     /** Starts and stops work asynchronously to match {@code view}, the shards assigned to this worker. */
     private synchronized void apply(View view) {
+        this.view = view;
+        Assignment held = view.shards.values().stream().filter(listed -> !listed.isIncoming()).findAny().orElse(null);
+        routesKeys = held == null || held.keyShards > 0;
+        if (held != null) {
+            keyShards = held.keyShards;
+        }
         spent.values().removeIf(release -> !view.has(release.shard, release.token));
         incoming.clear();
         view.shards.forEach((shard, listed) -> {
@@ -227,6 +318,7 @@ public final class ShardWorker implements AutoCloseable {
 
     private synchronized void revokeAllOf(Lease lease) {
         tasks.values().stream().filter(task -> task.lease == lease).forEach(ShardTask::revoke);
+        notifyAll();
     }
 
     private synchronized List<ShardTask> revokeAll() {
@@ -299,6 +391,8 @@ public final class ShardWorker implements AutoCloseable {
         try {
             boolean isDone = post("/release", shards, new JsonObject());
             releases.forEach(release -> release.isConfirmed = isDone);
+            // Requests wait for this.
+            wake();
             return isDone;
         } catch (RosterException e) {
             if (e.code().equals("unknown-field")) {

@@ -22,12 +22,27 @@ class RingTest {
 
     @BeforeAll
     static void read() throws Exception {
+        vectors = read("ring.json");
+    }
+
+    private static JsonObject read(String file) throws Exception {
         String directory = System.getenv().getOrDefault("ROSTER_VECTORS", "../../../crates/registry/tests/vectors");
-        vectors = JsonParser.parseString(Files.readString(Path.of(directory, "ring.json"))).getAsJsonObject();
+        return JsonParser.parseString(Files.readString(Path.of(directory, file))).getAsJsonObject();
     }
 
     private static List<JsonObject> all(JsonObject object, String field) {
         return object.getAsJsonArray(field).asList().stream().map(JsonElement::getAsJsonObject).toList();
+    }
+
+    @Test
+    void the_shards_of_keys_match() throws Exception {
+        JsonObject keys = read("keys.json");
+        List<Integer> counts = keys.getAsJsonArray("counts").asList().stream().map(JsonElement::getAsInt).toList();
+        for (JsonObject key : all(keys, "keys")) {
+            byte[] bytes = HexFormat.of().parseHex(key.get("key_hex").getAsString());
+            List<String> expected = key.getAsJsonArray("shards").asList().stream().map(JsonElement::getAsString).toList();
+            assertEquals(expected, counts.stream().map(count -> Keys.shardOf(bytes, count)).toList());
+        }
     }
 
     @Test
