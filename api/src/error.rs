@@ -573,6 +573,9 @@ impl From<Rejection> for ApiError {
             Rejection::RingExists(_) => Code::RingExists,
             Rejection::ShardSetExists(_) => Code::ShardSetExists,
             Rejection::RingSeedFixed { .. } => return invalid("seed"),
+            Rejection::KeyRoutingFixed { .. } | Rejection::KeyRoutingOff(_) => {
+                return invalid("route_keys");
+            }
             Rejection::TooManyShardSets { .. } | Rejection::TooManyAppsWithMetrics { .. } => {
                 Code::RateLimited
             }

@@ -111,6 +111,8 @@ pub(crate) struct Subscriber {
     /// The app that the subscriber claims to belong to.
     pub app: Option<AppName>,
     pub watched: Watched,
+    /// True if the subscriber follows the assignments of shards, and acknowledges them.
+    pub is_router: bool,
 }
 
 /// The apps that a subscriber watches, as far as it may read them.
@@ -206,11 +208,15 @@ pub enum SubscriberQuery {
     ///   The receiving node reports which of them have sent it an acknowledgement of `revision`.
     /// - `moved`: subscribers that have already acknowledged `revision` to any node. The receiving
     ///   node also records these acknowledgements.
+    ///
+    /// With `only_routers`, the revision is that of a handover, which other subscribers do not get.
     Lagging {
         apps: Vec<(AppName, Option<Duration>)>,
         revision: Revision,
         elsewhere: Vec<Name>,
         moved: Vec<Name>,
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        only_routers: bool,
     },
     /// Lists which apps subscribe to which other apps. Includes only subscriptions to apps that the
     /// caller may read.
@@ -526,7 +532,7 @@ impl Subscribers {
                 scan.subscribers_of(app, visit).await;
                 all.finish(&mut report);
             }
-            SubscriberQuery::Lagging { apps, revision, elsewhere, moved } => {
+            SubscriberQuery::Lagging { apps, revision, elsewhere, moved, only_routers } => {
                 moved.iter().for_each(|name| self.table().record_acknowledged(name, *revision));
                 let mut lagging = Listing::new(limit!(LAGGING_MAX), node, *revision, now);
                 let mut seen = BTreeSet::new();
@@ -534,6 +540,9 @@ impl Subscribers {
                     let or_own = |usual: Option<Duration>| usual.map(|it| settle.unwrap_or(it));
                     let folded = app.folded();
                     let visit = |number, entry: &mut Entry| {
+                        if *only_routers && !entry.subscriber.is_router {
+                            return;
+                        }
                         let usual =
                             entry.subscriber.id.is_none().then_some(entry.protocol.settles_in);
                         report.settles_in = report.settles_in.max(or_own(usual));
@@ -898,7 +907,7 @@ impl Entry {
     }
 
     fn listed(&self, node: NodeId, changed: Revision, now: Instant) -> Listed {
-        let Subscriber { address, protocol, token, id, app, watched } = &*self.subscriber;
+        let Subscriber { address, protocol, token, id, app, watched, .. } = &*self.subscriber;
         // A change counts as received when it is sent, unless a drain is waiting for it.
         let received = match self.awaited() {
             Some((awaited, _)) if self.confirmed() < awaited => {

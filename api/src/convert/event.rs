@@ -113,6 +113,7 @@ fn event_view(
                 } else {
                     None
                 },
+                key_shards: event.key_shards(),
             };
             view.set = Some(set.to_string());
             view.shard = Some(shard.to_string());

@@ -12,7 +12,8 @@ use roster_registry::shards::scaling::{ScalingPolicy, ScalingState, reason};
 use roster_registry::shards::{Cost, CostSource, Counts, Settings, ShardTable, Simulation, Worker};
 use roster_wire::scalar::{Integer, Millis, Moment};
 use roster_wire::shard_set::{
-    ALL, DesiredView, JoiningWorker, PlanBody, ScalingBody, ScalingView, ShardSetBody, Shards,
+    ALL, DesiredView, HandoverMode, JoiningWorker, PlanBody, ScalingBody, ScalingView,
+    ShardSetBody, Shards,
 };
 use smol_str::SmolStr;
 
@@ -55,6 +56,9 @@ pub(crate) fn put_shard_set(
         let why = "needs apps instead of shards: only the shard of an instance has a zone";
         return Err(Invalid::new("zone_affinity", why));
     }
+    if settings.route_keys && !matches!(shards, Some(StaticShards::Count(1..))) {
+        return Err(Invalid::new("route_keys", "needs a number of shards, as in \"shards\":64"));
+    }
     let config = ShardSetConfig {
         weights: weights(body.weights.unwrap_or_default(), &settings, shards.as_ref())?,
         settings,
@@ -77,7 +81,13 @@ fn settings(body: &ShardSetBody) -> Result<Settings, Invalid> {
         prepare_timeout_ms: delay("prepare_timeout", body.prepare_timeout)?,
         release_timeout_ms: delay("release_timeout", body.release_timeout)?,
         rebalance_delay_ms: delay("rebalance_delay", body.rebalance_delay)?,
+        route_keys: body.route_keys.unwrap_or_default(),
     };
+    if settings.route_keys && settings.handover == HandoverMode::Overlap {
+        let why = "cannot be overlap in a set that routes keys, or a key would have two owners; \
+                   use prepare";
+        return Err(Invalid::new("handover", why));
+    }
     if settings.max_per_worker == Some(0) {
         return Err(Invalid::new("max_per_worker", "must be at least 1; omit it for no limit"));
     }

@@ -1,6 +1,6 @@
 //! Implements drains. A drain waits until a change has reached all subscribers of an app (the
 //! clients that watch it), on all nodes. See invariant S20 in `ARCHITECTURE.md`. It also waits until
-//! drained workers have handed over their shards.
+//! drained workers have handed over their shards, and the routers of keys know that.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -58,12 +58,19 @@ impl Drain {
     }
 
     /// Waits until the changes of `instances` up to revision `written` have taken effect: all
-    /// subscribers of their apps have them, and those that are out of service hold no shards.
+    /// subscribers of their apps have them, those that are out of service hold no shards, and no
+    /// router takes them for the owners of keys.
     pub async fn wait(self, api: &Api, instances: &[InstanceKey], written: Revision) -> DrainView {
         let apps = instances.iter().map(|key| key.app.clone()).collect();
         let view = self.wait_for_subscribers(api, apps, written).await;
         let (workers, is_known) = self.wait_for_handovers(api, instances, written).await;
-        DrainView { complete: view.complete && is_known && workers.is_empty(), workers, ..view }
+        let complete = view.complete && is_known && workers.is_empty();
+        let handover = last_handover(&api.registry.newest().catalog, instances);
+        if complete && let Some(change) = handover {
+            sometimes!("a drain waited for the routers of keys");
+            return self.wait_for_change(api, change).await;
+        }
+        DrainView { complete, workers, ..view }
     }
 
     /// Waits until those of `instances` that are out of service after revision `written` have
@@ -97,9 +104,6 @@ impl Drain {
     /// Waits until all subscribers of the given apps have received the changes up to revision
     /// `written`. Some subscribers cannot acknowledge changes. For those, it also waits for a fixed
     /// delay, the settling time.
-    ///
-    /// Each round polls all nodes, until no node reports a lagging subscriber. A node's response
-    /// from an earlier round cannot be reused, because subscribers move between nodes.
     pub async fn wait_for_subscribers(
         &self,
         api: &Api,
@@ -107,6 +111,13 @@ impl Drain {
         written: Revision,
     ) -> DrainView {
         let (revision, apps) = change_and_policies(api, names, written).await;
+        self.wait_for_change(api, AwaitedChange { revision, apps, only_routers: false }).await
+    }
+
+    /// Polls all nodes in rounds, until no node reports a lagging subscriber. A node's response from
+    /// an earlier round cannot be reused, because subscribers move between nodes.
+    async fn wait_for_change(&self, api: &Api, change: AwaitedChange) -> DrainView {
+        let AwaitedChange { revision, apps, only_routers } = change;
         let poll_nodes = |last: &Round| {
             let elsewhere = last.named.keys().cloned().collect();
             let moved = last.acknowledged.iter().cloned().collect();
@@ -115,6 +126,7 @@ impl Drain {
                 revision,
                 elsewhere,
                 moved,
+                only_routers,
             })
         };
         let unknown = Round { has_unknown: true, ..Round::default() };
@@ -165,6 +177,29 @@ impl Drain {
             workers: Vec::new(),
         }
     }
+}
+
+/// A change that subscribers must have. The fields are those of [`SubscriberQuery::Lagging`].
+struct AwaitedChange {
+    revision: Revision,
+    apps: Vec<(AppName, Option<Duration>)>,
+    only_routers: bool,
+}
+
+/// Returns the last change of the owners of keys, in the sets of those `instances` that are out of
+/// service. Returns `None` if no such set routes keys.
+fn last_handover(catalog: &Catalog, instances: &[InstanceKey]) -> Option<AwaitedChange> {
+    let mut revision = None;
+    let mut apps = BTreeMap::new();
+    for (_, set) in catalog.shard_sets().filter(|(_, set)| set.record.config.settings.route_keys) {
+        let app = &set.record.config.workers;
+        if instances.iter().any(|key| key.app == *app && !catalog.state_of(key).is_in_service()) {
+            let settle_ms = catalog.app(app).and_then(|app| app.record.policy.settle_ms);
+            apps.insert(app.clone(), settle_ms.map(Duration::from_millis));
+            revision = revision.max(Some(set.table.epoch()));
+        }
+    }
+    Some(AwaitedChange { revision: revision?, apps: Vec::from_iter(apps), only_routers: true })
 }
 
 /// Returns those of the `drained` registrations that still hold shards, or are about to get some.
@@ -362,7 +397,9 @@ impl Api {
             (None, Some(apps)) => Watched::Apps(apps.clone()),
             (None, None) => Watched::All,
         };
-        let subscriber = Subscriber { address, protocol: protocol.name, token, id, app, watched };
+        let is_router = id.is_some() && interest.kinds.has(Kind::Worker);
+        let subscriber =
+            Subscriber { address, protocol: protocol.name, token, id, app, watched, is_router };
         Some(self.options.subscribers.subscribe(subscriber, protocol, interest.readable.clone()))
     }
 }

@@ -50,8 +50,13 @@ pub(crate) fn event_filter(params: EventFilterParams) -> Result<EventFilter, Inv
 
 /// Returns the lock and the election with the same name as an app.
 fn locks_of(app: &AppName) -> [LockKey; 2] {
+    [LockKind::Lock, LockKind::Election].map(|kind| lock_named(kind, app))
+}
+
+/// Returns the lock or election with the same name as an app.
+pub(crate) fn lock_named(kind: LockKind, app: &AppName) -> LockKey {
     let name = LockName::new(SmolStr::from(app.clone())).expect("an app's name is a lock's name");
-    [LockKind::Lock, LockKind::Election].map(|kind| LockKey::new(kind, name.clone()))
+    LockKey::new(kind, name)
 }
 
 fn kind(word: &str) -> Result<Kind, Invalid> {

@@ -1,12 +1,12 @@
 //! The initial state of a watch: the objects that exist at one revision, written in chunks.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
 use std::time::Duration;
 
 use roster_probes::limit;
-use roster_registry::catalog::{App, Catalog, Instance};
+use roster_registry::catalog::{App, Catalog, Instance, ShardSet};
 use roster_registry::events::{Address, Event, InstanceState, Kind, Kinds};
 use roster_registry::eviction::Scope;
 use roster_registry::names::{
@@ -115,18 +115,35 @@ impl InitialState {
     }
 }
 
-/// Returns whether a watch selects only apps and their instances, and only a few of both.
+/// Returns whether a watch selects only a few apps and instances. A name watch may also select a few
+/// owners of keys, but no election, whose queue can be long.
 fn is_small(options: &WatchOptions, catalog: &Catalog) -> bool {
-    let is_plain = options.wanted.is_all()
-        && options.interest.kinds == Kinds::from_iter([Kind::App, Kind::Instance]);
-    let Some(names) = options.interest.apps.as_ref().filter(|_| is_plain) else { return false };
+    let interest = &options.interest;
+    let is_plain = match interest.names {
+        Some(_) => interest.locks.as_ref().is_some_and(BTreeSet::is_empty),
+        None => interest.kinds == Kinds::from_iter([Kind::App, Kind::Instance]),
+    };
+    let Some(names) = interest.apps.as_ref().filter(|_| is_plain && options.wanted.is_all()) else {
+        return false;
+    };
     let mut items = names.len();
     let mut bytes = 0;
-    for app in names.iter().filter_map(|name| catalog.app(name)) {
+    for (name, app) in names.iter().filter_map(|name| catalog.app_entry(name)) {
         items += app.instances.len();
         bytes += app.instance_bytes;
+        if app.worker_sets > 0 && interest.kinds.has(Kind::Worker) {
+            let sets = catalog.shard_sets().filter(|(_, set)| has_assignments(options, set, name));
+            items += sets.map(|(_, set)| set.table.shard_count()).sum::<usize>();
+        }
     }
     items <= limit!(INLINE_ITEMS_MAX) && bytes <= INLINE_BYTES_MAX
+}
+
+/// Returns whether the assignments of `set` are among the objects of `app`. A name watch gets them
+/// only if the set routes keys.
+fn has_assignments(options: &WatchOptions, set: &ShardSet, app: &AppName) -> bool {
+    let config = &set.record.config;
+    config.workers == *app && (options.interest.names.is_none() || config.settings.route_keys)
 }
 
 /// A watch's progress in sending the initial state: the current app, and the last instance and
@@ -440,6 +457,7 @@ impl<'a> Writer<'a> {
                 let live = shard.key().filter(|_| !value.deleted);
                 let live = live.and_then(|key| self.catalog.instance(&key));
                 let address = live.map(|live| Arc::new(Address::of(&live.profile)));
+                let key_shards = set.record.config.key_shards();
                 let set = name.clone();
                 let app = app.clone();
                 let incoming = value.incoming().filter(|(next, _)| *next == worker);
@@ -468,6 +486,7 @@ impl<'a> Writer<'a> {
                             fencing_token,
                             revoking,
                             address,
+                            key_shards,
                         };
                         self.frames.initial_event(fencing_token, Kind::Worker, &put);
                     }
@@ -513,7 +532,7 @@ impl Work {
                 && self.set.as_ref().is_none_or(|last| name > last)
         };
         let mut sets = catalog.shard_sets();
-        let next = sets.find(|(name, set)| set.record.config.workers == *app && wanted(name));
+        let next = sets.find(|(name, set)| has_assignments(options, set, app) && wanted(name));
         let Some((name, set)) = next else { return false };
         let is_requested = |worker: &&InstanceId| {
             options.interest.id.as_ref().is_none_or(|id| *id == worker.as_str())

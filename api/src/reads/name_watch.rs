@@ -8,7 +8,7 @@ use std::sync::Arc;
 use roster_probes::limit;
 use roster_registry::access::Readable;
 use roster_registry::events::EventFilter;
-use roster_registry::names::AppName;
+use roster_registry::names::{AppName, LockKind};
 use roster_registry::version::Version;
 use roster_wire::name_watch::{NAMES_MAX, NameChangeBody, NamesView, ResumeBody};
 use tokio::sync::mpsc;
@@ -17,6 +17,7 @@ use twox_hash::XxHash64;
 use crate::error::{ApiError, Invalid};
 use crate::http::budget::{Budget, Claim, Resource};
 use crate::http::in_flight::{claim_filter, extra_watches};
+use crate::reads::event_filter::lock_named;
 use crate::reads::initial_state::InitialState;
 use crate::reads::watch_options::WatchOptions;
 use crate::registry::Encoding;
@@ -26,6 +27,10 @@ use crate::subscribers::Subscription;
 /// Maximum number of revisions that a watch may be behind when it resumes. Beyond this, an initial
 /// state is cheaper than a scan of the history.
 const REPLAY_MAX: u64 = 100_000;
+
+/// Raise this when name watches begin to report a further kind of object. A watch that began at an
+/// older node is then reloaded instead of resumed.
+const CONTENT_VERSION: u64 = 1;
 
 /// A set of [`AppName::folded`] names.
 type Names = BTreeSet<AppName>;
@@ -104,6 +109,7 @@ impl NameWatch {
     ) -> InitialState {
         let readable = &options.interest.readable;
         let mut apps = BTreeSet::new();
+        let mut elections = BTreeSet::new();
         let mut denied = Vec::new();
         for name in added.unwrap_or(&self.names) {
             api.registry.budget.yield_to_others().await;
@@ -113,6 +119,8 @@ impl NameWatch {
             let variants = version.catalog.case_variants(name).into_iter();
             let existing = variants.filter(|app| version.catalog.app(app).is_some());
             apps.extend(existing.filter(|app| readable.covers(app.as_str())));
+            let election = lock_named(LockKind::Election, name);
+            elections.extend(version.catalog.lock(&election).is_some().then_some(election));
         }
         let view = NamesView {
             sequence: self.sequence,
@@ -122,7 +130,8 @@ impl NameWatch {
             fingerprint: fingerprint(readable, version),
             datacenter: api.options.datacenter.clone(),
         };
-        let interest = EventFilter { apps: Some(apps), names: None, ..options.interest.clone() };
+        let interest =
+            EventFilter { apps: Some(apps), locks: Some(elections), ..options.interest.clone() };
         let options = Arc::new(WatchOptions { interest, ..options.clone() });
         InitialState::new(api, options, version, Some(view))
     }
@@ -148,10 +157,10 @@ pub(crate) fn may_resume(resume: &ResumeBody, options: &WatchOptions, version: &
         && resume.fingerprint == fingerprint(&options.interest.readable, version)
 }
 
-/// Identifies the cluster and what the caller may read in it. No event reports that either has
-/// changed.
+/// Identifies the cluster, what the caller may read in it, and what the watch reports. No event says
+/// that one of these has changed.
 fn fingerprint(readable: &Readable, version: &Version) -> String {
-    let grants = XxHash64::oneshot(0, &Encoding::Msgpack.write(readable));
+    let grants = XxHash64::oneshot(CONTENT_VERSION, &Encoding::Msgpack.write(readable));
     format!("{}-{grants:016x}", version.catalog.clock().began_after)
 }
 

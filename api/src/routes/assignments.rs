@@ -1,23 +1,28 @@
-//! Handlers for `/v1/shard-sets/{set}/shards` and `/v1/shard-sets/{set}/workers`. Clients use these
-//! routes to see which worker holds each shard, and a worker to read its own. The
+//! Handlers for `/v1/shard-sets/{set}/shards`, `…/owner` and `…/workers`. Clients use these routes
+//! to see which worker holds each shard, and a worker to read its own. The
 //! routes that change them are in [`super::shard_actions`].
 
 use std::cmp::Reverse;
 
+use http::Uri;
 use roster_registry::catalog::{App, Catalog, ShardSet};
 use roster_registry::command::{CoveredApps, Rejection};
 use roster_registry::events::Kind;
 use roster_registry::names::{
     AppName, Incarnation, InstanceId, InstanceKey, Revision, ShardId, ShardSetName,
 };
-use roster_registry::shards::{Cost, ShardTable};
+use roster_registry::shards::{Cost, ShardTable, shard_of_key};
 use roster_registry::version::Version;
-use roster_wire::assignment::{SetShardView, ShardState, WorkerLine, WorkerView};
+use roster_wire::assignment::{KeyOwnerView, SetShardView, ShardState, WorkerLine, WorkerView};
+use roster_wire::keys::KeyView;
 use roster_wire::list::{SetShardList, WorkerList};
 use roster_wire::query::{
-    IncarnationParams, ListAssignmentsParams, LongPageParams, PageParams, PollParams, ReadParams,
+    IncarnationParams, KeyParams, ListAssignmentsParams, LongPageParams, PageParams, PollParams,
+    ReadParams,
 };
+use roster_wire::ring::OwnerView;
 
+use super::rings::key_in_query;
 use super::shard_sets::find_shard_set;
 use crate::error::{ApiError, Code, Invalid};
 use crate::http::extract::{Set, SetWorker};
@@ -31,12 +36,14 @@ use crate::state::Api;
 
 #[cfg(feature = "openapi")]
 use crate::openapi::rejections::{
-    LIST, READ, Rejected, STALE_INCARNATION, TOO_LARGE, UNKNOWN_INSTANCE, UNKNOWN_SHARD_SET,
+    LIST, READ, Rejected, SETTING_REQUIRED, STALE_INCARNATION, TOO_LARGE, UNKNOWN_INSTANCE,
+    UNKNOWN_SHARD_SET,
 };
 
 pub(super) fn routes() -> Routes {
     routes! {
         GET "/v1/shard-sets/{set}/shards" => shards;
+        GET "/v1/shard-sets/{set}/owner" => owner;
         GET "/v1/shard-sets/{set}/workers" => workers;
         GET "/v1/shard-sets/{set}/workers/{id}" => worker;
     }
@@ -250,6 +257,50 @@ async fn standbys(
     Ok(standbys)
 }
 
+/// Looks up the shard of a key and its holder, in a set that routes keys.
+#[cfg_attr(feature = "openapi", utoipa::path(
+    get,
+    path = "/v1/shard-sets/{set}/owner",
+    operation_id = "ownerOfKey",
+    tag = "shard sets",
+    params(Set, ReadParams, KeyParams),
+    responses(
+        (status = 200, description = "The key's shard and owner.", body = KeyOwnerView),
+        Rejected::<{ READ | UNKNOWN_SHARD_SET | SETTING_REQUIRED }>,
+    ),
+))]
+async fn owner(
+    api: Api,
+    Set(name): Set,
+    uri: Uri,
+    Query((reading, _)): Query<(ReadParams, KeyParams)>,
+) -> HandlerResult {
+    let key = key_in_query(&uri)?;
+    let version = api.read(&name, reading).await?;
+    let set = find_shard_set(&version, &name)?;
+    let Some(key_shards) = set.record.config.key_shards() else {
+        let detail = format!(
+            "shard set \"{name}\" does not route keys; create a set with \"route_keys\":true \
+             (--route-keys)"
+        );
+        return Err(ApiError::new(Code::SettingRequired, detail));
+    };
+    let shard = ShardId::from(shard_of_key(&key, key_shards));
+    let record = set.table.shard(&shard).cloned().unwrap_or_default();
+    let workers = version.catalog.app(&set.record.config.workers);
+    let owner = |id| Some(OwnerView::new(id, workers?.instances.get(id)?));
+    Ok(ApiResponse::json(&KeyOwnerView {
+        set: name.to_string(),
+        key: KeyView::new(&key),
+        shard: shard.to_string(),
+        key_shards,
+        state: ShardState::of(&set.table, &record),
+        owner: record.holder.as_ref().and_then(owner),
+        fencing_token: record.fencing_token,
+        epoch: set.table.epoch(),
+    }))
+}
+
 /// Lists the workers in a shard set, with the number of shards that each one holds.
 #[cfg_attr(feature = "openapi", utoipa::path(
     get,
@@ -336,7 +387,7 @@ async fn worker(
     let set = find_shard_set(&version, &name)?;
     is_current(&version.catalog, set, &worker, incarnation)?;
     is_worker(&version.catalog, set, &worker)?;
-    Ok(ApiResponse::json(&WorkerView::new(&worker, &set.table, &version.catalog)))
+    Ok(ApiResponse::json(&WorkerView::new(&worker, set, &version.catalog)))
 }
 
 pub(super) fn is_worker(

@@ -1,6 +1,7 @@
 //! Handlers for `/v1/apps/{app}/ring`, which manage an app's hash ring and look up the owners of
 //! keys.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 
 use http::Uri;
@@ -269,9 +270,7 @@ async fn owners(
     Query((reading, params)): Query<(ReadParams, OwnersParams)>,
 ) -> HandlerResult {
     let OwnersParams { key: _, replicas: named, epoch } = params;
-    let key = binary_parameter(&uri)
-        .ok_or_else(|| Invalid::new("key", "is missing; specify the percent-encoded key"))?;
-    key_within_limit(&key)?;
+    let key = key_in_query(&uri)?;
     let named = named.map(replicas).transpose()?;
     let version = api.read(&app, reading).await?;
     let ring = find_ring(&version, &app)?;
@@ -328,6 +327,14 @@ async fn owners_of_many(
         Ok(ApiResponse::encoded(encoding, &OwnersList { epoch: ring.epoch(), results }))
     };
     if is_short { response.await } else { api.run_in_background(response).await? }
+}
+
+/// Returns the bytes of the query parameter `key`.
+pub(super) fn key_in_query(uri: &Uri) -> Result<Cow<'_, [u8]>, Invalid> {
+    let key = binary_parameter(uri)
+        .ok_or_else(|| Invalid::new("key", "is missing; specify the percent-encoded key"))?;
+    key_within_limit(&key)?;
+    Ok(key)
 }
 
 fn epoch_is(ring: &Ring, expected: Option<u64>) -> Result<(), ApiError> {

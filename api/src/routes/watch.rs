@@ -81,9 +81,10 @@ async fn watch(
     Ok(WatchStream::begin(api, options).await?.into_response())
 }
 
-/// Opens a name watch, which streams the apps with the given names in any letter case, and their
-/// instances. It also reports apps that are created later. The names can change while the watch is
-/// open.
+/// Opens a name watch, which streams the apps with the given names in any letter case, their
+/// instances, and the assignments of their sets that route keys. It also streams the elections with
+/// these names in lower case, and apps that are created later. The names can change while the watch
+/// is open.
 #[cfg_attr(feature = "openapi", utoipa::path(
     post,
     path = "/v1/subscribers/{id}/watch",
@@ -112,7 +113,7 @@ async fn watch_names(
     check_count("add", add.len() + resumed.len())?;
     let interest = EventFilter {
         names: Some(Arc::new(fold(add.iter().chain(resumed)))),
-        kinds: Kinds::from_iter([Kind::App, Kind::Instance]),
+        kinds: Kinds::from_iter([Kind::App, Kind::Instance, Kind::Worker, Kind::Election]),
         ..EventFilter::default()
     };
     let options = WatchOptions {

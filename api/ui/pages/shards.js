@@ -302,7 +302,7 @@ function cellsPerRow(grid) {
 function setStats(set) {
   const { counts } = set;
   return el('dl', { class: 'stats' },
-    stat('Shards', number(counts.shards)),
+    stat('Shards', number(counts.shards), set.route_keys ? 'each owns a range of keys' : null),
     stat('Assigned', number(counts.assigned)),
     stat('Moving', number(counts.pending)),
     stat('Unassigned', counts.unassigned > 0 ? el('span', { class: 'count-suspect' }, number(counts.unassigned)) : '0'),

@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::iter::successors;
+use std::num::NonZeroU32;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -613,6 +614,15 @@ impl ShardSetConfig {
     fn has_settings(&self) -> bool {
         let scales_by_load = self.scaling.is_some_and(|policy| policy.load_per_worker.is_some());
         !self.settings.is_default() || !self.weights.is_empty() || scales_by_load
+    }
+
+    /// Returns the number of shards among which the set divides all keys, or `None` if it does not
+    /// route keys.
+    pub fn key_shards(&self) -> Option<NonZeroU32> {
+        match self.shards {
+            Some(StaticShards::Count(count)) if self.settings.route_keys => NonZeroU32::new(count),
+            _ => None,
+        }
     }
 
     /// Returns the ids of the static shards in lexicographic order.
@@ -1226,6 +1236,16 @@ pub enum Rejection {
         left_ms.div_ceil(1_000)
     )]
     ShardsInGracePeriod { left_ms: u64 },
+    #[error(
+        "shard set \"{set}\" routes keys to {shards} shards on the workers of app \"{workers}\", and \
+         none of this can be changed, or a key could have two owners; create another set instead"
+    )]
+    KeyRoutingFixed { set: ShardSetName, shards: NonZeroU32, workers: AppName },
+    #[error(
+        "shard set \"{0}\" was created without routing keys, which cannot be changed; create \
+         another set, or stop the workers and delete this one first"
+    )]
+    KeyRoutingOff(ShardSetName),
     #[error("shard set \"{0}\" already exists")]
     ShardSetExists(ShardSetName),
     #[error("there are {limit} shard sets, which is the limit; delete one first")]

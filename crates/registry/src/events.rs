@@ -5,6 +5,7 @@ mod watch_cache;
 
 use std::collections::BTreeSet;
 use std::fmt;
+use std::num::NonZeroU32;
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
@@ -285,6 +286,9 @@ pub enum Event {
         /// The address of the instance that this shard represents, or `None` if the shard has been
         /// deleted.
         address: Option<Arc<Address>>,
+        /// The number of shards of the set, if it routes keys.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        key_shards: Option<NonZeroU32>,
     },
     /// A worker no longer holds a shard.
     AssignmentEnded {
@@ -295,6 +299,9 @@ pub enum Event {
         /// The fencing token with which the worker held the shard.
         fencing_token: Revision,
         reason: Reason,
+        /// The number of shards of the set, if it routes keys.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        key_shards: Option<NonZeroU32>,
     },
     /// A request for a lock or an election joined the queue or became the holder, or a candidate
     /// changed the value that it publishes.
@@ -656,6 +663,29 @@ impl Event {
         }
     }
 
+    /// Returns the number of shards of the set if the event is about an assignment in a set that
+    /// routes keys.
+    pub fn key_shards(&self) -> Option<NonZeroU32> {
+        match self {
+            Self::AssignmentPut { key_shards, .. } | Self::AssignmentEnded { key_shards, .. } => {
+                *key_shards
+            }
+            _ => None,
+        }
+    }
+
+    /// Returns the name by which a name watch selects the event. Such a watch reports what callers
+    /// need to reach a target: apps, their instances, the owners of keys, and the leaders of
+    /// elections. Unlike an app, an election matches only if its name is in lower case.
+    pub fn watched_name(&self) -> Option<AppName> {
+        match self.kind() {
+            Kind::App | Kind::Instance => self.app().map(AppName::folded),
+            Kind::Worker => self.key_shards().and(self.app()).map(AppName::folded),
+            Kind::Election => AppName::new(self.lock()?.name.as_str()).ok(),
+            _ => None,
+        }
+    }
+
     /// Returns the lock and the owner if the event is about a lock request.
     pub fn lock_request(&self) -> Option<(&LockKey, &LockOwner)> {
         match self {
@@ -884,7 +914,8 @@ impl fmt::Debug for SerializedEvents {
 pub struct EventFilter {
     /// The apps whose events to include, or `None` to include all apps.
     pub apps: Option<BTreeSet<AppName>>,
-    /// Like `apps`, but ignores case. Holds the [`AppName::folded`] names.
+    /// If set, only events with one of these [`Event::watched_name`]s match. They are
+    /// [folded](AppName::folded).
     pub names: Option<Arc<BTreeSet<AppName>>>,
     pub kinds: Kinds,
     /// The locks and elections to include, or `None` to include all of them. The `apps` filter does
@@ -921,15 +952,14 @@ impl EventFilter {
     fn covers(&self, event: &Event) -> bool {
         let of_apps = |apps: &BTreeSet<_>| event.app().is_some_and(|app| apps.contains(app));
         let of_names =
-            |names: &BTreeSet<_>| event.app().is_some_and(|it| names.contains(&it.folded()));
+            |names: &BTreeSet<_>| event.watched_name().is_some_and(|it| names.contains(&it));
         let in_place = match event.lock() {
             Some(lock) => self.locks.as_ref().is_none_or(|locks| locks.contains(lock)),
-            None => {
-                self.apps.as_ref().is_none_or(of_apps) && self.names.as_deref().is_none_or(of_names)
-            }
+            None => self.apps.as_ref().is_none_or(of_apps),
         };
         let name = || event.lock().map(|it| it.name.as_str()).or(event.app().map(AppName::as_str));
         in_place
+            && self.names.as_deref().is_none_or(of_names)
             && (self.readable.is_all() || name().is_some_and(|name| self.readable.covers(name)))
             && self.id.as_ref().is_none_or(|id| event.id() == Some(id))
             && self.session.is_none_or(|session| event.affected_session() == Some(session))

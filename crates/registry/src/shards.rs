@@ -45,7 +45,7 @@ pub use record::{
     Backoff, Cause, Handover, Incoming, LastMove, RELEASE_OVERDUE_MS, Shard, Step, Trouble,
 };
 pub use reported::ReportedCosts;
-pub use roster_types::shard::{Cost, CostSource, HandoverMode, from_thousandths};
+pub use roster_types::shard::{Cost, CostSource, HandoverMode, from_thousandths, shard_of_key};
 pub use settings::Settings;
 pub use simulate::{LoadChange, Move, Simulation};
 pub use surplus::Surplus;
@@ -164,6 +164,8 @@ pub enum RebalanceReason {
     PlanInputChanged,
     /// Shards have no holder, because a worker has died or failed.
     WorkerLost,
+    /// Shards have no holder, because a worker has stopped them and deregistered.
+    WorkerLeft,
 }
 
 /// The state of one shard set. Clones are cheap: they share their data.
@@ -309,15 +311,15 @@ impl ShardTable {
     /// held goes to the worker that was planned to take over (`next`), or becomes unassigned if
     /// there is none.
     pub fn remove_worker(&mut self, at: Revision, id: &InstanceId, departure: Departure) {
-        let cause = match departure {
+        let (cause, reason) = match departure {
             Departure::Left => {
                 self.worker_failures.remove(id);
                 self.shorten_quarantines_after(id);
-                Cause::WorkerLeft
+                (Cause::WorkerLeft, RebalanceReason::WorkerLeft)
             }
             Departure::Crashed { silent_ms } => {
                 self.count_crash(id, silent_ms);
-                Cause::WorkerCrashed
+                (Cause::WorkerCrashed, RebalanceReason::WorkerLost)
             }
         };
         let Some(worker) = self.forget_worker(id) else { return };
@@ -329,7 +331,7 @@ impl ShardTable {
             let was_pinned = self.shards.get(&key).is_some_and(|shard| shard.is_pinned);
             if self.free(at, &key, cause) == Freed::Unassigned {
                 self.reserve(&key, was_pinned);
-                self.note(RebalanceReason::WorkerLost);
+                self.note(reason);
             }
         }
     }

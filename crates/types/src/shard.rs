@@ -1,4 +1,4 @@
-//! The cost of a shard, and the choices in the configuration of a shard set.
+//! The shard of a key, the cost of a shard, and the choices in the configuration of a shard set.
 
 use std::fmt;
 use std::num::NonZeroU32;
@@ -7,6 +7,13 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 use crate::limits::SHARD_COST_MAX;
+use crate::ring::arithmetic::xxh64;
+
+/// Returns the number of the shard to which `key` belongs, in a set that routes keys to `shards`
+/// shards. Each shard has an equal range of the key's hash; see `docs/reference/keys.md`.
+pub fn shard_of_key(key: &[u8], shards: NonZeroU32) -> u32 {
+    ((u128::from(xxh64(key, 0)) * u128::from(shards.get())) >> 64) as u32
+}
 
 /// How much work a shard is, in a unit that its set chooses. A cost is stored in thousandths, so
 /// that all nodes compute with the same integers. It is 0.001 to [`SHARD_COST_MAX`].

@@ -2,12 +2,15 @@
 //! what workers and operators do with them.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::num::NonZeroU32;
 
 use roster_types::names::{InstanceId, Revision, ShardId};
 use roster_types::shard::HandoverMode;
 use serde::{Deserialize, Serialize};
 
 use crate::error::{Code, Outcome};
+use crate::keys::KeyView;
+use crate::ring::OwnerView;
 use crate::scalar::{Integer, Millis, Moment, present};
 
 #[cfg(feature = "openapi")]
@@ -129,6 +132,29 @@ pub struct LastMoveView {
     pub time: Moment,
 }
 
+/// The shard of a key, and the worker that holds it.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct KeyOwnerView {
+    pub set: String,
+    #[serde(flatten)]
+    pub key: KeyView,
+    pub shard: String,
+    /// The number of shards among which all keys are divided.
+    #[cfg_attr(feature = "openapi", schema(value_type = u32))]
+    pub key_shards: NonZeroU32,
+    pub state: ShardState,
+    /// The worker that holds the shard. While the shard is `moving`, it rejects requests.
+    #[cfg_attr(feature = "openapi", schema(required))]
+    pub owner: Option<OwnerView>,
+    /// The fencing token of the last assignment; 0 if the shard was never assigned.
+    #[cfg_attr(feature = "openapi", schema(value_type = u64))]
+    pub fencing_token: Revision,
+    /// The revision of the last change to the set's assignments.
+    #[cfg_attr(feature = "openapi", schema(value_type = u64))]
+    pub epoch: Revision,
+}
+
 /// A worker and its shard counts.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -196,6 +222,10 @@ pub struct HeldShard {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<HandoverName>))]
     pub handover: Option<HandoverMode>,
+    /// The number of shards among which all keys are divided, if the set routes keys.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<u32>))]
+    pub key_shards: Option<NonZeroU32>,
 }
 
 /// The shards to release, at most 10,000.

@@ -2,6 +2,7 @@
 //! report progress or the end of the stream.
 
 use std::collections::BTreeSet;
+use std::num::NonZeroU32;
 
 use roster_types::names::{Incarnation, Revision};
 use roster_types::ring::Description;
@@ -186,6 +187,11 @@ pub struct AssignmentView {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<HandoverName>))]
     pub handover: Option<HandoverMode>,
+    /// The number of shards among which all keys are divided, if the set routes keys. Absent in
+    /// events of the kind `handover`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<u32>))]
+    pub key_shards: Option<NonZeroU32>,
 }
 
 /// A marker line in a watch, which reports the watch's progress or the reason why it ends.

@@ -382,6 +382,17 @@ pub struct OwnersParams {
     pub epoch: Option<u64>,
 }
 
+/// The parameters for looking up the owner of a key in a shard set.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
+#[serde(default)]
+#[cfg_attr(feature = "openapi", into_params(parameter_in = Query))]
+pub struct KeyParams {
+    /// The key: at most 65,536 arbitrary bytes, percent-encoded.
+    #[cfg_attr(feature = "openapi", param(value_type = String, required = true))]
+    pub key: Option<String>,
+}
+
 /// The filters for listing the shards of a shard set.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]

@@ -77,6 +77,10 @@ pub struct ShardSetBody {
     /// How long the shards of a worker that has left wait for its return, unserved.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rebalance_delay: Option<Millis>,
+    /// If true, the shards divide all keys among themselves, so that each key has one owner. Needs a
+    /// number of `shards`. This field, that number and `workers` cannot be changed afterwards.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub route_keys: Option<bool>,
 }
 
 impl ShardSetBody {
@@ -97,6 +101,7 @@ impl ShardSetBody {
             prepare_timeout: None,
             release_timeout: None,
             rebalance_delay: None,
+            route_keys: None,
         }
     }
 }
@@ -184,6 +189,9 @@ pub struct ShardSetView {
     pub release_timeout: Option<Millis>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rebalance_delay: Option<Millis>,
+    /// True if the shards divide all keys among themselves.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub route_keys: bool,
     pub counts: CountsView,
     /// A measure of imbalance: the largest difference, over all workers, between a worker's shard
     /// count and its fair share by weight. Always 0 with unequal costs or zone affinity.

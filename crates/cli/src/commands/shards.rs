@@ -8,11 +8,11 @@ use clap::builder::{PossibleValuesParser, TypedValueParser};
 use roster_client::{Call, Client, Error, Revision, path};
 use roster_registry::names::{AppName, InstanceId, ShardId};
 use roster_wire::assignment::{
-    MoveBody, ReleaseBody, ReleaseView, Releasing, RetryBody, RetryView, SetShardView, ShardState,
-    WorkerLine,
+    KeyOwnerView, MoveBody, ReleaseBody, ReleaseView, Releasing, RetryBody, RetryView,
+    SetShardView, ShardState, WorkerLine,
 };
 use roster_wire::list::{SetShardList, ShardSetList, WorkerList};
-use roster_wire::query::ListAssignmentsParams;
+use roster_wire::query::{KeyParams, ListAssignmentsParams};
 use roster_wire::ring::Joiner;
 use roster_wire::scalar::Integer;
 use roster_wire::shard_set::{
@@ -29,7 +29,7 @@ use crate::commands::ring::joiner;
 use crate::commands::target::Target;
 use crate::show::escape::escaped;
 use crate::show::output::{
-    CommandError, Output, confirm, counted, note, print_json, print_response,
+    CommandError, Output, confirm, counted, note, print, print_json, print_name, print_response,
 };
 use crate::show::table::{Table, address, or_dash};
 use create::Create;
@@ -51,6 +51,11 @@ enum ShardsCommand {
     /// List a shard set's workers with their shards, their load and their failures
     #[command(after_help = "Example: roster shards workers polling")]
     Workers(Workers),
+    /// Show the shard of each key, and the worker that owns it
+    ///
+    /// The set must have been created with --route-keys.
+    #[command(after_help = "Example: roster shards lookup rooms lobby room-17")]
+    Lookup(Lookup),
     /// Show all shard sets and how many of their shards are assigned
     #[command(after_help = "Example: roster shards sets --watch")]
     Sets(AllSets),
@@ -177,6 +182,15 @@ struct List {
 }
 
 #[derive(Debug, clap::Args)]
+struct Lookup {
+    #[command(flatten)]
+    of: Set,
+    /// Keys to look up
+    #[arg(required = true, value_name = "KEY")]
+    keys: Vec<String>,
+}
+
+#[derive(Debug, clap::Args)]
 struct Plan {
     /// Name of the shard set (a group of work items, called shards, that are divided among workers)
     set: String,
@@ -248,6 +262,7 @@ impl Shards {
         match self.what {
             ShardsCommand::List(list) => list.run().await,
             ShardsCommand::Workers(workers) => workers.run().await,
+            ShardsCommand::Lookup(lookup) => lookup.run().await,
             ShardsCommand::Sets(all) => show_sets(all).await,
             ShardsCommand::Plan(plan) => plan.run().await,
             ShardsCommand::Move(Move { shards, to }) => shards.pin(Some(to)).await,
@@ -288,6 +303,36 @@ impl List {
             name: shard_name,
         };
         source.show_list::<SetShardList>(self.paging, request).await
+    }
+}
+
+impl Lookup {
+    async fn run(self) -> Result<(), CommandError> {
+        let Set { set, target } = &self.of;
+        target
+            .read(async |client| {
+                let mut table = target.table(&["KEY", ">SHARD", "OWNER", "ADDRESS", "STATE"]);
+                for key in &self.keys {
+                    let params = KeyParams { key: Some(key.clone()) };
+                    let call = Call::get(set_path(set, &["owner"])?).params(&params)?;
+                    let response = client.send(call).await?;
+                    let KeyOwnerView { shard, state, owner, .. } = response.json()?;
+                    let id = or_dash(owner.as_ref().map(|owner| &owner.id));
+                    let address = or_dash(owner.map(|owner| address(&owner.ip, owner.port)));
+                    match target.output {
+                        Output::Json => print_json(&String::from_utf8_lossy(&response.body))?,
+                        Output::Name => print_name(&shard)?,
+                        Output::Table | Output::Wide => {
+                            table.row(&[key, &shard, &id, &address, &state.as_str()]);
+                        }
+                    }
+                }
+                match target.output {
+                    Output::Json | Output::Name => Ok(()),
+                    Output::Table | Output::Wide => print(&table.text()),
+                }
+            })
+            .await
     }
 }
 
@@ -528,6 +573,7 @@ fn remarks(set: &ShardSetView) -> Vec<String> {
         ));
     }
     let settings = [
+        set.route_keys.then(|| "--route-keys".to_owned()),
         (set.cost != CostSource::Equal).then(|| format!("--cost {}", set.cost.as_str())),
         set.max_per_worker.map(|limit| format!("--max-per-worker {limit}")),
         set.zone_affinity.then(|| "--zone-affinity".to_owned()),

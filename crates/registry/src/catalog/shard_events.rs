@@ -1,6 +1,7 @@
 //! Turns the changes of shard records into events for the workers that gain or lose the shards.
 
 use std::collections::BTreeSet;
+use std::num::NonZeroU32;
 use std::sync::Arc;
 
 use crate::command::{Command, ReleasedBy};
@@ -36,6 +37,7 @@ pub(super) fn add_moved(changes: &mut Vec<Changed>, moved: &BTreeSet<ShardId>, t
 /// What the events of one shard set in one log entry have in common.
 pub(super) struct EventContext<'a> {
     pub set: &'a ShardSetName,
+    pub key_shards: Option<NonZeroU32>,
     /// The apps that provided the workers before the entry, and that do so now. They differ only if
     /// the entry switched the set to another app.
     pub app_before: &'a AppName,
@@ -92,6 +94,7 @@ impl EventContext<'_> {
                 shard: change.shard.clone(),
                 fencing_token: before.fencing_token,
                 reason: failure(change, before.worker).unwrap_or_else(|| (self.why)(before.worker)),
+                key_shards: self.key_shards,
             });
         }
         if let Some(Assignment { worker, fencing_token, revoking, .. }) = now {
@@ -103,6 +106,7 @@ impl EventContext<'_> {
                 fencing_token,
                 revoking,
                 address,
+                key_shards: self.key_shards,
             });
         }
     }

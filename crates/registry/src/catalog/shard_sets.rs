@@ -40,6 +40,9 @@ impl Catalog {
             Rejection::ShardSetExists(c.set.clone())
         })?;
         self.known_app(&c.config.workers)?;
+        if let Some(existing) = existing {
+            check_key_routing(&c.set, &existing.record.config, &c.config)?;
+        }
         let created = existing.is_none();
         let config = Arc::new(c.config.clone());
         if created && self.shard_sets.len() >= SHARD_SETS_MAX {
@@ -87,8 +90,13 @@ impl Catalog {
             return Ok(());
         };
         let app = &deleted.record.config.workers;
-        let context =
-            EventContext { set: &c.set, app_before: app, app, why: &|_| Reason::Operator };
+        let context = EventContext {
+            set: &c.set,
+            key_shards: deleted.record.config.key_shards(),
+            app_before: app,
+            app,
+            why: &|_| Reason::Operator,
+        };
         for (shard, value) in deleted.table.shards() {
             let change = Changed { shard: shard.clone(), before: Some(value.clone()), now: None };
             context.emit(&change, None, false, events);
@@ -358,6 +366,7 @@ impl Catalog {
                 || (set.table.assignable() > 0 && counts.available_workers == 0);
             let failing_workers = set.table.worker_failures().clone();
             let workers = set.record.config.workers.clone();
+            let key_shards = set.record.config.key_shards();
             for Changed { shard, before, now } in &changes {
                 self.rehash_shard(&name, shard, before.as_ref(), now.as_ref());
             }
@@ -374,7 +383,8 @@ impl Catalog {
                 }
             };
             let app_before = app_before.unwrap_or(&workers);
-            let context = EventContext { set: &name, app_before, app: &workers, why: &why };
+            let context =
+                EventContext { set: &name, key_shards, app_before, app: &workers, why: &why };
             for change in &changes {
                 context.emit(
                     change,
@@ -613,6 +623,23 @@ impl Catalog {
     /// Returns all shard sets in name order.
     pub fn shard_sets(&self) -> impl Iterator<Item = (&ShardSetName, &Arc<ShardSet>)> {
         self.shard_sets.iter()
+    }
+}
+
+/// Rejects a change of a set's configuration that would give keys to other shards, or shards to
+/// other workers without a handover (invariant S29).
+fn check_key_routing(
+    set: &ShardSetName,
+    old: &ShardSetConfig,
+    new: &ShardSetConfig,
+) -> ApplyResult<()> {
+    match old.key_shards() {
+        Some(shards) if new.key_shards() != Some(shards) || new.workers != old.workers => {
+            let workers = old.workers.clone();
+            Err(Rejection::KeyRoutingFixed { set: set.clone(), shards, workers })
+        }
+        None if new.settings.route_keys => Err(Rejection::KeyRoutingOff(set.clone())),
+        Some(_) | None => Ok(()),
     }
 }
 

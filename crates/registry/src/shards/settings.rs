@@ -24,6 +24,9 @@ pub struct Settings {
     pub release_timeout_ms: Option<u64>,
     /// How long the shards of a worker that has left wait for its return.
     pub rebalance_delay_ms: Option<u64>,
+    /// If true, the numbered shards divide all keys among themselves.
+    #[serde(default)]
+    pub route_keys: bool,
 }
 
 impl Settings {

@@ -407,6 +407,7 @@ fn the_bytes_of_events_of_rings_and_shard_sets() {
             fencing_token: Revision(9),
             revoking: true,
             address: None,
+            key_shards: None,
         },
         Event::AssignmentPut {
             set: set(),
@@ -416,6 +417,7 @@ fn the_bytes_of_events_of_rings_and_shard_sets() {
             fencing_token: Revision(9),
             revoking: false,
             address: Some(Arc::new(Address { ip: "10.0.0.1".into(), port: 8_719 })),
+            key_shards: None,
         },
         Event::AssignmentEnded {
             set: set(),
@@ -424,6 +426,7 @@ fn the_bytes_of_events_of_rings_and_shard_sets() {
             shard: shard(),
             fencing_token: Revision(9),
             reason: Reason::Released,
+            key_shards: None,
         },
         Event::AssignmentEnded {
             set: set(),
@@ -432,6 +435,7 @@ fn the_bytes_of_events_of_rings_and_shard_sets() {
             shard: shard(),
             fencing_token: Revision(9),
             reason: Reason::WorkerLeft,
+            key_shards: None,
         },
     ];
     let lines: Vec<_> = events.iter().map(|e| by_position(e).escape_ascii().to_string()).collect();

@@ -3,7 +3,8 @@
 //! A rebalance computes a new assignment of the shards to the workers.
 //!
 //! Rebalances are debounced, so that a thousand registrations cause only one. The delay is shorter
-//! if a worker dies and leaves shards unassigned, and longer if workers have only joined.
+//! if a worker dies and leaves shards unassigned, and longer if workers have only joined. There is
+//! none if a worker deregisters, so that a close leaves no longer a gap than a drain.
 //!
 //! This module only decides *when* to rebalance. The state machine computes the assignment, from
 //! the replicated state alone.
@@ -17,11 +18,11 @@ use roster_registry::catalog::Catalog;
 use roster_registry::command::{Rebalance, SHARD_SETTINGS_SINCE};
 use roster_registry::names::{ShardSetName, TokenName};
 use roster_registry::shards::{RebalanceReason, ShardTable};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep_until, timeout};
 
 use super::Leader;
 
-/// Delay between the loss of a worker and the rebalance. Workers that leave during the delay are
+/// Delay between the loss of a worker and the rebalance. Workers that die during the delay are
 /// handled in the same rebalance.
 const AFTER_LOSS: Duration = Duration::from_millis(200);
 
@@ -46,9 +47,8 @@ const COOLDOWN_FACTOR: u32 = 3;
 /// rebalanced alone.
 const SHARDS_PER_REBALANCE: usize = 20_000;
 
-/// How long the leader waits before checking whether any shard set needs a rebalance. The leader
-/// checks after the replicated state changes, and keeps checking at this interval while a rebalance
-/// is pending.
+/// Minimum interval between two checks of whether any shard set needs a rebalance. The leader checks
+/// after the replicated state changes, and keeps checking while a rebalance is pending.
 const CHECK_EVERY: Duration = Duration::from_millis(20);
 
 /// Interval at which the averages of reported costs are compared with those in the log.
@@ -70,12 +70,14 @@ async fn lead(leader: &Leader, term: u64) {
     leader.costs.lock().clear();
     let mut costs_due_at = Instant::now() + LOG_COSTS_EVERY;
     let mut next_timer = Duration::MAX;
+    let mut checked_at = Instant::now();
     while leader.raft.leading_term() == Some(term) {
         if waiting.due_at.is_empty() {
             let idle = next_timer.min(costs_due_at.saturating_duration_since(Instant::now()));
             let _ = timeout(idle, changes.next()).await;
         }
-        sleep(CHECK_EVERY).await;
+        sleep_until(checked_at + CHECK_EVERY).await;
+        checked_at = Instant::now();
         if costs_due_at <= Instant::now() {
             leader.log_costs(term).await;
             costs_due_at = Instant::now() + LOG_COSTS_EVERY;
@@ -159,6 +161,7 @@ impl Waiting {
                     RebalanceReason::WorkerJoined => AFTER_JOIN,
                     RebalanceReason::PlanInputChanged => AFTER_CHANGE,
                     RebalanceReason::WorkerLost => AFTER_LOSS,
+                    RebalanceReason::WorkerLeft => Duration::ZERO,
                 };
             before.get(&set.name).map_or(at, |earlier| at.min(*earlier))
         };

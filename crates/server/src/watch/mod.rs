@@ -624,7 +624,7 @@ fn topics_of(event: &Event) -> impl Iterator<Item = Topic> {
     let topics = [
         Some(Topic::Everything),
         event.app().map(|app| Topic::App(app.clone())),
-        event.app().map(|app| Topic::Name(app.folded())),
+        event.watched_name().map(Topic::Name),
         event.id().map(|id| Topic::Id(id.into())),
         event.affected_session().map(Topic::Session),
         lock_request.map(|(lock, _)| Topic::LockQueue(lock.clone())),

@@ -14,7 +14,7 @@ impl SetShardView {
     pub fn new(catalog: &Catalog, set: &ShardSet, shard: &ShardId, record: &Shard) -> Self {
         let table = &set.table;
         let HeldShard { shard, app, instance, ip, port, .. } =
-            HeldShard::new(catalog, shard, record);
+            HeldShard::new(catalog, set, shard, record);
         let moment = |cluster_ms| Moment(catalog.clock().wall_ms_at(cluster_ms));
         let state = ShardState::of(table, record);
         let retry_at_ms = record.backoff().map(|backoff| backoff.until_ms);
@@ -135,7 +135,7 @@ impl WorkerLine {
 
 impl HeldShard {
     /// Returns a shard as its holder sees it.
-    fn new(catalog: &Catalog, shard: &ShardId, record: &Shard) -> Self {
+    fn new(catalog: &Catalog, set: &ShardSet, shard: &ShardId, record: &Shard) -> Self {
         let key = shard.key();
         let live = key.as_ref().filter(|_| !record.deleted);
         let profile = live.and_then(|key| catalog.instance(key)).map(|live| &live.profile);
@@ -149,15 +149,17 @@ impl HeldShard {
             fencing_token: record.fencing_token,
             revoking: record.is_revoking(),
             handover: None,
+            key_shards: set.record.config.key_shards(),
         }
     }
 }
 
 impl WorkerView {
-    pub fn new(worker: &InstanceId, table: &ShardTable, catalog: &Catalog) -> Self {
+    pub fn new(worker: &InstanceId, set: &ShardSet, catalog: &Catalog) -> Self {
+        let table = &set.table;
         let held = table.of_worker(worker).into_iter();
         let held =
-            held.filter_map(|shard| Some(HeldShard::new(catalog, shard, table.shard(shard)?)));
+            held.filter_map(|shard| Some(HeldShard::new(catalog, set, shard, table.shard(shard)?)));
         let incoming = table.incoming_of(worker).into_iter().filter_map(|shard| {
             let record = table.shard(shard)?;
             let (_, incoming) = record.incoming()?;
@@ -165,7 +167,7 @@ impl WorkerView {
                 fencing_token: incoming.fencing_token,
                 revoking: false,
                 handover: Some(incoming.mode),
-                ..HeldShard::new(catalog, shard, record)
+                ..HeldShard::new(catalog, set, shard, record)
             })
         });
         Self {

@@ -44,6 +44,7 @@ impl ShardSetView {
             prepare_timeout: settings.prepare_timeout_ms.map(Millis),
             release_timeout: settings.release_timeout_ms.map(Millis),
             rebalance_delay: settings.rebalance_delay_ms.map(Millis),
+            route_keys: settings.route_keys,
             counts: set.table.counts().into(),
             imbalance: set.table.imbalance(),
             total_cost: from_thousandths(set.table.total_load()),

@@ -38,6 +38,10 @@ pub(super) struct Create {
     /// match too. Can be repeated
     #[arg(long, value_name = "KEY[=VALUE]", value_parser = parse_metadata_filter)]
     metadata: Vec<(String, Option<String>)>,
+    /// Divide all keys among the shards, so that callers can reach the owner of a key. Needs a
+    /// count for --shards. This option, the count and --workers cannot be changed afterwards
+    #[arg(long, conflicts_with = "apps")]
+    route_keys: bool,
     /// Number of workers per shard. One worker holds the shard, and the others are next in line to
     /// take it over [default: 1]
     #[arg(long, value_name = "COUNT")]
@@ -147,7 +151,8 @@ impl Create {
                         keep_omitted(&mut body, &current);
                     }
                     require_shards(&body)?;
-                    if let Some(loss) = loss(&body, &current) {
+                    // A set that routes keys loses nothing: the nodes reject such a change.
+                    if let Some(loss) = loss(&body, &current).filter(|_| !current.route_keys) {
                         let name = escaped(&self.set);
                         confirm(self.yes, &format!("change shard set {name}, and {loss}"))?;
                     }
@@ -196,6 +201,7 @@ impl Create {
             prepare_timeout: millis(self.prepare_timeout),
             release_timeout: millis(self.release_timeout),
             rebalance_delay: millis(self.rebalance_delay),
+            route_keys: self.route_keys.then_some(true),
         }
     }
 }
@@ -241,6 +247,7 @@ fn keep_omitted(body: &mut ShardSetBody, current: &ShardSetView) {
     body.prepare_timeout = body.prepare_timeout.or(current.prepare_timeout);
     body.release_timeout = body.release_timeout.or(current.release_timeout);
     body.rebalance_delay = body.rebalance_delay.or(current.rebalance_delay);
+    body.route_keys = body.route_keys.or(current.route_keys.then_some(true));
 }
 
 /// Omits the settings that are switched off. Older nodes do not know their names.

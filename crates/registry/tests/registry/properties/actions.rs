@@ -1056,6 +1056,7 @@ fn settings() -> impl Strategy<Value = Settings> {
                 prepare_timeout_ms,
                 release_timeout_ms,
                 rebalance_delay_ms,
+                route_keys: false,
             }
         },
     )

@@ -241,6 +241,7 @@ impl Work {
                     fencing_token,
                     revoking,
                     address,
+                    ..
                 } => {
                     let task = Task {
                         app: app.clone(),

@@ -507,6 +507,7 @@ impl<'a> Words<'a> {
             prepare_timeout_ms: self.ms("prepare_timeout")?,
             release_timeout_ms: self.ms("release_timeout")?,
             rebalance_delay_ms: self.ms("rebalance_delay")?,
+            route_keys: self.has("route_keys"),
         })
     }
 

@@ -190,15 +190,25 @@ fn format_event(event: &Event) -> String {
         }
         Event::RingPut { app, ring } => format!("ring of {app} put {}", format_ring(ring)),
         Event::RingDeleted { app, reason } => format!("ring of {app} deleted: {}", why(reason)),
-        Event::AssignmentPut { set, app, worker, shard, fencing_token, revoking, address } => {
+        Event::AssignmentPut {
+            set,
+            app,
+            worker,
+            shard,
+            fencing_token,
+            revoking,
+            address,
+            key_shards,
+        } => {
             let revoking = if *revoking { ", revoking" } else { "" };
             let address = address.as_ref().filter(|address| !address.ip.is_empty());
             let address = address.map_or_else(String::new, |a| format!(" at {}:{}", a.ip, a.port));
+            let keys = key_shards.map_or_else(String::new, |it| format!(" key_shards={it}"));
             format!(
-                "assignment {app}/{worker} put {shard}{address} of {set} token={fencing_token}{revoking}"
+                "assignment {app}/{worker} put {shard}{address} of {set} token={fencing_token}{keys}{revoking}"
             )
         }
-        Event::AssignmentEnded { set, app, worker, shard, fencing_token, reason } => {
+        Event::AssignmentEnded { set, app, worker, shard, fencing_token, reason, .. } => {
             let why = why(reason);
             format!("assignment {app}/{worker} ended {shard} of {set} token={fencing_token}: {why}")
         }

@@ -133,7 +133,7 @@ fn the_death_of_the_holder_completes_a_pending_handover_immediately() {
     assert_eq!(set.record(&moving), held("b", 3, None));
     assert_eq!(
         set.table.rebalance_due(),
-        Some(RebalanceReason::WorkerLost),
+        Some(RebalanceReason::WorkerLeft),
         "its other shard has no holder"
     );
     assert_eq!(set.table.counts().unassigned, 1);
