@@ -1,5 +1,5 @@
 // Package roster is the client of a Roster cluster: registrations with heartbeats, cached lists of
-// instances, locks, elections, hash rings and shard workers.
+// instances, locks, elections, hash rings, shard workers, and calls to the owner of a key.
 //
 // A [Client] tries one node after another until one responds. It is safe for concurrent use by multiple goroutines.
 package roster

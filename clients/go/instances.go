@@ -8,7 +8,6 @@ import (
 	"io"
 	"maps"
 	"math/rand/v2"
-	"net/url"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -16,8 +15,6 @@ import (
 )
 
 const (
-	// The maximum time for which in-flight calls to an out-of-service instance delay a drain.
-	callsEndWithin = 5 * time.Second
 	// If a subscriber has been disconnected from all nodes for this long, drains stop waiting for it.
 	subscriberLease = 5 * time.Second
 	// The watch reconnects if it receives nothing for this long. Nodes send a line to each subscriber every second.
@@ -29,8 +26,8 @@ const (
 // The cache is a subscriber of the app until it is closed: a drain of an instance waits until the cache has stopped
 // using that instance.
 type Instances struct {
-	client  *Client
-	app, id string
+	subscription
+	app     string
 	list    atomic.Pointer[list]
 	failure atomic.Pointer[Error]
 	stop    context.CancelFunc
@@ -39,7 +36,6 @@ type Instances struct {
 
 	// Only the watch goroutine uses these fields.
 	position uint64
-	former   []*calls
 	// The number of consecutive streams that timed out before the node confirmed that the list is up to date.
 	silences int
 	// The revision at which the cluster was created or restored.
@@ -82,20 +78,10 @@ type member struct {
 	calls *calls
 }
 
-// calls counts the in-flight calls to one incarnation of an instance.
-type calls struct {
-	open     atomic.Int64
-	isFormer atomic.Bool
-	// Set when the instance is removed from the list. Until this deadline, drains wait for its in-flight calls.
-	countUntil time.Time
-}
-
-func (c *calls) areOver() bool { return c.open.Load() == 0 || time.Now().After(c.countUntil) }
-
 // WatchInstances creates a cache that watches the instances of an app. It returns once the initial instance list has
 // arrived. The app does not have to exist yet. ctx applies only to this call, not to the cache.
 func (c *Client) WatchInstances(ctx context.Context, app string) (*Instances, error) {
-	i := &Instances{client: c, app: app, id: newSubscriberID()}
+	i := &Instances{subscription: *c.newSubscription(), app: app}
 	i.grace, i.retained = map[string]time.Time{}, map[string]*member{}
 	empty, failed := &list{changed: make(chan struct{})}, make(chan error, 1)
 	i.list.Store(empty)
@@ -194,8 +180,7 @@ func (i *Instances) Err() error {
 // that time, a request to drain an instance (take it out of service) still waits for this client.
 func (i *Instances) Close(ctx context.Context) error {
 	i.stop()
-	_, err := i.client.call(ctx, request{method: "DELETE", path: path("subscribers", i.id)}, nil)
-	return err
+	return i.unsubscribe(ctx)
 }
 
 func (i *Instances) run(ctx context.Context, failed chan<- error) {
@@ -216,10 +201,8 @@ func (i *Instances) run(ctx context.Context, failed chan<- error) {
 
 // watch opens a stream and reads it to its end. It returns an error only if no stream could be opened.
 func (i *Instances) watch(ctx context.Context) error {
-	query := url.Values{"app": {i.app}, "kind": {"app,instance"}, "restart": {"initial-state"}, "subscriber": {i.id}}
-	if app := i.client.config.App; app != "" {
-		query.Set("subscriber_app", app)
-	}
+	query := i.query(i.app, "app,instance")
+	query.Set("restart", "initial-state")
 	if i.position > 0 {
 		query["from"] = number(i.position)
 	}
@@ -283,7 +266,7 @@ func (i *Instances) read(ctx context.Context, stream io.Reader, heard func() boo
 			}
 			i.position = e.Revision
 		case "ack-request":
-			go i.acknowledge(ctx, e.Revision, slices.Clone(i.former))
+			i.acknowledge(ctx, e.Revision)
 		case "forbidden":
 			i.client.credentials.isRejected.Store(true)
 		case "bye":
@@ -407,23 +390,12 @@ func (i *Instances) publish(events []event, isInitial bool) {
 	}
 	slices.SortFunc(next.members, func(a, b member) int { return cmp.Compare(a.ID, b.ID) })
 	i.list.Store(next)
+	var removed []*calls
 	for id, member := range known {
 		if members[id].calls != member.calls {
-			member.calls.isFormer.Store(true)
-			member.calls.countUntil = time.Now().Add(callsEndWithin)
-			i.former = append(i.former, member.calls)
+			removed = append(removed, member.calls)
 		}
 	}
-	i.former = slices.DeleteFunc(i.former, (*calls).areOver)
+	i.retire(removed)
 	close(before.changed)
-}
-
-func (i *Instances) acknowledge(ctx context.Context, revision uint64, former []*calls) {
-	for _, calls := range former {
-		for !calls.areOver() {
-			time.Sleep(5 * time.Millisecond)
-		}
-	}
-	// If the acknowledgement fails, the node requests it again.
-	_, _ = i.client.call(ctx, request{method: "PUT", path: path("subscribers", i.id), body: map[string]uint64{"revision": revision}}, nil)
 }

@@ -94,7 +94,7 @@ func (c *Client) WatchLeader(ctx context.Context, election string) iter.Seq2[str
 		changed := make(chan struct{}, 1)
 		go func() {
 			for pause := time.Duration(0); sleep(ctx, pause); pause = retryPause() {
-				warn(c.follow(ctx, url.Values{"election": {election}}, 0, func([]change) bool {
+				warn(c.newSubscription().follow(ctx, url.Values{"election": {election}}, 0, func([]change) bool {
 					notify(changed)
 					return true
 				}))

@@ -69,6 +69,8 @@ type WorkOptions struct {
 	// Drain is how long the worker may take to hand over its shards when the context is done. With 0, it stops at once,
 	// and the shards are unserved until other workers have started them.
 	Drain time.Duration
+	// Guard is the [Guard] through which the worker passes its requests, in a set that routes keys.
+	Guard AnyGuard
 }
 
 // Work registers the given instance as a worker and processes the shards that are assigned to it. The instance must
@@ -103,6 +105,7 @@ func (c *Client) WorkWith(ctx context.Context, set string, worker Instance, opti
 		wake:    make(chan struct{}, 1),
 		failed:  make(chan struct{}, 1),
 	}
+	w.tellGuard(func(h *holdings) { *h = holdings{set: set} })
 	serving, stop := context.WithCancel(context.WithoutCancel(ctx))
 	defer stop()
 	defer context.AfterFunc(ctx, func() {
@@ -125,6 +128,9 @@ func (c *Client) WorkWith(ctx context.Context, set string, worker Instance, opti
 	for _, task := range w.tasks {
 		<-task.done
 	}
+	// The guard holds requests back until the deregistration is confirmed. By then, their callers can learn the next owners.
+	w.tellGuard(func(h *holdings) { h.isLeaving = h.lease != nil && h.lease.isSafe() })
+	defer w.tellGuard(func(h *holdings) { h.assign(nil, nil) })
 	return errors.Join(registration.Err(), registration.Close(context.WithoutCancel(ctx)))
 }
 
@@ -151,6 +157,8 @@ type assignment struct {
 	Revoking bool
 	// "prepare" or "overlap" while another worker still holds the shard.
 	Handover string
+	// The number of shards in the set, if it routes keys.
+	KeyShards int `json:"key_shards"`
 }
 
 // A workerView has the assignments of a worker by the names of their shards.
@@ -169,6 +177,12 @@ func (w *shardWorker) path(more ...string) string {
 	return path(append([]string{"shard-sets", w.set, "workers", w.self.ID}, more...)...)
 }
 
+func (w *shardWorker) tellGuard(change func(*holdings)) {
+	if w.options.Guard != nil {
+		w.options.Guard.update(change)
+	}
+}
+
 // serve processes shards until the lease expires or ctx is done, and then cancels the context of all work.
 func (w *shardWorker) serve(ctx context.Context, current *incarnation) {
 	leased, cancel := context.WithCancel(current.ctx)
@@ -176,6 +190,12 @@ func (w *shardWorker) serve(ctx context.Context, current *incarnation) {
 	defer cancel()
 	var latest atomic.Pointer[workerView]
 	go w.watchAssignments(leased, current, func(view workerView) {
+		w.tellGuard(func(h *holdings) {
+			// A watch that has been ended must not overwrite the view of the next one.
+			if leased.Err() == nil {
+				h.assign(view.shards, current.lease)
+			}
+		})
 		latest.Store(&view)
 		notify(w.wake)
 	})
@@ -230,7 +250,7 @@ func (w *shardWorker) watchAssignments(ctx context.Context, current *incarnation
 			}
 			publish(view)
 			untilFailure, cancel := w.untilFailure(ctx)
-			err = w.client.follow(untilFailure, filter, revision, func(changes []change) (isRegistered bool) {
+			err = w.client.newSubscription().follow(untilFailure, filter, revision, func(changes []change) (isRegistered bool) {
 				view.shards, isRegistered = w.applied(view.shards, changes)
 				publish(view)
 				return isRegistered
@@ -451,6 +471,7 @@ type shardTask struct {
 	stop  context.CancelFunc
 	done  chan struct{}
 	wake  chan<- struct{}
+	guard AnyGuard
 	// allowWork closes mayWork.
 	mayWork   chan struct{}
 	allowWork func()
@@ -465,7 +486,7 @@ type shardTask struct {
 }
 
 func (w *shardWorker) newTask(ctx context.Context, current *incarnation, shard Shard, prepareTimeout time.Duration) *shardTask {
-	task := &shardTask{shard: shard, done: make(chan struct{}), wake: w.wake, mayWork: make(chan struct{})}
+	task := &shardTask{shard: shard, done: make(chan struct{}), wake: w.wake, guard: w.options.Guard, mayWork: make(chan struct{})}
 	task.ctx, task.stop = context.WithCancel(ctx)
 	task.allowWork = sync.OnceFunc(func() { close(task.mayWork) })
 	shard.task = task

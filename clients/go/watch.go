@@ -4,23 +4,14 @@ import (
 	"bufio"
 	"context"
 	"encoding/json"
-	"fmt"
 	"io"
 	"maps"
 	"math/rand/v2"
 	"net/http"
 	"net/url"
-	"os"
 	"sync/atomic"
 	"time"
 )
-
-// newSubscriberID returns a unique id for a watch. Nodes send a line every second on a watch that has one.
-func newSubscriberID() string {
-	// The host name lets operators locate a stalled subscriber. If it is missing, they still see the subscriber's address.
-	host, _ := os.Hostname()
-	return fmt.Sprintf("%.100s-%012x", host, rand.Uint64()>>16)
-}
 
 // A streamReader reads a watch to its end. It calls heard before and after each line, and stops if that returns false.
 // It reports whether the node told the client to switch to another node, and whether the node has confirmed that the
@@ -77,20 +68,21 @@ func (c *Client) stream(ctx context.Context, query url.Values, silences *int, re
 
 // A change is a line of a watch.
 type change struct {
-	Event, Kind, Set, Shard string
-	Revision                uint64
-	More                    bool
-	Value                   json.RawMessage
+	Event, Kind, App, ID, Set, Shard string
+	Revision                         uint64
+	FencingToken                     uint64 `json:"fencing_token"` // Of an assignment that has ended.
+	More                             bool
+	Value                            json.RawMessage
 }
 
 // follow watches the changes after the revision from, or begins with the initial state if from is 0. It calls apply
 // with the changes of each revision, or with the initial state, and resumes broken streams. It returns when apply
 // returns false, when the changes are no longer retained, when ctx is done, or with the error if no stream can be opened.
-func (c *Client) follow(ctx context.Context, filter url.Values, from uint64, apply func([]change) bool) error {
+func (s *subscription) follow(ctx context.Context, filter url.Values, from uint64, apply func([]change) bool) error {
 	ctx, end := context.WithCancel(ctx)
 	defer end()
 	query := maps.Clone(filter)
-	query.Set("subscriber", newSubscriberID())
+	query.Set("subscriber", s.id)
 	silences := 0
 	read := func(stream io.Reader, heard func() bool) (isSentAway, isConfirmed bool) {
 		lines := bufio.NewScanner(stream)
@@ -113,10 +105,12 @@ func (c *Client) follow(ctx context.Context, filter url.Values, from uint64, app
 				from, changes = line.Revision, nil
 			case line.Event == "bookmark":
 				from, silences, isConfirmed = line.Revision, 0, true
+			case line.Event == "ack-request":
+				s.acknowledge(ctx, line.Revision)
 			case line.Event == "compacted":
 				end()
 			case line.Event == "forbidden":
-				c.credentials.isRejected.Store(true)
+				s.client.credentials.isRejected.Store(true)
 			case line.Event == "bye":
 				return true, isConfirmed
 			}
@@ -127,7 +121,7 @@ func (c *Client) follow(ctx context.Context, filter url.Values, from uint64, app
 		if from > 0 {
 			query["from"] = number(from)
 		}
-		if err := c.stream(ctx, query, &silences, read); err != nil && ctx.Err() == nil && !hasCode(err, "compacted") {
+		if err := s.client.stream(ctx, query, &silences, read); err != nil && ctx.Err() == nil && !hasCode(err, "compacted") {
 			return err
 		} else if err != nil {
 			break

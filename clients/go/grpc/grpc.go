@@ -8,6 +8,9 @@
 // The caller's own service config applies as it does with dns:///, including its balancer, which is pick_first by
 // default. Set "loadBalancingPolicy": "roster" to use this package's balancer. With any other balancer, a drain waits
 // only until gRPC has received the new list.
+//
+// In a shard set that routes keys, [RouterInterceptor] sends each call to the owner of its key, and [GuardInterceptor]
+// makes a worker reject the keys that it does not own.
 package rostergrpc
 
 import (

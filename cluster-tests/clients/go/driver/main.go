@@ -121,6 +121,20 @@ func run(ctx context.Context, command string, words []string) (reply any, err er
 		err = work(ctx, words[0], roster.Instance{App: words[1], ID: words[2], TTL: ttl}, words[3])
 	case "stop-working":
 		err = stopWorking()
+	case "admit":
+		return admit(ctx, words[0], false)
+	case "begin-request":
+		return admit(ctx, words[0], true)
+	case "request-is-awaited":
+		return isRequestAwaited(), nil
+	case "end-request":
+		request.Done()
+	case "route":
+		router, err = client.NewRouter(ctx, words[0])
+	case "locate":
+		return locate(ctx, words[0], time.Duration(number(1))*time.Second)
+	case "call":
+		return call(ctx, words[0], time.Duration(number(1))*time.Second, words[2:])
 	default:
 		err = errors.New("unknown command")
 	}
@@ -148,7 +162,12 @@ func work(ctx context.Context, set string, worker roster.Instance, path string) 
 	working, stop := context.WithCancel(ctx)
 	ended := make(chan error, 1)
 	var tried sync.Map
-	options := roster.WorkOptions{Prepare: func(ctx context.Context, shard roster.Shard) error {
+	own := new(roster.Guard[struct{}])
+	guard = own
+	options := roster.WorkOptions{Guard: own, Prepare: func(ctx context.Context, shard roster.Shard) error {
+		if exists(path + ".loading") {
+			fmt.Fprintln(journal, "loads", worker.ID, shard.Name, shard.FencingToken)
+		}
 		for exists(path+".loading") && ctx.Err() == nil {
 			time.Sleep(20 * time.Millisecond)
 		}
@@ -166,7 +185,7 @@ func work(ctx context.Context, set string, worker roster.Instance, path string) 
 				return
 			}
 			fmt.Fprintln(journal, "start", worker.ID, shard.Name, shard.FencingToken)
-			<-ctx.Done()
+			own.Serve(ctx, shard, struct{}{})
 			if exists(path + "." + shard.Name) {
 				fmt.Fprintln(journal, "hangs", worker.ID, shard.Name, shard.FencingToken)
 			}
