@@ -116,7 +116,7 @@ def test_a_router_follows_handovers_and_delays_drains(language: str, cluster: Cl
     def revoke(holder: str, successor: str) -> list[Json]:
         cluster.register("workers", successor, port=ord(successor))
         drain(cluster, holder, "1ms")
-        return until_all_shards(cluster, "revoking", holder)
+        return until_all_shards(cluster, "moving", holder)
 
     def release(shards: list[Json]) -> None:
         cluster.call("POST", f"{SET}/release", {"shards": [{"shard": it["shard"], "fencing_token": it["fencing_token"]} for it in shards]})
