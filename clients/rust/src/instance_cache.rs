@@ -16,17 +16,12 @@ use roster_wire::app::AppView;
 use roster_wire::balancing::{Candidate, Rules, Split, WARMTH_MIN};
 use roster_wire::subscriber::LEASE;
 use tokio::sync::watch;
-use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, timeout_at};
-use tokio_util::sync::CancellationToken;
+use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
+use crate::acknowledger::{Acknowledger, InUse};
 use crate::subscriber::new_subscriber_id;
 use crate::{Action, Client, Error, Event, Instance, Item, Revision, Watch, WatchRequest};
-
-/// Maximum time to wait for in-flight calls to finish when an instance is drained (taken out of
-/// service).
-const CALLS_END_WITHIN: Duration = Duration::from_secs(5);
 
 /// A cache of an app's instances that are `up` or `suspect`. While the cluster is unreachable, it
 /// keeps the last known list. Afterwards, it gives evicted instances one TTL to register again.
@@ -65,30 +60,8 @@ struct Member {
     /// When this cache first saw the instance in service, and how long the instance had already
     /// been in service at that time.
     seen: (Instant, Duration),
-    /// Cancelled when the member is dropped, which happens once it has been removed from the
-    /// instance list and no [`Chosen`] refers to it.
-    released: CancellationToken,
-}
-
-impl Drop for Member {
-    fn drop(&mut self) {
-        self.released.cancel();
-    }
-}
-
-/// An instance that has been removed from the cache, but may still have calls in flight.
-#[derive(Clone)]
-struct RemovedMember {
-    released: CancellationToken,
-    /// The deadline for in-flight calls to the instance. After this time, these calls no longer
-    /// delay a request to drain the instance (take it out of service).
-    deadline: Instant,
-}
-
-impl RemovedMember {
-    fn delays_drains(&self) -> bool {
-        !self.released.is_cancelled() && Instant::now() < self.deadline
-    }
+    /// Dropped once the member has been removed from the list and no [`Chosen`] refers to it.
+    in_use: InUse,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -132,7 +105,7 @@ impl Client {
             list: list.clone(),
             report,
             confirm,
-            removed: Vec::new(),
+            acknowledger: Acknowledger::new(self.clone()),
             began_after: None,
             grace: BTreeMap::new(),
             retained: BTreeMap::new(),
@@ -229,7 +202,7 @@ struct CacheUpdater {
     list: Arc<ArcSwap<List>>,
     report: watch::Sender<Option<Result<(), Error>>>,
     confirm: watch::Sender<Instant>,
-    removed: Vec<RemovedMember>,
+    acknowledger: Acknowledger,
     /// The revision at which the cluster was created or restored.
     began_after: Option<Revision>,
     /// The end of each instance's grace period, if it has one.
@@ -265,7 +238,6 @@ impl CacheUpdater {
 
     async fn run_watch(&mut self, watch: &mut Watch) -> Result<std::convert::Infallible, Error> {
         let mut events = Vec::new();
-        let mut acks = JoinSet::new();
         let mut has_resumed = true;
         loop {
             let item = watch.next().await?;
@@ -302,14 +274,7 @@ impl CacheUpdater {
                     }
                 }
                 Item::AckRequested { subscriber, revision } => {
-                    while acks.try_join_next().is_some() {}
-                    let client = self.client.clone();
-                    let removed = self.removed.clone();
-                    acks.spawn(async move {
-                        wait_for_calls(&removed).await;
-                        // If the acknowledgement fails, the node requests it again.
-                        drop(client.acknowledge(&subscriber, revision).await);
-                    });
+                    self.acknowledger.acknowledge(subscriber, revision);
                 }
                 _ => {}
             }
@@ -400,7 +365,7 @@ impl CacheUpdater {
                 let same = same
                     .filter(|it| has_returned || it.instance.incarnation == instance.incarnation);
                 let seen = same.map_or_else(|| first_seen(&instance, is_initial), |it| it.seen);
-                Arc::new(Member { instance, seen, released: CancellationToken::new() })
+                Arc::new(Member { instance, seen, in_use: InUse::default() })
             });
             let must_wait = if is_initial { is_from_backup } else { is_loss(&event) };
             if must_wait {
@@ -414,23 +379,11 @@ impl CacheUpdater {
         for (id, successor) in self.retained.extract_if(.., |id, _| !self.grace.contains_key(id)) {
             list.set(&id, successor);
         }
-        self.removed.retain(RemovedMember::delays_drains);
-        for (id, member) in &before.members {
-            if list.members.get(id).is_none_or(|now| !Arc::ptr_eq(now, member)) {
-                let released = member.released.clone();
-                let deadline = Instant::now() + CALLS_END_WITHIN;
-                self.removed.push(RemovedMember { released, deadline });
-            }
-        }
+        let removed = before.members.iter().filter(|(id, member)| {
+            list.members.get(*id).is_none_or(|now| !Arc::ptr_eq(now, member))
+        });
+        self.acknowledger.record_removed(removed.map(|(_, member)| &member.in_use));
         self.list.store(Arc::new(list));
         self.report.send_replace(Some(Ok(())));
-    }
-}
-
-/// Waits for the in-flight calls to the removed instances to finish. Waits for each instance only
-/// until its deadline.
-async fn wait_for_calls(removed: &[RemovedMember]) {
-    for member in removed {
-        let _ = timeout_at(member.deadline, member.released.cancelled()).await;
     }
 }

@@ -36,6 +36,9 @@
 //! assigned and revoked. It stops all work when its [`Lease`] runs out, which happens before the
 //! cluster reassigns that work.
 //!
+//! A shard set can also route keys, so that one worker at a time serves each key. Callers reach that
+//! worker through a [`KeyRouter`], and the worker passes each request through its [`KeyGuard`].
+//!
 //! Exclusive access comes in two forms: [`Client::lock`] acquires a lock, and
 //! [`Client::lead_unless`] campaigns in an election. Both return a [`HeldLock`], which reports when
 //! the lock is lost. It also provides a fencing token, which increases with each new holder.
@@ -47,6 +50,7 @@
 //! watch and tracks its position, and `shard_assignment` decides which shards a worker starts,
 //! stops and releases.
 
+mod acknowledger;
 mod admin_socket;
 mod backoff;
 mod connections;
@@ -61,6 +65,9 @@ mod held_lock;
 mod history;
 mod instance;
 mod instance_cache;
+mod key_guard;
+mod key_router;
+mod key_table;
 mod learned_nodes;
 mod lease;
 mod line_stream;
@@ -95,6 +102,9 @@ pub use held_lock::{HeldLock, LockSettings, Loss};
 pub use history::{Events, EventsRequest, Page};
 pub use instance::Registration;
 pub use instance_cache::{Chosen, InstanceCache};
+pub use key_guard::{AdmitError, KeyGuard, Permit};
+pub use key_router::{AttemptError, CallError, KeyRouter, RouteTimeout, TimeoutCause};
+pub use key_table::Owner;
 pub use lease::Lease;
 pub use name_watch::{NameItem, NameWatch};
 pub use registration::{Ended, KeepAlive, Status};

@@ -292,6 +292,14 @@ impl HeartbeatTask {
         if self.unregistered || self.unknown_outcome_until.is_some() {
             return self.register_again().await;
         }
+        // Unlike a registration, a heartbeat may arrive after the deregistration, so `leave` need
+        // not wait for it.
+        let stop = self.stop.clone();
+        stop.run_until_cancelled(self.renew()).await.unwrap_or(Err(Ended::Left))
+    }
+
+    /// Sends one heartbeat, and handles the response.
+    async fn renew(&mut self) -> Result<(), Ended> {
         let timeouts = heartbeat_timeouts(self.schedule.interval(), &self.client.options);
         let sent = BootTime::now();
         match self.client.heartbeat(&self.registered, timeouts).await {

@@ -162,6 +162,11 @@ impl AssignmentState {
         self.released_shards.extend(shards.into_iter().map(|shard| (shard, true)));
     }
 
+    /// Returns true if the cluster has confirmed the release of a shard that it still lists.
+    pub fn is_released(&self, shard: &ShardToken) -> bool {
+        self.released_shards.get(shard) == Some(&true)
+    }
+
     /// Forgets the released and failed shards that the cluster no longer lists for this worker.
     pub fn prune(&mut self, view: &WorkerView) {
         if !self.released_shards.is_empty() || !self.failures.is_empty() {
@@ -195,6 +200,7 @@ mod tests {
             fencing_token: Revision(*token),
             revoking: name.ends_with('!'),
             handover: None,
+            key_shards: None,
         });
         WorkerView {
             epoch: Revision(9),

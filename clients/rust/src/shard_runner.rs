@@ -16,11 +16,12 @@ use roster_types::shard::{Cost, HandoverMode};
 use roster_wire::assignment::WorkerView;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
-use tokio_util::sync::CancellationToken;
+use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::Client;
 use crate::error::Error;
+use crate::key_guard::{Gates, KeyGuard};
 use crate::lease::Lease;
 use crate::shard_assignment::{AssignmentState, Phase};
 use crate::shard_feed::follow;
@@ -53,6 +54,9 @@ pub struct ShardRunner {
     stop: CancellationToken,
     task: AbortOnDropHandle<()>,
     _costs: AbortOnDropHandle<()>,
+    guard: KeyGuard,
+    /// Makes the guard reject all requests when the runner is dropped.
+    _end_guard: DropGuard,
 }
 
 /// What the task shares with its handle.
@@ -85,6 +89,8 @@ impl ShardRunner {
         work: Arc<dyn ShardWork>,
     ) -> Self {
         let shared = Arc::new(Shared::default());
+        let ended = CancellationToken::new();
+        let (gates, guard) = Gates::with_guard(set, lease.clone(), ended.clone());
         let set = ShardSetClient {
             client: client.clone(),
             name: set.into(),
@@ -101,6 +107,7 @@ impl ShardRunner {
             work,
             shared: shared.clone(),
             state: AssignmentState::default(),
+            gates,
             calls: FuturesUnordered::new(),
             preparing: BTreeMap::new(),
             failed_starts: BTreeMap::new(),
@@ -109,7 +116,23 @@ impl ShardRunner {
         };
         let stop = CancellationToken::new();
         let task = AbortOnDropHandle::new(tokio::spawn(task.run(stop.clone())));
-        Self { lease, shared, failures, stop, task, _costs: costs }
+        Self {
+            lease,
+            shared,
+            failures,
+            stop,
+            task,
+            _costs: costs,
+            guard,
+            _end_guard: ended.drop_guard(),
+        }
+    }
+
+    /// Returns the guard through which the worker of a set that routes keys passes each request. It
+    /// admits the requests for a shard after [`ShardWork::start`] has returned, and all of them have
+    /// ended before [`ShardWork::stop`] is called.
+    pub fn guard(&self) -> KeyGuard {
+        self.guard.clone()
     }
 
     /// Returns the shards that this worker is processing, sorted by name. A shard stays in the list
@@ -166,8 +189,23 @@ impl ShardRunner {
     /// # Errors
     /// Fails if the task has panicked.
     pub async fn stop(self) -> Result<(), Error> {
+        self.stop_and_leave(async { Ok(()) }).await
+    }
+
+    /// Stops all work, and then awaits `leave`, which deregisters the instance. Until then, the
+    /// [guard](Self::guard) lets the requests for the worker's shards wait, because their callers
+    /// cannot learn the next owner yet.
+    ///
+    /// # Errors
+    /// Fails if the task has panicked, or with the error of `leave`.
+    pub async fn stop_and_leave(
+        mut self,
+        leave: impl Future<Output = Result<(), Error>>,
+    ) -> Result<(), Error> {
         self.stop.cancel();
-        self.task.await.map_err(|e| Error::Background(format!("the worker's task failed: {e}")))
+        let stopped = (&mut self.task).await;
+        stopped.map_err(|e| Error::Background(format!("the worker's task failed: {e}")))?;
+        leave.await
     }
 }
 
@@ -216,6 +254,7 @@ struct Task {
     work: Arc<dyn ShardWork>,
     shared: Arc<Shared>,
     state: AssignmentState,
+    gates: Gates,
     /// The calls of the application in progress. They continue even after the lease has ended.
     calls: FuturesUnordered<BoxFuture<'static, Returned>>,
     /// Cancels the calls of [`ShardWork::prepare`] in progress.
@@ -247,7 +286,7 @@ impl Task {
             tokio::select! {
                 biased;
                 () = stop.cancelled() => {}
-                () = lease.ended(incarnation) => {}
+                () = lease.ended(incarnation) => self.gates.unassign(),
                 () = self.serve(incarnation, view) => {}
             }
             // End the work on all shards, but do not reset `state`. It remembers the shards whose
@@ -300,6 +339,7 @@ impl Task {
         readying: &mut Request,
     ) {
         self.state.prune(view);
+        self.gates.assign(incarnation, view, |held| self.state.is_released(&ShardToken::of(held)));
         let steps = loop {
             let mut steps = self.state.steps(view);
             let has_ended = self.end(std::mem::take(&mut steps.end));
@@ -382,7 +422,10 @@ impl Task {
                 continue;
             }
             match catch_unwind(AssertUnwindSafe(|| self.work.start(shard))) {
-                Ok(()) => self.state.enter(shard, Phase::Running),
+                Ok(()) => {
+                    self.state.enter(shard, Phase::Running);
+                    self.gates.open(incarnation, shard);
+                }
                 Err(panic) if failed + 1 == ATTEMPTS => self.state.failed(shard, describe(&*panic)),
                 Err(_) => {
                     self.failed_starts.insert(shard.clone(), (failed + 1, now + RETRY_DELAY));
@@ -403,7 +446,8 @@ impl Task {
             self.failed_starts.remove(&shard);
             if phase == Phase::Running {
                 self.state.enter(&shard, Phase::Stopping);
-                has_returned |= self.call(stop(work, shard, margin, self.shared.clone()));
+                let requests = self.gates.close(&shard);
+                has_returned |= self.call(stop(work, shard, requests, margin, self.shared.clone()));
                 continue;
             }
             self.state.enter(&shard, Phase::Discarding);
@@ -517,16 +561,18 @@ async fn discard(work: Arc<dyn ShardWork>, shard: ShardToken, error: Option<Stri
     Returned::Ended(shard, error)
 }
 
-/// Stops the work on a shard. If stopping takes longer than `margin`, the shard counts as late
-/// until the work has stopped.
+/// Waits for a shard's admitted `requests` (invariant S29), and then stops its work. If all that
+/// takes longer than `margin`, the shard counts as late until the work has stopped.
 async fn stop(
     work: Arc<dyn ShardWork>,
     shard: ShardToken,
+    requests: impl Future<Output = ()>,
     margin: Duration,
     shared: Arc<Shared>,
 ) -> Returned {
     {
         let mut stopped = Box::pin(async {
+            requests.await;
             while AssertUnwindSafe(async { work.stop(&shard).await }).catch_unwind().await.is_err()
             {
                 sleep(RETRY_DELAY).await;

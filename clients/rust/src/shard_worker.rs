@@ -39,7 +39,8 @@ pub trait ShardWork: Send + Sync + 'static {
     fn start(&self, shard: &ShardToken);
 
     /// Stops the work on a shard and returns when the work has stopped. This method is called once
-    /// for each call to `start`.
+    /// for each call to `start`, after all requests that the worker's [guard](crate::KeyGuard) has
+    /// admitted for the shard have ended.
     ///
     /// This method must return within a fifth of the TTL. If heartbeats are failing and the call
     /// takes longer, the cluster may evict the worker and reassign the shard.
@@ -76,7 +77,8 @@ pub struct ShardWorkerSettings {
 /// before the cluster can reassign the shards. Once it has a lease again, it starts the shards that
 /// are assigned to it then.
 ///
-/// The methods of [`ShardRunner`] list the running shards, report their costs and give them up.
+/// The methods of [`ShardRunner`] list the running shards, report their costs, give them up, and
+/// return the guard for the requests of a set that routes keys.
 ///
 /// Before you drop the worker, call [`ShardWorker::leave`], which stops all work. Dropping the
 /// worker without that call is like a crash: heartbeats end, but no work is stopped.
@@ -131,7 +133,6 @@ impl ShardWorker {
     /// # Errors
     /// See [`KeepAlive::leave`]. All work has stopped in any case.
     pub async fn leave(self) -> Result<(), Error> {
-        self.runner.stop().await?;
-        self.keep.leave().await
+        self.runner.stop_and_leave(self.keep.leave()).await
     }
 }

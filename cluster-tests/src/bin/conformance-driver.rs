@@ -5,17 +5,17 @@ use std::collections::BTreeSet;
 use std::error::Error;
 use std::fs::File;
 use std::future::pending;
-use std::io::{Write, stdin, stdout};
-use std::path::PathBuf;
+use std::io::{self, Write, stdin, stdout};
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use parking_lot::Mutex;
 use roster_client::{
-    Chosen, Client, Ended, HeldLock, InstanceCache, KeepAlive, LockSettings, Options, PrepareError,
-    Registration, RingWatcher, SessionSettings, ShardToken, ShardWork, ShardWorker,
-    ShardWorkerSettings, Status, Token,
+    AdmitError, AttemptError, Chosen, Client, Ended, HeldLock, InstanceCache, KeepAlive, KeyRouter,
+    LockSettings, Options, Owner, Permit, PrepareError, Registration, RingWatcher, SessionSettings,
+    ShardToken, ShardWork, ShardWorker, ShardWorkerSettings, Status, Token,
 };
 use tokio::task::block_in_place;
 use tokio::time::{sleep, timeout};
@@ -33,6 +33,8 @@ struct Driver {
     is_lost: bool,
     ring: Option<RingWatcher>,
     worker: Option<ShardWorker>,
+    request: Option<Permit>,
+    router: Option<KeyRouter>,
 }
 
 /// Appends a line to a file whenever work on a shard starts or stops.
@@ -54,8 +56,12 @@ impl Journal {
 
 #[async_trait]
 impl ShardWork for Journal {
-    async fn prepare(&self, _: &ShardToken) -> Result<(), PrepareError> {
-        while PathBuf::from(format!("{}.loading", self.path)).exists() {
+    async fn prepare(&self, shard: &ShardToken) -> Result<(), PrepareError> {
+        let obstacle = PathBuf::from(format!("{}.loading", self.path));
+        if obstacle.exists() {
+            self.write("loads", shard);
+        }
+        while obstacle.exists() {
             sleep(Duration::from_millis(20)).await;
         }
         if self.worker == "broken" { Err("no space left".into()) } else { Ok(()) }
@@ -79,6 +85,23 @@ impl ShardWork for Journal {
 
 fn some<T>(value: Option<T>) -> Result<T, Failure> {
     value.ok_or_else(|| "nothing".into())
+}
+
+/// Acts out one attempt of a call through the router, which ends as `result` says.
+async fn attempt(result: &str) -> Result<(), AttemptError<io::Error>> {
+    match result {
+        "ok" => Ok(()),
+        "rejected" => Err(AttemptError::NotOwner),
+        "unreachable" => Err(AttemptError::Unreachable("no connection".into())),
+        "broken" => Err(io::Error::other("broken").into()),
+        path => {
+            File::create(path)?;
+            while Path::new(path).exists() {
+                sleep(Duration::from_millis(20)).await;
+            }
+            Ok(())
+        }
+    }
 }
 
 impl Driver {
@@ -162,6 +185,40 @@ impl Driver {
                 }
             }
             ["stop-working"] => some(self.worker.take())?.leave().await?,
+            [verb @ ("admit" | "begin-request"), key] => {
+                let permit = match some(self.worker.as_ref())?.guard().admit(key).await {
+                    Err(AdmitError::NotOwner { .. }) => return Ok("rejected".into()),
+                    result => result?,
+                };
+                let reply = format!("{} {}", permit.shard().shard, permit.shard().fencing_token);
+                if verb == "begin-request" {
+                    self.request = Some(permit);
+                }
+                return Ok(reply);
+            }
+            ["request-is-awaited"] => {
+                return Ok(some(self.request.as_ref())?.is_stopping().to_string());
+            }
+            ["end-request"] => self.request = None,
+            ["route", set] => self.router = Some(client.route_keys(set).await?),
+            ["locate", key, seconds] => {
+                let wait = Duration::from_secs(seconds.parse()?);
+                let owner = some(self.router.as_ref())?.owner(key, wait).await?;
+                let token = owner.fencing_token();
+                return Ok(format!("{} {token} {} {}", owner.shard(), owner.id, owner.port));
+            }
+            ["call", key, seconds, ref results @ ..] => {
+                let wait = Duration::from_secs(seconds.parse()?);
+                let last = some(results.last())?;
+                let mut owners = Vec::new();
+                let next = |owner: Owner| {
+                    let result = results.get(owners.len()).unwrap_or(last);
+                    owners.push(owner.id.to_string());
+                    attempt(result)
+                };
+                some(self.router.as_ref())?.call(key, wait, next).await?;
+                return Ok(owners.join(" "));
+            }
             _ => return Err("unknown-command".into()),
         }
         Ok("ok".into())

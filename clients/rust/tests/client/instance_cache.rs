@@ -33,7 +33,7 @@ fn record(id: &str, fields: Value) -> Value {
     record
 }
 
-fn up(id: &str) -> Value {
+pub fn up(id: &str) -> Value {
     record(id, json!({}))
 }
 

@@ -5,6 +5,7 @@ mod calls;
 mod credentials;
 mod history;
 mod instance_cache;
+mod key_router;
 mod registration;
 mod rings;
 mod shards;

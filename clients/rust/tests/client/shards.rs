@@ -7,11 +7,13 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use roster_client::{
-    Client, Options, Registration, ShardToken, ShardWork, ShardWorker, ShardWorkerSettings,
+    AdmitError, Client, Options, Registration, ShardToken, ShardWork, ShardWorker,
+    ShardWorkerSettings,
 };
 use serde_json::{Value, json};
 use simulator::{apply, simulated};
 use tokio::sync::{Notify, Semaphore};
+use tokio::time::{Instant, sleep, timeout};
 
 use scripted_node::{Action, Scripted, Then, endpoints, fast_options, problem, within};
 
@@ -318,6 +320,78 @@ async fn leaving_stops_all_work_before_it_deregisters() {
     work.may_return.add_permits(1);
     within("the departure", leaving).await.expect("no panic").expect("left");
     assert_eq!(node.received_with(DEREGISTRATIONS).len(), 1);
+}
+
+#[apply(simulated)]
+async fn leaving_does_not_wait_for_a_heartbeat_in_flight() {
+    let node = Scripted::on([
+        (HEARTBEATS, vec![Action::Silence]),
+        (REGISTRATIONS, vec![registered(7, "60s")]),
+        (DEREGISTRATIONS, vec![Action::ApiResponse(200, json!({}))]),
+        (WATCHES, vec![]),
+        (READS, vec![view(10, &[("pay/a", 3)])]),
+    ])
+    .await;
+    let worker = worker(&node, &Work::new(none)).await;
+    node.wait_for_requests_with(HEARTBEATS, 1).await;
+    let began = Instant::now();
+    worker.leave().await.expect("left");
+    assert!(began.elapsed() < Duration::from_millis(25), "{:?}", began.elapsed());
+}
+
+/// Builds the list of a worker that holds shard 17 of 64, to which the key `abc` belongs.
+fn view_with_key() -> Action {
+    let shard = json!({"shard": "17", "fencing_token": 3, "revoking": false, "key_shards": 64});
+    Action::ApiResponse(200, json!({"epoch": 10, "worker": "f1", "shards": [shard]}))
+}
+
+#[apply(simulated)]
+async fn a_leaving_worker_finishes_its_requests_and_rejects_new_ones_once_it_is_deregistered() {
+    let confirm = Arc::new(Notify::new());
+    let deregistered = Box::new(Action::ApiResponse(200, json!({})));
+    let node = Scripted::on([
+        (HEARTBEATS, vec![Action::Always(Box::new(renewed))]),
+        (REGISTRATIONS, vec![registered(7, "60s")]),
+        (DEREGISTRATIONS, vec![Action::After(confirm.clone(), deregistered)]),
+        (WATCHES, vec![]),
+        (READS, vec![view_with_key()]),
+    ])
+    .await;
+    let work = Work::new(none);
+    let worker = worker(&node, &work).await;
+    work.calls(1).await;
+    let guard = worker.guard();
+    let permit = guard.admit("abc").await.expect("the shard runs");
+
+    let leaving = tokio::spawn(worker.leave());
+    within("the stop", permit.stopping()).await;
+    let late = tokio::spawn(async move { guard.admit("abc").await });
+    sleep(Duration::from_secs(1)).await;
+    assert_eq!(work.calls(1).await, ["start 17 3"]);
+
+    drop(permit);
+    node.wait_for_requests_with(DEREGISTRATIONS, 1).await;
+    assert_eq!(work.calls(2).await[1], "stop 17 3");
+    assert!(!late.is_finished(), "its caller cannot learn the next owner yet");
+    confirm.notify_one();
+    leaving.await.expect("no panic").expect("left");
+    let rejection = timeout(Duration::from_millis(10), late).await.expect("at once");
+    let expected = AdmitError::NotOwner { set: "polling".into(), shard: Some(17) };
+    assert_eq!(rejection.expect("no panic").err(), Some(expected));
+}
+
+#[apply(simulated)]
+async fn the_guard_of_a_dropped_worker_rejects_requests_although_its_lease_is_valid() {
+    let node = node(view_with_key(), vec![], vec![]).await;
+    let work = Work::new(none);
+    let worker = worker(&node, &work).await;
+    work.calls(1).await;
+    let guard = worker.guard();
+    let permit = guard.admit("abc").await.expect("the shard runs");
+    drop(worker);
+    assert!(permit.is_safe() && permit.is_stopping());
+    let rejection = timeout(Duration::from_millis(10), guard.admit("abc")).await.expect("at once");
+    assert!(matches!(rejection, Err(AdmitError::NotOwner { .. })), "{rejection:?}");
 }
 
 /// Waits until the worker has an error that contains `text`, and returns the error. Checks after
