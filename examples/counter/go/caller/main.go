@@ -1,4 +1,4 @@
-// A caller increments random keys. Roster's interceptor sends each call to the owner of its key.
+// A caller increments a random key every 10 ms. Roster's interceptor sends each call to the owner of its key.
 package main
 
 import (
@@ -8,6 +8,7 @@ import (
 	"math/rand/v2"
 	"os"
 	"os/signal"
+	"sync"
 	"syscall"
 	"time"
 
@@ -22,7 +23,9 @@ import (
 
 func main() {
 	stopped, _ := signal.NotifyContext(context.Background(), syscall.SIGTERM, os.Interrupt)
-	client, err := roster.New(roster.ConfigFromEnv())
+	config := roster.ConfigFromEnv()
+	config.App = "go-caller"
+	client, err := roster.New(config)
 	check(err)
 	router, err := client.NewRouter(stopped, "counter")
 	check(err)
@@ -34,23 +37,23 @@ func main() {
 	check(err)
 	defer conn.Close()
 
+	var calls sync.WaitGroup
 	for stopped.Err() == nil {
-		key := fmt.Sprint("key-", rand.N(200))
-		if count, err := increment(conn, key); err != nil {
-			fmt.Println("failed", key, err)
-		} else {
-			fmt.Println("ok", key, count)
-		}
-		time.Sleep(5 * time.Millisecond)
+		calls.Go(func() { increment(conn, fmt.Sprint("key-", rand.N(200))) })
+		time.Sleep(10 * time.Millisecond)
 	}
+	calls.Wait()
 }
 
-func increment(conn *grpc.ClientConn, key string) (int64, error) {
+func increment(conn *grpc.ClientConn, key string) {
 	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
 	defer cancel()
 	var count wrapperspb.Int64Value
-	err := conn.Invoke(ctx, counter.IncrementMethod, wrapperspb.String(key), &count)
-	return count.Value, err
+	if err := conn.Invoke(ctx, counter.IncrementMethod, wrapperspb.String(key), &count); err != nil {
+		fmt.Println("failed", key, err)
+	} else {
+		fmt.Println("ok", key, count.Value)
+	}
 }
 
 func check(err error) {
