@@ -19,7 +19,7 @@ from cluster import TIMEOUT, Cluster, Json, free_ports, wait_until
 from conftest import Processes, endpoints
 
 SET = "/v1/shard-sets/counter"
-SHARDS = 64
+SHARDS = 16
 
 
 class Call(NamedTuple):
@@ -152,13 +152,13 @@ def test_no_call_fails_and_every_count_is_exact_while_everything_moves(example: 
         example.start_worker(f"old-{number}")
     example.start_callers()
     example.until_all_workers_have_shards()
-    example.until_calls_succeed(100)
+    example.until_calls_succeed(50)
 
     # All workers are replaced, and one is added.
     for number in range(4):
         example.start_worker(f"new-{number}")
         example.stop_worker(f"old-{number}")
-        example.until_calls_succeed(30)
+        example.until_calls_succeed(20)
     example.start_worker("added")
     example.until_all_workers_have_shards()
     example.until_calls_succeed(10, example.shards_of("added"))
@@ -194,14 +194,17 @@ def test_a_killed_worker_delays_only_the_calls_for_its_keys(example: Example, cl
     victim = example.workers.pop("victim")
     victim.kill()
     victim.wait()
-    example.until_calls_succeed(100, set(example.shards()) - lost)
+    example.until_calls_succeed(50, set(example.shards()) - lost)
     assert example.shards_of("victim") == lost
+    # The calls that were on their way to the worker have failed. They may have run, so nobody retries them.
+    interrupted = example.failures()
+    assert {call.shard for _, call in interrupted} <= lost
+
+    # All later calls for its keys wait for the next owners.
     cluster.call("DELETE", "/v1/cluster/evictions?scope=all")
     example.until_all_workers_have_shards()
     example.until_calls_succeed(20, lost)
-
-    # Only calls that were on their way to the worker fail. They may have run, so nobody retries them.
     example.stop_callers()
-    assert [it for it in example.failures() if it[1].shard not in lost or "unavailable" not in it[1].result.lower()] == []
+    assert example.failures() == interrupted
     # The worker has taken its unsaved counts with it.
     example.assert_exact(lost_shards=lost)

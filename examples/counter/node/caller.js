@@ -1,4 +1,4 @@
-// Increments a random key every 10 ms, without a Roster library. Each call names its shard in a header. Through xDS, the
+// Increments a random key every 20 ms, without a Roster library. Each call names its shard in a header. Through xDS, the
 // agent tells gRPC which worker owns that shard, and to retry a rejection.
 
 import { randomInt } from 'node:crypto';
@@ -8,7 +8,7 @@ import protoLoader from '@grpc/proto-loader';
 import { xxh64 } from '@node-rs/xxhash';
 
 // The set was created with this number of shards, which never changes.
-const SHARDS = 64n;
+const SHARDS = 16n;
 
 xds.register();
 const definition = protoLoader.loadSync(`${import.meta.dirname}/../counter.proto`, { longs: String });
@@ -32,7 +32,7 @@ const timer = setInterval(async () => {
   calls.add(call);
   console.log(await call);
   calls.delete(call);
-}, 10);
+}, 20);
 
 for (const signal of ['SIGTERM', 'SIGINT']) {
   process.once(signal, async () => {

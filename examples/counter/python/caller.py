@@ -1,4 +1,4 @@
-"""Increments a random key every 10 ms. Roster's router finds the owner of each key, and grpcio calls it."""
+"""Increments a random key every 20 ms. Roster's router finds the owner of each key, and grpcio calls it."""
 
 import functools
 import os
@@ -62,10 +62,10 @@ def main() -> None:
         app="python-caller",
     )
     # There are enough threads that the calls which wait for an owner do not hold up the others.
-    with Router(client, "counter") as router, ThreadPoolExecutor(100 * TIMEOUT_SECONDS) as calls:
+    with Router(client, "counter") as router, ThreadPoolExecutor(50 * TIMEOUT_SECONDS) as calls:
         while not signals:
             calls.submit(increment, router, f"key-{random.randrange(200)}")
-            time.sleep(0.01)
+            time.sleep(0.02)
 
 
 if __name__ == "__main__":

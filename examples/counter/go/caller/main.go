@@ -1,4 +1,4 @@
-// A caller increments a random key every 10 ms. Roster's interceptor sends each call to the owner of its key.
+// A caller increments a random key every 20 ms. Roster's interceptor sends each call to the owner of its key.
 package main
 
 import (
@@ -40,7 +40,7 @@ func main() {
 	var calls sync.WaitGroup
 	for stopped.Err() == nil {
 		calls.Go(func() { increment(conn, fmt.Sprint("key-", rand.N(200))) })
-		time.Sleep(10 * time.Millisecond)
+		time.Sleep(20 * time.Millisecond)
 	}
 	calls.Wait()
 }

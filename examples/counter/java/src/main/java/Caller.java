@@ -1,4 +1,4 @@
-// Increments a random key every 10 ms. Roster's interceptor sends each call to the owner of its key.
+// Increments a random key every 20 ms. Roster's interceptor sends each call to the owner of its key.
 
 import com.google.protobuf.Int64Value;
 import com.google.protobuf.StringValue;
@@ -40,7 +40,7 @@ void main() throws Exception {
             .build();
         while (!isStopped) {
             calls.execute(() -> increment(channel, "key-" + ThreadLocalRandom.current().nextInt(200)));
-            Thread.sleep(10);
+            Thread.sleep(20);
         }
     }
 }
