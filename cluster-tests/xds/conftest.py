@@ -136,6 +136,14 @@ class Host:
             self.callers[name] = (envoy if kind == "envoy" else caller, self.directory / name)
         self.next_calls(5)
 
+    def start_counters(self, keys: dict[str, list[str]], target: str = "counter.shards.consul", **settings: str) -> None:
+        """Starts the named callers, each with its own arguments SHARD:KEY, and waits for their first calls."""
+        for name, own in keys.items():
+            output = self.directory / name
+            caller = self.start(*CALLERS[name], f"xds:///{target}", 0, *own, output=output, GRPC_XDS_BOOTSTRAP_CONFIG=self.bootstrap(), **settings)
+            self.callers[name] = (caller, output)
+        self.next_calls(5)
+
     def outcomes(self) -> dict[str, list[str]]:
         return {name: file.read_text().split("\n")[:-1] for name, (_, file) in self.callers.items()}
 

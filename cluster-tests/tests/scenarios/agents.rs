@@ -11,6 +11,7 @@ mod host_owners;
 mod hosts;
 mod outages;
 mod outside;
+mod owners;
 mod rejections;
 mod remotes;
 mod tenants;

@@ -15,4 +15,20 @@ function call() {
     setTimeout(call, 10);
   });
 }
-call();
+
+const keys = process.argv.slice(4);
+
+function increment(number) {
+  const [shard, key] = keys[number % keys.length].split(':');
+  const metadata = new grpc.Metadata({ waitForReady: process.env.WAIT_FOR_READY !== 'false' });
+  metadata.set('roster-shard', shard);
+  const request = Buffer.from(`\n${String.fromCharCode(key.length)}${key}`);
+  client.makeUnaryRequest('/counter.Counter/Increment', same, same, request, metadata, (error, response) => {
+    const count = response?.subarray(1).reduceRight((varint, byte) => varint * 128 + (byte & 127), 0);
+    console.log(error ? `failed ${JSON.stringify(error.message)}` : `ok ${key} ${count}`);
+    setTimeout(increment, 10, number + 1);
+  });
+}
+
+if (keys.length > 0) increment(0);
+else call();

@@ -1,8 +1,8 @@
 //! The cache of app instances from which the agent serves DNS, xDS and Consul reads.
 //!
 //! The first query for a name adds the name to the cache's one watch. From then on the node reports
-//! every change to the apps with that name, including their creation. Names that are no longer
-//! queried are evicted.
+//! every change to the apps with that name, including their creation, and to the election with that
+//! name. Names that are no longer queried are evicted.
 //!
 //! ```text
 //! driver     the task that performs the state machine's effects and feeds it events
@@ -13,6 +13,7 @@
 //! entry      the state of one name
 //! app        the instances of one app, and the grace period after an outage
 //! listing    the snapshots that readers receive
+//! owners     the owners of keys, and the leaders of elections
 //! ```
 
 mod acks;
@@ -21,6 +22,7 @@ mod driver;
 mod entry;
 mod listing;
 mod machine;
+mod owners;
 mod reader;
 #[cfg(test)]
 mod scripts;
@@ -28,4 +30,5 @@ mod scripts;
 pub(crate) use driver::CacheDriver;
 pub(crate) use listing::{Listed, Listing, Policy};
 pub(crate) use machine::{Freshness, Stats, Unknown};
+pub(crate) use owners::{Leader, ROUTED_SHARDS_MAX};
 pub(crate) use reader::{Cache, Owner, View};

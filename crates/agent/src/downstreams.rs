@@ -219,7 +219,8 @@ impl Downstreams {
     }
 
     /// Builds the report that the agent sends to the nodes of one datacenter. The report describes
-    /// the agent's clients that use instance lists from that datacenter.
+    /// the agent's clients that use instance lists from that datacenter. A client has one entry for
+    /// each app, which describes its oldest list of that app.
     ///
     /// The `is_current` callback receives the version of a cached app. It returns whether the
     /// agent's cache for that datacenter still holds this version.
@@ -231,6 +232,7 @@ impl Downstreams {
         let mut report = Vec::new();
         let is_here = |mark: &&Mark| mark.remote.as_deref() == remote;
         for (id, Downstream { who, lists, owes_since, expected_until, .. }) in self.all().iter() {
+            let mut by_app = BTreeMap::<String, CallerBody>::new();
             for list in lists.values() {
                 let Some(watched_app) = list.marks().iter().find(is_here).map(|it| it.app.clone())
                 else {
@@ -243,8 +245,8 @@ impl Downstreams {
                     mark => Some(Integer(mark.map_or(0, |it| it.stamp.as_of.0))),
                 };
                 let rejection = rejection.map(|why| format!("rejects the list: {why}"));
-                report.push(CallerBody {
-                    watched_app,
+                let caller = CallerBody {
+                    watched_app: watched_app.clone(),
                     id: id.clone(),
                     app: who.app.clone(),
                     address: who.address.map(|it| it.to_string()),
@@ -253,8 +255,16 @@ impl Downstreams {
                     stalled: owes_since.is_some_and(|since| since.elapsed() >= STALLED_AFTER),
                     revision,
                     detail: rejection.or_else(|| sources.detail.as_deref().map(Into::into)),
-                });
+                };
+                // Among equally old lists, prefer one that has something to tell.
+                let rank = |it: &CallerBody| {
+                    (it.revision.map_or(u64::MAX, |it| it.0), it.detail.is_none())
+                };
+                if by_app.get(&watched_app).is_none_or(|other| rank(&caller) < rank(other)) {
+                    by_app.insert(watched_app, caller);
+                }
             }
+            report.extend(by_app.into_values());
         }
         report
     }

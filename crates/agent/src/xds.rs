@@ -2,13 +2,14 @@
 //! and endpoint assignments over the aggregated stream (ADS). docs/guides/xds.md is the user guide,
 //! and describes what real clients need.
 //!
-//! A `feed` builds each `list` of endpoints for one `target` from the caches, and a `stream` sends
-//! them to one client. The workarounds for single libraries are in `clients`.
+//! A `feed` builds each `list` of endpoints for one `target` from a `selection` of the caches, and a
+//! `stream` sends them to one client. The workarounds for single libraries are in `clients`.
 
 mod clients;
 mod feed;
 mod list;
 pub mod messages;
+mod selection;
 mod stream;
 mod target;
 

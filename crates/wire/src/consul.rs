@@ -36,8 +36,8 @@ const TAGS_MAX: usize = 16;
 /// The metadata key that identifies instances registered by Sentinel's transport module.
 const SENTINEL_TRANSPORT_KEY: &str = "app_type";
 
-/// DNS labels that have a special meaning in Consul's DNS names, and so cannot name a datacenter.
-const RESERVED_LABELS: [&str; 4] = ["addr", "node", "query", "service"];
+/// DNS labels that have a special meaning in the agent's zone, and so cannot name a datacenter.
+const RESERVED_LABELS: [&str; 6] = ["addr", "leader", "node", "query", "service", "shards"];
 
 /// The reason why a string cannot be the name of a datacenter.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -121,7 +121,7 @@ async fn dns_and_xds_divide_calls_as_the_test_vectors_specify() {
 }
 
 /// Acknowledges the next response, and returns its listeners.
-async fn listeners(caller: &mut XdsCaller) -> Vec<Listener> {
+pub(super) async fn listeners(caller: &mut XdsCaller) -> Vec<Listener> {
     let response = timeout(4 * LEASE, caller.response()).await.expect("a response comes");
     let resources = &response.expect("a response").resources;
     let decoded = resources.iter().map(|it| Listener::decode(&it.value[..]).expect("a listener"));
@@ -137,7 +137,9 @@ async fn a_listener_has_its_policy_from_the_start_and_keeps_it_through_an_outage
     let host = Host::start(&cluster, 1).await;
     let mut caller = XdsCaller::using(GO, host.serve_xds()).await;
     caller.ask(LISTENER, &["pay"]);
-    let pay = |retries, timeout| Listener::new("pay", CallPolicy { retries, timeout });
+    let pay = |retries, timeout| {
+        Listener::new("pay", CallPolicy { retries, timeout, ..CallPolicy::default() })
+    };
     assert_eq!(listeners(&mut caller).await, [pay(2, None)]);
 
     register(&cluster, "pay", 1, json!({})).await;

@@ -9,20 +9,22 @@
 //! would bring back instances that have failed or left since.
 
 use std::collections::BTreeMap;
+use std::num::NonZeroU32;
 use std::time::Duration;
 
 use roster_client::Revision;
-use roster_registry::names::{AppName, InstanceId};
+use roster_registry::names::{AppName, InstanceId, ShardSetName};
 use roster_wire::subscriber::LEASE;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use super::listing::{Instances, Listed, Policy};
+use super::owners::{KeyRoutes, Leader};
 
 /// The apps that match one name.
 pub(crate) type Apps = BTreeMap<AppName, App>;
 
-/// A change to an app, from a watch event.
+/// A change to an app, or to the election with its name, from a watch event.
 pub(crate) struct Change {
     pub app: AppName,
     pub kind: ChangeKind,
@@ -34,6 +36,18 @@ pub(crate) enum ChangeKind {
     DeleteApp(Cause),
     PutInstance(InstanceId, Listed),
     DeleteInstance(InstanceId, Cause),
+    /// An instance holds a shard of a set that routes keys to `count` shards.
+    Assign {
+        set: ShardSetName,
+        count: NonZeroU32,
+        shard: u32,
+        worker: InstanceId,
+    },
+    Unassign {
+        set: ShardSetName,
+        shard: u32,
+    },
+    SetLeader(Option<Leader>),
 }
 
 /// The reason why an app or an instance was deleted.
@@ -53,8 +67,13 @@ pub(crate) struct App {
     /// What the cache knew about the instances that the cluster has lost or restored during their
     /// grace period. This takes precedence over `instances`. `None` hides a restored instance.
     retained: BTreeMap<InstanceId, Option<Listed>>,
-    /// True if the cluster no longer has the app, which is cached only for `retained`.
+    /// True if the cluster does not have the app, which is cached only for `retained` or `leader`.
     is_deleted: bool,
+    #[serde(default)]
+    pub key_routes: KeyRoutes,
+    /// The leader of the election that has the app's name.
+    #[serde(default)]
+    pub leader: Option<Leader>,
     /// The end of each instance's grace period, if it has one.
     #[serde(skip)]
     grace: BTreeMap<InstanceId, Instant>,
@@ -62,8 +81,8 @@ pub(crate) struct App {
 
 /// Applies a change to the apps of one name.
 pub(super) fn apply(apps: &mut Apps, Change { app: name, kind }: Change, now: Instant) {
-    if matches!(kind, ChangeKind::PutApp(_)) {
-        apps.entry(name.clone()).or_default();
+    if matches!(kind, ChangeKind::PutApp(_) | ChangeKind::SetLeader(_)) {
+        apps.entry(name.clone()).or_insert_with(App::deleted);
     }
     // A name can have more case variants than the node reports. Ignore the others.
     let Some(app) = apps.get_mut(&name) else { return };
@@ -75,9 +94,17 @@ pub(super) fn apply(apps: &mut Apps, Change { app: name, kind }: Change, now: In
             app.is_deleted = false;
         }
         ChangeKind::DeleteApp(Cause::Loss) if !app.retained.is_empty() => app.is_deleted = true,
-        ChangeKind::DeleteApp(_) => drop(apps.remove(&name)),
+        ChangeKind::DeleteApp(_) => *app = App { leader: app.leader.take(), ..App::deleted() },
         ChangeKind::PutInstance(id, listed) => app.put(id, listed, now),
         ChangeKind::DeleteInstance(id, cause) => app.delete(&id, cause),
+        ChangeKind::Assign { set, count, shard, worker } => {
+            app.key_routes.assign(set, count, shard, worker);
+        }
+        ChangeKind::Unassign { set, shard } => app.key_routes.unassign(&set, shard),
+        ChangeKind::SetLeader(leader) => app.leader = leader,
+    }
+    if !app.is_cached() {
+        apps.remove(&name);
     }
 }
 
@@ -94,7 +121,7 @@ pub(super) fn group(changes: Vec<Change>, now: Instant) -> BTreeMap<AppName, App
 /// revision at which the cluster was created or restored.
 pub(super) fn reload(apps: &mut Apps, before: Apps, began_after: Revision) {
     for (name, old) in before {
-        let deleted = App { policy: old.policy.clone(), is_deleted: true, ..App::default() };
+        let deleted = App { policy: old.policy.clone(), ..App::deleted() };
         let new = apps.entry(name).or_insert(deleted);
         let hidden = old.retained.iter().filter(|(_, it)| it.is_none()).map(|(id, _)| (id, None));
         for (id, known) in old.listed().map(|(id, listed)| (id, Some(listed))).chain(hidden) {
@@ -112,10 +139,14 @@ pub(super) fn reload(apps: &mut Apps, before: Apps, began_after: Revision) {
         }
         new.grace = old.grace;
     }
-    apps.retain(|_, app| app.exists());
+    apps.retain(|_, app| app.is_cached());
 }
 
 impl App {
+    fn deleted() -> Self {
+        Self { is_deleted: true, ..Self::default() }
+    }
+
     /// Hides the records of a backup that the cache did not have, for a grace period. Call this
     /// after [`reload`], when the cache first sees the cluster that was restored at `began_after`.
     pub fn hide_restored(&mut self, began_after: Revision, now: Instant) {
@@ -143,9 +174,14 @@ impl App {
         !self.grace.is_empty()
     }
 
-    /// Returns false if the app should leave the cache.
+    /// Returns true if readers see the app.
     pub fn exists(&self) -> bool {
         !self.is_deleted || !self.retained.is_empty()
+    }
+
+    /// Returns false if the app should leave the cache.
+    pub fn is_cached(&self) -> bool {
+        self.exists() || self.leader.is_some()
     }
 
     fn put(&mut self, id: InstanceId, mut listed: Listed, now: Instant) {

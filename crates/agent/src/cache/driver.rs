@@ -8,7 +8,8 @@ use futures::stream::{self, BoxStream, FuturesUnordered, SelectAll, StreamExt};
 use roster_client::{Action, Client, Code, Error, Instance, NameItem, NameWatch};
 use roster_registry::names::{AppName, InstanceId};
 use roster_wire::app::AppView;
-use roster_wire::event::EventView;
+use roster_wire::event::{AssignmentView, EventView};
+use roster_wire::lock::LockRequestView;
 use roster_wire::name_watch::{NameChangeBody, NameWatchBody, NamesView};
 use roster_wire::subscriber::{CallerBody, LEASE};
 use roster_world::wall_ms;
@@ -18,6 +19,7 @@ use tokio_util::sync::CancellationToken;
 use super::app::{Cause, Change, ChangeKind};
 use super::listing::Listed;
 use super::machine::{CACHED_MAX, Effect, Event, InitialState, Machine, RETRY_AFTER, Unknown};
+use super::owners::Leader;
 use super::reader::Cache;
 use crate::downstreams::{Downstreams, Mark};
 use crate::host::DesiredState;
@@ -208,6 +210,10 @@ impl CacheDriver {
                             ("put", Some(id), Some(it.state.as_str()))
                         }
                         ChangeKind::DeleteInstance(id, _) => ("delete", Some(id), None),
+                        ChangeKind::Assign { worker, .. } => ("assign", Some(worker), None),
+                        ChangeKind::Unassign { .. } => ("unassign", None, None),
+                        ChangeKind::SetLeader(Some(_)) => ("elect", None, None),
+                        ChangeKind::SetLeader(None) => ("resign", None, None),
                     };
                     tracing::debug!(
                         datacenter,
@@ -335,7 +341,8 @@ fn event_of(item: NameItem) -> Event {
 
 /// Converts a watch event. `now_ms` is the Unix time, or `None` in an initial state.
 fn change_of(event: &EventView, now_ms: Option<u64>) -> Option<Change> {
-    let app = AppName::new(event.app.as_ref()?).ok()?;
+    // An election belongs to no app, and its id is its name.
+    let app = AppName::new(event.app.as_ref().unwrap_or(&event.id)).ok()?;
     let is_loss = matches!(event.reason.as_deref(), Some("expired" | "revoked"));
     let cause = if is_loss { Cause::Loss } else { Cause::Request };
     let kind = match (event.kind.as_str(), event.action) {
@@ -366,6 +373,24 @@ fn change_of(event: &EventView, now_ms: Option<u64>) -> Option<Change> {
             ChangeKind::PutInstance(id, listed)
         }
         ("instance", _) => ChangeKind::DeleteInstance(InstanceId::new(&event.id).ok()?, cause),
+        ("worker", action) => {
+            let set = event.set.as_ref()?.parse().ok()?;
+            let shard = event.shard.as_ref()?.parse().ok()?;
+            match action {
+                Action::Put => {
+                    let count = event.value_as::<AssignmentView>()?.key_shards?;
+                    ChangeKind::Assign { set, count, shard, worker: event.id.parse().ok()? }
+                }
+                Action::Delete => ChangeKind::Unassign { set, shard },
+            }
+        }
+        ("election", action) => {
+            let request = event.value_as::<LockRequestView>()?;
+            // A candidate that is still waiting has no fencing token.
+            let fencing_token = request.fencing_token?;
+            let leader = Leader { value: request.value.unwrap_or_default(), fencing_token };
+            ChangeKind::SetLeader((action == Action::Put).then_some(leader))
+        }
         _ => return None,
     };
     Some(Change { app, kind })

@@ -10,6 +10,7 @@ use tokio::time::Instant;
 
 use super::app::{App, Apps};
 use super::listing::{Listing, LocalOverlay, LocalServices};
+use super::owners::Owners;
 
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(crate) enum State {
@@ -121,14 +122,20 @@ impl Entry {
         }
         let mut apps = BTreeMap::new();
         let mut policies = BTreeMap::new();
+        let mut owners = Owners::default();
         for (name, app) in self.state.apps() {
+            owners.leader = owners.leader.or_else(|| app.leader.clone());
+            if !app.exists() {
+                continue;
+            }
+            owners.key_routes.insert(name.clone(), app.key_routes.clone());
             let listed = app.listed().map(|(id, listed)| (id.clone(), listed.clone()));
             apps.insert(name.clone(), listed.collect());
             policies.insert(name.clone(), app.policy.clone());
         }
         local.apply(&mut apps, &mut policies);
         let before = self.listing.take().map(|(listing, ..)| listing);
-        let listing = Listing::after(before, apps, policies, self.changed, began_after);
+        let listing = Listing::after(before, apps, policies, owners, self.changed, began_after);
         self.listing = Some((listing.clone(), self.version, local.overlay));
         listing
     }

@@ -18,6 +18,7 @@ use roster_wire::consul::Extras;
 use roster_wire::instance::{InstanceView, service_id};
 use serde::{Deserialize, Serialize};
 
+use super::owners::Owners;
 use crate::host::DesiredState;
 use crate::publish::Progress;
 
@@ -105,6 +106,12 @@ impl From<InstanceView> for Listed {
 }
 
 impl Listed {
+    /// Returns true if the instance has `tag` in any letter case, or if `tag` is `None`.
+    pub fn has_tag(&self, tag: Option<&str>) -> bool {
+        let tags = self.instance.profile.tags();
+        tag.is_none_or(|tag| tags.iter().any(|it| it.eq_ignore_ascii_case(tag)))
+    }
+
     /// Continues the warm-up of `before`, an earlier record of this instance, if the instance has
     /// been in service since then.
     pub(super) fn keep_warm_up_of(&mut self, before: &Self) {
@@ -256,6 +263,7 @@ impl<'a> LocalServices<'a> {
 pub(crate) struct Listing {
     pub apps: BTreeMap<AppName, Instances>,
     policies: BTreeMap<AppName, Policy>,
+    pub owners: Owners,
     /// The listing's version. It increases with every change to the listing, and is never lower
     /// than the cluster revision of the last change.
     pub revision: Revision,
@@ -265,19 +273,20 @@ pub(crate) struct Listing {
 }
 
 impl Listing {
-    /// Builds a new snapshot of the given apps and policies. If nothing has changed, returns the
+    /// Builds a new snapshot of the given apps, policies and owners. If nothing has changed, returns the
     /// previous snapshot, `before`.
     pub(super) fn after(
         before: Option<Arc<Self>>,
         apps: BTreeMap<AppName, Instances>,
         policies: BTreeMap<AppName, Policy>,
+        owners: Owners,
         changed: Revision,
         began_after: Revision,
     ) -> Arc<Self> {
         let revision = match before {
             Some(same)
-                if (&same.apps, &same.policies, same.began_after)
-                    == (&apps, &policies, began_after) =>
+                if (&same.apps, &same.policies, &same.owners, same.began_after)
+                    == (&apps, &policies, &owners, began_after) =>
             {
                 return same;
             }
@@ -285,7 +294,7 @@ impl Listing {
             None => changed,
         };
         let revision = revision.max(began_after);
-        Arc::new(Self { apps, policies, revision, began_after, derived: Mutex::default() })
+        Arc::new(Self { apps, policies, owners, revision, began_after, derived: Mutex::default() })
     }
 
     /// Returns the policy of `app`, or the default policy if there is no such app.

@@ -42,6 +42,17 @@ pub(crate) enum Node {
         label: String,
         types: &'static [RecordType],
     },
+    /// The leader of an election.
+    Leader {
+        label: String,
+        types: &'static [RecordType],
+    },
+    /// The owners of keys in a shard set whose workers are the instances of an app. Only xDS can
+    /// route to them.
+    Shards {
+        label: String,
+        set: String,
+    },
     Host(String),
     /// A name in another zone.
     Foreign(String),
@@ -64,11 +75,18 @@ impl Node {
         let node = match &labels[..] {
             [] if datacenter.is_none() => Self::Apex,
             []
-            | ["service" | "query" | "addr" | "node" | "_tcp"]
-            | ["_tcp", "service" | "query"] => Self::Empty,
+            | ["service" | "query" | "addr" | "node" | "leader" | "_tcp"]
+            | ["_tcp", "service" | "query" | "leader"] => Self::Empty,
             [label, "query"] => Self::Query { label: (*label).into(), types: &[A, AAAA, SRV] },
             [label, "_tcp", "query"] => {
                 Self::Query { label: label.strip_prefix('_')?.into(), types: &[SRV] }
+            }
+            [label, "leader"] => Self::Leader { label: (*label).into(), types: &[A, AAAA, SRV] },
+            [label, "_tcp", "leader"] => {
+                Self::Leader { label: label.strip_prefix('_')?.into(), types: &[SRV] }
+            }
+            [set @ label, "shards"] | [set, label, "shards"] => {
+                Self::Shards { label: (*label).into(), set: (*set).into() }
             }
             [hex, "addr"] => Self::Address(address_of(hex)?),
             [host @ .., "node"] if host.iter().all(|it| dns_label(it).is_some()) => {

@@ -74,12 +74,6 @@ impl fmt::Display for StateCounts {
     }
 }
 
-/// Returns true if the instance has the queried tag, or if the query has no tag.
-pub(super) fn has_tag(listed: &Listed, tag: Option<&str>) -> bool {
-    let tags = listed.instance.profile.tags();
-    tag.is_none_or(|tag| tags.iter().any(|it| it.as_str().eq_ignore_ascii_case(tag)))
-}
-
 /// Counts the instances that are in service but have no record of the `wanted` type, by cause, as
 /// in "2 in another zone, 1 without a port". Returns `None` if there are none.
 ///
@@ -98,7 +92,7 @@ pub(super) fn explain_omitted<'a>(
     let mut counts = BTreeMap::<&str, usize>::new();
     for listed in instances.filter(|it| it.state.is_in_service()) {
         let cause = match Target::of(&listed.instance.profile) {
-            _ if !has_tag(listed, tag) => "without the tag",
+            _ if !listed.has_tag(tag) => "without the tag",
             None => "without a usable address",
             Some(target) if !selected.contains(&target) => {
                 let is_in_split = has_share(split, listed.instance.profile.version());
@@ -143,6 +137,8 @@ pub(super) enum Reason {
     Stale(Box<Self>),
     NoInstanceWithTag(String),
     NoUsableAddress,
+    NoLeader,
+    LeaderWithoutAddress,
     UnknownHost,
     NoRecordOfType(RecordType),
 }
@@ -158,7 +154,7 @@ impl Reason {
             return Self::NoInstanceUp(StateCounts::of(instances));
         }
         match tag {
-            Some(tag) if !serving.any(|it| has_tag(it, Some(tag))) => {
+            Some(tag) if !serving.any(|it| it.has_tag(Some(tag))) => {
                 Self::NoInstanceWithTag(tag.into())
             }
             _ => Self::NoUsableAddress,
@@ -191,6 +187,10 @@ impl fmt::Display for Reason {
             Self::Stale(reason) => write!(f, "{reason} (based on stale cached data)"),
             Self::NoInstanceWithTag(tag) => write!(f, "no instance that is up has the tag {tag}"),
             Self::NoUsableAddress => f.write_str("no instance that is up has a usable address"),
+            Self::NoLeader => f.write_str("no election with this name in lower case has a leader"),
+            Self::LeaderWithoutAddress => {
+                f.write_str("the value of the election's leader is not HOST or HOST:PORT")
+            }
             Self::UnknownHost => {
                 f.write_str("the host is unknown, or none of its apps is allowed by --dns-app")
             }

@@ -7,7 +7,7 @@ use roster_registry::instance_profile::PackedProfile;
 use roster_wire::balancing::{Candidate, Rules};
 use roster_wire::consul::Extras;
 
-use crate::cache::Listed;
+use crate::cache::{Leader, Listed};
 use crate::service::is_host_name;
 
 /// The address and port of an instance that can receive calls.
@@ -27,6 +27,12 @@ pub(super) enum Host {
 impl Target {
     pub fn of(profile: &PackedProfile) -> Option<Self> {
         Some(Self { host: Host::of(profile.ip())?, port: profile.port().try_into().unwrap_or(0) })
+    }
+
+    /// Returns the address that a leader has published, or `None` if its value is no address.
+    pub fn of_leader(leader: &Leader) -> Option<Self> {
+        let (host, port) = leader.host_and_port();
+        Some(Self { host: Host::of(&host)?, port: port.unwrap_or(0) })
     }
 }
 

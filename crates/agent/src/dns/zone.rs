@@ -446,6 +446,11 @@ impl Zone {
             Node::Query { label, types } => {
                 (self.of_app(&label, None, Scope::Preferably(dc_index), wanted, search)?, types)
             }
+            Node::Leader { label, types } => (self.of_leader(&label, dc_index, search)?, types),
+            Node::Shards { .. } => {
+                search.explain(|| Reason::UnknownName);
+                return Some(false);
+            }
             Node::Host(host) if host == self.own.0 && dc_index == HOME => at(self.own.1.clone()),
             Node::Host(host) => {
                 let found = search.addresses(&self.hosts[dc_index], host)?;
@@ -493,6 +498,35 @@ impl Zone {
         Record::from_rdata(self.origin.clone(), 0, RData::SOA(soa))
     }
 
+    /// Returns true if `label` is valid, and `--dns-app` allows it.
+    fn is_served(&self, label: &str, search: &mut Search) -> bool {
+        if dns_label(label).is_none() {
+            search.explain(|| Reason::InvalidLabel);
+            return false;
+        }
+        let is_allowed = self.settings.shows(label, str::eq_ignore_ascii_case);
+        if !is_allowed {
+            search.explain(|| Reason::NotAllowed);
+        }
+        is_allowed
+    }
+
+    /// Returns the records of an election's leader, or `None` if they cannot be determined.
+    fn of_leader(&self, label: &str, dc_index: usize, search: &mut Search) -> Option<Arc<Records>> {
+        if !self.is_served(label, search) {
+            return Some(Arc::default());
+        }
+        let view = search.app(&self.datacenters, dc_index, &AppName::new(label).ok()?)?;
+        let view = view.map_err(|error| search.explain(|| Reason::LookupFailed(error))).ok()?;
+        let leader = view.listing.owners.leader.as_ref();
+        let Some(target) = leader.and_then(Target::of_leader) else {
+            search.explain(|| leader.map_or(Reason::NoLeader, |_| Reason::LeaderWithoutAddress));
+            // Do not trust a stale absence: the election may have a leader by now.
+            return view.stale_for.is_none().then(Arc::default);
+        };
+        Some(Arc::new(self.records(&[(target, 1.0)])))
+    }
+
     /// Returns the records of an app, optionally filtered by tag, or `None` if they cannot be
     /// determined.
     fn of_app(
@@ -503,12 +537,7 @@ impl Zone {
         wanted: RecordType,
         search: &mut Search,
     ) -> Option<Arc<Records>> {
-        if dns_label(label).is_none() {
-            search.explain(|| Reason::InvalidLabel);
-            return Some(Arc::default());
-        }
-        if !self.settings.shows(label, str::eq_ignore_ascii_case) {
-            search.explain(|| Reason::NotAllowed);
+        if !self.is_served(label, search) {
             return Some(Arc::default());
         }
         let datacenters = &self.datacenters;
@@ -540,7 +569,7 @@ impl Zone {
         if let Some(app) = app.filter(|_| query_log::is_enabled() && search.instances.is_none()) {
             let instances = listing.apps[app].values();
             let tag = tag.as_deref();
-            let tagged = serving().filter(|(_, it)| query_log::has_tag(it, tag));
+            let tagged = serving().filter(|(_, it)| it.has_tag(tag));
             let selected = weighted(rules, tagged.collect());
             search.instances = Some(StateCounts::of(instances.clone()));
             search.omitted =

@@ -12,7 +12,10 @@
 //! - **Both** keep dialing the addresses of a locality that has left the list, and resume it with
 //!   the backoff that has grown meanwhile. So a locality is *retired*: it is sent once more, with a
 //!   placeholder instead of its instances.
-//! - **Java** (grpc-java 1.85.1) ignores an empty list, so it is told to drop all calls instead.
+//! - **Java** (grpc-java 1.85.1) ignores an empty list, so it is told to drop all calls instead. For
+//!   a shard or an election without an owner, it gets a placeholder, so that calls can wait.
+//! - **Go** (grpc-go 1.86.0) drops calls only while it has a connection, so a call that is
+//!   wait-for-ready and names no valid shard would wait forever. It gets no route for such calls.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -69,7 +72,11 @@ impl Library {
     /// Returns the policy to send, so that this library follows `calls`.
     pub fn adjusted(self, calls: CallPolicy) -> CallPolicy {
         let error = if self == Self::Core { CORE_TIMEOUT_ERROR } else { Duration::ZERO };
-        CallPolicy { timeout: calls.timeout.map(|it| it + error), ..calls }
+        CallPolicy {
+            timeout: calls.timeout.map(|it| it + error),
+            has_only_shards: self == Self::OtherGrpc && calls.shards.is_some(),
+            ..calls
+        }
     }
 
     /// Returns true if this library's lists must be built by [`Groups::update`].

@@ -1,6 +1,7 @@
 //! Builds the endpoint lists for one xDS name. Each list is built once, and shared by all streams.
 
 use std::collections::BTreeMap;
+use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,14 +11,14 @@ use hickory_proto::rr::Name;
 use prometheus_client::metrics::gauge::Gauge;
 use roster_util::log_limiter::LogLimiter;
 use roster_util::weak_map::WeakMap;
-use roster_world::wall_ms;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use super::list::{Content, Endpoints, List};
+use super::list::{Content, List};
 use super::messages::CallPolicy;
-use super::target::{ParseError, Request, Target};
-use crate::cache::{Freshness, Listing, Unknown, View};
+use super::selection::{Selection, shard_count};
+use super::target::{ParseError, Request, Selector, Target, is_shard_set};
+use crate::cache::{Freshness, Listing, ROUTED_SHARDS_MAX, Unknown, View};
 use crate::checks::short;
 use crate::datacenters::Datacenters;
 use crate::downstreams::{Downstreams, Mark, Newest, SourceVersions};
@@ -31,9 +32,6 @@ pub(super) const FEEDS_MAX: usize = 2_000;
 /// the app cached, finds a fallback that has been loaded meanwhile, and gradually raises the weights
 /// of instances that have just started serving.
 const CHECKED_EVERY: Duration = Duration::from_secs(1);
-
-/// The number of steps in which an instance's weight increases during its warm-up.
-const STEPS: u64 = 10;
 
 /// Maximum number of instance ids to list in the warning about instances that lack an IP address or
 /// a port.
@@ -94,6 +92,8 @@ pub(super) struct Feed {
     /// list as authoritative.
     pub updates: watch::Receiver<Option<FeedUpdate>>,
     pub newest: Newest,
+    /// True if the name's listener has routes to shards.
+    pub is_shard_set: bool,
 }
 
 #[derive(Clone)]
@@ -131,12 +131,14 @@ impl Feed {
     fn start(tasks: &Tasks, context: Arc<FeedContext>, request: Request) -> Self {
         let (sender, updates) = watch::channel(None);
         let newest = Newest::default();
+        let is_shard_set = is_shard_set(&request.name, &context.origin);
         let mut updater = FeedUpdater {
             context: context.clone(),
             sender,
             newest: newest.clone(),
             made_of: Vec::new(),
             omitted: 0,
+            shards: None,
         };
         let closed = updater.sender.clone();
         tasks.spawn(async move {
@@ -149,7 +151,7 @@ impl Feed {
                 () = made => {}
             }
         });
-        Self { updates, newest }
+        Self { updates, newest, is_shard_set }
     }
 }
 
@@ -164,41 +166,14 @@ struct FeedUpdater {
     /// The number of instances that were omitted from the latest endpoint list because they have no
     /// IP address or no port.
     omitted: usize,
+    /// The last known number of shards, if the target is a set. The cache forgets it while no shard
+    /// has a holder, but calls need their routes to wait for one.
+    shards: Option<NonZeroU32>,
 }
 
 /// The cached apps that a list is built from, by the indexes of their datacenters. Each cache is
 /// read only once for a list, so that the list's marks describe exactly what it was built from.
 type Views = BTreeMap<usize, Result<View, Unknown>>;
-
-/// The instances that a target selects in one datacenter.
-#[derive(Default)]
-struct Selection<'a> {
-    endpoints: Endpoints,
-    /// The ids of the instances that have no usable address.
-    omitted: Vec<&'a str>,
-    is_warming_up: bool,
-}
-
-impl<'a> Selection<'a> {
-    fn of(target: &Target, listing: &'a Listing) -> Self {
-        let Some(app) = target.app_in(listing) else { return Self::default() };
-        let policy = listing.policy(Some(app));
-        let mut selection = Self { endpoints: Endpoints::new(policy), ..Self::default() };
-        let warm_up_ms = policy.warm_up_ms;
-        let now_ms = wall_ms();
-        for (id, listed) in listing.apps[app].iter().filter(|(_, it)| target.selects(it)) {
-            let age_ms = now_ms.saturating_sub(listed.serving_since_ms);
-            let steps = age_ms.saturating_mul(STEPS).checked_div(warm_up_ms).unwrap_or(STEPS);
-            selection.is_warming_up |= steps < STEPS;
-            let warmth = steps.clamp(1, STEPS) as f64 / STEPS as f64;
-            match target.address_of(listed) {
-                Some(address) => selection.endpoints.add(address, listed, warmth),
-                None => selection.omitted.push(id.as_str()),
-            }
-        }
-        selection
-    }
-}
 
 impl FeedUpdater {
     /// Publishes the lists for `request`. Returns only if it will never have one.
@@ -304,15 +279,22 @@ impl FeedUpdater {
         let sources = SourceVersions { marks, ..self.newest.lock().clone() };
         let traffic = &view.listing.policy(target.app_in(&view.listing)).traffic;
         let timeout = traffic.call_timeout_ms.map(Duration::from_millis);
-        let calls = CallPolicy { retries: traffic.retries, timeout };
+        self.shards = shard_count(target, &view.listing).or(self.shards);
+        let routed = self.shards.map(NonZeroU32::get).filter(|count| *count <= ROUTED_SHARDS_MAX);
+        let shards = matches!(target.selector, Selector::Set(_)).then_some(routed.unwrap_or(0));
+        let calls =
+            CallPolicy { retries: traffic.retries, timeout, shards, has_only_shards: false };
         let listings =
             Vec::from_iter([view].into_iter().chain(fallback).map(|it| it.listing.clone()));
         if listings.iter().map(Arc::as_ptr).eq(self.made_of.iter().map(Arc::as_ptr)) {
             return self.publish(None, calls, status, sources);
         }
-        let Selection { endpoints, omitted, is_warming_up } = Selection::of(target, &view.listing);
-        let fallback = fallback.map(|it| Selection::of(target, &it.listing)).unwrap_or_default();
-        let content = Content::new(endpoints, fallback.endpoints, &self.context.host_name);
+        let fallback = fallback.map(|it| &*it.listing);
+        let Selection { content, omitted, is_warming_up, problem } =
+            Selection::of(target, &view.listing, fallback, self.shards, &self.context.host_name);
+        if let Some(problem) = problem {
+            self.context.warnings.warn(format!("xDS fails all calls to a target: {problem}"));
+        }
         let detail = (!omitted.is_empty()).then(|| {
             let count = omitted.len();
             let first = &omitted[..omitted.len().min(NAMED_MAX)];
@@ -329,7 +311,7 @@ impl FeedUpdater {
             );
         }
         self.set_omitted(omitted.len());
-        self.made_of = if is_warming_up || fallback.is_warming_up { Vec::new() } else { listings };
+        self.made_of = if is_warming_up { Vec::new() } else { listings };
         self.publish(
             Some(content),
             calls,

@@ -40,6 +40,8 @@ pub(super) struct Content {
     fallback: Endpoints,
     /// Why the name has no list, if that is a mistake in the configuration.
     problem: Option<String>,
+    /// True if the name has a single owner. Calls that are wait-for-ready then wait while it has none.
+    is_owned: bool,
 }
 
 /// The instances of an app in one datacenter, with the parts of its policy that decide their shares.
@@ -111,7 +113,23 @@ impl Content {
     pub fn new(mut endpoints: Endpoints, mut fallback: Endpoints, host: &str) -> Self {
         endpoints.shorten(ENDPOINTS_MAX, host);
         fallback.shorten(FALLBACK_ENDPOINTS_MAX, host);
-        Self { endpoints, fallback, problem: None }
+        Self { endpoints, fallback, ..Self::default() }
+    }
+
+    /// Returns the list of a shard or an election. `owner` has the address of its owner, and a number
+    /// that changes when the owner restarts.
+    pub fn owned_by(owner: Option<(SocketAddr, u64)>) -> Self {
+        let instances = Vec::from_iter(owner.map(|(address, incarnation)| Endpoint {
+            address,
+            version: String::new(),
+            zone: String::new(),
+            is_up: true,
+            weight: 1,
+            warmth: 1.0,
+            incarnation,
+        }));
+        let endpoints = Endpoints { instances, ..Endpoints::default() };
+        Self { endpoints, is_owned: true, ..Self::default() }
     }
 
     /// Returns an empty list, with a reason that gRPC puts into the error of each call.
@@ -180,7 +198,12 @@ impl List {
             return (drops_all(problem), Groups::default());
         }
         if content.is_empty() && library.ignores_empty_lists() {
-            return (drops_all("the app has no instance in service"), Groups::default());
+            let resources = if content.is_owned {
+                encode(ClusterLoadAssignment::unreachable(name, placeholder(0)))
+            } else {
+                drops_all("the app has no instance in service")
+            };
+            return (resources, Groups::default());
         }
 
         if library.needs_groups() {

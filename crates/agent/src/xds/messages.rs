@@ -36,6 +36,15 @@ const V3: i32 = 2;
 /// one they assume 1,024, whereas gRPC without xDS has no limit.
 const OPEN_REQUESTS_MAX: u32 = i32::MAX as u32;
 
+/// The request header that names a call's shard.
+pub(super) const SHARD_HEADER: &str = "roster-shard";
+
+/// The retries of a call that a shard's worker has rejected: as many as all gRPC libraries allow.
+/// The backoff applies if the rejection has no pushback. It stays below 1 s, which Node reads as 10 s.
+const SHARD_RETRIES: u32 = 4;
+const SHARD_BACKOFF_MIN: Duration = Duration::from_millis(250);
+const SHARD_BACKOFF_MAX: Duration = Duration::from_millis(900);
+
 #[derive(Message)]
 pub struct DiscoveryRequest {
     /// The version of the last response of this type that the client accepted, possibly on an
@@ -137,6 +146,10 @@ pub struct CallPolicy {
     /// How often a call is repeated after `UNAVAILABLE`.
     pub retries: u8,
     pub timeout: Option<Duration>,
+    /// If the target is a shard set, the number of shards that have a route.
+    pub shards: Option<u32>,
+    /// If true, a call that names none of these shards has no route.
+    pub has_only_shards: bool,
 }
 
 #[derive(PartialEq, Message)]
@@ -148,19 +161,30 @@ pub struct Listener {
 }
 
 impl Listener {
-    /// Returns the listener of a gRPC channel, which sends all calls to the cluster of the same name.
-    pub fn new(name: &str, CallPolicy { retries, timeout }: CallPolicy) -> Self {
-        let route = RouteAction {
-            cluster: name.into(),
-            // gRPC rejects a policy with 0 retries.
-            retry_policy: (retries > 0).then(|| RetryPolicy {
-                retry_on: "unavailable".into(),
-                num_retries: Some(retries.into()),
-            }),
-            max_stream_duration: timeout
-                .map(|it| MaxStreamDuration { max_stream_duration: it.into() }),
+    /// Returns the listener of a gRPC channel, which sends calls to the cluster of the same name. A
+    /// call to a shard goes to the cluster `NAME/SHARD` instead. A call keeps its cluster when it is
+    /// retried, so with a cluster for each owner, a retry could not follow a move.
+    pub fn new(name: &str, calls: CallPolicy) -> Self {
+        let CallPolicy { retries, timeout, shards, has_only_shards } = calls;
+        let route = |headers, cluster, retry_policy| Route {
+            r#match: RouteMatch { prefix: String::new(), headers },
+            route: RouteAction {
+                cluster,
+                retry_policy,
+                max_stream_duration: timeout
+                    .map(|it| MaxStreamDuration { max_stream_duration: it.into() }),
+            },
         };
-        let routes = Route { r#match: RouteMatch::default(), route };
+        let mut routes = Vec::new();
+        for shard in 0..shards.unwrap_or(0) {
+            let string_match = StringMatcher { exact: shard.to_string() };
+            let header = HeaderMatcher { name: SHARD_HEADER.into(), string_match };
+            let retry_policy = RetryPolicy::of_shard(retries > 0);
+            routes.push(route(Some(header), format!("{name}/{shard}"), Some(retry_policy)));
+        }
+        if !has_only_shards {
+            routes.push(route(None, name.into(), RetryPolicy::of_app(retries)));
+        }
         let virtual_hosts = VirtualHost { name: name.into(), domains: "*".into(), routes };
         let manager = HttpConnectionManager {
             route_config: RouteConfiguration { virtual_hosts },
@@ -205,8 +229,8 @@ struct VirtualHost {
     name: String,
     #[prost(string, tag = "2")]
     domains: String,
-    #[prost(message, required, tag = "3")]
-    routes: Route,
+    #[prost(message, repeated, tag = "3")]
+    routes: Vec<Route>,
 }
 
 #[derive(Message)]
@@ -222,6 +246,22 @@ struct RouteMatch {
     /// The path prefix to match. It is part of a `oneof`, so it must be encoded even when empty.
     #[prost(string, required, tag = "1")]
     prefix: String,
+    #[prost(message, optional, tag = "6")]
+    headers: Option<HeaderMatcher>,
+}
+
+#[derive(Message)]
+struct HeaderMatcher {
+    #[prost(string, tag = "1")]
+    name: String,
+    #[prost(message, required, tag = "13")]
+    string_match: StringMatcher,
+}
+
+#[derive(Message)]
+struct StringMatcher {
+    #[prost(string, tag = "1")]
+    exact: String,
 }
 
 #[derive(Message)]
@@ -241,6 +281,42 @@ struct RetryPolicy {
     retry_on: String,
     #[prost(message, optional, tag = "2")]
     num_retries: Option<u32>,
+    #[prost(message, optional, tag = "8")]
+    retry_back_off: Option<RetryBackOff>,
+}
+
+impl RetryPolicy {
+    /// Returns `None` for 0 retries, because gRPC rejects such a policy.
+    fn of_app(retries: u8) -> Option<Self> {
+        (retries > 0).then(|| Self {
+            retry_on: "unavailable".into(),
+            num_retries: Some(retries.into()),
+            retry_back_off: None,
+        })
+    }
+
+    /// Retries the rejections of a worker's guard. A call that is `UNAVAILABLE` may have run, so it
+    /// is retried only if the app's policy allows that.
+    fn of_shard(app_has_retries: bool) -> Self {
+        let retry_on =
+            if app_has_retries { "resource-exhausted,unavailable" } else { "resource-exhausted" };
+        Self {
+            retry_on: retry_on.into(),
+            num_retries: Some(SHARD_RETRIES),
+            retry_back_off: Some(RetryBackOff {
+                base_interval: SHARD_BACKOFF_MIN.into(),
+                max_interval: SHARD_BACKOFF_MAX.into(),
+            }),
+        }
+    }
+}
+
+#[derive(Message)]
+struct RetryBackOff {
+    #[prost(message, required, tag = "1")]
+    base_interval: ProtoDuration,
+    #[prost(message, required, tag = "2")]
+    max_interval: ProtoDuration,
 }
 
 #[derive(Message)]
@@ -357,9 +433,14 @@ impl ClusterLoadAssignment {
         let category = why.into();
         let drop_overloads =
             DropOverload { category, drop_percentage: FractionalPercent { numerator: 100 } };
+        Self { policy: Some(Policy { drop_overloads }), ..Self::unreachable(name, placeholder) }
+    }
+
+    /// Returns an assignment whose only endpoint is `placeholder`, which refuses connections. Unlike
+    /// with [`Self::dropping_all`], calls that are wait-for-ready wait for the next assignment.
+    pub(super) fn unreachable(name: &str, placeholder: SocketAddr) -> Self {
         let placeholder = vec![LbEndpoint::new(placeholder, 1)];
-        let endpoints = vec![LocalityLbEndpoints::new(Locality::default(), 0, placeholder)];
-        Self { policy: Some(Policy { drop_overloads }), ..Self::new(name, endpoints) }
+        Self::new(name, vec![LocalityLbEndpoints::new(Locality::default(), 0, placeholder)])
     }
 }
 

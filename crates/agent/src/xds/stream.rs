@@ -1,7 +1,8 @@
 //! Serves one `StreamAggregatedResources` call.
 //!
 //! Clusters are generated from their names alone, so they are sent immediately. A listener carries
-//! its app's retries and timeout, so it is sent once the app is known, and whenever they change.
+//! its app's retries and timeout, and the routes to shards, so it is sent once the app is known, and
+//! whenever they change.
 //! Endpoint lists (`ClusterLoadAssignment`) are sent one at a time: the agent waits for the client's
 //! response before sending the next list. Otherwise the agent could not match
 //! responses to lists, because a NACK does not name a resource, and a lagging client responds only
@@ -32,7 +33,7 @@ use tokio::sync::{Semaphore, SemaphorePermit, watch};
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::clients::{Groups, Library};
-use super::feed::{FEEDS_MAX, Feed, FeedUpdate, Feeds};
+use super::feed::{FEEDS_MAX, Feed, FeedUpdate, Feeds, ListStatus};
 use super::messages::{
     ASSIGNMENT, CLUSTER, CallPolicy, Cluster, DiscoveryRequest, LISTENER, Listener, METHOD,
     PREFIX_BYTES, Resources,
@@ -293,7 +294,7 @@ struct Stream<'a> {
 
 struct ListenerSubscription<'a> {
     _permit: SemaphorePermit<'a>,
-    _feed: Arc<Feed>,
+    feed: Arc<Feed>,
     updates: watch::Receiver<Option<FeedUpdate>>,
     /// True if the client may still have this listener from a previous xDS stream.
     came_with_one: bool,
@@ -313,6 +314,15 @@ impl ListenerSubscription<'_> {
     fn policy(&self) -> Option<CallPolicy> {
         let latest = || self.updates.borrow().as_ref().map(|it| it.calls).unwrap_or_default();
         self.sent.or_else(|| self.came_with_one.then(latest))
+    }
+
+    /// Returns true if the client has routes to shards that a response would now take from it.
+    fn has_unknown_routes(&self) -> bool {
+        let is_known = |it: &FeedUpdate| it.status != ListStatus::Withheld;
+        self.feed.is_shard_set
+            && self.came_with_one
+            && self.sent.is_none()
+            && !self.updates.borrow().as_ref().is_some_and(is_known)
     }
 }
 
@@ -502,7 +512,7 @@ impl Stream<'_> {
             let subscription = ListenerSubscription {
                 _permit: permit.map_err(|_| too_many(LISTS_MAX, "subscriptions"))?,
                 updates: feed.updates.clone(),
-                _feed: feed,
+                feed,
                 came_with_one,
                 sent: None,
             };
@@ -515,6 +525,9 @@ impl Stream<'_> {
     /// Returns all listeners, if one of them is new to the client or has changed.
     fn changed_listeners(&mut self) -> Option<Resources> {
         let all = self.listeners.as_mut()?;
+        if all.values().any(ListenerSubscription::has_unknown_routes) {
+            return None;
+        }
         let mut has_changed = false;
         for subscription in all.values_mut() {
             has_changed |= subscription.update();

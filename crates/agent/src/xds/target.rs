@@ -3,9 +3,9 @@
 use std::net::{IpAddr, SocketAddr};
 
 use hickory_proto::rr::Name;
-use roster_registry::names::AppName;
+use roster_registry::names::{AppName, ShardSetName};
 
-use crate::cache::{Listed, Listing};
+use crate::cache::{Leader, Listed, Listing};
 use crate::datacenters::{Datacenters, HOME, Scope};
 use crate::dns::{Node, matches_any};
 
@@ -32,13 +32,25 @@ pub(super) enum ParseError {
     Invalid(String),
 }
 
+/// What a name selects.
+pub(super) enum Selector {
+    /// The instances of the app that are in service, and have the tag if there is one.
+    Instances { tag: Option<String> },
+    /// A set that routes keys. Its listener passes each call on to the name of a shard.
+    Set(ShardSetName),
+    /// The holder of one shard of such a set.
+    Shard(ShardSetName, u32),
+    /// The leader of the election that has the app's name.
+    Leader,
+}
+
 /// The instances that a name refers to.
 pub(super) struct Target {
     pub app: AppName,
+    pub selector: Selector,
     pub scope: Scope,
     /// True for a DNS name, in which the case of the app does not matter.
     ignores_case: bool,
-    tag: Option<String>,
     /// The port in the name. It applies to instances that have none.
     port: Option<u16>,
     is_grpc: bool,
@@ -47,8 +59,8 @@ pub(super) struct Target {
 }
 
 impl Target {
-    /// Parses `APP`, `APP.DATACENTER` or the name of an app in the DNS zone `origin`. Each may be
-    /// followed by `:PORT`. `exposed` has the values of `--xds-app`.
+    /// Parses `APP`, `APP.DATACENTER` or a name in the DNS zone `origin`. Each may be followed by
+    /// `:PORT`, and the name of a set then by `/SHARD`. `exposed` has the values of `--xds-app`.
     pub fn parse(
         request: &Request,
         origin: &Name,
@@ -57,32 +69,54 @@ impl Target {
     ) -> Result<Self, ParseError> {
         let invalid = || {
             ParseError::Invalid(format!(
-                "the name must have the form APP, APP.DATACENTER or \
-                 [TAG.]APP.service[.DATACENTER].{origin} and at most {NAME_BYTES_MAX} bytes"
+                "the name must have the form APP, APP.DATACENTER, \
+                 [TAG.]APP.service[.DATACENTER].{origin}, [SET.]APP.shards[.DATACENTER].{origin} \
+                 or ELECTION.leader[.DATACENTER].{origin} and at most {NAME_BYTES_MAX} bytes"
             ))
         };
         if request.name.len() > NAME_BYTES_MAX {
             return Err(invalid());
         }
-        let (host, port) = split_port(&request.name);
-        let in_zone = Name::from_ascii(host).ok().and_then(|name| Node::of(&name, origin));
-        let (app, tag, scope, ignores_case) = match in_zone {
+        let (name, shard) = split_shard(&request.name, origin);
+        let (host, port) = split_port(name);
+        // An owner in another datacenter is never a substitute.
+        let only = |datacenter: Option<String>| {
+            datacenter.map_or(Ok(HOME), |it| existing(&it, datacenters)).map(Scope::Only)
+        };
+        let all = Selector::Instances { tag: None };
+        let (app, selector, scope, ignores_case) = match node_of(host, origin) {
             Some((Node::App { label, tag, .. }, datacenter)) => {
                 let only = datacenter.map(|it| existing(&it, datacenters)).transpose()?;
-                (label, tag, only.map_or(Scope::ByPolicy, Scope::Only), true)
+                (
+                    label,
+                    Selector::Instances { tag },
+                    only.map_or(Scope::ByPolicy, Scope::Only),
+                    true,
+                )
             }
             Some((Node::Query { label, .. }, datacenter)) => {
                 let first = datacenter.map(|it| existing(&it, datacenters)).transpose()?;
-                (label, None, Scope::Preferably(first.unwrap_or(HOME)), true)
+                (label, all, Scope::Preferably(first.unwrap_or(HOME)), true)
+            }
+            Some((Node::Leader { label, .. }, datacenter)) => {
+                (label, Selector::Leader, only(datacenter)?, true)
+            }
+            Some((Node::Shards { label, set }, datacenter)) => {
+                let set = ShardSetName::new(set).map_err(|_| invalid())?;
+                let selector = match shard {
+                    Some(shard) => Selector::Shard(set, shard),
+                    None => Selector::Set(set),
+                };
+                (label, selector, only(datacenter)?, true)
             }
             Some(_) | None => {
                 let (app, scope) = split_datacenter(host, datacenters)?;
-                (app.into(), None, scope, false)
+                (app.into(), all, scope, false)
             }
         };
         let app = AppName::new(app).map_err(|_| invalid())?;
 
-        let is_exposed = request.is_trusted || exposed.contains(&request.name);
+        let is_exposed = request.is_trusted || exposed.iter().any(|it| it == name);
         let exposed = if is_exposed { vec!["*".into()] } else { exposed.to_vec() };
         let equals = if ignores_case { str::eq_ignore_ascii_case } else { <str as PartialEq>::eq };
         if !matches_any(&exposed, app.as_str(), equals) {
@@ -90,7 +124,7 @@ impl Target {
                 "other hosts and containers may not see this app; give the agent --xds-app {app}"
             )));
         }
-        Ok(Self { app, scope, ignores_case, tag, port, is_grpc: request.is_grpc, exposed })
+        Ok(Self { app, selector, scope, ignores_case, port, is_grpc: request.is_grpc, exposed })
     }
 
     /// Finds the app among those whose names differ only in case. It is the one that DNS chooses.
@@ -98,13 +132,6 @@ impl Target {
         let apps = listing.apps.keys().filter(|app| self.ignores_case || **app == self.app);
         apps.filter(|app| matches_any(&self.exposed, app.as_str(), <str as PartialEq>::eq))
             .min_by_key(|app| **app != self.app)
-    }
-
-    /// Returns true if the instance is in service and has the name's tag.
-    pub fn selects(&self, listed: &Listed) -> bool {
-        let tags = listed.instance.profile.tags();
-        let has_tag = |tag: &String| tags.iter().any(|it| it.eq_ignore_ascii_case(tag));
-        listed.state.is_in_service() && self.tag.as_ref().is_none_or(has_tag)
     }
 
     /// Returns the address at which to call an instance, or `None` if it has no IP address or no
@@ -117,7 +144,39 @@ impl Target {
             None if profile.port() == 0 => self.port?,
             None => u16::try_from(profile.port()).ok()?,
         };
-        (port > 0 && !ip.is_unspecified()).then(|| (ip, port).into())
+        usable_address(ip, port)
+    }
+
+    /// Returns the address at which to call a leader, or `None` if its value is no such address.
+    pub fn address_of_leader(&self, leader: &Leader) -> Option<SocketAddr> {
+        let (host, port) = leader.host_and_port();
+        usable_address(host.parse::<IpAddr>().ok()?.to_canonical(), port.or(self.port)?)
+    }
+}
+
+fn usable_address(ip: IpAddr, port: u16) -> Option<SocketAddr> {
+    (port > 0 && !ip.is_unspecified()).then(|| (ip, port).into())
+}
+
+fn node_of(host: &str, origin: &Name) -> Option<(Node, Option<String>)> {
+    Node::of(&Name::from_ascii(host).ok()?, origin)
+}
+
+/// Returns true if `name` is that of a set that routes keys.
+pub(super) fn is_shard_set(name: &str, origin: &Name) -> bool {
+    matches!(node_of(split_port(name).0, origin), Some((Node::Shards { .. }, _)))
+}
+
+/// Splits a `/SHARD` suffix off the name of a set.
+fn split_shard<'a>(name: &'a str, origin: &Name) -> (&'a str, Option<u32>) {
+    match name.rsplit_once('/') {
+        Some((set, shard))
+            if is_shard_set(set, origin)
+                && let Ok(shard) = shard.parse() =>
+        {
+            (set, Some(shard))
+        }
+        Some(_) | None => (name, None),
     }
 }
 

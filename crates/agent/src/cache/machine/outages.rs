@@ -80,7 +80,7 @@ impl Machine {
         for name in shrunk {
             let Some(entry) = self.entries.get_mut(&name) else { continue };
             let mut apps = entry.state.take_apps();
-            apps.retain(|_, app| app.exists());
+            apps.retain(|_, app| app.is_cached());
             self.set_state(&name, State::of(apps), self.cluster.position, now);
         }
     }

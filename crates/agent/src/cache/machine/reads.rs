@@ -219,6 +219,7 @@ impl Machine {
 
     pub fn stats(&self, now: Instant) -> Stats {
         let apps = || self.entries.values().flat_map(|it| it.state.apps()).map(|(_, app)| app);
+        let apps = || apps().filter(|app| app.exists());
         let denied = self.entries.values().filter(|it| matches!(it.state, State::Denied));
         Stats {
             apps: apps().count(),
