@@ -233,6 +233,28 @@ async fn shards_are_listed_page_by_page() {
 }
 
 #[tokio::test]
+async fn a_lookup_shows_the_shard_and_the_owner_of_each_key() {
+    let found = |shard: &str, state: &str, owner: Value| {
+        let body = json!({"set": "rooms", "key": "k", "shard": shard, "key_shards": 64,
+            "state": state, "owner": owner, "fencing_token": 7, "epoch": 9});
+        Action::ApiResponse(200, body)
+    };
+    let owner = json!({"id": "w1", "ip": "10.0.0.1", "port": 9000, "incarnation": 5});
+    let responses = vec![found("17", "held", owner), found("5", "unassigned", Value::Null)];
+    let lookup = ["shards", "lookup", "rooms", "abc", "a b+c"];
+    let (code, out, error, received) = run(&lookup, responses).await;
+    assert_eq!(code, Some(0), "{error}");
+    let lines = [
+        "KEY    SHARD  OWNER  ADDRESS        STATE",
+        "abc       17  w1     10.0.0.1:9000  held",
+        "a b+c      5  -      -              unassigned",
+        "",
+    ];
+    assert_eq!(out, lines.join("\n"));
+    assert_eq!(received[1].0, "GET /v1/shard-sets/rooms/owner?key=a+b%2Bc");
+}
+
+#[tokio::test]
 async fn a_release_reads_the_fencing_tokens_first_and_reports_failures() {
     let results = json!({"results": [
         {"shard": "pay/a"}, {"shard": "pay/b", "code": "stale-fencing-token", "detail": "it moved"},

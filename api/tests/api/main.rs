@@ -9,6 +9,7 @@ mod conventions;
 mod documents;
 mod eureka;
 mod health;
+mod keys;
 mod locks;
 mod name_watch;
 mod openapi;

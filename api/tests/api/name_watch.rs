@@ -12,7 +12,7 @@ use crate::support::{Server, Stream};
 
 const WATCH: &str = "/v1/subscribers/s/watch";
 
-async fn open(server: &Server, token: &str, body: Value) -> Stream {
+pub async fn open(server: &Server, token: &str, body: Value) -> Stream {
     let request = Request::post(WATCH).header("content-type", "application/json");
     let request = request.header("authorization", format!("Bearer {token}"));
     let stream = server.open(request.body(Body::from(body.to_string())).expect("a request")).await;

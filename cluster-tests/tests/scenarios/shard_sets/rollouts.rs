@@ -136,6 +136,17 @@ async fn by_default_a_moving_shard_is_unserved_while_it_loads() {
 }
 
 #[apply(simulated)]
+async fn a_worker_that_closes_leaves_no_longer_a_gap_than_one_that_drains() {
+    let mut scenario = Scenario::begin(json!({})).await;
+    let (drained, _) = scenario.roll_out().await;
+    scenario.workers.remove(&3).expect("a worker").leave().await.expect("it leaves");
+    scenario.wait_for_even_counts().await;
+    let records = scenario.work.0.lock();
+    let closed = records.values().map(|it| it.longest_gap).max().expect("shards");
+    assert!(closed < drained + Duration::from_millis(50), "{closed:?} against {drained:?}");
+}
+
+#[apply(simulated)]
 async fn with_prepare_a_moving_shard_is_unserved_only_during_its_release() {
     let (gap, workers) = Scenario::begin(json!({"handover": "prepare"})).await.roll_out().await;
     assert!(gap < LOADING / 10 && workers == 1, "{gap:?}, {workers} workers");

@@ -1,11 +1,13 @@
 //! Checks the ring against the test vectors in `vectors/ring.json`, which implementations in every
 //! language must reproduce.
 
+use std::num::NonZeroU32;
 use std::sync::OnceLock;
 
 use roster_registry::names::{InstanceId, Revision};
 use roster_registry::ring::arithmetic::{GAMMA, jump, mix64, token, xxh64};
 use roster_registry::ring::{Description, Joined, KIND, Ring, View};
+use roster_registry::shards::shard_of_key;
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -239,4 +241,26 @@ fn the_example_in_the_documentation_is_right() {
     assert_eq!(view.owners(b"user/10", view.replicas()), ["a", "b"]);
     assert_eq!(token(xxh64(b"b", 0), 1), 0x434d_6d98_06cd_0fb6);
     assert_eq!(view.owners(b"key-1", 2), ["b", "a"]);
+}
+
+#[test]
+fn the_shards_of_keys_match_their_vectors() {
+    #[derive(Deserialize)]
+    struct KeyVectors {
+        counts: Vec<NonZeroU32>,
+        keys: Vec<KeyVector>,
+    }
+
+    #[derive(Deserialize)]
+    struct KeyVector {
+        key_hex: String,
+        shards: Vec<u32>,
+    }
+
+    let KeyVectors { counts, keys } =
+        serde_json::from_str(include_str!("../../vectors/keys.json")).expect("the vectors' shape");
+    for KeyVector { key_hex, shards } in keys {
+        let computed = counts.iter().map(|count| shard_of_key(&unhex(&key_hex), *count));
+        assert_eq!(Vec::from_iter(computed), shards, "{key_hex}");
+    }
 }
