@@ -7,7 +7,7 @@ use cluster_tests::sets::{release, view};
 use cluster_tests::xds::{GO, NODE};
 use cluster_tests::{apply, simulated};
 use hickory_proto::rr::RecordType;
-use roster_agent::xds::messages::{ASSIGNMENT, CallPolicy, LISTENER, Listener};
+use roster_agent::xds::messages::{ASSIGNMENT, CLUSTER, CallPolicy, LISTENER, Listener};
 use roster_wire::subscriber::LEASE;
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
@@ -115,6 +115,22 @@ async fn an_agent_that_cannot_load_a_set_does_not_take_its_routes_from_a_caller(
     assert!(timeout(2 * LEASE, returned.response()).await.is_err());
     cluster.ids().into_iter().for_each(|node| cluster.resume_node(node));
     assert!(listeners(&mut returned).await.contains(&before[0]));
+}
+
+#[apply(simulated)]
+async fn a_caller_can_ask_for_clusters_one_by_one_before_it_reads_any() {
+    let cluster = cluster_with_set().await;
+    let host = Host::start(&cluster, 1).await;
+    let mut caller = XdsCaller::using(GO, host.serve_xds()).await;
+    let names = Vec::from_iter((0..256).map(|shard| format!("{SET}/{shard}")));
+    let names = Vec::from_iter(names.iter().map(String::as_str));
+    for count in 1..=names.len() {
+        caller.ask(CLUSTER, &names[..count]);
+    }
+    caller.output.reserve_capacity(1);
+    sleep(LEASE).await;
+    assert!(caller.output.capacity() > 0, "the agent has stopped reading");
+    while caller.response().await.expect("clusters").resources.len() < names.len() {}
 }
 
 #[apply(simulated)]

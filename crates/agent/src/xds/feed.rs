@@ -17,7 +17,7 @@ use tokio::time::{sleep, timeout};
 use super::list::{Content, List};
 use super::messages::CallPolicy;
 use super::selection::{Selection, shard_count};
-use super::target::{ParseError, Request, Selector, Target, is_shard_set};
+use super::target::{ParseError, Request, Selector, Target, is_of_set};
 use crate::cache::{Freshness, Listing, ROUTED_SHARDS_MAX, Unknown, View};
 use crate::checks::short;
 use crate::datacenters::Datacenters;
@@ -92,8 +92,8 @@ pub(super) struct Feed {
     /// list as authoritative.
     pub updates: watch::Receiver<Option<FeedUpdate>>,
     pub newest: Newest,
-    /// True if the name's listener has routes to shards.
-    pub is_shard_set: bool,
+    /// True if the name is that of a shard set, or of one of its shards.
+    pub is_of_set: bool,
 }
 
 #[derive(Clone)]
@@ -131,7 +131,7 @@ impl Feed {
     fn start(tasks: &Tasks, context: Arc<FeedContext>, request: Request) -> Self {
         let (sender, updates) = watch::channel(None);
         let newest = Newest::default();
-        let is_shard_set = is_shard_set(&request.name, &context.origin);
+        let is_of_set = is_of_set(&request.name, &context.origin);
         let mut updater = FeedUpdater {
             context: context.clone(),
             sender,
@@ -151,7 +151,7 @@ impl Feed {
                 () = made => {}
             }
         });
-        Self { updates, newest, is_shard_set }
+        Self { updates, newest, is_of_set }
     }
 }
 

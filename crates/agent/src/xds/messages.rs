@@ -115,6 +115,14 @@ impl Resources {
         Self(DiscoveryResponse { resources, type_url, ..Default::default() }.encode_to_vec().into())
     }
 
+    /// Combines resources of one type. In protobuf, concatenated messages are merged.
+    pub fn merged(parts: Vec<Self>) -> Self {
+        match <[Self; 1]>::try_from(parts) {
+            Ok([only]) => only,
+            Err(parts) => Self(parts.into_iter().flat_map(|part| part.0).collect()),
+        }
+    }
+
     /// Encodes the response as a gRPC message in two buffers. The first buffer holds the frame
     /// header and the fields that are specific to this stream. The second holds the resources,
     /// which all streams share. `version` is also used as the nonce.

@@ -6,7 +6,11 @@
 //! Endpoint lists (`ClusterLoadAssignment`) are sent one at a time: the agent waits for the client's
 //! response before sending the next list. Otherwise the agent could not match
 //! responses to lists, because a NACK does not name a resource, and a lagging client responds only
-//! to the last message that it received.
+//! to the last message that it received. Only the lists of shards are sent together, because many of
+//! them change at once, and each acknowledgement repeats all their names.
+//!
+//! The agent goes on reading requests while a response is unread. gRPC for Go reads no response while
+//! it is blocked in sending a request, so each side would otherwise wait for the other.
 //!
 //! Each version string starts with the client's id. A reconnecting client sends the last version
 //! string that it received, which lets the agent recognize the client and its [`Groups`].
@@ -30,7 +34,7 @@ use prost::Message;
 use roster_util::log_limiter::{LogLimiter, LogLimits};
 use roster_wire::subscriber::STALLED_AFTER;
 use tokio::sync::{Semaphore, SemaphorePermit, watch};
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
 use super::clients::{Groups, Library};
 use super::feed::{FEEDS_MAX, Feed, FeedUpdate, Feeds, ListStatus};
@@ -130,26 +134,27 @@ pub(super) async fn serve(
     head.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
     let Ok(output) = respond.send_response(head, false) else { return };
     let (request, input) = request.into_parts();
-    let mut call = Call { input, unparsed: BytesMut::new(), output };
+    let mut requests = Requests { input, unparsed: BytesMut::new() };
+    let mut responses = Responses { output, unread_since: None };
     let counters = &shared.metrics;
     let end = match shared.permits.try_acquire() {
         _ if request.uri.path() != METHOD => {
             let why = format!("Roster's agent serves only {METHOD}; in Envoy, set api_type: GRPC");
             End::Rejected(Code::Unimplemented, why)
         }
-        Ok(_permit) => converse(shared, peer, &mut call).await,
+        Ok(_permit) => converse(shared, peer, &mut requests, &mut responses).await,
         Err(_) => too_many(shared.streams_max, "streams"),
     };
     match end {
-        End::Left => drop(call.output.send_trailers(status(0, ""))),
+        End::Left => drop(responses.output.send_trailers(status(0, ""))),
         End::Lost => {}
         End::Unread => {
             counters.xds_streams_rejected.inc();
-            call.output.send_reset(Reason::ENHANCE_YOUR_CALM);
+            responses.output.send_reset(Reason::ENHANCE_YOUR_CALM);
         }
         End::Rejected(code, why) => {
             counters.xds_streams_rejected.inc();
-            drop(call.output.send_trailers(status(code as u16, &why)));
+            drop(responses.output.send_trailers(status(code as u16, &why)));
         }
     }
 }
@@ -167,8 +172,13 @@ fn status(code: u16, message: &str) -> HeaderMap {
     trailers
 }
 
-async fn converse(shared: &Streams, peer: &Peer, call: &mut Call) -> End {
-    let mut first = match timeout(BEGINS_WITHIN, call.receive(&peer.queue)).await {
+async fn converse(
+    shared: &Streams,
+    peer: &Peer,
+    requests: &mut Requests,
+    responses: &mut Responses,
+) -> End {
+    let mut first = match timeout(BEGINS_WITHIN, requests.receive(&peer.queue)).await {
         Ok(Ok(request)) => request,
         Ok(Err(end)) => return end,
         Err(_) => {
@@ -193,25 +203,26 @@ async fn converse(shared: &Streams, peer: &Peer, call: &mut Call) -> End {
         library: Library::of(&node.user_agent_name),
         listeners: None,
         clusters: None,
+        are_clusters_due: false,
+        empty_response: None,
         assignments: None,
         unacknowledged: None,
         responses: 0,
     };
-    let Err(end) = stream.run(call, first).await;
+    let Err(end) = stream.run(requests, responses, first).await;
     if matches!(end, End::Left) {
         stream.presence.leave();
     }
     end
 }
 
-/// The incoming and outgoing message streams of one gRPC call.
-struct Call {
+/// The incoming messages of one gRPC call.
+struct Requests {
     input: RecvStream,
     unparsed: BytesMut,
-    output: SendStream<Bytes>,
 }
 
-impl Call {
+impl Requests {
     /// Receives and decodes the next request. Cancel safe.
     async fn receive(&mut self, queue: &YieldQueue) -> Result<DiscoveryRequest, End> {
         loop {
@@ -249,21 +260,40 @@ impl Call {
             self.unparsed.extend_from_slice(&data);
         }
     }
+}
 
-    /// Sends a message and waits until flow control allows more. This bounds how much data is
-    /// buffered for a slow client, and for how long.
-    async fn send(&mut self, message: [Bytes; 2]) -> Result<(), End> {
+/// The outgoing messages of one gRPC call.
+struct Responses {
+    output: SendStream<Bytes>,
+    /// Set while flow control allows no further message. Sending none then bounds how much data is
+    /// buffered for a slow client.
+    unread_since: Option<Instant>,
+}
+
+impl Responses {
+    fn is_ready(&self) -> bool {
+        self.unread_since.is_none()
+    }
+
+    fn send(&mut self, message: [Bytes; 2]) -> Result<(), End> {
         for part in message {
             self.output.send_data(part, false).map_err(|_| self.end())?;
         }
         self.output.reserve_capacity(1);
-        while self.output.capacity() == 0 {
-            let capacity =
-                timeout(STALLED_AFTER, poll_fn(|context| self.output.poll_capacity(context)));
-            if capacity.await.map_err(|_| End::Unread)?.is_none() {
+        self.unread_since = (self.output.capacity() == 0).then(Instant::now);
+        Ok(())
+    }
+
+    /// Waits until flow control allows the next message. Cancel safe.
+    async fn wait_until_ready(&mut self) -> Result<(), End> {
+        while let Some(since) = self.unread_since.filter(|_| self.output.capacity() == 0) {
+            let capacity = poll_fn(|context| self.output.poll_capacity(context));
+            if timeout_at(since + STALLED_AFTER, capacity).await.map_err(|_| End::Unread)?.is_none()
+            {
                 return Err(self.end());
             }
         }
+        self.unread_since = None;
         Ok(())
     }
 
@@ -287,6 +317,10 @@ struct Stream<'a> {
     listeners: Option<BTreeMap<String, ListenerSubscription<'a>>>,
     clusters: Option<BTreeSet<String>>,
     assignments: Option<BTreeMap<String, Subscription>>,
+    /// True if `clusters` has changed since they were last sent.
+    are_clusters_due: bool,
+    /// The response to the last request, if that was for resources which the agent does not have.
+    empty_response: Option<Resources>,
     unacknowledged: Option<Sent>,
     /// The number of responses sent so far.
     responses: u64,
@@ -319,7 +353,7 @@ impl ListenerSubscription<'_> {
     /// Returns true if the client has routes to shards that a response would now take from it.
     fn has_unknown_routes(&self) -> bool {
         let is_known = |it: &FeedUpdate| it.status != ListStatus::Withheld;
-        self.feed.is_shard_set
+        self.feed.is_of_set
             && self.came_with_one
             && self.sent.is_none()
             && !self.updates.borrow().as_ref().is_some_and(is_known)
@@ -327,7 +361,7 @@ impl ListenerSubscription<'_> {
 }
 
 struct Subscription {
-    _feed: Arc<Feed>,
+    feed: Arc<Feed>,
     updates: watch::Receiver<Option<FeedUpdate>>,
     /// True if the client may still have an endpoint list that it received on a previous xDS
     /// stream.
@@ -342,10 +376,11 @@ struct Subscription {
     groups: Groups,
 }
 
+/// A response with assignments.
 struct Sent {
-    name: String,
+    /// The names of the assignments, each with the groups that it has.
+    groups: BTreeMap<String, Groups>,
     version: String,
-    groups: Groups,
     at: Instant,
 }
 
@@ -359,25 +394,36 @@ impl Subscription {
 }
 
 impl Stream<'_> {
-    async fn run(&mut self, call: &mut Call, first: DiscoveryRequest) -> Result<Infallible, End> {
+    async fn run(
+        &mut self,
+        requests: &mut Requests,
+        responses: &mut Responses,
+        first: DiscoveryRequest,
+    ) -> Result<Infallible, End> {
         let _counted = GaugeGuard::new(&self.shared.metrics.xds_streams);
-        let mut request = Some(first);
         let queue = &self.peer.queue;
+        self.take(first)?;
         loop {
-            if let Some(response) = request.take().map(|it| self.take(it)).transpose()?.flatten() {
-                call.send(response.framed(&self.next_version())).await?;
+            while responses.is_ready()
+                && let Some(response) = self.next_response()
+            {
+                responses.send(response)?;
             }
-            if let Some(listeners) = self.changed_listeners() {
-                call.send(listeners.framed(&self.next_version())).await?;
-            }
-            if let Some(assignment) = self.next_assignment() {
-                call.send(assignment).await?;
-            }
+            let is_ready = responses.is_ready();
             tokio::select! {
                 biased;
-                next = call.receive(queue) => request = Some(next?),
-                result = self.wait_for_update() => result?,
+                result = responses.wait_until_ready(), if !is_ready => result?,
+                next = requests.receive(queue), if self.empty_response.is_none() => self.take(next?)?,
+                result = self.wait_for_update(), if is_ready => result?,
             }
+        }
+    }
+
+    fn next_response(&mut self) -> Option<[Bytes; 2]> {
+        let resources = self.empty_response.take();
+        match resources.or_else(|| self.changed_clusters()).or_else(|| self.changed_listeners()) {
+            Some(resources) => Some(resources.framed(&self.next_version())),
+            None => self.next_assignments(),
         }
     }
 
@@ -388,8 +434,9 @@ impl Stream<'_> {
 
     /// Waits until there may be something to send.
     async fn wait_for_update(&mut self) -> Result<(), End> {
-        if let Some(Sent { name, at, .. }) = &self.unacknowledged {
+        if let Some(Sent { groups, at, .. }) = &self.unacknowledged {
             sleep_until(*at + RESPONSES_WITHIN).await;
+            let name = groups.keys().next().map_or("", String::as_str);
             let why =
                 format!("the assignment {name:?} was not acknowledged within {RESPONSES_WITHIN:?}");
             return Err(End::Rejected(Code::DeadlineExceeded, why));
@@ -403,8 +450,8 @@ impl Stream<'_> {
         select_all(changes).await.0.map_err(|_| End::Lost)
     }
 
-    /// Handles a request, and returns the response to send immediately, if there is one.
-    fn take(&mut self, mut request: DiscoveryRequest) -> Result<Option<Resources>, End> {
+    /// Handles a request.
+    fn take(&mut self, mut request: DiscoveryRequest) -> Result<(), End> {
         if request.resource_names.len() > NAMES_MAX {
             return Err(too_many(NAMES_MAX, "names in a request"));
         }
@@ -417,17 +464,16 @@ impl Stream<'_> {
             ));
         }
         let mut names = BTreeSet::from_iter(std::mem::take(&mut request.resource_names));
-        let shared = self.shared;
         let kind = request.type_url.as_str();
         let rejection = request.error_detail.as_ref().map(|it| short(&it.message));
-        Ok(match kind {
+        match kind {
             LISTENER => {
                 self.note(kind, rejection.as_deref());
                 // There are no listeners for a wildcard, which Envoy may ask for.
                 names.remove("*");
                 let is_wildcard = names.is_empty() && self.listeners.is_none();
                 self.subscribe_to_listeners(names, &request.version_info)?;
-                is_wildcard.then(|| Resources::new::<()>(kind, []))
+                self.empty_response = is_wildcard.then(|| Resources::new::<()>(kind, []));
             }
             CLUSTER => {
                 let known = &mut self.clusters;
@@ -436,40 +482,52 @@ impl Stream<'_> {
                 if names.is_empty() && known.as_ref().is_none_or(|it| it.contains("*")) {
                     names.insert("*".into());
                 }
-                if known.replace(names.clone()).as_ref() == Some(&names) {
+                if known.as_ref() == Some(&names) {
                     self.note(kind, rejection.as_deref());
-                    return Ok(None);
+                } else {
+                    *known = Some(names);
+                    self.are_clusters_due = true;
                 }
-                if names.remove("*") {
-                    names.extend(shared.feeds.named().cloned());
-                    // Resend the assignments, because Envoy activates an updated cluster only after
-                    // it receives one.
-                    for (_, subscription) in self.assignments.iter_mut().flatten() {
-                        subscription.sent = subscription.sent.and(Some(0));
-                    }
-                }
-                let clusters = names.iter().map(|name| Cluster::new(name));
-                Some(Resources::new(kind, clusters))
             }
             ASSIGNMENT => {
                 let is_response = |sent: &mut Sent| {
                     request.response_nonce == sent.version
                         && (rejection.is_some() || request.version_info == sent.version)
                 };
-                if let Some(Sent { name, groups, .. }) = self.unacknowledged.take_if(is_response) {
+                let sent = self.unacknowledged.take_if(is_response);
+                for (name, groups) in sent.into_iter().flat_map(|sent| sent.groups) {
                     let subscription = self.assignments.as_mut().and_then(|it| it.get_mut(&name));
                     if let Some(subscription) = subscription.filter(|_| rejection.is_none()) {
                         subscription.groups = groups;
                     }
                     self.note(&name, rejection.as_deref());
-                    self.presence.record_response(&name, rejection);
+                    self.presence.record_response(&name, rejection.clone());
                 }
                 self.subscribe(names, &request.version_info)?;
-                None
             }
-            _ if request.response_nonce.is_empty() => Some(Resources::new::<()>(kind, [])),
-            _ => None,
-        })
+            _ if request.response_nonce.is_empty() => {
+                self.empty_response = Some(Resources::new::<()>(kind, []));
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Returns all clusters, if the client has changed its subscription.
+    fn changed_clusters(&mut self) -> Option<Resources> {
+        if !std::mem::take(&mut self.are_clusters_due) {
+            return None;
+        }
+        let mut names = self.clusters.clone()?;
+        if names.remove("*") {
+            names.extend(self.shared.feeds.named().cloned());
+            // Resend the assignments, because Envoy activates an updated cluster only after it
+            // receives one.
+            for (_, subscription) in self.assignments.iter_mut().flatten() {
+                subscription.sent = subscription.sent.and(Some(0));
+            }
+        }
+        Some(Resources::new(CLUSTER, names.iter().map(|name| Cluster::new(name))))
     }
 
     fn note(&self, resource: &str, rejection: Option<&str>) {
@@ -546,7 +604,9 @@ impl Stream<'_> {
         for (name, _) in all.extract_if(.., |name, _| !names.contains(name)) {
             self.presence.unsubscribe(&name);
             // Clients do not acknowledge resources from which they have unsubscribed.
-            if self.unacknowledged.take_if(|sent| sent.name == name).is_some() {
+            let has_only_this =
+                |sent: &mut Sent| sent.groups.remove(&name).is_some() && sent.groups.is_empty();
+            if self.unacknowledged.take_if(has_only_this).is_some() {
                 self.presence.record_response(&name, None);
             }
         }
@@ -560,7 +620,7 @@ impl Stream<'_> {
             }
             let subscription = Subscription {
                 updates: feed.updates.clone(),
-                _feed: feed,
+                feed,
                 came_with_one,
                 sent: None,
                 sent_as: 0,
@@ -576,22 +636,33 @@ impl Stream<'_> {
     }
 
     /// Returns the next assignment to send, choosing the subscription that was updated least
-    /// recently. Returns `None` while an earlier assignment is unacknowledged.
-    fn next_assignment(&mut self) -> Option<[Bytes; 2]> {
+    /// recently. If that is a shard, all shards that are due come with it. Returns `None` while an
+    /// earlier assignment is unacknowledged.
+    fn next_assignments(&mut self) -> Option<[Bytes; 2]> {
         let all = self.assignments.as_mut().filter(|_| self.unacknowledged.is_none())?;
-        let due = all.iter_mut().filter_map(|(name, it)| Some((it.due()?, name, it)));
-        let (update, name, subscription) = due.min_by_key(|(.., it)| it.sent_as)?;
-        subscription.sent = Some(update.list.version);
-        subscription.sent_as = self.responses + 1;
-        self.presence.record_sent(name, update.sources);
-        let (resources, groups) =
-            update.list.respond(name, &self.zone, self.library, &subscription.groups);
-        let name = name.clone();
-        let all_groups = Groups::to_version(all.iter().map(|(other, subscription)| {
-            (other.as_str(), if *other == name { &groups } else { &subscription.groups })
+        let mut due =
+            Vec::from_iter(all.iter_mut().filter_map(|(name, it)| Some((it.due()?, name, it))));
+        let (_, oldest, first) = due.iter().min_by_key(|(.., it)| it.sent_as)?;
+        let oldest = *oldest;
+        let is_of_set = first.feed.is_of_set;
+        due.retain(|(_, name, it)| *name == oldest || (is_of_set && it.feed.is_of_set));
+
+        let mut lists = Vec::new();
+        let mut groups = BTreeMap::new();
+        for (update, name, subscription) in due {
+            subscription.sent = Some(update.list.version);
+            subscription.sent_as = self.responses + 1;
+            self.presence.record_sent(name, update.sources);
+            let (list, new_groups) =
+                update.list.respond(name, &self.zone, self.library, &subscription.groups);
+            lists.push(list);
+            groups.insert(name.clone(), new_groups);
+        }
+        let all_groups = Groups::to_version(all.iter().map(|(name, subscription)| {
+            (name.as_str(), groups.get(name).unwrap_or(&subscription.groups))
         }));
         let version = self.next_version() + &all_groups;
-        let sent = Sent { name, version, groups, at: Instant::now() };
-        Some(resources.framed(&self.unacknowledged.insert(sent).version))
+        let sent = Sent { groups, version, at: Instant::now() };
+        Some(Resources::merged(lists).framed(&self.unacknowledged.insert(sent).version))
     }
 }

@@ -162,8 +162,12 @@ fn node_of(host: &str, origin: &Name) -> Option<(Node, Option<String>)> {
     Node::of(&Name::from_ascii(host).ok()?, origin)
 }
 
-/// Returns true if `name` is that of a set that routes keys.
-pub(super) fn is_shard_set(name: &str, origin: &Name) -> bool {
+/// Returns true if `name` is that of a shard set, or of one of its shards.
+pub(super) fn is_of_set(name: &str, origin: &Name) -> bool {
+    is_shard_set(split_shard(name, origin).0, origin)
+}
+
+fn is_shard_set(name: &str, origin: &Name) -> bool {
     matches!(node_of(split_port(name).0, origin), Some((Node::Shards { .. }, _)))
 }
 
