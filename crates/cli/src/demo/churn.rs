@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use roster_client::{Call, Error, path};
 use roster_wire::instance::{OutOfServiceState, OverrideBody, PatchBody};
 use roster_wire::scalar::Integer;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use crate::demo::fleet::{Fleet, Service, TTL};
 use crate::demo::jobs::Jobs;
@@ -97,12 +97,17 @@ impl<'a> Churn<'a> {
         }
     }
 
-    /// Generates changes until the output is closed.
-    pub async fn run(mut self) -> Result<(), CommandError> {
+    /// Creates the ring and the jobs, and then generates changes for `duration`, or until the output
+    /// is closed.
+    pub async fn run(mut self, duration: Duration) -> Result<(), CommandError> {
         let ring = self.begin_ring().await;
         self.print_change(ring)?;
         let mut jobs = Jobs::new(self.fleet.client(0).clone(), self.fleet.jobs());
         self.print_change(jobs.start().await)?;
+        timeout(duration, self.keep_changing(&mut jobs)).await.unwrap_or(Ok(()))
+    }
+
+    async fn keep_changing(&mut self, jobs: &mut Jobs) -> Result<(), CommandError> {
         loop {
             sleep(self.pause).await;
             if let Some(crash) = jobs.work().await.transpose() {

@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 
 use roster_client::Call;
 use roster_registry::duration::Span;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use crate::connect::connection::{Connection, ConnectionOptions, url};
@@ -141,15 +141,9 @@ async fn generate_changes(
     print(&format!("\n5. {until} the demo keeps generating changes; see {dashboard}\n"))?;
     let change_rate =
         ChangeRate { rate: demo.rate, seed: demo.seed.unwrap_or_else(|| fastrand::u64(..)) };
-    let over = async {
-        match demo.duration {
-            Some(Span(duration)) => sleep(duration).await,
-            None => std::future::pending().await,
-        }
-    };
+    let duration = demo.duration.map_or(Duration::MAX, |Span(duration)| duration);
     tokio::select! {
-        end = Churn::of(fleet, change_rate).run() => end,
-        () = over => Ok(()),
+        end = Churn::of(fleet, change_rate).run(duration) => end,
         () = stop.cancelled() => Ok(()),
     }
 }
