@@ -45,7 +45,7 @@ use steady::Held;
 /// The client hosts into which faults are injected. The two clients that are exempt from these
 /// faults run on `STEADY_HOST` and `AUDITOR_HOST`.
 pub const HOSTS: [Host; 3] = [101, 102, 103];
-const STEADY_HOST: Host = 104;
+pub const STEADY_HOST: Host = 104;
 const AUDITOR_HOST: Host = 105;
 
 /// An upper bound on the number of nodes in a run, including removed nodes.

@@ -1,6 +1,9 @@
 //! Simulates the workers of a shard set, to test invariants S11, S20, L11 and L12. They use the
 //! Rust client. While the fuzzer injects faults into the nodes, the workers are slow, fail, hang and
-//! die at each step of a handover, and an operator moves their shards around.
+//! die at each step of a handover, and an operator moves their shards around. If the set routes
+//! keys, they also serve requests ([`keys`]).
+
+mod keys;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,6 +32,7 @@ use super::setup::{self, Setup};
 use super::{Fuzzer, REQUEST_TIMEOUT, TICK, any, any_ms, one_in};
 use crate::client::Client;
 use crate::simulation::addresses;
+use keys::{Admissions, Keys};
 
 const HOSTS: [Host; 4] = [110, 111, 112, 113];
 const SHARDS: usize = 12;
@@ -68,6 +72,7 @@ pub struct Workers {
     worked: RefCell<BTreeMap<String, (Duration, Host)>>,
     /// `None` until [`POISON`] begins to crash the workers of the current set.
     poison_crashes: Cell<Option<u32>>,
+    keys: Keys,
     checker: Checker,
     probe: Probe,
 }
@@ -82,6 +87,9 @@ impl Fuzzer {
         for host in HOSTS {
             spawn_local(self.probe.apart(&format!("worker {host}"), workers.clone().restart(host)));
         }
+        if workers.routes_keys() && self.probe.has("routers") {
+            workers.start_routers();
+        }
         spawn_local(self.probe.apart("moves", workers.move_shards()));
     }
 
@@ -92,6 +100,7 @@ impl Fuzzer {
             // With reduced limits, a worker may see a handover seconds late. A short timeout would
             // count that as its failure, and leave too few workers for invariant L12.
             body["prepare_timeout"] = Value::Null;
+            body["route_keys"] = false.into();
         }
         self.put(&format!("/v1/apps/{name}"), json!({})).await;
         self.put(&format!("/v1/shard-sets/{name}"), body).await;
@@ -100,12 +109,13 @@ impl Fuzzer {
         workers.poison_crashes.set(None);
     }
 
-    /// Checks that all shards run again (invariant L11). Then gives the workers sets with a poison
-    /// shard.
+    /// Checks that all shards run again (invariant L11), and that the routers reach them. Then gives
+    /// the workers sets with a poison shard.
     pub(super) async fn check_workers(&mut self) {
         let Some(workers) = self.workers.clone() else { return };
         let what = "L11: every sound shard has to run";
         self.until_within(RUNNING_WITHIN, what, async |_| workers.are_running(0..SHARDS)).await;
+        self.check_routers(&workers).await;
         if workers.settings["cost"] == "reported" {
             self.until("L11: reported costs have to reach the log", async |it: &Self| {
                 let view = it.shard_set(FAULTY).await?;
@@ -163,6 +173,7 @@ impl Workers {
             let weights = (0..SHARDS).map(|shard| (shard.to_string(), fastrand::u8(1..=9)));
             settings["weights"] = Value::from_iter(weights);
         }
+        settings["route_keys"] = (settings["handover"] != "overlap").into();
         Self {
             settings,
             set: None.into(),
@@ -171,6 +182,7 @@ impl Workers {
             faults_ended: CancellationToken::new(),
             worked: RefCell::default(),
             poison_crashes: None.into(),
+            keys: Keys::default(),
             checker: checker.clone(),
             probe: probe.clone(),
         }
@@ -186,6 +198,10 @@ impl Workers {
 
     fn has_faults(&self) -> bool {
         !self.faults_ended.is_cancelled()
+    }
+
+    fn routes_keys(&self) -> bool {
+        self.settings["route_keys"] == true
     }
 
     /// Returns true if the set promises that no two workers work on a shard at the same time.
@@ -230,10 +246,12 @@ impl Workers {
     /// The main function of a worker's process.
     async fn run(self: Rc<Self>, set: &'static str, host: Host) -> Exit {
         let work = Arc::new(Work {
+            who: format!("worker {host} since {:?}", now()),
             faults_ended: self.faults_ended.clone(),
             fatal_once_in: any([20, 200, 2_000]),
             overlap: any_ms(0..=any([0, 1_000])),
             running: Mutex::default(),
+            admissions: Mutex::default(),
             died: CancellationToken::new(),
         });
         let registration =
@@ -243,13 +261,24 @@ impl Workers {
         let Ok(worker) = self.client().work_on_shards(settings, work.clone()).await else {
             return Exit::Code(1);
         };
+        if set == FAULTY && self.routes_keys() {
+            self.serve(host, worker.guard(), work.clone());
+        }
         let rollout = async {
             sleep(any_ms(3_000..=any([10_000, 60_000]))).await;
             if !self.has_faults() {
                 return std::future::pending().await;
             }
+            let status = worker.status();
             let drain = worker.drain(any_ms(0..=5_000)).await;
-            if drain.is_ok_and(|drain| drain.complete) && self.is_exclusive() && worker.is_safe() {
+            let is_complete = drain.is_ok_and(|drain| drain.complete);
+            if is_complete
+                && self.checker.callers_reach_majority()
+                && let Status::Alive(registered) = status
+            {
+                self.record_drain(registered.incarnation.0);
+            }
+            if is_complete && self.is_exclusive() && worker.is_safe() {
                 let running = work.running.lock();
                 assert!(running.is_empty(), "S20: worker {host} runs {running:?} after its drain");
             }
@@ -266,7 +295,6 @@ impl Workers {
 
     /// Works on the running shards. Returns if the process has to exit.
     async fn work(&self, set: &str, worker: &ShardWorker, work: &Work, host: Host) {
-        let who = format!("worker {host} since {:?}", now());
         while !matches!(worker.status(), Status::Ended(_)) {
             if !worker.is_safe() {
                 work.running.lock().clear();
@@ -280,7 +308,7 @@ impl Workers {
                     return;
                 }
                 if self.is_exclusive() {
-                    self.checker.work("S11", &format!("{set} {name}"), fencing_token.0, &who);
+                    self.checker.work("S11", &format!("{set} {name}"), fencing_token.0, &work.who);
                 }
                 if is_current_set {
                     self.worked.borrow_mut().insert(name.clone(), (now(), host));
@@ -342,11 +370,14 @@ async fn disturb(process: &Process, host: Host) {
 
 /// The callbacks of one process.
 struct Work {
+    /// The name of the process in failure messages.
+    who: String,
     faults_ended: CancellationToken,
     /// How rarely a callback hangs, and how rarely it kills the process.
     fatal_once_in: u32,
     overlap: Duration,
     running: Mutex<BTreeSet<ShardToken>>,
+    admissions: Mutex<Admissions>,
     /// Cancelled when a callback kills the process.
     died: CancellationToken,
 }
@@ -384,12 +415,14 @@ impl ShardWork for Work {
 
     fn start(&self, shard: &ShardToken) {
         self.running.lock().insert(shard.clone());
+        self.admissions.lock().start(shard);
         if self.has_fault_once_in(self.fatal_once_in) {
             self.died.cancel();
         }
     }
 
     async fn stop(&self, shard: &ShardToken) {
+        self.admissions.lock().stop(shard);
         self.misbehave().await;
         self.running.lock().remove(shard);
         self.misbehave().await;

@@ -80,6 +80,12 @@ impl Checker {
         self.0.lock().hosts.get(&host).is_some_and(|it| it.majority().is_some())
     }
 
+    /// Like [`Self::reaches_majority`], for the host of the callers. Returns false in a run without
+    /// callers, because they do the survey.
+    pub fn callers_reach_majority(&self) -> bool {
+        self.0.lock().callers.majority().is_some()
+    }
+
     /// Records that a server is stopping because its drain has completed.
     pub fn stops(&self, id: &str, incarnation: u64) {
         let callers = &mut self.0.lock().callers;
