@@ -16,6 +16,9 @@ import (
 // The trailer that tells a guard's rejection from any other RESOURCE_EXHAUSTED. Its value is the shard.
 const notOwnerTrailer = "roster-not-owner"
 
+// The trailer that delays gRPC's own retry of a call, or forbids it if it is negative.
+const pushbackTrailer = "grpc-retry-pushback-ms"
+
 // The milliseconds for which gRPC's own retries wait after a rejection, by the number of earlier attempts.
 var pushbacks = []string{"50", "250", "1000", "4000"}
 
@@ -40,15 +43,25 @@ func GuardInterceptor[T any](guard *roster.Guard[T], keyOf KeyFunc) grpc.UnarySe
 		admission, err := guard.Admit(ctx, key)
 		if rejection, ok := errors.AsType[*roster.NotOwnerError](err); ok {
 			// This fails only if the call has ended already.
-			_ = grpc.SetTrailer(ctx, metadata.Pairs(notOwnerTrailer, rejection.Shard, "grpc-retry-pushback-ms", pushback(ctx)))
+			_ = grpc.SetTrailer(ctx, metadata.Pairs(notOwnerTrailer, rejection.Shard, pushbackTrailer, pushback(ctx)))
 			return nil, status.Error(codes.ResourceExhausted, err.Error())
 		}
 		if err != nil {
 			return nil, status.Error(codes.FailedPrecondition, err.Error())
 		}
 		defer admission.Done()
-		return handler(context.WithValue(ctx, admissionKey{}, admission), request)
+		response, err := handler(context.WithValue(ctx, admissionKey{}, admission), request)
+		return response, asFinal(ctx, err)
 	}
+}
+
+// asFinal keeps callers over xDS from retrying a handler's own RESOURCE_EXHAUSTED, because the handler may have had an
+// effect. It returns err.
+func asFinal(ctx context.Context, err error) error {
+	if status.Code(err) == codes.ResourceExhausted {
+		_ = grpc.SetTrailer(ctx, metadata.Pairs(pushbackTrailer, "-1"))
+	}
+	return err
 }
 
 // Admission returns the admission of the request that a handler serves. It is valid until the handler returns. The result

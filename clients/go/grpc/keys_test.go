@@ -267,6 +267,27 @@ func TestTheConnectionToADepartedWorkerIsClosedAfterItsCalls(t *testing.T) {
 	<-signal.ended
 }
 
+func TestGRPCDoesNotRetryTheErrorOfAHandler(t *testing.T) {
+	f := newFixture(t)
+	listener := f.listen("127.0.0.1:0")
+	var requests atomic.Int32
+	f.serve(listener, grpc.UnaryInterceptor(func(ctx context.Context, _ any, _ *grpc.UnaryServerInfo, _ grpc.UnaryHandler) (any, error) {
+		requests.Add(1)
+		return nil, asFinal(ctx, status.Error(codes.ResourceExhausted, "over quota"))
+	}))
+	// This is the policy of a route to a shard.
+	retries := grpc.WithDefaultServiceConfig(`{"methodConfig": [{"name": [{}], "retryPolicy": {"maxAttempts": 5,
+		"initialBackoff": "0.01s", "maxBackoff": "0.01s", "backoffMultiplier": 2, "retryableStatusCodes": ["RESOURCE_EXHAUSTED"]}}]}`)
+	secure := grpc.WithTransportCredentials(credentials.NewTLS(&tls.Config{InsecureSkipVerify: true}))
+	conn, err := grpc.NewClient(listener.Addr().String(), secure, retries)
+	f.check(err)
+	defer conn.Close()
+	_, err = healthpb.NewHealthClient(conn).Check(t.Context(), &healthpb.HealthCheckRequest{})
+	if status.Code(err) != codes.ResourceExhausted || requests.Load() != 1 {
+		t.Fatalf("expected one request that fails, got %d and %v", requests.Load(), err)
+	}
+}
+
 func TestThePushbackGrowsWithTheAttempts(t *testing.T) {
 	for attempts, expected := range map[string]string{"": "50", "-1": "50", "1": "250", "2": "1000", "3": "4000", "9": "4000"} {
 		ctx := metadata.NewIncomingContext(t.Context(), metadata.Pairs("grpc-previous-rpc-attempts", attempts))

@@ -287,7 +287,7 @@ class InterceptorsTest {
         Map.of(
             Status.UNAVAILABLE.asException(), Status.Code.UNAVAILABLE,
             Status.RESOURCE_EXHAUSTED.asException(), Status.Code.RESOURCE_EXHAUSTED,
-            Status.RESOURCE_EXHAUSTED.asException(foreignRejection), Status.Code.UNAVAILABLE
+            Status.RESOURCE_EXHAUSTED.asException(foreignRejection), Status.Code.RESOURCE_EXHAUSTED
         ).forEach((error, code) -> {
             Future<String> call = post(0);
             until(() -> !a.requests.isEmpty());

@@ -153,12 +153,8 @@ public final class GuardInterceptor implements ServerInterceptor {
         @Override
         public void close(Status status, Metadata trailers) {
             try {
-                // The handler may pass on a rejection from another service, after it has had an effect itself.
-                if (Rejection.matches(status, trailers)) {
-                    super.close(Status.UNAVAILABLE.withDescription(status.getDescription()), new Metadata());
-                } else {
-                    super.close(status, trailers);
-                }
+                Rejection.preventRetry(status, trailers);
+                super.close(status, trailers);
             } finally {
                 ended.complete(null);
             }
