@@ -139,3 +139,7 @@ def test_shards_guide(reader):
 
 def test_traffic_guide(reader):
     reader.follow("docs/guides/traffic.md")
+
+
+def test_keys_guide(reader):
+    reader.follow("docs/guides/keys.md")
