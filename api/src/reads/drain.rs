@@ -68,7 +68,13 @@ impl Drain {
         let handover = last_handover(&api.registry.newest().catalog, instances);
         if complete && let Some(change) = handover {
             sometimes!("a drain waited for the routers of keys");
-            return self.wait_for_change(api, change).await;
+            let mut of_routers = self.wait_for_change(api, change).await;
+            // Name the other subscribers that are stalled, too.
+            let is_named =
+                |it: &SubscriberView| of_routers.lagging.iter().any(|own| own.id == it.id);
+            let others = Vec::from_iter(view.lagging.into_iter().filter(|it| !is_named(it)));
+            of_routers.lagging.extend(others);
+            return of_routers;
         }
         DrainView { complete, workers, ..view }
     }

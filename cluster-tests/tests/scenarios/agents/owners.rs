@@ -111,7 +111,7 @@ async fn an_agent_that_cannot_load_a_set_does_not_take_its_routes_from_a_caller(
     let mut returned = XdsCaller::using(NODE, port).await;
     returned.memory = caller.memory.clone();
     // Node has one stream for all its targets, and a response must have all their listeners.
-    returned.ask(LISTENER, &[SET, "cart"]);
+    returned.ask(LISTENER, &[SET, "cart", "unexposed.shards.roster"]);
     assert!(timeout(2 * LEASE, returned.response()).await.is_err());
     cluster.ids().into_iter().for_each(|node| cluster.resume_node(node));
     assert!(listeners(&mut returned).await.contains(&before[0]));

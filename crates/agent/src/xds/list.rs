@@ -181,6 +181,11 @@ impl List {
         Self { version, content, encoded: Mutex::default() }
     }
 
+    /// Returns true if the list fails all calls because of a mistake in the configuration.
+    pub fn is_failing(&self) -> bool {
+        self.content.problem.is_some()
+    }
+
     /// Returns the encoded `ClusterLoadAssignment` called `name` for a client in `zone` that has
     /// `groups`, and the groups that it has afterwards.
     pub fn respond(

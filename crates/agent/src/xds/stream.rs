@@ -352,7 +352,8 @@ impl ListenerSubscription<'_> {
 
     /// Returns true if the client has routes to shards that a response would now take from it.
     fn has_unknown_routes(&self) -> bool {
-        let is_known = |it: &FeedUpdate| it.status != ListStatus::Withheld;
+        // A name that is invalid stays so, and must not hold up the client's other listeners.
+        let is_known = |it: &FeedUpdate| it.status != ListStatus::Withheld || it.list.is_failing();
         self.feed.is_of_set
             && self.came_with_one
             && self.sent.is_none()
