@@ -20,7 +20,7 @@ const notOwnerTrailer = "roster-not-owner"
 const pushbackTrailer = "grpc-retry-pushback-ms"
 
 // The milliseconds for which gRPC's own retries wait after a rejection, by the number of earlier attempts.
-var pushbacks = []string{"50", "250", "1000", "4000"}
+var pushbacks = []string{"100", "1000", "4000", "10000"}
 
 // A KeyFunc returns the key of a request. method has the form /package.Service/Method. If ok is false, the request has no
 // key, and the interceptors pass it on unchanged.

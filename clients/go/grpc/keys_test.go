@@ -289,7 +289,7 @@ func TestGRPCDoesNotRetryTheErrorOfAHandler(t *testing.T) {
 }
 
 func TestThePushbackGrowsWithTheAttempts(t *testing.T) {
-	for attempts, expected := range map[string]string{"": "50", "-1": "50", "1": "250", "2": "1000", "3": "4000", "9": "4000"} {
+	for attempts, expected := range map[string]string{"": "100", "-1": "100", "1": "1000", "2": "4000", "3": "10000", "9": "10000"} {
 		ctx := metadata.NewIncomingContext(t.Context(), metadata.Pairs("grpc-previous-rpc-attempts", attempts))
 		if actual := pushback(ctx); actual != expected {
 			t.Errorf("the pushback after %q attempts is %s ms, not %s", attempts, actual, expected)

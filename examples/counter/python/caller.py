@@ -18,25 +18,22 @@ TIMEOUT_SECONDS = 30
 @functools.lru_cache
 def channel_to(address: str) -> grpc.Channel:
     # With gRPC's default backoff, a worker that restarts at this address could be unreachable for two minutes.
-    return grpc.insecure_channel(address, [("grpc.max_reconnect_backoff_ms", 1000)])
+    # The minimum is also the timeout for connecting.
+    return grpc.insecure_channel(address, [("grpc.min_reconnect_backoff_ms", 1000), ("grpc.max_reconnect_backoff_ms", 1000)])
 
 
 def send(key: str, route: Route) -> int:
     """Makes one attempt. Raises NotConnected or NotOwner only if it had no effect, so that the router may retry it."""
     channel = channel_to(route.address)
-    # Connect first: the status of a failed call does not say whether it was sent.
-    connected = grpc.channel_ready_future(channel)
-    try:
-        connected.result(timeout=1)
-    except grpc.FutureTimeoutError:
-        connected.cancel()
-        raise NotConnected() from None
     method = channel.unary_unary("/counter.Counter/Increment", StringValue.SerializeToString, Int64Value.FromString)
     try:
         return method(StringValue(value=key), timeout=TIMEOUT_SECONDS).value
     except grpc.RpcError as error:
         if "roster-not-owner" in dict(error.trailing_metadata()):
             raise NotOwner() from error
+        # The status UNAVAILABLE does not say whether the call was sent. Only this message does.
+        if error.details().startswith("failed to connect to all addresses"):
+            raise NotConnected(error.details()) from error
         raise
 
 

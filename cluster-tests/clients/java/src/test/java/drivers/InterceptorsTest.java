@@ -205,7 +205,7 @@ class InterceptorsTest {
 
     @Test
     void a_rejection_has_the_specified_form() {
-        Map.of("", "50", "1", "250", "2", "1000", "3", "4000").forEach((attempts, pushback) -> {
+        Map.of("", "100", "1", "1000", "2", "4000", "3", "10000").forEach((attempts, pushback) -> {
             Metadata headers = new Metadata();
             if (!attempts.isEmpty()) {
                 headers.put(header("grpc-previous-rpc-attempts"), attempts);

@@ -19,11 +19,11 @@ final class Rejection {
         Metadata trailers = new Metadata();
         trailers.put(NOT_OWNER, why.shard());
         trailers.put(PUSHBACK_MS, switch (requestHeaders.get(PREVIOUS_ATTEMPTS)) {
-            case null -> "50";
-            case "0" -> "50";
-            case "1" -> "250";
-            case "2" -> "1000";
-            default -> "4000";
+            case null -> "100";
+            case "0" -> "100";
+            case "1" -> "1000";
+            case "2" -> "4000";
+            default -> "10000";
         });
         call.close(Status.RESOURCE_EXHAUSTED.withDescription(why.getMessage()), trailers);
     }
