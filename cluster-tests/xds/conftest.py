@@ -90,9 +90,9 @@ class Host:
         self.started.append(process)
         return process
 
-    def start_agent(self, *options: str, first: str = "1", ip: str = "127.0.0.1", roster: str = ROSTER) -> subprocess.Popen[bytes]:
+    def start_agent(self, *options: str, first: str = "1", ip: str = "127.0.0.1") -> subprocess.Popen[bytes]:
         agent = self.start(
-            roster, "agent", f"--endpoint={endpoints(self.cluster, first)}", "--hostname=h1", f"--data-dir={self.directory}/agent", "--no-listen",
+            ROSTER, "agent", f"--endpoint={endpoints(self.cluster, first)}", "--hostname=h1", f"--data-dir={self.directory}/agent", "--no-listen",
             f"--xds={ip}:{self.xds}", "--xds-app=pay", f"--dns=127.0.0.1:{self.dns}", "--dns-app=*", "--dns-zone=consul", *options,
         )  # fmt: skip
         wait_until("the agent serves xDS", lambda: is_open(self.xds))

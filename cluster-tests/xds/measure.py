@@ -1,8 +1,6 @@
 """Measures what xDS costs its callers. CI does not run this file.
 
-    OLD_ROSTER=FILE cargo xtask xds -s measure.py
-
-OLD_ROSTER is another build, whose agent is measured in turn.
+    cluster-tests/xds/run-tests target/release/roster -s measure.py
 """
 
 from __future__ import annotations
@@ -15,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from cluster import wait_until
-from conftest import CALLERS, ROSTER, Host, drain
+from conftest import CALLERS, Host, drain
 from test_owners import SET, create_set, keys_of_callers, start_worker, start_workers, stop
 
 CHANGES = 10
@@ -28,13 +26,12 @@ def cpu_seconds(process: subprocess.Popen[bytes]) -> float:
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
-@pytest.mark.parametrize("agent", [os.environ.get("OLD_ROSTER", ROSTER), ROSTER] * 2)
-def test_a_change_among_500_instances_in_python(host: Host, agent: str) -> None:
+def test_a_change_among_500_instances_in_python(host: Host) -> None:
     """Each change drains an instance or brings it back. The caller goes on calling meanwhile."""
     ips = [f"127.1.{number // 250}.{1 + number % 250}" for number in range(500)]
     port = host.server("many", more_ips=ips)
     host.cluster.register_all([{"app": "pay", "id": ip, "ip": ip, "port": port} for ip in ips])
-    host.start_agent(roster=agent)
+    host.start_agent()
     host.start_callers("python")
     caller, _ = host.callers["python"]
     time.sleep(3 * SECONDS_PER_CHANGE)
@@ -47,11 +44,12 @@ def test_a_change_among_500_instances_in_python(host: Host, agent: str) -> None:
         host.cluster.call("PUT", f"/v1/apps/pay/instances/{ips[number // 2]}/health", {"status": status})
         time.sleep(SECONDS_PER_CHANGE)
     per_change = (cpu_seconds(caller) - before - idle) / CHANGES
-    print(f"\nmeasured: {agent}: {per_change:.2f} s of CPU time with a change, {idle:.2f} s without")
+    assert host.failures() == {}
+    print(f"\nmeasured: {per_change:.2f} s of CPU time with a change, {idle:.2f} s without")
 
 
 @pytest.mark.parametrize("language", CALLERS)
-@pytest.mark.parametrize("shards", [64, 256])
+@pytest.mark.parametrize("shards", [16, 64])
 def test_a_channel_to_a_shard_set(host: Host, shards: int, language: str) -> None:
     """Measures the start of a caller, and the replacement of one of four workers."""
     create_set(host, shards)

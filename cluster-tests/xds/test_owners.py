@@ -109,9 +109,9 @@ def test_a_call_without_a_valid_shard_or_to_a_set_that_is_too_large_is_told_why(
     start_workers(host, "a")
     until_told("needs the header roster-shard with its key's shard, from 0 to 7")
     host.cluster.call("DELETE", SET)
-    create_set(host, 257)
-    until_told("has 257 shards, and xDS routes to at most 256")
-    assert "xDS routes to at most 256" in (host.directory / f"{host.started.index(agent)}.log").read_text()
+    create_set(host, 65)
+    until_told("has 65 shards, and xDS routes to at most 64")
+    assert "xDS routes to at most 64" in (host.directory / f"{host.started.index(agent)}.log").read_text()
     assert all("no matched route" in line for line in host.outcomes()["go"])
 
 

@@ -76,7 +76,7 @@ async fn a_restarted_agent_knows_the_owners_without_any_node() {
 #[apply(simulated)]
 async fn a_caller_keeps_its_routes_while_no_shard_has_a_holder() {
     let cluster = cluster_with_set().await;
-    let host = Host::start(&cluster, 1).await;
+    let host = Host::with(&cluster.endpoints(0), None, lasting(1), Vec::new());
     let port = host.serve_xds();
     let mut channel = XdsCaller::using(GO, port).await;
     channel.ask(LISTENER, &[SET]);
@@ -91,6 +91,16 @@ async fn a_caller_keeps_its_routes_while_no_shard_has_a_holder() {
     }
     assert!(shard.takes().await.is_empty());
     assert!(timeout(LEASE, channel.response()).await.is_err());
+
+    host.agent.stop_for_restart().await;
+    let host = Host::with(&cluster.endpoints(0), None, lasting(1), Vec::new());
+    let port = host.serve_xds();
+    let mut shard = XdsCaller::of(port, SHARD).await;
+    assert!(shard.takes().await.is_empty());
+    sleep(LEASE).await;
+    let mut channel = XdsCaller::using(GO, port).await;
+    channel.ask(LISTENER, &[SET]);
+    assert_eq!(listeners(&mut channel).await, [Listener::new(SET, calls)]);
     register(&cluster, "pay", 3, json!({})).await;
     assert_eq!(shard.takes().await, [3]);
 }

@@ -137,6 +137,7 @@ pub(super) fn reload(apps: &mut Apps, before: Apps, began_after: Revision) {
                 new.retained.insert(id.clone(), known.cloned());
             }
         }
+        new.key_routes.keep_sets_of(&old.key_routes);
         new.grace = old.grace;
     }
     apps.retain(|_, app| app.is_cached());

@@ -6,13 +6,14 @@ use std::num::NonZeroU32;
 use std::sync::Arc;
 
 use roster_client::Revision;
+use roster_registry::limits::SHARD_SETS_MAX;
 use roster_registry::names::{AppName, InstanceId, ShardSetName};
 use serde::{Deserialize, Serialize};
 
 /// Maximum number of shards in a set that xDS routes to. A gRPC channel needs a cluster for each
-/// shard, and its work for an update grows with their number. The owners in larger sets are not
-/// cached.
-pub(crate) const ROUTED_SHARDS_MAX: u32 = 256;
+/// shard, and its work for a rollout grows with the square of their number. With 256, Go and Node
+/// apply a list seconds after they have acknowledged it. The owners in larger sets are not cached.
+pub(crate) const ROUTED_SHARDS_MAX: u32 = 64;
 
 /// The owners that belong to one cached name.
 #[derive(Default, PartialEq)]
@@ -37,7 +38,9 @@ pub(crate) struct ShardOwners {
     pub holders: BTreeMap<u32, InstanceId>,
 }
 
-/// The sets that route keys to the instances of one app. A set is known while a shard has a holder.
+/// The sets that route keys to the instances of one app. The cache learns of a set from its
+/// assignments. It keeps a set whose shards have lost their holders, because calls need their routes
+/// in order to wait for the next ones.
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct KeyRoutes(BTreeMap<ShardSetName, Arc<ShardOwners>>);
 
@@ -49,20 +52,29 @@ impl KeyRoutes {
         shard: u32,
         worker: InstanceId,
     ) {
+        if self.0.len() > SHARD_SETS_MAX {
+            // Some of them must have been deleted.
+            self.0.retain(|_, owners| !owners.holders.is_empty());
+        }
         let empty = || Arc::new(ShardOwners { count, holders: BTreeMap::new() });
         let owners = Arc::make_mut(self.0.entry(set).or_insert_with(empty));
         owners.count = count;
-        // Shard 0 is enough to tell whether a set that is too large still exists.
-        if count.get() <= ROUTED_SHARDS_MAX || shard == 0 {
+        if count.get() <= ROUTED_SHARDS_MAX {
             owners.holders.insert(shard, worker);
         }
     }
 
     pub(super) fn unassign(&mut self, set: &ShardSetName, shard: u32) {
-        let Some(owners) = self.0.get_mut(set).map(Arc::make_mut) else { return };
-        owners.holders.remove(&shard);
-        if owners.holders.is_empty() {
-            self.0.remove(set);
+        if let Some(owners) = self.0.get_mut(set) {
+            Arc::make_mut(owners).holders.remove(&shard);
+        }
+    }
+
+    /// Adds the sets of `before` that have no assignment in a new initial state.
+    pub(super) fn keep_sets_of(&mut self, before: &Self) {
+        for (set, owners) in &before.0 {
+            let empty = || Arc::new(ShardOwners { count: owners.count, holders: BTreeMap::new() });
+            self.0.entry(set.clone()).or_insert_with(empty);
         }
     }
 }

@@ -1,7 +1,6 @@
 //! Builds the endpoint lists for one xDS name. Each list is built once, and shared by all streams.
 
 use std::collections::BTreeMap;
-use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -138,7 +137,6 @@ impl Feed {
             newest: newest.clone(),
             made_of: Vec::new(),
             omitted: 0,
-            shards: None,
         };
         let closed = updater.sender.clone();
         tasks.spawn(async move {
@@ -166,9 +164,6 @@ struct FeedUpdater {
     /// The number of instances that were omitted from the latest endpoint list because they have no
     /// IP address or no port.
     omitted: usize,
-    /// The last known number of shards, if the target is a set. The cache forgets it while no shard
-    /// has a holder, but calls need their routes to wait for one.
-    shards: Option<NonZeroU32>,
 }
 
 /// The cached apps that a list is built from, by the indexes of their datacenters. Each cache is
@@ -229,7 +224,10 @@ impl FeedUpdater {
                     };
                     self.make(&target, &view, fallback.as_ref(), found().map(mark).collect());
                 }
-                Some(Err(Unknown::Rejected(_))) => self.withhold(Content::default()),
+                Some(Err(why @ Unknown::Rejected(_))) => {
+                    context.warnings.warn(format!("xDS has no list for {app}: {why}"));
+                    self.withhold(Content::default());
+                }
                 Some(Err(Unknown::Unreachable(_))) | None => {}
             }
             let update = async {
@@ -279,8 +277,7 @@ impl FeedUpdater {
         let sources = SourceVersions { marks, ..self.newest.lock().clone() };
         let traffic = &view.listing.policy(target.app_in(&view.listing)).traffic;
         let timeout = traffic.call_timeout_ms.map(Duration::from_millis);
-        self.shards = shard_count(target, &view.listing).or(self.shards);
-        let routed = self.shards.map(NonZeroU32::get).filter(|count| *count <= ROUTED_SHARDS_MAX);
+        let routed = shard_count(target, &view.listing).filter(|count| *count <= ROUTED_SHARDS_MAX);
         let shards = matches!(target.selector, Selector::Set(_)).then_some(routed.unwrap_or(0));
         let calls =
             CallPolicy { retries: traffic.retries, timeout, shards, has_only_shards: false };
@@ -291,7 +288,7 @@ impl FeedUpdater {
         }
         let fallback = fallback.map(|it| &*it.listing);
         let Selection { content, omitted, is_warming_up, problem } =
-            Selection::of(target, &view.listing, fallback, self.shards, &self.context.host_name);
+            Selection::of(target, &view.listing, fallback, &self.context.host_name);
         if let Some(problem) = problem {
             self.context.warnings.warn(format!("xDS fails all calls to a target: {problem}"));
         }

@@ -1,7 +1,5 @@
 //! Selects the endpoints of a target from the cache.
 
-use std::num::NonZeroU32;
-
 use roster_registry::names::ShardSetName;
 use roster_world::wall_ms;
 
@@ -25,13 +23,12 @@ pub(super) struct Selection<'a> {
 }
 
 impl<'a> Selection<'a> {
-    /// Selects from `listing`, and from the `fallback` of another datacenter. `shards` is the number
-    /// of shards if the target is a set, and `host` the name of the agent's host.
+    /// Selects from `listing`, and from the `fallback` of another datacenter. `host` is the
+    /// name of the agent's host.
     pub fn of(
         target: &Target,
         listing: &'a Listing,
         fallback: Option<&'a Listing>,
-        shards: Option<NonZeroU32>,
         host: &str,
     ) -> Self {
         match &target.selector {
@@ -45,7 +42,7 @@ impl<'a> Selection<'a> {
                 near.is_warming_up |= far.is_warming_up;
                 near
             }
-            Selector::Set(set) => Self::of_set(target, set, shards),
+            Selector::Set(set) => Self::of_set(target, set, listing),
             Selector::Shard(set, shard) => Self::of_shard(target, set, *shard, listing),
             Selector::Leader => Self::of_leader(target, listing),
         }
@@ -78,11 +75,11 @@ impl<'a> Selection<'a> {
     }
 
     /// Returns the list for the calls that match no shard of a set. It fails them with the reason.
-    fn of_set(target: &Target, set: &ShardSetName, shards: Option<NonZeroU32>) -> Self {
-        match shards.map(NonZeroU32::get) {
+    fn of_set(target: &Target, set: &ShardSetName, listing: &Listing) -> Self {
+        match shard_count(target, listing) {
             None => Self::failing(format!(
                 "no instance of app {} holds a shard of a set {set} that routes keys; check with \
-                 `roster shards show {set}`",
+                 `roster shards sets`, and that the set's name is in lower case",
                 target.app
             )),
             Some(count) if count > ROUTED_SHARDS_MAX => Self::failing(format!(
@@ -121,7 +118,7 @@ impl<'a> Selection<'a> {
         };
         let Some(address) = target.address_of_leader(leader) else {
             return Self::failing(format!(
-                "the leader of election {} has published no address; campaign with the value IP:PORT",
+                "the leader of election {} has published no IP address and port; campaign with the value IP:PORT",
                 target.app
             ));
         };
@@ -135,8 +132,8 @@ impl<'a> Selection<'a> {
     }
 }
 
-/// Returns the number of shards if the target is a set, and some of its shards have a holder.
-pub(super) fn shard_count(target: &Target, listing: &Listing) -> Option<NonZeroU32> {
+/// Returns the number of shards if the target is a set that the cache knows.
+pub(super) fn shard_count(target: &Target, listing: &Listing) -> Option<u32> {
     let Selector::Set(set) = &target.selector else { return None };
-    Some(listing.owners.of_set(target.app_in(listing)?, set)?.count)
+    Some(listing.owners.of_set(target.app_in(listing)?, set)?.count.get())
 }
