@@ -1,6 +1,7 @@
 """Types the commands of a page into real shells, as its reader would, and compares what they print with what the page shows.
 
 A `console` block has commands after `$ `, each with its output. A `python` or `sh` block is saved under the name in its first line.
+A `text` block is a diagram.
 """
 
 import os
@@ -106,7 +107,7 @@ class Reader:
             if language in ("python", "sh") and block.startswith("# "):
                 directory = self.terminal.run("pwd")[1].strip()
                 Path(directory, block.split()[1]).write_text(block)
-            elif not block.startswith("cargo "):  # CI runs this as a separate step
+            elif language != "text" and not block.startswith("cargo "):  # CI runs cargo as a separate step
                 assert language == "console" and block.startswith("$ "), f"this block would not be tested:\n{block}"
                 for step in re.split(r"^\$ ", block, flags=re.MULTILINE)[1:]:
                     self.type(*step.split("\n", 1))
