@@ -277,8 +277,13 @@ impl FeedUpdater {
         let sources = SourceVersions { marks, ..self.newest.lock().clone() };
         let traffic = &view.listing.policy(target.app_in(&view.listing)).traffic;
         let timeout = traffic.call_timeout_ms.map(Duration::from_millis);
-        let routed = shard_count(target, &view.listing).filter(|count| *count <= ROUTED_SHARDS_MAX);
-        let shards = matches!(target.selector, Selector::Set(_)).then_some(routed.unwrap_or(0));
+        let shards = match &target.selector {
+            Selector::Set(set) => {
+                let count = shard_count(target, set, &view.listing);
+                Some(count.filter(|count| *count <= ROUTED_SHARDS_MAX).unwrap_or(0))
+            }
+            Selector::Instances { .. } | Selector::Shard(..) | Selector::Leader => None,
+        };
         let calls =
             CallPolicy { retries: traffic.retries, timeout, shards, has_only_shards: false };
         let listings =

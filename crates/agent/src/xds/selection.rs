@@ -76,7 +76,7 @@ impl<'a> Selection<'a> {
 
     /// Returns the list for the calls that match no shard of a set. It fails them with the reason.
     fn of_set(target: &Target, set: &ShardSetName, listing: &Listing) -> Self {
-        match shard_count(target, listing) {
+        match shard_count(target, set, listing) {
             None => Self::failing(format!(
                 "no instance of app {} holds a shard of a set {set} that routes keys; check with \
                  `roster shards sets`, and that the set's name is in lower case",
@@ -100,6 +100,10 @@ impl<'a> Selection<'a> {
     /// Selects the holder of a shard, whatever its state. It stays listed until it has released the
     /// shard: its guard makes calls wait for that, whereas an empty list would fail them.
     fn of_shard(target: &Target, set: &ShardSetName, shard: u32, listing: &'a Listing) -> Self {
+        // Calls may be waiting for a shard of an earlier set with this name.
+        if shard_count(target, set, listing).is_some_and(|count| count <= shard) {
+            return Self::of_set(target, set, listing);
+        }
         let holder = target.app_in(listing).and_then(|app| {
             let id = listing.owners.of_set(app, set)?.holders.get(&shard)?;
             listing.apps[app].get_key_value(id)
@@ -132,8 +136,7 @@ impl<'a> Selection<'a> {
     }
 }
 
-/// Returns the number of shards if the target is a set that the cache knows.
-pub(super) fn shard_count(target: &Target, listing: &Listing) -> Option<u32> {
-    let Selector::Set(set) = &target.selector else { return None };
+/// Returns the number of shards of a set, or `None` if the cache does not know it.
+pub(super) fn shard_count(target: &Target, set: &ShardSetName, listing: &Listing) -> Option<u32> {
     Some(listing.owners.of_set(target.app_in(listing)?, set)?.count.get())
 }
