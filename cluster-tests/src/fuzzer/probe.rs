@@ -11,7 +11,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use roster_probes::simulation::{self, Mark, Stall};
-use simulator::{Host, log};
+use simulator::{Host, log, now};
+use tokio::task;
 
 use super::Case;
 use super::checker::Checker;
@@ -67,10 +68,14 @@ struct State {
 
 /// Frequent short stalls that change the order in which tasks run. A fifth of the `may_stall!` call
 /// sites are selected. A task that reaches a selected site stalls with a probability of 1/3.
+///
+/// After a stall, the task is exempt at that site for as long as it has stalled. Otherwise, the
+/// stalls in a loop would add up to more than a fault-free period allows.
 struct Hiccups {
     longest: Duration,
     salt: u64,
     random: fastrand::Rng,
+    exempt_until: BTreeMap<(Mark, Option<task::Id>), Duration>,
 }
 
 /// An injected fault that makes tasks stall. The fault selects a third of the `may_stall!` call
@@ -110,16 +115,16 @@ impl State {
     }
 
     fn hiccup(&mut self, place: Mark) -> Option<Duration> {
-        // With a reduced step, one request passes this place dozens of times. The sum of its stalls
-        // would exceed the time that a fault-free period allows.
-        if place.text == "a watcher stalled while it caught up"
-            && self.parts.iter().any(|part| part == "STEP")
-        {
+        let Hiccups { longest, salt, random, exempt_until } = self.hiccups.as_mut()?;
+        let key = (place, task::try_id());
+        let is_chosen = hash((*salt, place.text)).is_multiple_of(5);
+        let is_exempt = exempt_until.get(&key).is_some_and(|until| now() <= *until);
+        if !is_chosen || is_exempt || random.u8(..3) != 0 {
             return None;
         }
-        let Hiccups { longest, salt, random } = self.hiccups.as_mut()?;
-        let is_chosen = hash((*salt, place.text)).is_multiple_of(5);
-        (is_chosen && random.u8(..3) == 0).then(|| longest.mul_f64(random.f64()))
+        let span = longest.mul_f64(random.f64());
+        exempt_until.insert(key, now() + 2 * span);
+        Some(span)
     }
 }
 
@@ -229,7 +234,8 @@ impl Probe {
     pub fn begin_hiccups(&self, longest: Duration) {
         let salt = fastrand::u64(..);
         let random = fastrand::Rng::with_seed(fastrand::u64(..));
-        self.0.lock().hiccups = Some(Hiccups { longest, salt, random });
+        let exempt_until = BTreeMap::new();
+        self.0.lock().hiccups = Some(Hiccups { longest, salt, random, exempt_until });
     }
 
     /// Stops injecting stalls. Tasks that are already stalled wait out their remaining time.
