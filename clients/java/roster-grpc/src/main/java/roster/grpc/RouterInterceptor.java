@@ -22,9 +22,10 @@ import roster.client.Router;
  * It waits for an owner until its deadline, and then fails with {@code DEADLINE_EXCEEDED} and the reason. Without a
  * deadline, it waits until it is cancelled, as with wait-for-ready. No thread is blocked meanwhile.
  *
- * <p>The interceptor has a channel of its own to each worker, which it closes when the worker leaves or the router is
- * closed. These channels have the authority of the intercepted channel, so a worker's certificate must have that name.
- * They have none of its other settings or interceptors: add this interceptor first, so that it runs last.
+ * <p>The interceptor has a channel of its own to each worker, which it closes after its last call, once the worker has
+ * left or the router is closed. These channels have the authority of the intercepted channel, so a worker's certificate
+ * must have that name. They have none of its other settings or interceptors: add this interceptor first, so that it
+ * runs last.
  */
 public final class RouterInterceptor implements ClientInterceptor {
     private record Target(Route.Endpoint endpoint, String authority) {
@@ -57,12 +58,13 @@ public final class RouterInterceptor implements ClientInterceptor {
 
     private WorkerChannel channelTo(Route route, String authority) {
         return channels.computeIfAbsent(new Target(route.endpoint(), authority), target -> {
-            WorkerChannel channel = new WorkerChannel(builders.apply(route.owner()).overrideAuthority(authority).build());
+            WorkerChannel worker = new WorkerChannel(builders.apply(route.owner()).overrideAuthority(authority).build());
             route.endpoint().onGone(() -> {
                 channels.remove(target);
-                channel.close();
+                // A worker that has left still responds to the calls that it has.
+                worker.channel.shutdown();
             });
-            return channel;
+            return worker;
         });
     }
 }

@@ -3,7 +3,6 @@ package roster.grpc;
 import io.grpc.ConnectivityState;
 import io.grpc.ManagedChannel;
 import java.util.Set;
-import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.TimeUnit;
 import roster.client.Router;
@@ -12,8 +11,6 @@ import roster.client.Router;
 final class WorkerChannel {
     /** The shortest interval between attempts to connect, however many calls wait. */
     private static final long RECONNECT_NANOS = TimeUnit.MILLISECONDS.toNanos(50);
-    /** How long calls may go on after their worker has left. */
-    private static final long CALLS_END_SECONDS = 5;
 
     final ManagedChannel channel;
     /** These calls skip their backoff when the state of the channel changes. */
@@ -40,12 +37,6 @@ final class WorkerChannel {
             reconnectedNanos = System.nanoTime();
             channel.resetConnectBackoff();
         }
-    }
-
-    void close() {
-        channel.shutdown();
-        // The worker's machine may be gone, and its calls would then never end.
-        CompletableFuture.delayedExecutor(CALLS_END_SECONDS, TimeUnit.SECONDS).execute(channel::shutdownNow);
     }
 
     private void followState() {
