@@ -55,6 +55,21 @@ def stop(worker: subprocess.Popen[bytes]) -> None:
     assert worker.wait(TIMEOUT) == 0
 
 
+def kill_and_deregister(host: Host, name: str, worker: subprocess.Popen[bytes]) -> None:
+    """Returns when all callers know that the worker is gone."""
+    with host.frozen_callers():
+        worker.kill()
+        worker.wait(TIMEOUT)
+        host.cluster.call("DELETE", f"/v1/apps/counter/instances/{name}")
+    assert host.cluster.get("/v1/apps/counter/subscribers?wait=40s")["drain"]["complete"]
+
+
+def until_told(host: Host, advice: str) -> None:
+    # Go does not show the reason.
+    told = {"python", "java", "node"}
+    wait_until(advice, lambda: {name for name, lines in host.outcomes().items() if advice in lines[-1]} == told)
+
+
 def test_calls_follow_their_shards_through_a_rollout_without_waiting_for_ready(host: Host) -> None:
     create_set(host, 64)
     workers = start_workers(host, "a", "b")
@@ -85,32 +100,35 @@ def test_calls_that_wait_for_ready_wait_while_no_shard_has_an_owner(host: Host) 
     [only] = start_workers(host, "a").values()
     host.start_agent()
     host.start_counters(keys_of_callers(host, 8))
-    with host.frozen_callers():
-        only.kill()
-        only.wait(TIMEOUT)
-        host.cluster.call("DELETE", "/v1/apps/counter/instances/a")
-    assert host.cluster.get("/v1/apps/counter/subscribers?wait=40s")["drain"]["complete"]
+    kill_and_deregister(host, "a", only)
     start_workers(host, "b")
     host.next_calls(20)
     # Only a call that was under way at the kill may have failed.
     assert {name: lines for name, lines in host.failures().items() if len(lines) > 1} == {}
 
 
-def test_a_call_without_a_valid_shard_or_to_a_set_that_is_too_large_is_told_why(host: Host) -> None:
-    def until_told(advice: str) -> None:
-        # Go does not show the reason.
-        told = {"python", "java", "node"}
-        wait_until(advice, lambda: {name for name, lines in host.outcomes().items() if advice in lines[-1]} == told)
+def test_calls_that_wait_for_a_shard_fail_when_a_new_set_does_not_have_it(host: Host) -> None:
+    create_set(host, 8)
+    [only] = start_workers(host, "a").values()
+    host.start_agent()
+    host.start_counters(dict.fromkeys(["python", "java", "node"], ["7:key"]))
+    kill_and_deregister(host, "a", only)
+    host.cluster.call("DELETE", SET)
+    create_set(host, 4)
+    start_workers(host, "b")
+    until_told(host, "from 0 to 3")
 
+
+def test_a_call_without_a_valid_shard_or_to_a_set_that_is_too_large_is_told_why(host: Host) -> None:
     agent = host.start_agent()
     host.start_counters(dict.fromkeys(CALLERS, ["8:key"]))
-    until_told("no instance of app counter holds a shard of a set counter that routes keys")
+    until_told(host, "no instance of app counter holds a shard of a set counter that routes keys")
     create_set(host, 8)
     start_workers(host, "a")
-    until_told("needs the header roster-shard with its key's shard, from 0 to 7")
+    until_told(host, "needs the header roster-shard with its key's shard, from 0 to 7")
     host.cluster.call("DELETE", SET)
     create_set(host, 65)
-    until_told("has 65 shards, and xDS routes to at most 64")
+    until_told(host, "has 65 shards, and xDS routes to at most 64")
     assert "xDS routes to at most 64" in (host.directory / f"{host.started.index(agent)}.log").read_text()
     assert all("no matched route" in line for line in host.outcomes()["go"])
 
