@@ -13,6 +13,10 @@ use crate::responses;
 use crate::run::{Ended, ended, roster, within};
 use scripted_node::{Action, Scripted, endpoints, problem};
 
+/// The name of the data directory. It has characters with a meaning in a list of endpoints, because
+/// the path of the admin socket is such a list.
+const DATA: &str = "data,%20";
+
 /// A secured cluster of one node.
 struct Secured {
     process: Child,
@@ -25,7 +29,7 @@ struct Secured {
 impl Secured {
     async fn start() -> Self {
         let dir = tempfile::tempdir().expect("a directory");
-        let data = dir.path().join("data");
+        let data = dir.path().join(DATA);
         let data = data.to_str().expect("text");
         let arguments = ["dev", "--secure", "--nodes", "1", "--data-dir", data, "--log", "error"];
         let ports = ["--api-port", "0", "--peer-port", "0"];
@@ -60,7 +64,7 @@ impl Secured {
     }
 
     fn data(&self) -> PathBuf {
-        self.dir.path().join("data")
+        self.dir.path().join(DATA)
     }
 
     async fn stop(mut self) {

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use arc_swap::ArcSwap;
 use http::uri::Authority;
+use percent_encoding::percent_decode_str;
 
 use crate::error::Error;
 
@@ -32,10 +33,11 @@ pub(super) enum Endpoint {
 }
 
 impl Endpoint {
-    /// Parses `HOST:PORT`, `http://HOST:PORT`, `https://HOST:PORT` or `unix:///PATH`.
+    /// Parses `HOST:PORT`, `http://HOST:PORT`, `https://HOST:PORT` or `unix:///PATH`. The path is
+    /// percent-decoded.
     pub fn parse(text: &str) -> Result<Self, Error> {
         if let Some(path) = text.strip_prefix(SOCKET) {
-            return Ok(Self::Socket(path.into()));
+            return Ok(Self::Socket(percent_decode_str(path).decode_utf8_lossy().as_ref().into()));
         }
         if text.contains(['@', '?']) {
             // Do not include the input in the error: it may contain a secret.

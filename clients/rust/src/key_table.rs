@@ -150,7 +150,7 @@ impl Table {
                     Assignment { shard, worker, fencing_token, in_use: InUse::default() };
                 removed.extend(self.assignments.insert(shard, Arc::new(assignment)));
             }
-            // Within a revision, the former holder's deletion may follow the next holder's put.
+            // A deletion ends only the assignment with its fencing token.
             None if !is_current => {}
             Some(_) | None => removed.extend(self.assignments.remove(&shard)),
         }

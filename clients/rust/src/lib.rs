@@ -233,7 +233,8 @@ pub struct Client {
 impl Client {
     /// Creates a client. `endpoints` are the API addresses of the nodes, separated by commas:
     /// `HOST:PORT`, or `https://HOST:PORT` for nodes with TLS. The first one is tried first.
-    /// `unix:///PATH` names the admin socket of a node. Opens no connection yet.
+    /// `unix:///PATH` names the admin socket of a node; write a comma in the path as `%2C`. Opens no
+    /// connection yet.
     ///
     /// # Errors
     /// [`Error::Invalid`] if the list is empty or an entry is not such an address.

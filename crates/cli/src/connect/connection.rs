@@ -1,7 +1,7 @@
 //! Connection settings of the client commands: node addresses, CA file and token.
 
 use std::env;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use roster_client::{Client, Error, Options, Token};
 
@@ -75,7 +75,7 @@ impl ConnectionOptions {
             && token.is_none()
             && let Some(socket) = admin_socket()
         {
-            return Ok(Connection::open(format!("unix://{}", socket.display())));
+            return Ok(Connection::to_socket(&socket));
         }
         let explicit = self.endpoint.clone().or_else(|| variable("ROSTER_ENDPOINT"));
         // Ignore the login stored by `roster login` if the user specified other addresses, so that
@@ -125,6 +125,13 @@ impl Connection {
     /// Creates a connection without a token, for a cluster that does not require authentication.
     pub fn open(endpoints: String) -> Self {
         Self { endpoints, is_default: false, ca_file: None, token: None }
+    }
+
+    /// Creates a connection to the admin socket of a node.
+    pub fn to_socket(path: &Path) -> Self {
+        // A comma would begin the next endpoint.
+        let path = path.to_string_lossy().replace('%', "%25").replace(',', "%2C");
+        Self::open(format!("unix://{path}"))
     }
 
     /// Returns a connection to `endpoints` with the same CA file and token as this one.

@@ -485,7 +485,7 @@ fn address(dev: &Dev, index: usize) -> String {
 
 /// Returns a connection to the admin socket in a node's data directory.
 fn admin_socket(dir: &Path) -> Connection {
-    Connection::open(format!("unix://{}", dir.join("admin.sock").display()))
+    Connection::to_socket(&dir.join("admin.sock"))
 }
 
 /// Returns true if the node at `connection` is ready and is the expected node. A node from another
