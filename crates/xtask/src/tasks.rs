@@ -37,12 +37,12 @@ pub const CHECK: Plan = &[&[&[FORMAT, LINT]], &[&[TESTS]]];
 pub const CI: Plan = &[
     &[&[BINARIES], &[FORMAT, LICENCES, VERSION, WORKFLOWS]],
     // These suites often wait, for example for an expiry, and leave the CPU to the compiler.
-    &[&[BUILD], &[PYTHON, EUREKA], &[SENTINEL, CONSUL, SCHEMATHESIS, DEPLOY, KUBERNETES]],
+    &[&[BUILD], &[PYTHON, EUREKA, AGENT], &[SENTINEL, CONSUL, SCHEMATHESIS, DEPLOY, KUBERNETES]],
     &[&[TESTS, DOCS, LONG_TESTS]],
     // The OpenStack and dashboard tests depend on work that the nodes do in low-priority threads,
     // such as building long instance lists. Another suite would starve those threads, so only steps
     // with an even lower priority run alongside these tests.
-    &[&[OPENSTACK, DASHBOARD, AGENT, SYSTEMD, CLIENTS, XDS], &[FUZZER, RUSTDOC, CRATES]],
+    &[&[OPENSTACK, DASHBOARD, SYSTEMD, CLIENTS, XDS], &[FUZZER, RUSTDOC, CRATES]],
 ];
 
 /// Builds the binaries for the test suites that are written in other languages.
