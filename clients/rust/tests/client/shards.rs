@@ -1,7 +1,7 @@
 //! Workers of a shard set.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::mpsc;
 use std::time::Duration;
 
@@ -504,35 +504,76 @@ impl ShardWork for Blocking {
     async fn stop(&self, _shard: &ShardToken) {}
 }
 
+/// A worker whose task is blocked in `start`.
+struct Blocked {
+    node: Scripted,
+    worker: ShardWorker,
+    work: Arc<Blocking>,
+    resume: mpsc::Sender<()>,
+    is_evicted: Arc<AtomicBool>,
+}
+
+impl Blocked {
+    /// Starts a worker that reads `views`, and returns when it is starting `shard`.
+    async fn starting(shard: &'static str, views: Vec<Action>) -> Self {
+        let is_evicted = Arc::new(AtomicBool::new(false));
+        let heartbeats = Action::Always(Box::new({
+            let is_evicted = is_evicted.clone();
+            move || {
+                if is_evicted.swap(false, Ordering::SeqCst) {
+                    problem(404, "unknown-instance", "none")
+                } else {
+                    renewed()
+                }
+            }
+        }));
+        let node = Scripted::on([
+            (HEARTBEATS, vec![heartbeats]),
+            (REGISTRATIONS, vec![registered(7, "60s"), registered(20, "60s")]),
+            (WATCHES, vec![]),
+            (READS, views),
+        ])
+        .await;
+        let (resume, waiting) = mpsc::channel();
+        let work = Arc::new(Blocking {
+            shard,
+            begun: Notify::new(),
+            resume: Mutex::new(waiting),
+            started: Mutex::default(),
+        });
+        let worker = worker(&node, &work).await;
+        within("the start", work.begun.notified()).await;
+        Self { node, worker, work, resume, is_evicted }
+    }
+
+    /// Evicts the worker, and waits until it has registered again.
+    async fn evict(&self) {
+        self.is_evicted.store(true, Ordering::SeqCst);
+        self.node.wait_for_requests_with("incarnation=20", 1).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn the_guard_of_a_blocked_worker_rejects_requests_after_its_lease() {
+    let shards = ["17", "18"].map(
+        |shard| json!({"shard": shard, "fencing_token": 3, "revoking": false, "key_shards": 64}),
+    );
+    let view = Action::ApiResponse(200, json!({"epoch": 10, "worker": "f1", "shards": shards}));
+    let blocked = Blocked::starting("18", vec![view]).await;
+    let guard = blocked.worker.guard();
+    drop(guard.admit("abc").await.expect("shard 17 runs"));
+    blocked.evict().await;
+    let rejection = guard.admit("abc").await;
+    assert!(matches!(rejection, Err(AdmitError::NotOwner { .. })), "{rejection:?}");
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_worker_that_blocked_beyond_its_lease_is_not_safe_until_it_serves_the_next_one() {
-    let deleted = Arc::new(AtomicUsize::new(0));
-    let heartbeats = Action::Always(Box::new({
-        let deleted = deleted.clone();
-        move || match deleted.compare_exchange(1, 2, Ordering::SeqCst, Ordering::SeqCst) {
-            Ok(_) => problem(404, "unknown-instance", "none"),
-            Err(_) => renewed(),
-        }
-    }));
-    let node = Scripted::on([
-        (HEARTBEATS, vec![heartbeats]),
-        (REGISTRATIONS, vec![registered(7, "60s"), registered(20, "60s")]),
-        (WATCHES, vec![]),
-        (READS, vec![view(10, &[("pay/a", 3), ("pay/b", 4)]), view(22, &[("pay/b", 21)])]),
-    ])
-    .await;
-    let (resume, waiting) = mpsc::channel();
-    let work = Arc::new(Blocking {
-        shard: "pay/a",
-        begun: Notify::new(),
-        resume: Mutex::new(waiting),
-        started: Mutex::default(),
-    });
-    let worker = worker(&node, &work).await;
-    within("the start", work.begun.notified()).await;
+    let views = vec![view(10, &[("pay/a", 3), ("pay/b", 4)]), view(22, &[("pay/b", 21)])];
+    let blocked = Blocked::starting("pay/a", views).await;
+    let Blocked { node, worker, work, resume, .. } = &blocked;
     assert!(worker.is_safe());
-    deleted.store(1, Ordering::SeqCst);
-    node.wait_for_requests_with("incarnation=20", 1).await;
+    blocked.evict().await;
     assert!(!worker.is_safe(), "what it works on was given to others");
     resume.send(()).expect("it waits");
     let restarted = async {
