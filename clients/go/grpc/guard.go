@@ -16,6 +16,9 @@ import (
 // The trailer that tells a guard's rejection from any other RESOURCE_EXHAUSTED. Its value is the shard.
 const notOwnerTrailer = "roster-not-owner"
 
+// The request header with which a caller over xDS names the key's shard.
+const shardHeader = "roster-shard"
+
 // The trailer that delays gRPC's own retry of a call, or forbids it if it is negative.
 const pushbackTrailer = "grpc-retry-pushback-ms"
 
@@ -23,7 +26,7 @@ const pushbackTrailer = "grpc-retry-pushback-ms"
 var pushbacks = []string{"100", "1000", "4000", "10000"}
 
 // A KeyFunc returns the key of a request. method has the form /package.Service/Method. If ok is false, the request has no
-// key, and the interceptors pass it on unchanged.
+// key, and is neither routed nor guarded.
 type KeyFunc func(method string, request any) (key []byte, ok bool)
 
 type admissionKey struct{}
@@ -38,7 +41,7 @@ func GuardInterceptor[T any](guard *roster.Guard[T], keyOf KeyFunc) grpc.UnarySe
 	return func(ctx context.Context, request any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
 		key, ok := keyOf(info.FullMethod, request)
 		if !ok {
-			return handler(ctx, request)
+			return handleOnce(ctx, request, handler)
 		}
 		admission, err := guard.Admit(ctx, key)
 		if rejection, ok := errors.AsType[*roster.NotOwnerError](err); ok {
@@ -50,18 +53,20 @@ func GuardInterceptor[T any](guard *roster.Guard[T], keyOf KeyFunc) grpc.UnarySe
 			return nil, status.Error(codes.FailedPrecondition, err.Error())
 		}
 		defer admission.Done()
-		response, err := handler(context.WithValue(ctx, admissionKey{}, admission), request)
-		return response, asFinal(ctx, err)
+		return handleOnce(context.WithValue(ctx, admissionKey{}, admission), request, handler)
 	}
 }
 
-// asFinal keeps callers over xDS from retrying a handler's own RESOURCE_EXHAUSTED, because the handler may have had an
-// effect. It returns err.
-func asFinal(ctx context.Context, err error) error {
-	if status.Code(err) == codes.ResourceExhausted {
-		_ = grpc.SetTrailer(ctx, metadata.Pairs(pushbackTrailer, "-1"))
-	}
-	return err
+// handleOnce calls a handler, and forbids a caller over xDS to retry the call, unless it ends with UNAVAILABLE. Such a
+// caller takes every RESOURCE_EXHAUSTED for a rejection, and any other outcome can still become that status: in an earlier
+// interceptor, or because the response is too large.
+func handleOnce(ctx context.Context, request any, handler grpc.UnaryHandler) (_ any, err error) {
+	defer func() {
+		if len(metadata.ValueFromIncomingContext(ctx, shardHeader)) > 0 && status.Code(err) != codes.Unavailable {
+			_ = grpc.SetTrailer(ctx, metadata.Pairs(pushbackTrailer, "-1"))
+		}
+	}()
+	return handler(ctx, request)
 }
 
 // Admission returns the admission of the request that a handler serves. It is valid until the handler returns. The result

@@ -3,6 +3,7 @@ package rostergrpc
 import (
 	"context"
 	"crypto/tls"
+	"errors"
 	"fmt"
 	"net"
 	"net/http"
@@ -267,24 +268,51 @@ func TestTheConnectionToADepartedWorkerIsClosedAfterItsCalls(t *testing.T) {
 	<-signal.ended
 }
 
-func TestGRPCDoesNotRetryTheErrorOfAHandler(t *testing.T) {
-	f := newFixture(t)
-	listener := f.listen("127.0.0.1:0")
-	var requests atomic.Int32
-	f.serve(listener, grpc.UnaryInterceptor(func(ctx context.Context, _ any, _ *grpc.UnaryServerInfo, _ grpc.UnaryHandler) (any, error) {
-		requests.Add(1)
-		return nil, asFinal(ctx, status.Error(codes.ResourceExhausted, "over quota"))
-	}))
-	// This is the policy of a route to a shard.
-	retries := grpc.WithDefaultServiceConfig(`{"methodConfig": [{"name": [{}], "retryPolicy": {"maxAttempts": 5,
-		"initialBackoff": "0.01s", "maxBackoff": "0.01s", "backoffMultiplier": 2, "retryableStatusCodes": ["RESOURCE_EXHAUSTED"]}}]}`)
-	secure := grpc.WithTransportCredentials(credentials.NewTLS(&tls.Config{InsecureSkipVerify: true}))
-	conn, err := grpc.NewClient(listener.Addr().String(), secure, retries)
-	f.check(err)
-	defer conn.Close()
-	_, err = healthpb.NewHealthClient(conn).Check(t.Context(), &healthpb.HealthCheckRequest{})
-	if status.Code(err) != codes.ResourceExhausted || requests.Load() != 1 {
-		t.Fatalf("expected one request that fails, got %d and %v", requests.Load(), err)
+func TestACallerOverXDSRetriesOnlyTheUnavailableOfAHandler(t *testing.T) {
+	exhausted := status.Error(codes.ResourceExhausted, "over quota")
+	for name, test := range map[string]struct {
+		handler  func() (any, error)
+		requests int32
+	}{
+		"exhausted":   {func() (any, error) { return nil, exhausted }, 1},
+		"translated":  {func() (any, error) { return nil, errors.New("over quota") }, 1},
+		"recovered":   {func() (any, error) { panic("over quota") }, 1},
+		"too large":   {func() (any, error) { return &healthpb.HealthCheckResponse{Status: 1}, nil }, 1},
+		"unavailable": {func() (any, error) { return nil, status.Error(codes.Unavailable, "busy") }, 5},
+	} {
+		t.Run(name, func(t *testing.T) {
+			f := newFixture(t)
+			listener := f.listen("127.0.0.1:0")
+			var requests atomic.Int32
+			translate := func(ctx context.Context, request any, _ *grpc.UnaryServerInfo, next grpc.UnaryHandler) (_ any, err error) {
+				defer func() {
+					if recover() != nil || status.Code(err) == codes.Unknown {
+						err = exhausted
+					}
+				}()
+				return next(ctx, request)
+			}
+			guard := GuardInterceptor(&roster.Guard[int]{}, func(string, any) ([]byte, bool) { return nil, false })
+			handle := func(context.Context, any, *grpc.UnaryServerInfo, grpc.UnaryHandler) (any, error) {
+				requests.Add(1)
+				return test.handler()
+			}
+			f.serve(listener, grpc.MaxSendMsgSize(1), grpc.ChainUnaryInterceptor(translate, guard, handle))
+
+			// This is the policy of a route to a shard, in an app with retries.
+			retries := grpc.WithDefaultServiceConfig(`{"methodConfig": [{"name": [{}], "retryPolicy": {
+				"maxAttempts": 5, "initialBackoff": "0.01s", "maxBackoff": "0.01s", "backoffMultiplier": 2,
+				"retryableStatusCodes": ["RESOURCE_EXHAUSTED", "UNAVAILABLE"]}}]}`)
+			secure := grpc.WithTransportCredentials(credentials.NewTLS(&tls.Config{InsecureSkipVerify: true}))
+			conn, err := grpc.NewClient(listener.Addr().String(), secure, retries)
+			f.check(err)
+			defer conn.Close()
+			ctx := metadata.AppendToOutgoingContext(t.Context(), "roster-shard", "0")
+			_, err = healthpb.NewHealthClient(conn).Check(ctx, &healthpb.HealthCheckRequest{})
+			if err == nil || requests.Load() != test.requests {
+				t.Fatalf("expected %d failed requests, got %d and %v", test.requests, requests.Load(), err)
+			}
+		})
 	}
 }
 

@@ -30,6 +30,7 @@ import io.grpc.stub.ClientCalls;
 import io.grpc.stub.MetadataUtils;
 import io.grpc.stub.ServerCalls;
 import io.grpc.stub.StreamObserver;
+import io.grpc.util.TransmitStatusRuntimeExceptionInterceptor;
 import java.io.ByteArrayInputStream;
 import java.io.IOException;
 import java.io.InputStream;
@@ -51,7 +52,9 @@ import java.util.concurrent.ExecutionException;
 import java.util.concurrent.Future;
 import java.util.concurrent.LinkedBlockingQueue;
 import java.util.concurrent.TimeUnit;
+import java.util.concurrent.atomic.AtomicInteger;
 import java.util.function.BooleanSupplier;
+import java.util.function.Consumer;
 import java.util.stream.IntStream;
 import javax.net.ssl.KeyManagerFactory;
 import javax.net.ssl.TrustManagerFactory;
@@ -300,6 +303,42 @@ class InterceptorsTest {
         a.server.shutdownNow();
         assertThrows(ExecutionException.class, call::get);
         request.respond("too late");
+    }
+
+    @Test
+    void a_caller_over_xds_retries_only_the_unavailable_of_a_handler() throws Exception {
+        for (String key : List.of(keyOf(0), "none")) {
+            for (Status status : List.of(Status.RESOURCE_EXHAUSTED, Status.UNAVAILABLE)) {
+                int expected = status == Status.UNAVAILABLE ? 5 : 1;
+                assertEquals(expected, attemptsOverXds(key, response -> response.onError(status.asException())));
+                assertEquals(expected, attemptsOverXds(key, _ -> {
+                    throw status.asRuntimeException();
+                }));
+            }
+        }
+    }
+
+    /** Returns how often a failing handler runs for a call with the policy of a route to a shard, in an app with retries. */
+    private int attemptsOverXds(String key, Consumer<StreamObserver<String>> handler) throws IOException {
+        AtomicInteger attempts = new AtomicInteger();
+        ServerServiceDefinition service = ServerServiceDefinition.builder("Rooms").addMethod(POST, ServerCalls.asyncUnaryCall((_, response) -> {
+            attempts.incrementAndGet();
+            handler.accept(response);
+        })).build();
+        Server server = NettyServerBuilder.forAddress(new InetSocketAddress("127.0.0.1", 0), serverTls).addService(service)
+            .intercept(new GuardInterceptor(a.shards, KEYS)).intercept(TransmitStatusRuntimeExceptionInterceptor.instance()).build().start();
+        resources.push(server::shutdownNow);
+
+        Map<String, ?> retries = Map.of("maxAttempts", 5.0, "initialBackoff", "0.01s", "maxBackoff", "0.01s", "backoffMultiplier", 2.0,
+            "retryableStatusCodes", List.of("RESOURCE_EXHAUSTED", "UNAVAILABLE"));
+        Metadata headers = new Metadata();
+        headers.put(header("roster-shard"), "0");
+        ManagedChannel channel = Grpc.newChannelBuilderForAddress("127.0.0.1", server.getPort(), clientTls).overrideAuthority("workers")
+            .defaultServiceConfig(Map.of("methodConfig", List.of(Map.of("name", List.of(Map.of()), "retryPolicy", retries))))
+            .intercept(MetadataUtils.newAttachHeadersInterceptor(headers)).build();
+        resources.push(channel::shutdownNow);
+        assertThrows(StatusRuntimeException.class, () -> ClientCalls.blockingUnaryCall(channel, POST, CallOptions.DEFAULT, key));
+        return attempts.get();
     }
 
     @Test

@@ -3,7 +3,6 @@ package roster.grpc;
 import io.grpc.Context;
 import io.grpc.Contexts;
 import io.grpc.Deadline;
-import io.grpc.ForwardingServerCall;
 import io.grpc.Metadata;
 import io.grpc.MethodDescriptor;
 import io.grpc.ServerCall;
@@ -14,7 +13,6 @@ import java.time.Duration;
 import java.time.temporal.ChronoUnit;
 import java.util.ArrayList;
 import java.util.List;
-import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.TimeUnit;
 import roster.client.Admission;
 import roster.client.NotOwnerException;
@@ -82,7 +80,7 @@ public final class GuardInterceptor implements ServerInterceptor {
         public void onHalfClose() {
             byte[] key = requests.isEmpty() ? null : keys.keyOf(requests.getFirst());
             if (key == null) {
-                passOn(call, Context.current());
+                passOn(Context.current());
                 return;
             }
             Admission admission;
@@ -100,14 +98,12 @@ public final class GuardInterceptor implements ServerInterceptor {
                 call.close(Contexts.statusFromCancelled(Context.current()), new Metadata());
                 return;
             }
-            AdmittedCall<Q, R> admitted = new AdmittedCall<>(call);
             try {
-                passOn(admitted, Context.current().withValue(ADMISSION, admission));
+                passOn(Context.current().withValue(ADMISSION, admission)).ended.thenRun(admission::close);
             } catch (Throwable e) {
                 admission.close();
                 throw e;
             }
-            admitted.ended.thenRun(admission::close);
         }
 
         @Override
@@ -126,38 +122,26 @@ public final class GuardInterceptor implements ServerInterceptor {
             handler.onComplete();
         }
 
-        private void passOn(ServerCall<Q, R> passed, Context context) {
-            handler = Contexts.interceptCall(context, passed, headers, next);
-            if (wasReady) {
-                handler.onReady();
+        private HandledCall<Q, R> passOn(Context context) {
+            HandledCall<Q, R> handled = new HandledCall<>(call, headers);
+            try {
+                handler = Contexts.interceptCall(context, handled, headers, next);
+                if (wasReady) {
+                    handler.onReady();
+                }
+                requests.forEach(handler::onMessage);
+                requests.clear();
+                handler.onHalfClose();
+            } catch (Throwable e) {
+                handled.onThrown(e);
+                throw e;
             }
-            requests.forEach(handler::onMessage);
-            requests.clear();
-            handler.onHalfClose();
+            return handled;
         }
 
         private static Duration timeLeft() {
             Deadline deadline = Context.current().getDeadline();
             return deadline == null ? ChronoUnit.FOREVER.getDuration() : Duration.ofNanos(deadline.timeRemaining(TimeUnit.NANOSECONDS));
-        }
-    }
-
-    /** Notices when the handler ends a call. */
-    private static final class AdmittedCall<Q, R> extends ForwardingServerCall.SimpleForwardingServerCall<Q, R> {
-        final CompletableFuture<Void> ended = new CompletableFuture<>();
-
-        AdmittedCall(ServerCall<Q, R> call) {
-            super(call);
-        }
-
-        @Override
-        public void close(Status status, Metadata trailers) {
-            try {
-                Rejection.preventRetry(status, trailers);
-                super.close(status, trailers);
-            } finally {
-                ended.complete(null);
-            }
         }
     }
 }

@@ -28,18 +28,6 @@ final class Rejection {
         call.close(Status.RESOURCE_EXHAUSTED.withDescription(why.getMessage()), trailers);
     }
 
-    /**
-     * Keeps callers from retrying a handler's own {@code RESOURCE_EXHAUSTED}, because the handler may have had an effect.
-     * That status may even be a rejection that the handler passes on from another service.
-     */
-    static void preventRetry(Status status, Metadata trailers) {
-        if (status.getCode() == Status.Code.RESOURCE_EXHAUSTED) {
-            trailers.discardAll(NOT_OWNER);
-            trailers.discardAll(PUSHBACK_MS);
-            trailers.put(PUSHBACK_MS, "-1");
-        }
-    }
-
     static boolean matches(Status status, Metadata trailers) {
         return status.getCode() == Status.Code.RESOURCE_EXHAUSTED && trailers.containsKey(NOT_OWNER);
     }
