@@ -29,11 +29,10 @@ struct Secured {
 impl Secured {
     async fn start() -> Self {
         let dir = tempfile::tempdir().expect("a directory");
-        let data = dir.path().join(DATA);
-        let data = data.to_str().expect("text");
-        let arguments = ["dev", "--secure", "--nodes", "1", "--data-dir", data, "--log", "error"];
+        let arguments = ["dev", "--secure", "--nodes", "1", "--data-dir", DATA, "--log", "error"];
         let ports = ["--api-port", "0", "--peer-port", "0"];
         let mut command = roster(&[&arguments[..], &ports].concat(), "");
+        command.current_dir(dir.path());
         let mut process = command.stderr(Stdio::null()).spawn().expect("it starts");
         let mut lines = BufReader::new(process.stdout.take().expect("its output")).lines();
         let line = async {

@@ -523,7 +523,9 @@ fn print_welcome(LocalCluster { dev, nodes, dir }: &LocalCluster, agent: Option<
     text += "\nRoster is ready.\n\n";
     let mut curl = "curl";
     if dev.secure {
-        let path = |name: &str| shell_word(&dir.path().join(name).display().to_string());
+        // Other terminals may have another working directory.
+        let dir = std::path::absolute(dir.path()).unwrap_or_else(|_| dir.path().into());
+        let path = |name: &str| shell_word(&dir.join(name).display().to_string());
         let ca = path(&format!("{CERTS}/ca.crt"));
         let token = path(TOKEN_FILE);
         text += &format!(
