@@ -318,9 +318,22 @@ class InterceptorsTest {
         }
     }
 
-    /** Returns how often a failing handler runs for a call with the policy of a route to a shard, in an app with retries. */
-    private int attemptsOverXds(String key, Consumer<StreamObserver<String>> handler) throws IOException {
+    @Test
+    void the_router_does_not_retry_a_rejection_that_a_handler_has_thrown() throws Exception {
+        Metadata foreignRejection = new Metadata();
+        foreignRejection.put(NOT_OWNER, "3");
         AtomicInteger attempts = new AtomicInteger();
+        Server server = translatingServer(attempts, _ -> {
+            throw (attempts.get() == 1 ? Status.RESOURCE_EXHAUSTED : Status.ABORTED).asRuntimeException(foreignRejection);
+        });
+        node.register("b", server.getPort());
+        node.assign(ROUTER, 1, "b", 7, false);
+        a.hold(1, 7);
+        assertEquals(Status.Code.RESOURCE_EXHAUSTED, codeOf(post(1)));
+    }
+
+    /** Starts a server with the guard of {@link #a}, which responds with the status and trailers that its handler throws. */
+    private Server translatingServer(AtomicInteger attempts, Consumer<StreamObserver<String>> handler) throws IOException {
         ServerServiceDefinition service = ServerServiceDefinition.builder("Rooms").addMethod(POST, ServerCalls.asyncUnaryCall((_, response) -> {
             attempts.incrementAndGet();
             handler.accept(response);
@@ -328,7 +341,13 @@ class InterceptorsTest {
         Server server = NettyServerBuilder.forAddress(new InetSocketAddress("127.0.0.1", 0), serverTls).addService(service)
             .intercept(new GuardInterceptor(a.shards, KEYS)).intercept(TransmitStatusRuntimeExceptionInterceptor.instance()).build().start();
         resources.push(server::shutdownNow);
+        return server;
+    }
 
+    /** Returns how often a failing handler runs for a call with the policy of a route to a shard, in an app with retries. */
+    private int attemptsOverXds(String key, Consumer<StreamObserver<String>> handler) throws IOException {
+        AtomicInteger attempts = new AtomicInteger();
+        Server server = translatingServer(attempts, handler);
         Map<String, ?> retries = Map.of("maxAttempts", 5.0, "initialBackoff", "0.01s", "maxBackoff", "0.01s", "backoffMultiplier", 2.0,
             "retryableStatusCodes", List.of("RESOURCE_EXHAUSTED", "UNAVAILABLE"));
         Metadata headers = new Metadata();

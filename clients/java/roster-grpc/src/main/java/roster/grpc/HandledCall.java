@@ -40,9 +40,13 @@ final class HandledCall<Q, R> extends ForwardingServerCall.SimpleForwardingServe
         }
     }
 
-    /** Others will close the call, with their own trailers. But gRPC also retries no call that has response headers. */
+    /**
+     * After an exception, an earlier interceptor may close the call, with trailers that this class cannot change. So
+     * send the response headers: neither gRPC nor the router retries a call that has them.
+     */
     void onThrown(Throwable error) {
-        if (isFinal(Status.fromThrowable(error))) {
+        Status status = Status.fromThrowable(error);
+        if (isFinal(status) || status.getCode() == Status.Code.RESOURCE_EXHAUSTED) {
             try {
                 sendHeaders(new Metadata());
             } catch (IllegalStateException _) {
