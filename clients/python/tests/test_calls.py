@@ -49,7 +49,8 @@ def drops(request: Request) -> Drop:
 
 
 def client_of(*nodes: Any, timeout: float = 10.0) -> Client:
-    return Client([n if isinstance(n, str) else n.endpoint for n in nodes], timeout=timeout)
+    endpoints = [n if isinstance(n, str) else n.endpoint for n in nodes]
+    return Client(endpoints, timeout=timeout, shuffle_endpoints=False)
 
 
 def test_a_call_fails_over_if_a_connection_is_refused() -> None:
@@ -259,7 +260,7 @@ def test_an_invalid_address_is_rejected(wrong: str) -> None:
 
 
 def test_an_address_may_have_a_scheme() -> None:
-    client = Client("127.0.0.1:7401, http://b:7402/,[::1]:80")
+    client = Client("127.0.0.1:7401, http://b:7402/,[::1]:80", shuffle_endpoints=False)
     names: List[str] = [node.name for node in client._transport.nodes]
     assert names == ["127.0.0.1:7401", "b:7402", "[::1]:80"]
 

@@ -41,7 +41,7 @@ pytestmark = pytest.mark.skipif(not ENDPOINT, reason="ROSTER_ENDPOINT is not set
 @pytest.fixture
 def client() -> Iterator[Client]:
     # The first address is that of a node that is down.
-    with Client(f"{closed_endpoint()},{ENDPOINT}") as client:
+    with Client(f"{closed_endpoint()},{ENDPOINT}", shuffle_endpoints=False) as client:
         yield client
 
 

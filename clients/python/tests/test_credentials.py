@@ -82,7 +82,7 @@ def test_a_rejected_call_is_retried_once_if_the_file_has_another_token(
 ) -> None:
     accepts = Node(NEW)
     with ScriptedServer(accepts) as node, ScriptedServer(accepts) as other:
-        client = Client(plain(node, other), token_file=str(token_file))
+        client = Client(plain(node, other), token_file=str(token_file), shuffle_endpoints=False)
         token_file.write_text(NEW)
         assert client.session("3") == client.session("3") == SESSION
         assert (len(node.requests), len(other.requests)) == (3, 0)
@@ -100,7 +100,7 @@ def test_a_node_that_is_cut_off_does_not_overrule_a_rejection_then_or_later() ->
         return problem(503, "no-leader") if request.path == "/v1/whoami" else Reply(SESSION)
 
     with ScriptedServer(Node(NEW)) as node, ScriptedServer(cut_off) as other:
-        client = Client(plain(node, other), token=OLD, timeout=0.5)
+        client = Client(plain(node, other), token=OLD, timeout=0.5, shuffle_endpoints=False)
         with pytest.raises(Forbidden):
             client.session("3")
         node.script = lambda _: problem(503, "not-ready")
@@ -206,7 +206,7 @@ def test_a_repr_does_not_show_the_secret_of_a_session() -> None:
 def test_a_rejection_that_stands_says_what_to_do(status: int, code: str, asked: List[str]) -> None:
     with ScriptedServer(lambda _: problem(status, code)) as node:
         with ScriptedServer(node.script) as other, pytest.raises(Forbidden) as raised:
-            Client(plain(node, other), token=OLD).open_session()
+            Client(plain(node, other), token=OLD, shuffle_endpoints=False).open_session()
     error = raised.value
     assert (error.status, error.code, error.outcome) == (status, code, Outcome.NONE)
     for part in (node.endpoint, f"detail of {code}", "token_file"):
@@ -268,7 +268,7 @@ def test_a_watch_resumes_once_with_the_next_token(token_file: Path) -> None:
         return Stream([*lines, {"event": "forbidden", "revision": revision + 1}])
 
     with ScriptedServer(script) as node, ScriptedServer(unexpected) as other:
-        client = Client(plain(node, other), token_file=str(token_file))
+        client = Client(plain(node, other), token_file=str(token_file), shuffle_endpoints=False)
         watch = client.watch(from_revision=4)
         assert [next(watch).revision, next(watch).revision] == [5, 6]
         with pytest.raises(Forbidden, match=f"{node.endpoint} .*token_file"):

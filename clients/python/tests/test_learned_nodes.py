@@ -83,7 +83,7 @@ def test_a_client_returns_to_its_load_balancer_and_uses_tls_everywhere(tmp_path:
         assert client._transport.current().name == node.endpoints[0]
         port = int(balancer.endpoint.rpartition(":")[2])
         with LoadBalancer(node.endpoints[0], silence=60, port=port):
-            client._transport._next_reading = 0.0
+            client._transport._next_return_check = 0.0
             client.register("pay", "c", HERE)
             wait_until(
                 lambda: client._transport.current().name == balancer.endpoint, "the load balancer"

@@ -40,7 +40,7 @@ ACQUIRED: Dict[str, Any] = {
 
 
 def client_of(*nodes: ScriptedServer, timeout: float = 10.0) -> Client:
-    return Client([node.endpoint for node in nodes], timeout=timeout)
+    return Client([node.endpoint for node in nodes], timeout=timeout, shuffle_endpoints=False)
 
 
 def drops(request: Request) -> Drop:

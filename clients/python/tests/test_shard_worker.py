@@ -595,7 +595,7 @@ def test_a_worker_leaves_a_node_that_falls_silent() -> None:
 
     with ScriptedServer(freeze_in_watch) as frozen, ScriptedServer(shards) as sound:
         work = Work()
-        client = Client([frozen.endpoint, sound.endpoint])
+        client = Client([frozen.endpoint, sound.endpoint], shuffle_endpoints=False)
         worker = ShardWorker(
             client, "transports", "w1", start=work.start, stop=work.stop, lease=FakeLease()
         )

@@ -55,7 +55,7 @@ def test_a_broken_stream_resumes_on_the_next_node_without_loss_or_repetition() -
         second.script = lambda _: open_stream(
             second, put(6, "c", True), put(6, "d"), mark("bookmark", 8)
         )
-        client = Client(f"{first.endpoint},{second.endpoint}")
+        client = Client(f"{first.endpoint},{second.endpoint}", shuffle_endpoints=False)
         events = take(client, 7, apps=["pay"], kinds=["instance", "shard"])
     assert seen(events) == [
         ("initial-state-begin", 4, ""),
@@ -84,7 +84,7 @@ def test_bye_and_lagging_set_the_revision_to_resume_from() -> None:
         with ScriptedServer(unexpected) as first, ScriptedServer(unexpected) as second:
             first.script = lambda _: Stream([put(5, "b"), mark(event_type, 9)])
             second.script = lambda _: open_stream(second, put(10, "c"))
-            client = Client([first.endpoint, second.endpoint])
+            client = Client([first.endpoint, second.endpoint], shuffle_endpoints=False)
             events = take(client, 2, from_revision=4)
         assert changes(events) == [(5, "b"), (10, "c")]
         assert second.requests[0].one("from") == "9"
@@ -94,7 +94,8 @@ def test_changes_compacted_by_one_node_are_read_from_another() -> None:
     gone = problem(410, "compacted", restart_from=7)
     with ScriptedServer(lambda _: gone) as first, ScriptedServer(unexpected) as second:
         second.script = lambda _: open_stream(second, put(5, "b"))
-        events = take(Client([first.endpoint, second.endpoint]), 1, from_revision=4)
+        client = Client([first.endpoint, second.endpoint], shuffle_endpoints=False)
+        events = take(client, 1, from_revision=4)
     assert changes(events) == [(5, "b")]
 
 

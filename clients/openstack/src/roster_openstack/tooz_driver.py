@@ -160,6 +160,7 @@ class RosterDriver(
             self._client = Client(
                 settings.endpoints,
                 timeout=CALL_SECONDS,
+                shuffle_endpoints=settings.shuffle_endpoints,
                 node_timeout_min=_NODE_SECONDS_MIN,
                 ca_file=settings.ca_file,
                 token_file=settings.token_file,

@@ -25,7 +25,9 @@ _TIMEOUT_SECONDS_MAX = 86_400.0
 
 _NAMESPACE_BYTES_MAX = 256
 
-_OPTIONS = frozenset(("ca_file", "executor", "namespace", "timeout", "tls", "token_file"))
+_OPTIONS = frozenset(
+    ("ca_file", "executor", "namespace", "shuffle_endpoints", "timeout", "tls", "token_file")
+)
 
 # Matches option names that suggest TLS, such as the options ``ssl`` and ``ca_cert`` of other
 # drivers. This driver does not know these options. It rejects them if ignoring them would silently
@@ -40,6 +42,8 @@ class Settings:
     endpoints: Tuple[str, ...]
     """The ``host:port`` of each node. The prefix ``https://`` selects TLS, and the prefix
     ``http://`` allows a token to be sent without TLS."""
+    shuffle_endpoints: bool
+    """Whether to put the endpoints in a random order, so that clients spread over the nodes."""
     timeout: float
     """Time in seconds without a heartbeat after which a member expires, with its locks."""
     namespace: str
@@ -87,6 +91,7 @@ def parse_url(url: Any, options: Mapping[str, Any]) -> Settings:
         raise invalid_url(error.detail) from error
     return Settings(
         endpoints=endpoints,
+        shuffle_endpoints=_flag("shuffle_endpoints", options, default=True),
         timeout=_timeout(options.get("timeout", TIMEOUT_SECONDS_DEFAULT)),
         namespace=namespace,
         ca_file=ca_file,
@@ -149,8 +154,8 @@ def _timeout(value: Any) -> float:
     return seconds
 
 
-def _flag(name: str, options: Mapping[str, Any]) -> bool:
-    text = str(options.get(name, "false")).lower()
+def _flag(name: str, options: Mapping[str, Any], default: bool = False) -> bool:
+    text = str(options.get(name, default)).lower()
     if text not in ("true", "false", "1", "0", "yes", "no"):
         raise invalid_url(f"{name}={text} must be true or false")
     return text in ("true", "1", "yes")

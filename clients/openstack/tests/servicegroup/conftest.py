@@ -82,6 +82,7 @@ class Nova:
             "report_interval = 1\n"
             "[roster]\n"
             "driver = roster\n"
+            "shuffle_endpoints = false\n"
             f"endpoints = {','.join(cluster.endpoints)}\n{options}"
         )
         self.conf(["--config-file", str(self.config_file)], project="nova", default_config_files=[])

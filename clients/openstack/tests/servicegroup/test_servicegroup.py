@@ -383,7 +383,7 @@ def test_a_join_is_seen_although_the_node_of_the_watch_hangs(nova_on_own_cluster
     wait_until(lambda: nova.is_up("first"), "up")
     shared = process_state.shared(nova.driver._settings)
     watch: Any = shared.group("compute")._watch
-    nova.cluster.freeze(watch._transport.nodes.index(watch._node))
+    nova.cluster.freeze(nova.cluster.endpoints.index(watch._node.name))
     host, running = a_host(), service()
 
     def seen() -> bool:

@@ -20,18 +20,21 @@ def fresh(what: str) -> bytes:
 
 
 class Coordinators:
-    """Creates started coordinators, and stops them at the end."""
+    """Creates started coordinators, and stops them at the end. They keep the order of the
+    endpoints, so that a test can choose their node."""
 
     def __init__(self, endpoint: str) -> None:
         self.endpoint = endpoint
-        self.client = Client(endpoint)
+        self.client = Client(endpoint, shuffle_endpoints=False)
         self._created: List[RosterDriver] = []
 
     def __call__(
         self, member: Any = None, start_heart: bool = False, **options: Any
     ) -> RosterDriver:
         driver = coordination.get_coordinator(
-            f"roster://{self.endpoint}/", member or fresh("member"), **options
+            f"roster://{self.endpoint}/?shuffle_endpoints=false",
+            member or fresh("member"),
+            **options,
         )
         assert isinstance(driver, RosterDriver)
         driver.start(start_heart)

@@ -30,6 +30,11 @@ def test_a_url_has_the_nodes_and_options() -> None:
     assert (parsed.timeout, parsed.namespace, parsed.token_file) == (7.5, "cloud/", None)
 
 
+def test_the_nodes_are_shuffled_unless_an_option_keeps_their_order() -> None:
+    assert settings("roster://a,b").shuffle_endpoints
+    assert not settings("roster://a,b/?shuffle_endpoints=false").shuffle_endpoints
+
+
 def test_options_of_the_caller_override_those_of_the_url() -> None:
     assert settings("roster://a:1/?timeout=7&timeout=8").timeout == 8
     assert settings("roster://a:1/?timeout=7", timeout=9).timeout == 9
@@ -130,7 +135,8 @@ def test_a_server_that_is_not_a_node_raises_an_error_of_tooz(status: int) -> Non
 @pytest.mark.parametrize("status", [302, 403, 404, 501])
 def test_a_start_fails_over_from_a_server_that_is_not_a_node(status: int) -> None:
     with another_server(status) as address:
-        coordinator = coordination.get_coordinator(f"roster://{address},{ENDPOINT}", b"m")
+        url = f"roster://{address},{ENDPOINT}/?shuffle_endpoints=false"
+        coordinator = coordination.get_coordinator(url, b"m")
         coordinator.start()
         coordinator.stop()
 

@@ -52,6 +52,9 @@ class Client:
       go to other nodes, whose addresses the client has learned from the cluster. With a token or
       ``ca_file``, an address without a scheme uses TLS; only ``http://`` sends a token in the
       clear.
+    - ``shuffle_endpoints``: whether the client puts the endpoints in a random order, so that clients
+      spread over the nodes. It uses the first one that works, and returns to an earlier one when
+      that is ready again. Pass ``False`` to prefer a nearby node.
     - ``timeout``: how long a call is retried across the nodes
     - ``node_timeout_min``: minimum time that one node gets to respond
     - ``ca_file``: PEM file with the CA certificates that the client trusts; default: the system's.
@@ -77,6 +80,7 @@ class Client:
         endpoints: Union[str, Iterable[str]],
         timeout: float = 10.0,
         *,
+        shuffle_endpoints: bool = True,
         node_timeout_min: float = 2.0,
         ca_file: Optional[str] = None,
         token_file: Optional[str] = None,
@@ -87,7 +91,7 @@ class Client:
         self._app = app
         self.zone = zone
         self._transport = Transport(
-            endpoints, timeout, node_timeout_min, ca_file, Token(token, token_file)
+            endpoints, timeout, node_timeout_min, ca_file, Token(token, token_file), shuffle_endpoints
         )
 
     def close(self) -> None:

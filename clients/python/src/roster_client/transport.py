@@ -3,7 +3,7 @@
 After an unknown outcome, only idempotent requests are retried. An address may be that of a node, or
 of a load balancer that connects each new connection to any node. The client also learns the
 addresses of other nodes from the cluster, and falls back to them while no configured address
-responds.
+responds. After a failover, it returns to an earlier address of its list once that is ready again.
 """
 
 from __future__ import annotations
@@ -20,7 +20,19 @@ import threading
 import time
 import urllib.parse
 from dataclasses import dataclass, field, replace
-from typing import Any, Dict, Iterable, List, Mapping, Optional, Sequence, Tuple, Type, Union
+from typing import (
+    Any,
+    Callable,
+    Dict,
+    Iterable,
+    List,
+    Mapping,
+    Optional,
+    Sequence,
+    Tuple,
+    Type,
+    Union,
+)
 
 import urllib3
 from urllib3.connection import HTTPConnection
@@ -102,6 +114,10 @@ _MEMBERS_SECONDS = 300.0
 
 # Timeout of each request during a refresh of the cluster's member list.
 _MEMBERS_TIMEOUT_SECONDS = 5.0
+
+# Minimum time between two checks for an earlier endpoint to return to. Up to 100% of jitter is
+# added, so that the clients of a restarted node do not return together.
+_RETURN_CHECK_SECONDS = 30.0
 
 # Maximum size of a response, which is larger than any page that nodes return.
 _RESPONSE_BYTES_MAX = 256 * 1024 * 1024
@@ -538,9 +554,13 @@ class Transport:
         node_timeout_min: float = _NODE_TIMEOUT_SECONDS_MIN,
         ca_file: Optional[str] = None,
         token: Optional[Token] = None,
+        shuffle_endpoints: bool = True,
     ) -> None:
         given = endpoints.split(",") if isinstance(endpoints, str) else endpoints
         addresses = [address.strip() for address in given if address.strip()]
+        if shuffle_endpoints:
+            # The default generator would give the same order to all processes that seed it.
+            random.SystemRandom().shuffle(addresses)
         self.token = Token() if token is None else token
         if ca_file or self.token.headers:
             # With a token or CA file, addresses without a scheme use TLS, so that no token is sent
@@ -569,6 +589,9 @@ class Transport:
         # The time of the next refresh of the cluster's member list. A client with a token but no
         # TLS never reads that list, so the token goes unencrypted only to configured addresses.
         self._next_reading = math.inf if tls is None and self.token.headers else 0.0
+        self._next_return_check = _next_return_check()
+        self.returns = 0
+        """How often the client has returned to an earlier endpoint. Watches follow each return."""
 
     def current(self) -> Node:
         """Returns the preferred node, to which new calls are sent first."""
@@ -595,7 +618,7 @@ class Transport:
             # A random node, so that the clients of a dead load balancer do not all choose the same
             # one.
             self._current = random.choice(self._learned)
-            self._next_reading = 0.0
+            self._next_reading = self._next_return_check = 0.0
             return self._current
 
     def overrule(
@@ -630,32 +653,44 @@ class Transport:
         return others or [node] * (node_count(1) - 1)
 
     def record_response(self, node: Node) -> None:
-        """Records that a node responded. If a refresh of the cluster's member list is due,
-        starts a thread that reads the list from this node."""
+        """Records that a node responded, and starts the background work that is due: a refresh of
+        the cluster's member list from this node, and a check for an endpoint to return to."""
         now = time.monotonic()
-        if now < self._next_reading:
-            return
-        self._next_reading = now + _MEMBERS_SECONDS * random.uniform(1.0, 1.2)
-        # Ignore the error that Python raises if a thread is started while the process exits.
-        with contextlib.suppress(RuntimeError):
-            threading.Thread(target=self._read_members, args=(node,), daemon=True).start()
+        if now >= self._next_reading:
+            self._next_reading = now + _MEMBERS_SECONDS * random.uniform(1.0, 1.2)
+            _in_background(lambda: self._read_members(node))
+        if now >= self._next_return_check:
+            self._next_return_check = _next_return_check()
+            if earlier := self._earlier_nodes():
+                _in_background(lambda: self._return_to_first_ready(earlier))
+
+    def _earlier_nodes(self) -> List[Node]:
+        """Returns the configured nodes that come before the current one, or all of them while the
+        client falls back to learned nodes."""
+        with self._lock.get():
+            if self.nodes is not self._configured:
+                return self._configured
+            return self._configured[: self._configured.index(self._current)]
+
+    def _return_to_first_ready(self, nodes: List[Node]) -> None:
+        ready = next(filter(_is_ready, nodes), None)
+        if ready is not None:
+            with self._lock.get():
+                self.nodes = self._configured
+                self._current = ready
+                self.returns += 1
 
     def _read_members(self, source: Node) -> None:
         """Reads the cluster's member list from ``source``, and stores the reachable members as
-        fallback nodes. Switches back to the configured addresses if one of them responds again."""
+        fallback nodes."""
         try:
             learned = self._reachable_members(_read(source, "/v1/cluster"))
         except (RosterError, LookupError, TypeError):
             learned = []
-        returns_to = None
-        if self.nodes is not self._configured:
-            returns_to = next((node for node in self._configured if _is_back(node)), None)
         with self._lock.get():
             # If no member responded this time, keep the ones that responded earlier.
             self._learned = learned or self._learned
-            if returns_to:
-                self.nodes, self._current = self._configured, returns_to
-            elif self.nodes is not self._configured:
+            if self.nodes is not self._configured:
                 self.nodes = [*self._configured, *self._learned]
                 if self._current not in self.nodes:
                     self._current = self._learned[0]
@@ -792,11 +827,21 @@ def _read(node: Node, target: str) -> Dict[str, Any]:
     return node.send(Call("GET", target), _MEMBERS_TIMEOUT_SECONDS).json()
 
 
-def _is_back(node: Node) -> bool:
+def _is_ready(node: Node) -> bool:
     try:
-        return _read(node, "/v1/node").get("leader") is not None
+        return node.send(Call("GET", "/readyz"), _NODE_TIMEOUT_SECONDS_MIN).status == 200
     except RosterError:
         return False
+
+
+def _next_return_check() -> float:
+    return time.monotonic() + _RETURN_CHECK_SECONDS * random.uniform(1.0, 2.0)
+
+
+def _in_background(work: Callable[[], None]) -> None:
+    # Ignore the error that Python raises if a thread is started while the process exits.
+    with contextlib.suppress(RuntimeError):
+        threading.Thread(target=work, daemon=True).start()
 
 
 def is_lost(error: RosterError) -> bool:

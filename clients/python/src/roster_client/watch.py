@@ -317,6 +317,7 @@ class Watch:
         self._position = position
         self._state = WatchState(position)
         self._ready: Deque[Event] = deque()
+        self._returns = transport.returns
         self._node = transport.current()
         self._backoff = Backoff(node_count(len(transport.nodes)))
         # True once any node has responded with a stream.
@@ -462,6 +463,17 @@ class Watch:
                     # connection.
                     self._idle = self._usual_idle
                     self._disconnect()
+            if events and events[-1].event == "bookmark":
+                self._follow_return()
+
+    def _follow_return(self) -> None:
+        """Moves the watch to the preferred node if the client has returned to an earlier endpoint."""
+        returns = self._transport.returns
+        preferred = self._transport.current()
+        if returns != self._returns and preferred is not self._node:
+            self._node = preferred
+            self._disconnect()
+        self._returns = returns
 
     def _reconnect(self, error: RosterError) -> None:
         self._state.broken()

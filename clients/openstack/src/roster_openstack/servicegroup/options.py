@@ -24,6 +24,12 @@ OPTIONS: List[Any] = [
         "tried.",
     ),
     cfg.BoolOpt(
+        "shuffle_endpoints",
+        default=True,
+        help="Try the endpoints in a random order, so that services spread over the nodes. If "
+        "false, the first endpoint is preferred.",
+    ),
+    cfg.BoolOpt(
         "tls",
         default=False,
         help="Use TLS and trust the system's CAs, or the CAs in ca_file if it is set.",
@@ -74,6 +80,7 @@ class Settings:
 
     endpoints: Tuple[str, ...]
     """``host:port`` of each node, or ``https://host:port`` with TLS."""
+    shuffle_endpoints: bool
     ca_file: Optional[str]
     token_file: Optional[str]
     prefix: str

@@ -30,12 +30,14 @@ class ProcessState:
         self.settings = settings
         self._client = Client(
             settings.endpoints,
+            shuffle_endpoints=settings.shuffle_endpoints,
             timeout=settings.timeout,
             ca_file=settings.ca_file,
             token_file=settings.token_file,
         )
         self._times_client = Client(
             settings.endpoints,
+            shuffle_endpoints=settings.shuffle_endpoints,
             timeout=min(settings.timeout, TIMES_TIMEOUT_SECONDS),
             node_timeout_min=_TIMES_NODE_SECONDS,
             ca_file=settings.ca_file,
