@@ -44,6 +44,10 @@ type Config struct {
 	// With a token or a CAFile, an address without a scheme uses TLS. A single address may point to a load balancer. The
 	// client learns the addresses of other nodes from the cluster.
 	Endpoints string
+	// KeepEndpointOrder keeps the given order of Endpoints, for example to prefer a nearby node. By default the client
+	// shuffles them, so that clients spread over the nodes. It uses the first one that works, and returns to an earlier one
+	// when that is ready again.
+	KeepEndpointOrder bool
 	// CAFile is the path of a PEM file with the CAs that issue the nodes' certificates; by default the system's CAs are
 	// used. The file is reloaded when a certificate fails verification.
 	CAFile string
@@ -210,7 +214,7 @@ func (c *Client) failOver(ctx context.Context, r request, try func(node string, 
 		}
 		failure := try(node, wait, limit)
 		if failure == nil {
-			c.learnNodes(node)
+			c.recordResponse(node)
 			return nil
 		}
 		if ctx.Err() != nil {

@@ -28,7 +28,7 @@ func listApps(client *Client) error {
 }
 
 func newClient(t *testing.T, endpoints string) *Client {
-	client, err := New(Config{Endpoints: endpoints, Token: "rst_ci_1", RetryTimeout: time.Millisecond})
+	client, err := New(Config{Endpoints: endpoints, KeepEndpointOrder: true, Token: "rst_ci_1", RetryTimeout: time.Millisecond})
 	if err != nil {
 		t.Fatal(err)
 	}

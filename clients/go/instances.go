@@ -185,8 +185,9 @@ func (i *Instances) Close(ctx context.Context) error {
 
 func (i *Instances) run(ctx context.Context, failed chan<- error) {
 	for pause := time.Duration(0); sleep(ctx, pause); {
-		pause = rand.N(100 * time.Millisecond)
-		if err := i.watch(ctx); err != nil && ctx.Err() == nil {
+		var err error
+		pause, err = i.watch(ctx)
+		if err != nil && ctx.Err() == nil {
 			if i.failure.Swap(asError(err)) == nil {
 				i.client.config.Logger.Warn("the list of instances may be outdated", "app", i.app, "error", err)
 			}
@@ -199,17 +200,17 @@ func (i *Instances) run(ctx context.Context, failed chan<- error) {
 	}
 }
 
-// watch opens a stream and reads it to its end. It returns an error only if no stream could be opened.
-func (i *Instances) watch(ctx context.Context) error {
+// watch opens a stream and reads it to its end. Its results are those of [Client.stream].
+func (i *Instances) watch(ctx context.Context) (time.Duration, error) {
 	query := i.query(i.app, "app,instance")
 	query.Set("restart", "initial-state")
 	if i.position > 0 {
 		query["from"] = number(i.position)
 	}
-	return i.client.stream(ctx, query, &i.silences, func(stream io.Reader, heard func() bool) (isSentAway, isConfirmed bool) {
+	return i.client.stream(ctx, query, &i.silences, func(stream io.Reader, heard func() bool, bookmarked func()) (isSentAway, isConfirmed bool) {
 		i.failure.Store(nil)
 		before := i.confirmed.Load()
-		isSentAway = i.read(ctx, stream, heard)
+		isSentAway = i.read(ctx, stream, heard, bookmarked)
 		return isSentAway, i.confirmed.Load() != before
 	})
 }
@@ -226,9 +227,9 @@ type event struct {
 }
 
 // read reads events from the stream and applies them in batches. A batch contains either the events of one revision or
-// a full snapshot. read calls the heard callback before and after each line, and stops if the callback returns false.
-// read returns true if the node told the client to switch to another node.
-func (i *Instances) read(ctx context.Context, stream io.Reader, heard func() bool) bool {
+// a full snapshot. The callbacks are those of a [streamReader]. read returns true if the node told the client to switch
+// to another node.
+func (i *Instances) read(ctx context.Context, stream io.Reader, heard func() bool, bookmarked func()) bool {
 	lines := bufio.NewScanner(stream)
 	lines.Buffer(nil, 1<<20)
 	var events []event
@@ -265,6 +266,7 @@ func (i *Instances) read(ctx context.Context, stream io.Reader, heard func() boo
 				i.publish(nil, false)
 			}
 			i.position = e.Revision
+			bookmarked()
 		case "ack-request":
 			i.acknowledge(ctx, e.Revision)
 		case "forbidden":

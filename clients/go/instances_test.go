@@ -23,7 +23,7 @@ func mark(event string, revision uint64) string {
 // expectAfter lets the cache read a stream, and compares its members, each written as id@incarnation.
 func expectAfter(t *testing.T, i *Instances, expected string, lines ...string) {
 	t.Helper()
-	i.read(context.Background(), strings.NewReader(strings.Join(lines, "\n")), func() bool { return true })
+	i.read(context.Background(), strings.NewReader(strings.Join(lines, "\n")), func() bool { return true }, func() {})
 	var members []string
 	for _, m := range i.list.Load().members {
 		members = append(members, fmt.Sprintf("%s@%d", m.ID, m.Incarnation))

@@ -4,23 +4,36 @@ import (
 	"context"
 	"encoding/json"
 	"fmt"
+	"math/rand/v2"
+	"net/http"
 	"net/url"
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 )
 
-const learnNodesEvery = 5 * time.Minute
+const (
+	learnNodesEvery = 5 * time.Minute
+	// The minimum time between two checks for an earlier endpoint to return to.
+	returnCheckEvery = 30 * time.Second
+)
+
+// nextReturnCheck adds jitter, so that the clients of a restarted node do not return together.
+func nextReturnCheck() time.Time { return time.Now().Add(returnCheckEvery + rand.N(returnCheckEvery)) }
 
 // nodes holds the addresses of a cluster's nodes, such as https://a:7400, and tracks which node to try next.
 type nodes struct {
 	configured []string
+	// How often the client has returned to an earlier endpoint. Watches follow each return.
+	returns atomic.Uint64
 
-	mutex   sync.Mutex
-	all     []string // The configured ones, then those that were learned.
-	next    int
-	learnAt time.Time
+	mutex         sync.Mutex
+	all           []string // The configured ones, then those that were learned.
+	next          int
+	learnAt       time.Time
+	returnCheckAt time.Time
 }
 
 func parseNodes(config Config) (*nodes, error) {
@@ -42,7 +55,10 @@ func parseNodes(config Config) (*nodes, error) {
 			return nil, fmt.Errorf("roster: only some endpoints use TLS; begin all with https://: %s", config.Endpoints)
 		}
 	}
-	return &nodes{configured: all, all: all}, nil
+	if !config.KeepEndpointOrder {
+		rand.Shuffle(len(all), func(i, j int) { all[i], all[j] = all[j], all[i] })
+	}
+	return &nodes{configured: all, all: all, returnCheckAt: nextReturnCheck()}, nil
 }
 
 func usesTLS(node string) bool { return strings.HasPrefix(node, "https://") }
@@ -60,6 +76,10 @@ func (n *nodes) leave(failed string) {
 	defer n.mutex.Unlock()
 	if n.all[n.next%len(n.all)] == failed {
 		n.next = (n.next + 1) % len(n.all)
+		if n.next == len(n.configured) {
+			// The client falls back to learned nodes, although a configured one may be ready.
+			n.returnCheckAt = time.Time{}
+		}
 	}
 }
 
@@ -83,19 +103,41 @@ func (n *nodes) prefer(node string) {
 	}
 }
 
-// learnNodes refreshes the list of nodes in the background if a refresh is due. source is a node that has just
-// responded.
-func (c *Client) learnNodes(source string) {
+// recordResponse starts the background work that is due: a refresh of the list of nodes from source, which has just
+// responded, and a check for an endpoint to return to.
+func (c *Client) recordResponse(source string) {
 	// Never send the token unencrypted to addresses that the user has not configured.
-	if c.credentials.hasToken() && !usesTLS(source) {
-		return
-	}
-	c.nodes.mutex.Lock()
-	defer c.nodes.mutex.Unlock()
-	if time.Now().After(c.nodes.learnAt) {
-		c.nodes.learnAt = time.Now().Add(learnNodesEvery)
+	mayLearn := !c.credentials.hasToken() || usesTLS(source)
+	n := c.nodes
+	n.mutex.Lock()
+	defer n.mutex.Unlock()
+	if mayLearn && time.Now().After(n.learnAt) {
+		n.learnAt = time.Now().Add(learnNodesEvery)
 		go c.readNodes(source)
 	}
+	if time.Now().After(n.returnCheckAt) {
+		n.returnCheckAt = nextReturnCheck()
+		earlier := n.configured[:min(n.next%len(n.all), len(n.configured))]
+		go c.returnToFirstReady(earlier)
+	}
+}
+
+func (c *Client) returnToFirstReady(nodes []string) {
+	if index := slices.IndexFunc(nodes, c.isReady); index >= 0 {
+		c.nodes.prefer(nodes[index])
+		c.nodes.returns.Add(1)
+	}
+}
+
+func (c *Client) isReady(node string) bool {
+	ctx, cancel := context.WithTimeout(context.Background(), attemptTimeout)
+	defer cancel()
+	response, failure := c.open(ctx, node, request{method: "GET", path: "/readyz"}, 0)
+	if failure != nil {
+		return false
+	}
+	defer response.Body.Close()
+	return response.StatusCode == http.StatusOK
 }
 
 func (c *Client) readNodes(source string) {

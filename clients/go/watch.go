@@ -14,16 +14,19 @@ import (
 )
 
 // A streamReader reads a watch to its end. It calls heard before and after each line, and stops if that returns false.
-// It reports whether the node told the client to switch to another node, and whether the node has confirmed that the
-// client is up to date.
-type streamReader func(stream io.Reader, heard func() bool) (isSentAway, isConfirmed bool)
+// It calls bookmarked after each bookmark. It reports whether the node told the client to switch to another node, and
+// whether the node has confirmed that the client is up to date.
+type streamReader func(stream io.Reader, heard func() bool, bookmarked func()) (isSentAway, isConfirmed bool)
 
 // stream opens the watch of a subscriber and reads it to its end. If the node falls silent, the client switches to
 // another one. silences counts the streams in a row that were silent before any confirmation; the reader resets it.
-// stream returns an error only if no stream could be opened.
-func (c *Client) stream(ctx context.Context, query url.Values, silences *int, reader streamReader) error {
+// If the client returns to an earlier endpoint, the stream ends at its next bookmark, and the caller resumes it.
+// stream returns the pause before the next stream, and an error only if no stream could be opened.
+func (c *Client) stream(ctx context.Context, query url.Values, silences *int, reader streamReader) (time.Duration, error) {
 	get := request{method: "GET", path: path("watch"), query: query, header: http.Header{"Accept": {"application/x-ndjson"}}}
 	get.pauseMax = time.Second
+	pause := rand.N(100 * time.Millisecond)
+	returns := c.nodes.returns.Load()
 	var read func()
 	err := c.failOver(ctx, get, func(node string, _, limit time.Duration) *Error {
 		streaming, cancel := context.WithCancel(ctx)
@@ -38,6 +41,15 @@ func (c *Client) stream(ctx context.Context, query url.Values, silences *int, re
 			defer cancel()
 			began := time.Now()
 			heard := began
+			isMoving := false
+			bookmarked := func() {
+				c.recordResponse(node)
+				if latest := c.nodes.returns.Load(); latest != returns {
+					returns = latest
+					preferred, _ := c.nodes.current()
+					isMoving = preferred != node
+				}
+			}
 			isSentAway, isConfirmed := reader(response.Body, func() bool {
 				// The timeout grows: a busy node may need longer to send an initial state or a large revision.
 				limit := watchSilenceMax << *silences
@@ -47,8 +59,12 @@ func (c *Client) stream(ctx context.Context, query url.Values, silences *int, re
 				}
 				heard = time.Now()
 				silence.Reset(limit)
-				return streaming.Err() == nil
-			})
+				return streaming.Err() == nil && !isMoving
+			}, bookmarked)
+			if isMoving {
+				pause = 0
+				return
+			}
 			isSilent := streaming.Err() != nil
 			if isSilent && !isConfirmed {
 				*silences = min(*silences+1, 4)
@@ -63,7 +79,7 @@ func (c *Client) stream(ctx context.Context, query url.Values, silences *int, re
 	if err == nil {
 		read()
 	}
-	return err
+	return pause, err
 }
 
 // A change is a line of a watch.
@@ -84,7 +100,7 @@ func (s *subscription) follow(ctx context.Context, filter url.Values, from uint6
 	query := maps.Clone(filter)
 	query.Set("subscriber", s.id)
 	silences := 0
-	read := func(stream io.Reader, heard func() bool) (isSentAway, isConfirmed bool) {
+	read := func(stream io.Reader, heard func() bool, bookmarked func()) (isSentAway, isConfirmed bool) {
 		lines := bufio.NewScanner(stream)
 		lines.Buffer(nil, 1<<20)
 		var changes []change
@@ -105,6 +121,7 @@ func (s *subscription) follow(ctx context.Context, filter url.Values, from uint6
 				from, changes = line.Revision, nil
 			case line.Event == "bookmark":
 				from, silences, isConfirmed = line.Revision, 0, true
+				bookmarked()
 			case line.Event == "ack-request":
 				s.acknowledge(ctx, line.Revision)
 			case line.Event == "compacted":
@@ -117,11 +134,13 @@ func (s *subscription) follow(ctx context.Context, filter url.Values, from uint6
 		}
 		return false, isConfirmed
 	}
-	for pause := time.Duration(0); sleep(ctx, pause) && ctx.Err() == nil; pause = rand.N(100 * time.Millisecond) {
+	for pause := time.Duration(0); sleep(ctx, pause) && ctx.Err() == nil; {
 		if from > 0 {
 			query["from"] = number(from)
 		}
-		if err := s.client.stream(ctx, query, &silences, read); err != nil && ctx.Err() == nil && !hasCode(err, "compacted") {
+		var err error
+		pause, err = s.client.stream(ctx, query, &silences, read)
+		if err != nil && ctx.Err() == nil && !hasCode(err, "compacted") {
 			return err
 		} else if err != nil {
 			break
