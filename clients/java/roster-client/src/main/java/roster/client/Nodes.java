@@ -17,6 +17,7 @@ import java.net.URLEncoder;
 import java.net.UnknownHostException;
 import java.nio.charset.StandardCharsets;
 import java.util.ArrayList;
+import java.util.Collections;
 import java.util.List;
 import java.util.concurrent.TimeUnit;
 import java.util.concurrent.atomic.AtomicLong;
@@ -26,7 +27,7 @@ import javax.net.ssl.SSLHandshakeException;
 /**
  * An HTTP client for the nodes of a Roster cluster. A request goes to the node that responded most recently, and fails
  * over to the next node. The client periodically discovers the cluster's other nodes, and tries them after the
- * configured nodes.
+ * configured nodes. After a failover, it returns to an earlier node of its list once that is ready again.
  *
  * <p>{@link Roster} is built on this class. Use this class directly for API operations that {@link Roster} has no
  * method for.
@@ -44,6 +45,8 @@ public final class Nodes {
     private static final int CONNECT_TIMEOUT_MS = 2_000;
     private static final int RESPONSE_BYTES_MAX = 64 << 20;
     private static final long READ_MEMBERS_EVERY_NS = TimeUnit.MINUTES.toNanos(5);
+    /** The minimum time between two checks for an earlier endpoint to return to. */
+    private static final long RETURN_CHECK_EVERY_MS = 30_000;
 
     private final List<String> configured = new ArrayList<>();
     /** The configured nodes, followed by the other nodes of the cluster. */
@@ -53,10 +56,17 @@ public final class Nodes {
     private volatile boolean isTokenRejected;
     private volatile int current;
     private final AtomicLong readMembersAt = new AtomicLong(System.nanoTime());
+    final AtomicLong returnCheckAtMs = new AtomicLong(nextReturnCheckMs());
+    private volatile int returns;
 
     /** Creates a client that sends no token, and trusts the CAs of the JVM's trust store. */
     public Nodes(String addresses) {
         this(addresses, null, null);
+    }
+
+    /** Creates a client that shuffles the addresses. See {@link #Nodes(String, String, String, boolean)}. */
+    public Nodes(String addresses, String tokenFile, String caFile) {
+        this(addresses, tokenFile, caFile, true);
     }
 
     /**
@@ -64,9 +74,11 @@ public final class Nodes {
      *                  TLS. An address without a scheme uses TLS if there is a token or a CA file
      * @param tokenFile file with the token; null for none
      * @param caFile    PEM file with the CAs of the nodes' certificates; null for the JVM's trust store
+     * @param shuffle   true to put the addresses in a random order, so that clients spread over the nodes; false to keep
+     *                  their order, for example to prefer a nearby node
      * @throws IllegalArgumentException if there is no address, or if only some addresses use TLS
      */
-    public Nodes(String addresses, String tokenFile, String caFile) {
+    public Nodes(String addresses, String tokenFile, String caFile, boolean shuffle) {
         credentials = new Credentials(tokenFile, caFile);
         // TLS is the default with credentials, so that no token is sent in the clear by mistake.
         String scheme = credentials.isEmpty() ? "http://" : "https://";
@@ -82,6 +94,20 @@ public final class Nodes {
         long secure = configured.stream().filter(url -> url.startsWith("https://")).count();
         if (secure > 0 && secure < configured.size()) {
             throw new IllegalArgumentException("only some Roster nodes use TLS; begin all addresses with https://");
+        }
+        if (shuffle) {
+            Collections.shuffle(configured);
+        }
+    }
+
+    /** A streaming response, and the node that sends it. */
+    static final class Stream {
+        final String node;
+        final InputStream body;
+
+        Stream(String node, InputStream body) {
+            this.node = node;
+            this.body = body;
         }
     }
 
@@ -141,6 +167,7 @@ public final class Nodes {
     private Response sendToAny(String method, String path, int timeoutMs, String contentType, String body, String... headers)
         throws IOException {
         List<String> urls = this.urls;
+        int returnsBefore = returns;
         int first = current;
         StringBuilder failures = new StringBuilder();
         for (int i = 0; i < urls.size(); i++) {
@@ -149,7 +176,7 @@ public final class Nodes {
             try {
                 Response response = sendTo(url, method, path, timeoutMs, contentType, body, headers);
                 if (response.status < 500 && response.status / 100 != 3) {
-                    current = node;
+                    stayWith(node, returnsBefore);
                     return response;
                 }
                 describe(failures, url, response.toString());
@@ -167,7 +194,7 @@ public final class Nodes {
         int status = connection.getResponseCode();
         String responseBody = read(status < 400 ? connection.getInputStream() : connection.getErrorStream());
         if (status < 500 && status / 100 != 3) {
-            readMembersIfDue(url);
+            recordResponse(url);
         }
         return new Response(status, responseBody, connection.getHeaderField("Roster-Revision"),
             connection.getHeaderFieldInt("Retry-After", 0));
@@ -183,10 +210,15 @@ public final class Nodes {
         return urls.size();
     }
 
+    /** Returns how often the client has returned to an earlier endpoint. Watches follow each return. */
+    int returns() {
+        return returns;
+    }
+
     /** Fails over from the failed node to the next one, unless another request has already done so. */
     synchronized void leave(String failed) {
         if (current().equals(failed)) {
-            skip();
+            moveTo((current + 1) % urls.size());
         }
     }
 
@@ -236,7 +268,7 @@ public final class Nodes {
      *
      * @throws RosterException if no node accepts the request and at least one rejects it with a non-retryable error
      */
-    InputStream open(String path, int silenceMs, String... headers) throws IOException {
+    Stream open(String path, int silenceMs, String... headers) throws IOException {
         for (int overrules = 0; ; overrules++) {
             try {
                 return openOnAny(path, silenceMs, headers);
@@ -248,8 +280,9 @@ public final class Nodes {
         }
     }
 
-    private InputStream openOnAny(String path, int silenceMs, String... headers) throws IOException {
+    private Stream openOnAny(String path, int silenceMs, String... headers) throws IOException {
         List<String> urls = this.urls;
+        int returnsBefore = returns;
         int first = current;
         StringBuilder failures = new StringBuilder();
         RosterException rejection = null;
@@ -264,9 +297,9 @@ public final class Nodes {
                 }
                 HttpURLConnection connection = openRequest(url, "GET", path, silenceMs, null, null, headers);
                 if (connection.getResponseCode() == 200) {
-                    current = node;
-                    readMembersIfDue(url);
-                    return connection.getInputStream();
+                    stayWith(node, returnsBefore);
+                    recordResponse(url);
+                    return new Stream(url, connection.getInputStream());
                 }
                 Response response = new Response(connection.getResponseCode(), read(connection.getErrorStream()), null, 0);
                 describe(failures, url, response.toString());
@@ -297,9 +330,22 @@ public final class Nodes {
         }
     }
 
-    /** Makes the next request begin at another node. */
-    private void skip() {
-        current = (current + 1) % urls.size();
+    /**
+     * Makes the next request begin at a node that has responded. A request that began before a return, such as a long
+     * poll, does not undo that return.
+     */
+    private synchronized void stayWith(int node, int returnsBefore) {
+        if (returns == returnsBefore) {
+            moveTo(node);
+        }
+    }
+
+    private void moveTo(int node) {
+        boolean fallsBackToLearned = current < configured.size() && node >= configured.size();
+        current = node;
+        if (fallsBackToLearned) {
+            returnCheckAtMs.set(Call.nowMs());
+        }
     }
 
     /** Records that a node has ended a watch because the token is no longer authorized, and rereads the token file. */
@@ -334,6 +380,41 @@ public final class Nodes {
     @Override
     public String toString() {
         return String.join(",", urls);
+    }
+
+    /** Records that a node has responded, and starts the background work that is due. */
+    void recordResponse(String source) {
+        readMembersIfDue(source);
+        long due = returnCheckAtMs.get();
+        if (Call.nowMs() >= due && returnCheckAtMs.compareAndSet(due, nextReturnCheckMs()) && current > 0) {
+            Background.start("return", this::returnToFirstReady);
+        }
+    }
+
+    /** Adds jitter, so that the clients of a restarted node do not return together. */
+    private static long nextReturnCheckMs() {
+        return Call.nowMs() + RETURN_CHECK_EVERY_MS + Call.random(RETURN_CHECK_EVERY_MS);
+    }
+
+    /** Returns to the first configured node that is ready and comes before the current one. */
+    private void returnToFirstReady() {
+        for (int node = 0; node < Math.min(current % count(), configured.size()); node++) {
+            if (isReady(configured.get(node))) {
+                synchronized (this) {
+                    current = node;
+                    returns++;
+                }
+                return;
+            }
+        }
+    }
+
+    private boolean isReady(String url) {
+        try {
+            return sendTo(url, "GET", "/readyz", CONNECT_TIMEOUT_MS, null, null).status == HttpURLConnection.HTTP_OK;
+        } catch (IOException e) {
+            return false;
+        }
     }
 
     /** Starts a background thread that asks the node {@code source} for the cluster's members, if a refresh is due. */

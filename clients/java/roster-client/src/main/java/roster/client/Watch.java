@@ -55,6 +55,16 @@ public final class Watch implements AutoCloseable {
         }
     }
 
+    /** Why a stream has ended without an error. */
+    private enum End {
+        /** The node or this client has closed the connection. */
+        CLOSED,
+        /** The node told the client to switch to another node. */
+        SENT_AWAY,
+        /** The client has returned to an earlier endpoint, and the watch follows it. */
+        MOVED
+    }
+
     /**
      * Completes when the first full snapshot has arrived. Fails if no snapshot arrives in time. If the watch subscribes
      * to an app, this future also fails when the cluster rejects the subscription.
@@ -76,6 +86,8 @@ public final class Watch implements AutoCloseable {
     // Only the watch thread uses these fields.
     private String position;
     private long beganAfter;
+    /** The value of {@link Nodes#returns} that the watch has last acted on. */
+    private int returns;
     /**
      * Counts consecutive connection attempts that timed out before the watch caught up. Each one doubles the timeout of
      * the next attempt, up to a limit.
@@ -141,7 +153,7 @@ public final class Watch implements AutoCloseable {
 
     private void run() {
         long giveUp = Call.nowMs() + START_WITHIN_MS;
-        for (int failures = 0; !isClosed; Call.sleep(Call.random(100 << Math.min(failures++, 3)))) {
+        for (int failures = 0; !isClosed; ) {
             String path = "/v1/watch?restart=initial-state&" + query + (position == null ? "" : "&from=" + position);
             String node = null;
             long began = Call.nowMs();
@@ -149,12 +161,19 @@ public final class Watch implements AutoCloseable {
             // The timeout grows: a busy node may need longer to send an initial state or a large revision.
             int silenceMs = usualSilenceMs << silences;
             boolean isAtFault = false;
-            try (BufferedReader lines = new BufferedReader(new InputStreamReader(
-                nodes.open(path, silenceMs, "Accept", "application/x-ndjson"), StandardCharsets.UTF_8))) {
-                node = nodes.current();
+            returns = nodes.returns();
+            try {
+                Nodes.Stream stream = nodes.open(path, silenceMs, "Accept", "application/x-ndjson");
+                node = stream.node;
                 failure = null;
                 failures = 0;
-                isAtFault = read(lines, silenceMs);
+                try (BufferedReader lines = new BufferedReader(new InputStreamReader(stream.body, StandardCharsets.UTF_8))) {
+                    End end = read(node, lines, silenceMs);
+                    if (end == End.MOVED) {
+                        continue;
+                    }
+                    isAtFault = end == End.SENT_AWAY;
+                }
             } catch (IOException | RuntimeException e) {
                 if (endsIfRejected && e instanceof RosterException && loaded.completeExceptionally(e)) {
                     return;
@@ -175,14 +194,14 @@ public final class Watch implements AutoCloseable {
             if (isAtFault || Call.nowMs() - began < Call.SERVED_AFTER_MS) {
                 nodes.leave(node);
             }
+            Call.sleep(Call.random(100 << Math.min(failures++, 3)));
         }
     }
 
     /**
      * Reads events from the stream and delivers them in batches. Each batch is either one revision or a full snapshot.
-     * Returns whether the node told the client to switch to another node.
      */
-    private boolean read(BufferedReader lines, int silenceMs) throws IOException {
+    private End read(String node, BufferedReader lines, int silenceMs) throws IOException {
         List<JsonObject> events = new ArrayList<>();
         long heardMs = Call.nowMs();
         boolean hasResumed = false;
@@ -223,17 +242,30 @@ public final class Watch implements AutoCloseable {
             } else if (type.equals("forbidden")) {
                 nodes.recordLossOfAccess();
             } else if (type.equals("bye")) {
-                return true;
+                return End.SENT_AWAY;
             }
             if (isConfirmation) {
                 progress.confirmed();
+            }
+            if (type.equals("bookmark")) {
+                nodes.recordResponse(node);
+                if (followsReturn(node)) {
+                    return End.MOVED;
+                }
             }
             // Reconnect to restore the usual timeout, which cannot be lowered on an open connection.
             if (silences == 0 && silenceMs > usualSilenceMs) {
                 break;
             }
         }
-        return false;
+        return End.CLOSED;
+    }
+
+    /** Returns whether the client has returned to an earlier endpoint since the last call, and prefers it to {@code node}. */
+    private boolean followsReturn(String node) {
+        int before = returns;
+        returns = nodes.returns();
+        return returns != before && !nodes.current().equals(node);
     }
 
     /** Reads one line. Returns null at the end of the stream. */

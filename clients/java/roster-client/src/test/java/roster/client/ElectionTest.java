@@ -15,7 +15,7 @@ class ElectionTest {
         try (FakeNode first = new FakeNode(); FakeNode second = new FakeNode()) {
             first.state = "{'value':'one'}";
             second.state = "{'value':'two'}";
-            Roster roster = new Roster(new Nodes(first.address() + "," + second.address()), null);
+            Roster roster = new Roster(new Nodes(first.address() + "," + second.address(), null, null, false), null);
             try (Roster.Watcher<Optional<String>> watcher = roster.watchLeader("boss", leaders::add)) {
                 assertEquals("restart=initial-state&election=boss&subscriber", next(first.watches));
                 first.sendInitialState();

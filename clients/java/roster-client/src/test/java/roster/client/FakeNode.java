@@ -9,10 +9,12 @@ import java.net.InetAddress;
 import java.net.InetSocketAddress;
 import java.nio.charset.StandardCharsets;
 import java.util.concurrent.BlockingQueue;
+import java.util.concurrent.CountDownLatch;
 import java.util.concurrent.ExecutorService;
 import java.util.concurrent.Executors;
 import java.util.concurrent.LinkedBlockingQueue;
 import java.util.concurrent.TimeUnit;
+import java.util.concurrent.atomic.AtomicInteger;
 
 /** A node whose responses a test decides. All JSON is written with single quotes. */
 final class FakeNode implements AutoCloseable {
@@ -26,6 +28,12 @@ final class FakeNode implements AutoCloseable {
     volatile boolean isOld;
     /** Whether the node has stopped sending anything on its watches. */
     volatile boolean isSilent;
+    /** Whether the node accepts new requests. Its open watches go on in any case. */
+    volatile boolean isReady = true;
+    /** The number of requests for {@code /readyz}. */
+    final AtomicInteger checks = new AtomicInteger();
+    /** For each open request for {@code /v1/changes}, the latch that lets the node respond. */
+    final BlockingQueue<CountDownLatch> longPolls = new LinkedBlockingQueue<>();
 
     private final ExecutorService threads = Executors.newCachedThreadPool();
     private final HttpServer server = HttpServer.create(new InetSocketAddress(InetAddress.getLoopbackAddress(), 0), 0);
@@ -61,7 +69,14 @@ final class FakeNode implements AutoCloseable {
         String path = exchange.getRequestURI().getPath();
         String body = new String(exchange.getRequestBody().readAllBytes(), StandardCharsets.UTF_8).replace('"', '\'');
         exchange.getResponseHeaders().set("Roster-Revision", "10");
-        if (path.equals("/v1/watch")) {
+        if (path.equals("/readyz")) {
+            checks.incrementAndGet();
+        }
+        if (!isReady) {
+            respond(exchange, 503, "{'code':'not-ready','retryable':true,'outcome':'none'}");
+        } else if (path.equals("/v1/changes")) {
+            hold(exchange);
+        } else if (path.equals("/v1/watch")) {
             stream(exchange);
         } else if (path.startsWith("/v1/apps/")) {
             respond(exchange, 200, "{'revision':1,'incarnation':1,'ttl':'60s','heartbeat_interval':'20s'}");
@@ -72,6 +87,17 @@ final class FakeNode implements AutoCloseable {
         } else {
             reports.add(path.substring(path.lastIndexOf('/') + 1) + " " + body);
             respond(exchange, 200, "{'results':[]}");
+        }
+    }
+
+    private void hold(HttpExchange exchange) throws IOException {
+        CountDownLatch changed = new CountDownLatch(1);
+        longPolls.add(changed);
+        try {
+            changed.await();
+            respond(exchange, 200, "{}");
+        } catch (InterruptedException e) {
+            // The node is closed.
         }
     }
 

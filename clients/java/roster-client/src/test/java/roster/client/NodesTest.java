@@ -85,7 +85,7 @@ class NodesTest {
         HttpServer rejecting = node(path -> 401);
         HttpServer cutOff = node(path -> path.equals("/v1/whoami") ? 503 : 200);
         try {
-            Nodes nodes = new Nodes(address(rejecting) + "," + address(cutOff));
+            Nodes nodes = new Nodes(address(rejecting) + "," + address(cutOff), null, null, false);
             assertEquals(401, nodes.send("GET", "/v1/apps?consistency=stale", 2_000).status);
             rejecting.stop(0);
             assertThrows(IOException.class, () -> nodes.send("GET", "/v1/apps?consistency=stale", 2_000));
@@ -184,7 +184,7 @@ class NodesTest {
 
     @Test
     void with_a_token_or_a_ca_file_an_address_without_a_scheme_uses_tls() {
-        assertEquals("https://a:1,https://b:1", new Nodes("https://a:1,b:1", "token", null).toString());
+        assertEquals("https://a:1,https://b:1", new Nodes("https://a:1,b:1", "token", null, false).toString());
         assertEquals("https://a:1", new Nodes("a:1", null, "ca.crt").toString());
         assertEquals("http://a:1", new Nodes("http://a:1", "token", null).toString());
         assertEquals("http://a:1", new Nodes("a:1", "", "").toString());

@@ -32,7 +32,7 @@ public class RosterAutoConfiguration {
     @Bean
     @ConditionalOnMissingBean
     Roster roster(RosterProperties settings, Environment environment) {
-        Nodes nodes = new Nodes(settings.endpoint(), settings.tokenFile(), settings.caFile());
+        Nodes nodes = new Nodes(settings.endpoint(), settings.tokenFile(), settings.caFile(), settings.shuffleEndpoints());
         return new Roster(nodes, environment.getProperty(APP), settings.instance().zone());
     }
 

@@ -11,6 +11,7 @@ import org.springframework.boot.context.properties.bind.DefaultValue;
  * {@code ROSTER_ENDPOINT}.
  *
  * @param endpoint       the nodes, separated by commas
+ * @param shuffleEndpoints false to keep the order of the nodes, for example to prefer a nearby one
  * @param drainWait      at shutdown, how long to wait for clients to stop using this instance before the graceful
  *                       shutdown begins; 0 to skip the wait
  * @param healthInterval the interval between readiness checks, which use Spring Boot Actuator
@@ -19,6 +20,7 @@ import org.springframework.boot.context.properties.bind.DefaultValue;
 @ConfigurationProperties("roster")
 public record RosterProperties(
     @DefaultValue("127.0.0.1:7401,127.0.0.1:7402,127.0.0.1:7403") String endpoint,
+    @DefaultValue("true") boolean shuffleEndpoints,
     String tokenFile,
     String caFile,
     @DefaultValue("7s") Duration drainWait,

@@ -56,7 +56,7 @@ class AdoptionTest {
     @BeforeAll
     static void start() throws Exception {
         cluster = closeLater(new TestCluster());
-        nodes = new Nodes(cluster.nodes());
+        nodes = cluster.client();
         first = closeLater(SampleProcess.unmodified("shop", cluster.nodes()));
         second = closeLater(SampleProcess.unmodified("shop", cluster.nodes()));
         withJar = closeLater(new SampleProcess("shop", cluster.nodes()));

@@ -45,6 +45,7 @@ final class DashboardProcess implements AutoCloseable {
             "-Xmx192m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1",
             "-Dserver.port=" + port,
             "-Droster.nodes=" + nodes,
+            "-Droster.shuffle-endpoints=false",
             "-Droster.address=127.0.0.1",
             "-Droster.ttl=3s",
             "-Dauth.enabled=false",

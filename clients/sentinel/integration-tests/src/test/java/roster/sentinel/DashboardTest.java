@@ -182,7 +182,7 @@ class DashboardTest {
     @Test
     @Order(4)
     void an_evicted_dashboard_joins_again_and_no_call_is_counted_twice() throws Exception {
-        assertEquals(200, new Nodes(cluster.nodes()).send("DELETE", second.instance(), 5_000).status);
+        assertEquals(200, cluster.client().send("DELETE", second.instance(), 5_000).status);
         long evicted = System.currentTimeMillis() / 1000 * 1000;
         eventually("it is registered again", Duration.ofSeconds(30),
             () -> cluster.get(second.instance()).containsKey("incarnation"));
@@ -251,7 +251,7 @@ class DashboardTest {
 
         // A dashboard stops polling when another process registers with its address.
         String rival = "{\"ip\":\"127.0.0.1\",\"ttl\":\"3s\",\"metadata\":{\"key\":\"other\",\"path\":\"\"}}";
-        new Nodes(cluster.nodes()).send("PUT", second.instance() + "?takeover=true", 5_000, "application/json", rival);
+        cluster.client().send("PUT", second.instance() + "?takeover=true", 5_000, "application/json", rival);
         eventually("the dashboard logs this", Duration.ofSeconds(60), () -> second.log().contains("has stopped polling machines"));
         second.close();
         second = third;

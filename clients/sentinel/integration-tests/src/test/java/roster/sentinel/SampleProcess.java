@@ -67,6 +67,7 @@ final class SampleProcess implements AutoCloseable {
             "-Xmx64m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1",
             "-Dproject.name=" + app,
             "-Dcsp.sentinel.dashboard.server=" + nodes,
+            "-Droster.shuffle-endpoints=false",
             "-Dcsp.sentinel.api.port=" + port,
             "-Dcsp.sentinel.heartbeat.client.ip=127.0.0.1",
             "-Dcsp.sentinel.heartbeat.interval.ms=1000",

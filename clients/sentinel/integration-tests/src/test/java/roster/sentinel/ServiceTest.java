@@ -5,6 +5,7 @@ import static org.junit.jupiter.api.Assertions.assertNull;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 import static roster.sentinel.TestCluster.eventually;
 
+import com.alibaba.csp.sentinel.config.SentinelConfig;
 import com.alibaba.csp.sentinel.property.SimplePropertyListener;
 import com.alibaba.csp.sentinel.slots.block.flow.FlowRule;
 import com.alibaba.fastjson.JSON;
@@ -102,6 +103,7 @@ class ServiceTest {
 
     @Test
     void a_data_source_tracks_a_document_through_deletion_and_the_death_of_a_node() throws Exception {
+        SentinelConfig.setConfig(Settings.SHUFFLE_ENDPOINTS, "false");
         try (TestCluster own = new TestCluster();
              RosterDataSource<List<FlowRule>> source = new RosterDataSource<>(
                  own.nodes(), "pay", "flow", text -> JSON.parseArray(text, FlowRule.class))) {
@@ -115,7 +117,7 @@ class ServiceTest {
             own.putDocument("pay", "flow", "[{\"resource\":\"r\",\"count\":1}]");
             eventually("the new document arrives", Duration.ofSeconds(10), () -> limit[0] == 1);
 
-            new Nodes(own.nodes()).send("DELETE", "/v1/apps/pay/documents/flow", 5_000);
+            own.client().send("DELETE", "/v1/apps/pay/documents/flow", 5_000);
             own.kill(0);
             eventually("a write succeeds", Duration.ofSeconds(15), () -> {
                 own.putDocument("pay", "flow", "[{\"resource\":\"r\",\"count\":2}]");

@@ -57,19 +57,24 @@ final class TestCluster implements AutoCloseable {
         return String.join(",", addresses);
     }
 
+    /** Returns a new client that begins at the first node. */
+    Nodes client() {
+        return new Nodes(nodes(), null, null, false);
+    }
+
     /** Kills a node with SIGKILL. The node is not started again. */
     void kill(int node) {
         ProcessHandle.of(pids.get(node)).ifPresent(ProcessHandle::destroyForcibly);
     }
 
     JSONObject get(String path) throws IOException {
-        return JSON.parseObject(new Nodes(nodes()).send("GET", path, 5_000).body);
+        return JSON.parseObject(client().send("GET", path, 5_000).body);
     }
 
     /** Writes a document, whether or not it contains valid Sentinel rules. */
     void putDocument(String app, String name, String text) throws IOException {
         String path = "/v1/apps/" + Nodes.encode(app) + "/documents/" + name + "?by=test";
-        Nodes.Response response = new Nodes(nodes()).send("PUT", path, 5_000, "application/json", text);
+        Nodes.Response response = client().send("PUT", path, 5_000, "application/json", text);
         assertEquals(2, response.status / 100, response.body);
     }
 

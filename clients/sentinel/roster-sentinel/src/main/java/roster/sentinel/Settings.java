@@ -12,6 +12,8 @@ final class Settings {
     static final String RULES = "roster.rules";
     static final String TOKEN_FILE = "roster.token-file";
     static final String CA_FILE = "roster.ca-file";
+    /** Setting that, when {@code false}, keeps the order of the nodes. */
+    static final String SHUFFLE_ENDPOINTS = "roster.shuffle-endpoints";
     /** If this setting is {@code true}, an app's processes elect one of themselves as Sentinel's token server. */
     static final String TOKEN_SERVER = "roster.token-server";
 
@@ -26,7 +28,8 @@ final class Settings {
 
     /** Returns a client for the Roster nodes at these addresses. It uses this process's token and CA settings. */
     static Nodes nodes(String addresses) {
-        return new Nodes(addresses, file(TOKEN_FILE), file(CA_FILE));
+        boolean shuffle = !"false".equals(SentinelConfig.getConfig(SHUFFLE_ENDPOINTS));
+        return new Nodes(addresses, file(TOKEN_FILE), file(CA_FILE), shuffle);
     }
 
     /** Returns the value of a setting, falling back to its environment variable, such as {@code ROSTER_TOKEN_FILE}. */

@@ -32,7 +32,8 @@ public class RosterAutoConfiguration implements ApplicationListener<WebServerIni
 
     RosterAutoConfiguration(RosterProperties settings) {
         this.settings = settings;
-        this.nodes = new Nodes(settings.getNodes(), settings.getTokenFile(), settings.getCaFile());
+        this.nodes = new Nodes(settings.getNodes(), settings.getTokenFile(), settings.getCaFile(),
+            settings.isShuffleEndpoints());
         this.machines = new Machines(nodes, this::wake);
         this.rules = new Rules(nodes, client, this::wake);
         this.adoption = new Adoption(client, machines, rules, settings.isAdoptRules());

@@ -10,6 +10,9 @@ public class RosterProperties {
     /** Nodes of the Roster cluster, separated by commas, such as https://host1:7400,https://host2:7400. */
     private String nodes;
 
+    /** If false, the order of the nodes is kept, for example to prefer a nearby one. */
+    private boolean shuffleEndpoints = true;
+
     /** File with this dashboard's token. It is read again when a node rejects the token. */
     private String tokenFile;
 
@@ -40,6 +43,14 @@ public class RosterProperties {
 
     public void setNodes(String nodes) {
         this.nodes = nodes;
+    }
+
+    public boolean isShuffleEndpoints() {
+        return shuffleEndpoints;
+    }
+
+    public void setShuffleEndpoints(boolean shuffleEndpoints) {
+        this.shuffleEndpoints = shuffleEndpoints;
     }
 
     public String getTokenFile() {
