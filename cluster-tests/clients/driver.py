@@ -2,7 +2,7 @@
 
 A driver takes its settings from ROSTER_ENDPOINT, ROSTER_CA_FILE, ROSTER_TOKEN_FILE and ROSTER_ZONE, and belongs to the
 app `driver`. It reads commands, one per line, and replies to each with one line: as below, `ok`, or `error CODE MESSAGE`.
-Each TTL is 5 s.
+Each TTL is 5 s. It keeps the order of its endpoints, so that a test can choose its node, unless SHUFFLE_ENDPOINTS is set.
 
     register APP ID PORT        starts a registration with heartbeats
     register-if-absent APP ID PORT
@@ -59,6 +59,7 @@ TTL = 5
 class Driver:
     def __init__(self):
         settings = {"ca_file": os.environ.get("ROSTER_CA_FILE"), "token_file": os.environ.get("ROSTER_TOKEN_FILE")}
+        settings["shuffle_endpoints"] = "SHUFFLE_ENDPOINTS" in os.environ
         self.client = Client(os.environ["ROSTER_ENDPOINT"], app="driver", zone=os.environ.get("ROSTER_ZONE", ""), **settings)
         self.choice = contextlib.ExitStack()
         self.request = contextlib.ExitStack()

@@ -130,6 +130,18 @@ def test_a_caller_divides_its_calls_as_the_vectors_say(language: str, cluster: C
         assert shares == pytest.approx(expected or {"": 1}, abs=0.15), case["name"]
 
 
+def test_clients_with_one_list_spread_over_the_nodes(language: str, cluster: Cluster, processes: Processes) -> None:
+    used = set()
+    # This takes six clients on average. The chance that 60 are too few is below one in a billion.
+    for _ in range(60):
+        client = processes.driver(language, endpoints(cluster), SHUFFLE_ENDPOINTS="true").do("subscribe pay")
+        used |= {subscriber["node"] for subscriber in cluster.get("/v1/apps/pay/subscribers")["subscribers"]}
+        client.do("unsubscribe").process.kill()
+        if used == set(NODES):
+            break
+    assert used == set(NODES)
+
+
 def test_the_leader_is_killed(language: str, cluster: Cluster, processes: Processes) -> None:
     leader = cluster.leader()
     one, other = (processes.driver(language, endpoints(cluster, leader)) for _ in range(2))

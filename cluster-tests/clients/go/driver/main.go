@@ -30,6 +30,7 @@ var (
 func main() {
 	config := roster.ConfigFromEnv()
 	config.App = "driver"
+	config.KeepEndpointOrder = os.Getenv("SHUFFLE_ENDPOINTS") == ""
 	var err error
 	if client, err = roster.New(config); err != nil {
 		log.Fatal(err)

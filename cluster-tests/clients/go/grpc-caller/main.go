@@ -19,7 +19,9 @@ import (
 )
 
 func main() {
-	client, err := roster.New(roster.ConfigFromEnv())
+	config := roster.ConfigFromEnv()
+	config.KeepEndpointOrder = true
+	client, err := roster.New(config)
 	if err != nil {
 		log.Fatal(err)
 	}

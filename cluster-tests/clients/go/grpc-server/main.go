@@ -49,6 +49,7 @@ func main() {
 	go server.Serve(listener)
 
 	config := roster.ConfigFromEnv()
+	config.KeepEndpointOrder = true
 	config.RetryTimeout = time.Minute
 	instance := roster.Instance{App: "pay", ID: *id, Version: *version, IP: "127.0.0.1", Port: listener.Addr().(*net.TCPAddr).Port}
 	registration := must(must(roster.New(config)).Register(context.Background(), instance))

@@ -37,7 +37,7 @@ import roster.client.ShardWorker;
 
 /** Lets the conformance suite drive the Java client. driver.py describes the commands. */
 public final class Driver {
-    private final Roster roster = Roster.fromEnvironment("driver");
+    private final Roster roster = Clients.fromEnvironment("driver");
     private Duration ttl = Duration.ofSeconds(5);
     private Registration registration;
     private Thread aside;

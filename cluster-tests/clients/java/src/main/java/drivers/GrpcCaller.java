@@ -10,13 +10,12 @@ import io.grpc.NameResolverRegistry;
 import io.grpc.stub.ClientCalls;
 import java.io.InputStream;
 import java.util.Map;
-import roster.client.Roster;
 import roster.grpc.RosterResolverProvider;
 
 /** Calls roster:///pay. The optional argument is the gRPC service config. */
 public final class GrpcCaller implements MethodDescriptor.Marshaller<String> {
     public static void main(String[] arguments) {
-        NameResolverRegistry.getDefaultRegistry().register(new RosterResolverProvider(Roster.fromEnvironment("shop")));
+        NameResolverRegistry.getDefaultRegistry().register(new RosterResolverProvider(Clients.fromEnvironment("shop")));
         Map<String, ?> config = arguments.length == 0 ? null : new Gson().fromJson(arguments[0], new TypeToken<Map<String, Object>>() {});
         ManagedChannel channel = ManagedChannelBuilder.forTarget("roster:///pay").defaultLoadBalancingPolicy("round_robin")
             .defaultServiceConfig(config).usePlaintext().build();
