@@ -721,3 +721,44 @@ tests:
               description: >-
                 The agent's callers cannot fail over to that datacenter. The agent's log says whether the remote cluster
                 does not respond or rejects the token. Check --remote, --remote-ca-file and --remote-token-file.
+
+  # Two nodes report the same limit at 80 %. Connections have an alert of their own, and a quota of 0 is not used.
+  - interval: 15s
+    input_series:
+      - { series: 'roster_limit_used{job="roster", cluster="c", instance="a", limit="tokens"}', values: "15999x40 16000x40" }
+      - { series: 'roster_limit_max{job="roster", cluster="c", instance="a", limit="tokens"}', values: "20000x81" }
+      - { series: 'roster_limit_used{job="roster", cluster="c", instance="b", limit="tokens"}', values: "15999x40 16000x40" }
+      - { series: 'roster_limit_max{job="roster", cluster="c", instance="b", limit="tokens"}', values: "20000x81" }
+      - { series: 'roster_limit_used{job="roster", cluster="c", instance="a", limit="connections"}', values: "900x81" }
+      - { series: 'roster_limit_max{job="roster", cluster="c", instance="a", limit="connections"}', values: "1000x81" }
+      - { series: 'roster_limit_used{job="roster", cluster="c", instance="a", limit="token_watches"}', values: "0x81" }
+      - { series: 'roster_limit_max{job="roster", cluster="c", instance="a", limit="token_watches"}', values: "0x81" }
+    alert_rule_test:
+      - { eval_time: 10m, alertname: RosterLimitNear, exp_alerts: [] }
+      - eval_time: 18m
+        alertname: RosterLimitNear
+        exp_alerts:
+          - exp_labels: { severity: warning, cluster: c, limit: tokens }
+            exp_annotations:
+              summary: Roster cluster c uses 80% of its limit tokens
+              description: >-
+                The alarm limit-near in `roster cluster show` names the node, token or app, and says what to do.
+                docs/reference/limits.md explains each limit.
+
+  # One limit of an agent reaches 80 %. Another is 0, and not used.
+  - interval: 15s
+    input_series:
+      - { series: 'roster_agent_limit_used{job="roster-agents", cluster="c", instance="h", limit="cached_names"}', values: "7999x40 8000x40" }
+      - { series: 'roster_agent_limit_max{job="roster-agents", cluster="c", instance="h", limit="cached_names"}', values: "10000x81" }
+      - { series: 'roster_agent_limit_used{job="roster-agents", cluster="c", instance="h", limit="dns_records"}', values: "0x81" }
+      - { series: 'roster_agent_limit_max{job="roster-agents", cluster="c", instance="h", limit="dns_records"}', values: "0x81" }
+    alert_rule_test:
+      - { eval_time: 10m, alertname: RosterAgentLimitNear, exp_alerts: [] }
+      - eval_time: 18m
+        alertname: RosterAgentLimitNear
+        exp_alerts:
+          - exp_labels: { severity: warning, job: roster-agents, cluster: c, instance: h, limit: cached_names }
+            exp_annotations:
+              summary: Roster agent h uses 80% of its limit cached_names
+              description: >-
+                A warning in the agent's log says what is counted and what to do. docs/reference/limits.md explains each limit.

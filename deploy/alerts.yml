@@ -329,6 +329,19 @@ groups:
             Clients are rejected once the limit is reached. Raise --max-connections, --max-watchers or the limit of open files
             (ulimit -n), or distribute the clients over all nodes.
 
+      - alert: RosterLimitNear
+        # RosterConnectionsNearLimit already reports connections and watches. A limit of 0 that is not used gives NaN,
+        # which does not match.
+        expr: >-
+          max by (cluster, limit) (roster_limit_used{limit!~"connections|watches"} / roster_limit_max) >= 0.8
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "Roster cluster {{ $labels.cluster }} uses {{ $value | humanizePercentage }} of its limit {{ $labels.limit }}"
+          description: >-
+            The alarm limit-near in `roster cluster show` names the node, token or app, and says what to do.
+            docs/reference/limits.md explains each limit.
+
       - alert: RosterCertificateExpires
         expr: >-
           roster_certificate_expires_timestamp_seconds - time() and roster_certificate_alarm_timestamp_seconds <= time()
@@ -467,6 +480,16 @@ groups:
           description: >-
             The agent receives queries for apps that it has not cached and cannot fetch: no node responds, its token may
             not read them, or a client queries too many names. See GET /readyz on the agent, and its log.
+
+      - alert: RosterAgentLimitNear
+        # An unused limit may be 0, as dns_records is without queries over TCP. That gives NaN, which does not match.
+        expr: roster_agent_limit_used / roster_agent_limit_max >= 0.8
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "Roster agent {{ $labels.instance }} uses {{ $value | humanizePercentage }} of its limit {{ $labels.limit }}"
+          description: >-
+            A warning in the agent's log says what is counted and what to do. docs/reference/limits.md explains each limit.
 
       - alert: RosterAgentRemoteUnusable
         expr: roster_agent_remote_up == 0 or roster_agent_remote_rejected == 1

@@ -587,7 +587,9 @@ impl From<Rejection> for ApiError {
                 LockKind::Election => Code::UnknownElection,
             },
             Rejection::TokenShared { .. } => return invalid("owner"),
-            Rejection::LockQueueFull { .. } | Rejection::TooManyTokens { .. } => Code::RateLimited,
+            Rejection::LockQueueFull { .. }
+            | Rejection::TooManyTokens { .. }
+            | Rejection::TooManySecrets { .. } => Code::RateLimited,
             Rejection::UnknownToken(_) => Code::UnknownToken,
             Rejection::TokenRestricted(_) => Code::Unauthenticated,
             Rejection::TokenExists(_) => Code::TokenExists,

@@ -34,6 +34,7 @@ pub mod subscribers;
 use std::sync::Arc;
 
 use axum::Router;
+pub use http::budget::Accounts;
 pub use http::extract::{ClientConnection, ConnectionKind};
 pub use http::failure_log::AUDIT;
 pub use http::in_use::InUse;

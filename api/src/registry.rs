@@ -580,6 +580,8 @@ pub struct NodeStatus {
     pub cpu_seconds: f64,
     /// Resident memory of this process in bytes.
     pub memory_bytes: u64,
+    /// When the first of the node's certificates expires, in milliseconds since 1970.
+    pub certificate_expires_at_ms: Option<u64>,
     /// A human-readable progress message, set while the node loads its state at startup.
     pub loading: Option<String>,
 }

@@ -21,7 +21,6 @@ use tokio::time::{Instant, timeout};
 
 use crate::error::{ApiError, decided};
 use crate::http::access::{GuardedRegistry, Principal, Subject};
-use crate::http::budget::Accounts;
 use crate::http::conventions::{record_read, record_stale_fallback};
 use crate::http::extract::{BodyLimit, LINEARIZABLE_READ, STALE_READ};
 use crate::http::in_flight::InFlight;
@@ -41,7 +40,6 @@ pub struct ApiState {
     /// grants.
     registry: Arc<dyn Registry>,
     pub options: ApiOptions,
-    pub(crate) accounts: Accounts,
     /// A type map in which other modules store their caches. [`Self::cache`] looks up a cache by
     /// its Rust type.
     caches: Mutex<Extensions>,
@@ -60,7 +58,6 @@ impl ApiState {
     pub fn new(registry: Arc<dyn Registry>, options: ApiOptions) -> Self {
         Self {
             registry,
-            accounts: Accounts::new(options.limits),
             options,
             caches: Mutex::default(),
             backup_slot: Arc::new(Semaphore::new(1)),
@@ -112,7 +109,7 @@ impl ApiState {
                     "this node is not ready, and may not know this token yet; use another node";
                 if is_behind { ApiError::not_ready(why).in_place_of(rejected) } else { rejected }
             })?;
-        let registry = GuardedRegistry::new(self.registry.clone(), caller, &self.accounts);
+        let registry = GuardedRegistry::new(self.registry.clone(), caller, &self.options.accounts);
         let connected = extensions.get::<InUse>().map_or(Ok(()), |it| it.set_for(&registry));
         let is_connection_counted = connected.is_ok();
         if let Some(in_flight) = extensions.get::<InFlight>() {

@@ -23,13 +23,13 @@ use std::time::Duration;
 
 use callers::{Callers, confirmed_by_all};
 use parking_lot::{Mutex, MutexGuard};
-use roster_probes::limit;
+use roster_probes::{limit, sometimes};
 use roster_registry::access::Readable;
 use roster_registry::catalog::{Catalog, State};
 use roster_registry::names::{AppName, InstanceId, NodeId, Revision, TokenName};
 use roster_util::weak_map::WeakMap;
 use roster_wire::name_watch::NameChangeBody;
-use roster_wire::query::LIMIT_MAX;
+use roster_wire::query::{LIMIT_MAX, VALUES_MAX};
 use roster_wire::subscriber::{
     CALLERS_RETURN_WITHIN, CallerBody, LEASE, STALLED_AFTER, SubscriberView,
 };
@@ -39,9 +39,9 @@ use tokio::task::yield_now;
 use tokio::time::Instant;
 
 /// Per-token memory limit in bytes for remembering disconnected subscribers, enough for about
-/// 30,000 of them. Beyond the limit, a subscriber is forgotten as soon as it disconnects. Connected
+/// 10,000 agents that watch 50 apps each. Further ones are only counted, as [`Unlisted`]. Connected
 /// subscribers count against the token's watch quota instead.
-const ABSENT_BYTES_MAX: usize = 16 << 20;
+pub const ABSENT_BYTES_MAX: usize = 64 << 20;
 
 /// Estimated memory of a subscriber in bytes, excluding the names that it stores.
 const SUBSCRIBER_BYTES: usize = 384;
@@ -58,7 +58,7 @@ const WATCHED_APP_BYTES: usize = 96;
 const LAGGING_MAX: usize = 32;
 
 /// Maximum number of app-to-app dependencies in one node's report.
-const DEPENDENCIES_MAX: usize = 10_000;
+pub(crate) const DEPENDENCIES_MAX: usize = 10_000;
 
 /// Number of subscribers that a scan visits before it yields to other tasks.
 const VISITS_PER_YIELD: usize = 512;
@@ -346,23 +346,33 @@ impl Listing {
 /// A dependency between apps: the app that is watched, and the app that the subscriber belongs to.
 pub(crate) type Edge = (Option<AppName>, Option<AppName>);
 
-/// Counts subscribers (clients that watch an app). The counts are grouped first by access token,
-/// and then by a pair of apps: the watched app and the subscriber's own app.
+/// Counts the subscribers of each [`Edge`]. An edge is listed under the first token that had it, and
+/// counts towards that token's share of [`DEPENDENCIES_MAX`].
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Dependencies(BTreeMap<Option<TokenName>, BTreeMap<Edge, usize>>);
+#[serde(transparent)]
+pub(crate) struct Dependencies {
+    by_token: BTreeMap<Option<TokenName>, BTreeMap<Edge, usize>>,
+    /// The token under which [`Self::add`] has listed each edge.
+    #[serde(skip)]
+    listed_under: BTreeMap<Edge, Option<TokenName>>,
+}
 
 impl Dependencies {
     pub fn add(&mut self, token: Option<TokenName>, edge: Edge, count: usize) {
-        let edges = self.0.entry(token).or_default();
-        if edges.len() < DEPENDENCIES_MAX || edges.contains_key(&edge) {
-            *edges.entry(edge).or_default() += count;
+        let token = self.listed_under.get(&edge).cloned().unwrap_or(token);
+        let edges = self.by_token.entry(token.clone()).or_default();
+        if let Some(sum) = edges.get_mut(&edge) {
+            *sum += count;
+        } else if edges.len() < DEPENDENCIES_MAX {
+            edges.insert(edge.clone(), count);
+            self.listed_under.insert(edge, token);
         }
     }
 
     /// Returns at most [`DEPENDENCIES_MAX`] edges of the dependency graph. If there are too many,
     /// edges are dropped from the tokens that have the most, so that every token gets a fair share.
     pub fn fair_share(self) -> impl Iterator<Item = (Option<TokenName>, Edge, usize)> {
-        let mut tokens = Vec::from_iter(self.0);
+        let mut tokens = Vec::from_iter(self.by_token);
         let mut remaining = DEPENDENCIES_MAX;
         tokens.sort_by_key(|(_, edges)| edges.len());
         (1..=tokens.len()).rev().zip(tokens).flat_map(move |(left, (token, edges))| {
@@ -436,6 +446,13 @@ impl Subscribers {
         self.table().entries.values().filter(|entry| entry.is_stalled(now)).count()
     }
 
+    /// Returns the token that uses most of [`ABSENT_BYTES_MAX`], and how much it uses.
+    pub fn most_absent_bytes(&self) -> (Option<TokenName>, usize) {
+        let table = self.table();
+        let most = table.absent_bytes.iter().max_by_key(|(_, bytes)| **bytes);
+        most.map(|(token, bytes)| (token.clone(), *bytes)).unwrap_or_default()
+    }
+
     /// Returns the apps that a subscriber watches by name, and that have no instance in service.
     /// Subscribers of all apps do not count, because they do not show that anyone needs the app.
     pub async fn unavailable_apps(&self, catalog: &Catalog) -> BTreeSet<AppName> {
@@ -486,7 +503,10 @@ impl Subscribers {
         // Inherit the callers of the previous watch. Only an acknowledgement updates them, and this
         // watch may end before the subscriber sends one.
         let earlier = table.numbers_of(&identity).next();
-        entry.callers = earlier.and_then(|number| table.entries[&number].callers.clone());
+        if let Some(earlier) = earlier.map(|number| &table.entries[&number]) {
+            entry.callers.clone_from(&earlier.callers);
+            entry.has_unlisted_callers = earlier.has_unlisted_callers;
+        }
         let is_replaced = |number: &u64| {
             let earlier = &table.entries[number];
             earlier.absence.is_some()
@@ -531,6 +551,7 @@ impl Subscribers {
                 };
                 scan.subscribers_of(app, visit).await;
                 all.finish(&mut report);
+                report.omitted += self.table().unlisted_for([app].into_iter());
             }
             SubscriberQuery::Lagging { apps, revision, elsewhere, moved, only_routers } => {
                 moved.iter().for_each(|name| self.table().record_acknowledged(name, *revision));
@@ -546,8 +567,9 @@ impl Subscribers {
                         let usual =
                             entry.subscriber.id.is_none().then_some(entry.protocol.settles_in);
                         report.settles_in = report.settles_in.max(or_own(usual));
-                        report.relays_in =
-                            report.relays_in.max(or_own(entry.settling.get(&folded).copied()));
+                        let relays_in =
+                            entry.settling.get(&folded).copied().or(entry.unlisted_settling);
+                        report.relays_in = report.relays_in.max(or_own(relays_in));
                         let is_lagging =
                             confirmed_by_all(entry.confirmed(), entry.callers_of(app)) < *revision;
                         if is_lagging && seen.insert(number) {
@@ -565,6 +587,10 @@ impl Subscribers {
                     scan.subscribers_of(app, visit).await;
                 }
                 lagging.finish(&mut report);
+                let unlisted = self.table().unlisted_for(apps.iter().map(|(app, _)| app));
+                sometimes!(unlisted > 0, "a drain waited for subscribers that were only counted");
+                report.omitted += unlisted;
+                report.has_more_to_wait_for |= unlisted > 0;
                 let has_acknowledged = |name: &&Name| {
                     let table = self.table();
                     let identity = Identity::Named((*name).clone());
@@ -605,6 +631,7 @@ impl Subscribers {
         {
             table.remove(number);
         }
+        table.unlisted.retain(|_, unlisted| now < unlisted.until);
         table
     }
 }
@@ -800,7 +827,12 @@ struct Entry {
     absence: Option<Absence>,
     /// The part of the last [`Ack::settling`] that concerns the apps that the request names.
     settling: BTreeMap<AppName, Duration>,
+    /// If the last [`Ack::settling`] may have omitted apps, the time that is assumed for them.
+    unlisted_settling: Option<Duration>,
     callers: Option<Arc<Callers>>,
+    /// True if the subscriber may have further callers, for which there was no room in its
+    /// acknowledgement or on this node. They may use any of its apps.
+    has_unlisted_callers: bool,
     /// Set while the subscriber has an open name watch.
     inbox: Option<Inbox>,
 }
@@ -829,7 +861,9 @@ impl Entry {
             awaited: None,
             absence: None,
             settling: BTreeMap::new(),
+            unlisted_settling: None,
             callers: None,
+            has_unlisted_callers: false,
             inbox: None,
         }
     }
@@ -861,8 +895,9 @@ impl Entry {
     /// that timeout.
     fn is_expected_for(&self, app: &AppName) -> bool {
         let within = self.protocol.expected_back_within;
-        self.absence
-            .is_none_or(|it| it.since.elapsed() < within || !self.callers_of(app).is_empty())
+        self.absence.is_none_or(|it| it.since.elapsed() < within)
+            || self.has_unlisted_callers
+            || !self.callers_of(app).is_empty()
     }
 
     /// Returns the oldest revision that a drain has waited for in vain, and since when.
@@ -958,6 +993,15 @@ impl Entry {
     }
 }
 
+/// The disconnected subscribers of one token for which there was no memory. Any of them may use any
+/// app that the token can read, so drains of these apps wait until all would have been forgotten.
+#[derive(Debug)]
+struct Unlisted {
+    count: usize,
+    readable: Readable,
+    until: Instant,
+}
+
 /// The subscriber entries, keyed by a sequence number, and their indexes.
 #[derive(Debug, Default)]
 struct Table {
@@ -970,6 +1014,7 @@ struct Table {
     /// Index of disconnected subscribers by the time at which they are forgotten.
     by_deadline: BTreeSet<(Instant, u64)>,
     absent_bytes: BTreeMap<Option<TokenName>, usize>,
+    unlisted: BTreeMap<Option<TokenName>, Unlisted>,
     /// Memory usage in bytes for each access token. Counts the memory used to track clients that
     /// receive their updates through a subscriber, such as an agent's xDS clients.
     caller_bytes: WeakMap<Option<TokenName>, AtomicUsize>,
@@ -988,6 +1033,9 @@ impl Table {
         // Callers that cannot be stored hold back their subscriber instead.
         let unlisted = if callers.is_none() { &ack.callers[..] } else { &[] };
         let revision = confirmed_by_all(ack.revision, unlisted);
+        let has_unlisted_callers = !unlisted.is_empty() || ack.callers.len() >= VALUES_MAX;
+        let longest_settling = ack.settling.values().max().copied();
+        let unlisted_settling = longest_settling.filter(|_| ack.settling.len() >= VALUES_MAX);
         let mut is_connected = false;
         let mut apps = 0;
         for number in numbers.into_iter().rev() {
@@ -998,6 +1046,8 @@ impl Table {
             }
             entry.ack_sequence = ack.sequence.unwrap_or(entry.ack_sequence);
             entry.callers.clone_from(&callers);
+            entry.has_unlisted_callers = has_unlisted_callers;
+            entry.unlisted_settling = unlisted_settling;
             entry.acknowledge(revision);
             if let Some(watched) =
                 entry.subscriber.watched.listed().filter(|_| apps < RELAYED_APPS_MAX)
@@ -1038,17 +1088,40 @@ impl Table {
         let Some(entry) = self.entries.get_mut(&number) else { return };
         entry.inbox = None;
         let subscriber = &entry.subscriber;
-        let used = self.absent_bytes.entry(subscriber.token.clone()).or_default();
-        if *used >= limit!(ABSENT_BYTES_MAX) {
-            return self.remove(number);
-        }
-        *used += subscriber.bytes();
         let since = Instant::now();
         let usual = entry.protocol.expected_back_within;
-        let until = since + if entry.callers.is_some() { CALLERS_RETURN_WITHIN } else { usual };
+        let has_callers = entry.callers.is_some() || entry.has_unlisted_callers;
+        let until = since + if has_callers { CALLERS_RETURN_WITHIN } else { usual };
+        let used = self.absent_bytes.entry(subscriber.token.clone()).or_default();
+        if *used >= limit!(ABSENT_BYTES_MAX) {
+            return self.unlist(number, until);
+        }
+        *used += subscriber.bytes();
         self.by_identity.insert((subscriber.identity(), number));
         self.by_deadline.insert((until, number));
         entry.absence = Some(Absence { since, until });
+    }
+
+    /// Removes a disconnected subscriber, and counts it as [`Unlisted`] up to the time `until`.
+    fn unlist(&mut self, number: u64, until: Instant) {
+        if let Some(entry) = self.entries.get(&number).filter(|it| it.acknowledged != LEFT) {
+            let first = || Unlisted { count: 0, readable: entry.readable.clone(), until };
+            let unlisted =
+                self.unlisted.entry(entry.subscriber.token.clone()).or_insert_with(first);
+            unlisted.count += 1;
+            unlisted.until = unlisted.until.max(until);
+            if unlisted.readable != entry.readable {
+                // The token's grants have changed, so assume that it can read everything.
+                unlisted.readable = Readable::default();
+            }
+        }
+        self.remove(number);
+    }
+
+    /// Returns the number of [`Unlisted`] subscribers that may use one of `apps`.
+    fn unlisted_for<'a>(&self, apps: impl Iterator<Item = &'a AppName> + Clone) -> usize {
+        let may_use = |it: &&Unlisted| apps.clone().any(|app| it.readable.covers(app.as_str()));
+        self.unlisted.values().filter(may_use).map(|it| it.count).sum()
     }
 
     fn remove(&mut self, number: u64) {

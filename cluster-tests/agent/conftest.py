@@ -49,7 +49,7 @@ class Processes:
             print(*command, file=log, flush=True)
             process = subprocess.Popen(
                 list(map(str, command)), stdin=subprocess.DEVNULL, stdout=log, stderr=log, cwd=self.directory,
-                preexec_fn=end_with_parent, start_new_session=True,
+                env={**os.environ, "ROSTER_SHUFFLE_ENDPOINTS": "false"}, preexec_fn=end_with_parent, start_new_session=True,
             )  # fmt: skip
         self.started.append(process)
         return process

@@ -280,6 +280,7 @@ impl Cluster {
     pub fn spawn(&self, arguments: &[&str]) -> BackgroundProcess {
         let mut command = self.command();
         command.args(arguments).env("ROSTER_ENDPOINT", self.endpoints(0));
+        command.env("ROSTER_SHUFFLE_ENDPOINTS", "false");
         if let Some(Credentials { ca_file, token }) = &self.credentials {
             command.env("ROSTER_CA_FILE", ca_file).env("ROSTER_TOKEN", token);
         }

@@ -45,3 +45,18 @@ pub mod workers;
 pub mod xds;
 
 pub use simulator::{apply, simulated};
+
+/// Creates a client of Roster that tries `endpoints` in the given order, so that a scenario knows
+/// which node the client uses.
+pub fn client_in_order(endpoints: &str) -> roster_client::Client {
+    client_in_order_with(endpoints, roster_client::Options::default())
+}
+
+/// Like [`client_in_order`], with options.
+pub fn client_in_order_with(
+    endpoints: &str,
+    options: roster_client::Options,
+) -> roster_client::Client {
+    let options = roster_client::Options { shuffle_endpoints: false, ..options };
+    roster_client::Client::with(endpoints, options).expect("the endpoints and options are valid")
+}

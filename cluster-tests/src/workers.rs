@@ -16,6 +16,7 @@ use simulator::{Exit, Host, Process};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
+use crate::client_in_order;
 use crate::cluster::{Cluster, READY_WITHIN};
 use crate::wait::until;
 
@@ -89,7 +90,7 @@ impl Workers {
         let main = {
             let work = work.clone();
             let stop = stop.clone();
-            move || main(Client::new(&endpoints).expect("a client"), work.clone(), stop.clone())
+            move || main(client_in_order(&endpoints), work.clone(), stop.clone())
         };
         let process = simulator::spawn(work.host, &format!("worker {}", work.host), main);
         Worker { process, work, stop }

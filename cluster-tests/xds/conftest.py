@@ -22,6 +22,9 @@ from cluster import TIMEOUT, ApiError, Cluster, end_with_parent, free_ports, run
 HERE = Path(__file__).parent
 ROSTER, BUILT = os.environ["ROSTER"], os.environ["CALLERS"]
 
+# The tests choose the node of each agent; see `endpoints`.
+IN_ORDER = {"ROSTER_SHUFFLE_ENDPOINTS": "false"}
+
 CALLERS = {
     "python": [sys.executable, HERE / "caller.py"],
     "node": ["node", f"{BUILT}/node/caller.js"],
@@ -84,7 +87,7 @@ class Host:
         with open(self.directory / f"{len(self.started)}.log", "a") as log, open(output or log.name, "a") as written:
             print(command[0], *command[-3:], file=log, flush=True)
             process = subprocess.Popen(
-                list(map(str, command)), stdin=subprocess.DEVNULL, stdout=written, stderr=log, env={**os.environ, **settings},
+                list(map(str, command)), stdin=subprocess.DEVNULL, stdout=written, stderr=log, env={**os.environ, **IN_ORDER, **settings},
                 preexec_fn=end_with_parent, start_new_session=True,
             )  # fmt: skip
         self.started.append(process)

@@ -28,6 +28,7 @@ fn roster(arguments: &[&str], nodes: &[&Scripted]) -> Command {
     command
         .args(arguments)
         .env("ROSTER_ENDPOINT", endpoints(nodes))
+        .env("ROSTER_SHUFFLE_ENDPOINTS", "false")
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())

@@ -58,6 +58,7 @@ pub fn member(id: &str, fields: Value) -> Value {
 
 pub fn node(id: &str, fields: Value) -> Value {
     let defaults = NodeView {
+        certificate_expires_at: None,
         id: id.into(),
         cluster_id: Some("01J".into()),
         role: Role::Follower,

@@ -21,6 +21,7 @@ pub fn roster(arguments: &[&str], endpoints: &str) -> Command {
     command
         .args(arguments)
         .env("ROSTER_ENDPOINT", endpoints)
+        .env("ROSTER_SHUFFLE_ENDPOINTS", "false")
         .env("XDG_CONFIG_HOME", "/nowhere")
         .env_remove("ROSTER_CA_FILE")
         .env_remove("ROSTER_DATA_DIR")

@@ -193,3 +193,23 @@ async fn commands_name_what_else_they_would_remove_and_ask_first() {
     shell.run("cluster evictions allow --yes").await;
     shell.0.stop().await;
 }
+
+#[tokio::test]
+async fn prune_removes_only_the_old_maintenance_of_instances_that_are_gone() {
+    let shell = Shell::start().await;
+    for id in ["gone", "here"] {
+        shell.run(&format!("instance register pay {id} --persistent")).await;
+        shell.run(&format!("instance maintenance pay {id} --force")).await;
+    }
+    shell.run("instance deregister pay gone").await;
+    shell.expect("prune --yes", 0, "1 more are too recent").await;
+    assert_eq!(shell.run("prune --older-than 0s --dry-run -o name").await, "pay/gone");
+    shell.expect("prune --older-than 0s", 2, "--yes").await;
+    shell.expect("prune --older-than 0s --yes", 0, "removed 1 override").await;
+
+    shell.run("instance register pay gone --persistent").await;
+    for (id, state) in [("gone", "up"), ("here", "maintenance")] {
+        let fields = shell.fields(&format!("instance show pay {id}"), &["state"]).await;
+        assert_eq!(fields, json!([state]));
+    }
+}

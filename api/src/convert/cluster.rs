@@ -24,6 +24,7 @@ impl From<NodeStatus> for NodeView {
             version: node.version.into(),
             cpu_seconds: node.cpu_seconds,
             memory_bytes: node.memory_bytes,
+            certificate_expires_at: node.certificate_expires_at_ms.map(Moment),
             loading: node.loading,
         }
     }

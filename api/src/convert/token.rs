@@ -1,17 +1,18 @@
 //! Validates requests that create or update tokens, and reports each token's quota usage.
 
 use roster_registry::access::{Digest, Grants, LOCAL};
+use roster_registry::catalog::Catalog;
 use roster_registry::command::{Condition, PutToken};
 use roster_registry::limits::GRANTS_MAX;
 use roster_registry::names::TokenName;
-use roster_registry::quota::{Quota, Usage};
+use roster_registry::quota::Quota;
 use roster_wire::scalar::Millis;
 use roster_wire::token::{TokenBody, UsageView};
 
 use super::instance::expires_in;
 use super::scalar::short_text;
 use crate::error::Invalid;
-use crate::http::budget::{Budget, Resource};
+use crate::http::budget::Budget;
 
 pub(crate) fn put_token(
     body: TokenBody,
@@ -70,22 +71,13 @@ fn digest(text: &str) -> Result<Digest, Invalid> {
 }
 
 /// Returns a token's current usage and limit for each quota. `budget` tracks the resources that the
-/// token uses on this node. `stored` counts the token's objects, bytes and shard sets in the
-/// replicated state.
-pub(crate) fn usage(budget: &Budget, stored: Usage) -> Vec<UsageView> {
-    let used = |quota| match quota {
-        Quota::Objects => stored.objects,
-        Quota::Bytes => stored.bytes,
-        Quota::ShardSets => stored.shard_sets,
-        Quota::Connections => budget.used(Resource::Connections),
-        Quota::Watches => budget.used(Resource::Watches),
-        Quota::BytesInFlight => budget.used(Resource::Traffic),
-        Quota::WorkPercent => budget.used_work_percent(),
-    };
+/// token uses on this node.
+pub(crate) fn usage(catalog: &Catalog, token: &TokenName, budget: &Budget) -> Vec<UsageView> {
+    let stored = catalog.usage_of(token);
     let view = |quota: Quota| UsageView {
         quota: quota.as_str().into(),
-        used: used(quota),
-        limit: budget.quota(quota),
+        used: stored.of(quota).unwrap_or_else(|| budget.use_of(quota)),
+        limit: catalog.storage_quota(token, quota).or(budget.quota(quota)),
     };
     Quota::ALL.map(view).into()
 }

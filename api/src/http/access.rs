@@ -113,7 +113,7 @@ impl Identity {
         match self {
             Self::Anybody | Self::Local => Ok(None),
             Self::Anonymous => {
-                let (_, token) = access.tokens.iter().find(|(name, _)| name.is_anonymous()).ok_or_else(|| {
+                let token = access.tokens.get(&TokenName::anonymous()).ok_or_else(|| {
                     ApiError::unauthenticated(
                         "this cluster needs a token: send Authorization: Bearer rst_…, or see `roster \
                          token create` for how to get one",
@@ -433,6 +433,12 @@ impl GuardedRegistry {
     /// an unauthenticated caller on a node that does not require tokens.
     pub fn caller_name(&self) -> Option<TokenName> {
         self.caller.name()
+    }
+
+    /// Returns when the secret that the caller has presented expires, in milliseconds since 1970.
+    pub fn caller_expires_at_ms(&self, access: &Access) -> Option<u64> {
+        let Identity::Token { name, digest } = &self.caller.identity else { return None };
+        access.tokens.get(name)?.secrets.iter().find(|it| it.digest == *digest)?.expires_wall_ms
     }
 
     /// Returns the address from which the caller connects.

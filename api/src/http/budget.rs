@@ -8,18 +8,16 @@
 
 mod allowance;
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
+use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::RwLock;
 use roster_probes::sometimes;
-use roster_registry::access::Token;
+use roster_registry::access::{Access, Token};
 use roster_registry::catalog::Catalog;
 use roster_registry::command::{Command, Rejection};
-use roster_registry::limits::{
-    QUOTA_BYTES_DEFAULT, QUOTA_OBJECTS_DEFAULT, QUOTA_SHARD_SETS_DEFAULT, TOKENS_MAX,
-};
 use roster_registry::names::TokenName;
 use roster_registry::quota::Quota;
 use roster_util::weak_map::WeakMap;
@@ -64,6 +62,18 @@ pub(crate) enum Resource {
     Reserve,
 }
 
+impl Resource {
+    /// Returns the resource that `quota` limits, if it is one that requests hold.
+    fn of(quota: Quota) -> Option<Self> {
+        match quota {
+            Quota::Connections => Some(Self::Connections),
+            Quota::Watches => Some(Self::Watches),
+            Quota::BytesInFlight => Some(Self::Traffic),
+            Quota::Objects | Quota::Bytes | Quota::ShardSets | Quota::WorkPercent => None,
+        }
+    }
+}
+
 /// The amount in use of each [`Resource`].
 #[derive(Default)]
 struct Gauges([AtomicU64; 5]);
@@ -98,13 +108,12 @@ impl Account {
 }
 
 /// Tracks how much of this node's resources each caller uses.
-pub(crate) struct Accounts {
-    /// The account of each token, retained between requests. Entries for deleted tokens accumulate,
-    /// so the map is cleared when it grows beyond [`TOKENS_MAX`].
-    of_tokens: RwLock<HashMap<TokenName, Arc<Account>>>,
-    /// The accounts that are in use by requests in flight. After `of_tokens` is cleared, a token's
-    /// account is taken from this map if it is still here. This ensures that a token never has two
-    /// accounts.
+pub struct Accounts {
+    /// The account of each token, retained between requests until [`Self::of_valid_tokens`] finds
+    /// that the token is gone.
+    of_tokens: RwLock<BTreeMap<TokenName, Arc<Account>>>,
+    /// The accounts that are in use by requests in flight. An account that has left `of_tokens` is
+    /// taken from this map if it is still here. This ensures that a token never has two accounts.
     in_use: WeakMap<TokenName, Account>,
     /// Tracks the resource usage of unauthenticated callers, if the node does not require tokens.
     of_anybody: Arc<Account>,
@@ -112,11 +121,45 @@ pub(crate) struct Accounts {
     of_socket: Arc<Account>,
 }
 
+impl fmt::Debug for Accounts {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Accounts").field("limits", self.limits()).finish_non_exhaustive()
+    }
+}
+
 impl Accounts {
     pub fn new(limits: NodeLimits) -> Self {
         let of_anybody = Arc::new(Account::new(Arc::default(), limits));
         let of_socket = Arc::new(Account::new(Arc::default(), limits));
         Self { of_tokens: RwLock::default(), in_use: WeakMap::default(), of_anybody, of_socket }
+    }
+
+    pub fn limits(&self) -> &NodeLimits {
+        &self.of_anybody.limits
+    }
+
+    /// Returns how much of `quota` all callers use together, for those quotas that are a share of
+    /// one of the [`NodeLimits`].
+    pub fn used_by_all(&self, quota: Quota) -> u64 {
+        let of_node = &self.of_anybody.of_node;
+        Resource::of(quota).map_or(0, |resource| of_node.of(resource).load(Ordering::Relaxed))
+    }
+
+    /// Returns the budget of each token in `access` that has sent a request to this node, and drops
+    /// the accounts of other tokens.
+    pub fn of_valid_tokens(&self, access: &Access) -> Vec<(TokenName, Budget)> {
+        let accounts = self.of_tokens.read().clone();
+        let mut budgets = Vec::new();
+        for (name, account) in accounts {
+            match access.tokens.get(&name) {
+                Some(token) => {
+                    let token = Some((name.clone(), token.clone()));
+                    budgets.push((name, Budget { account, token }));
+                }
+                None => drop(self.of_tokens.write().remove(&name)),
+            }
+        }
+        budgets
     }
 
     pub fn of_anybody(&self) -> Budget {
@@ -131,9 +174,6 @@ impl Accounts {
         let existing = self.of_tokens.read().get(name).cloned();
         let account = existing.unwrap_or_else(|| {
             let mut accounts = self.of_tokens.write();
-            if accounts.len() > TOKENS_MAX {
-                accounts.clear();
-            }
             let new = || Account::new(self.of_anybody.of_node.clone(), self.of_anybody.limits);
             let account = self.in_use.get_or_insert_with(name.clone(), new);
             accounts.insert(name.clone(), account.clone());
@@ -180,19 +220,26 @@ impl Budget {
         Self { account: Arc::new(Account::new(Arc::default(), limits)), token: None }
     }
 
-    /// Returns the token's limit for `quota`, or `None` if it is unlimited.
+    /// Returns the token's limit for a quota that each node enforces, or `None` if it is unlimited.
     pub fn quota(&self, quota: Quota) -> Option<u64> {
         let limits = &self.account.limits;
         let default = match quota {
-            Quota::Objects => QUOTA_OBJECTS_DEFAULT,
-            Quota::Bytes => QUOTA_BYTES_DEFAULT,
-            Quota::ShardSets => QUOTA_SHARD_SETS_DEFAULT,
+            Quota::Objects | Quota::Bytes | Quota::ShardSets => return None,
             Quota::Connections => limits.connections.div_ceil(PARTS),
             Quota::Watches => limits.watches.div_ceil(PARTS),
             Quota::BytesInFlight => limits.bytes_in_flight / PARTS,
             Quota::WorkPercent => 100 / PARTS,
         };
         self.token.as_ref()?.1.quota(quota, default)
+    }
+
+    /// Returns the token's use of a quota that each node enforces.
+    pub fn use_of(&self, quota: Quota) -> u64 {
+        match Resource::of(quota) {
+            Some(resource) => self.used(resource),
+            None if quota == Quota::WorkPercent => self.used_work_percent(),
+            None => 0,
+        }
     }
 
     /// Returns how much of a resource the token currently uses.

@@ -1,8 +1,11 @@
 //! The API's settings.
 
+use std::sync::Arc;
+
 use http::Extensions;
 use serde_json::{Map, Value};
 
+use crate::http::budget::Accounts;
 use crate::http::traffic::Traffic;
 use crate::subscribers::Subscribers;
 
@@ -32,7 +35,8 @@ pub struct ApiOptions {
     pub host_names: Option<Vec<String>>,
     /// Maximum size of a request body in bytes; larger ones get 413 `too-large`.
     pub body_bytes_max: usize,
-    pub limits: NodeLimits,
+    /// The node's limits, and what each token uses of them.
+    pub accounts: Arc<Accounts>,
     /// The version reported by `/version`.
     pub version: String,
     /// The name of the cluster's datacenter, in lower case.
@@ -55,7 +59,7 @@ impl Default for ApiOptions {
             authentication: Authentication::default(),
             host_names: None,
             body_bytes_max: BODY_BYTES_MAX,
-            limits: NodeLimits::default(),
+            accounts: Arc::new(Accounts::new(NodeLimits::default())),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             datacenter: "dc1".into(),
             traffic: Traffic::default(),

@@ -55,7 +55,8 @@ pub(crate) fn alarm(access: &Access, now_ms: u64, may_list: bool) -> Option<Alar
         format!("token {} {verb} at {}", token.name, Moment(token.expires_at_ms))
     };
     let which = if may_list {
-        due.iter().take(NAMED_MAX).map(described).collect::<Vec<_>>().join(", ")
+        let more = (due.len() > NAMED_MAX).then(|| format!("and {} more", due.len() - NAMED_MAX));
+        Vec::from_iter(due.iter().take(NAMED_MAX).map(described).chain(more)).join(", ")
     } else {
         "a token expires soon or has expired".to_owned()
     };

@@ -68,7 +68,7 @@ impl Api {
     async fn until_state_is_replaced(&self) {
         let freed_bytes = || self.registry.newest().catalog.freed_bytes();
         let before = freed_bytes();
-        while freed_bytes().abs_diff(before) < self.options.limits.state_bytes {
+        while freed_bytes().abs_diff(before) < self.options.accounts.limits().state_bytes {
             sleep(CHANGE_CHECK_EVERY).await;
         }
     }

@@ -408,7 +408,7 @@ impl<'a> Writer<'a> {
             return false;
         }
         let from = self.position.token.as_ref().map_or(Unbounded, Excluded);
-        let tokens = self.catalog.access().tokens.range::<TokenName, _>((from, Unbounded));
+        let tokens = self.catalog.access().tokens.range::<_, TokenName>((from, Unbounded));
         let mut tokens = tokens.map(|(name, token)| {
             (name, token, Event::TokenPut { name: name.clone(), grants: token.grants.clone() })
         });

@@ -40,7 +40,7 @@ impl PinnedVersion {
 
 impl ApiState {
     pub(crate) fn pinned_versions(&self) -> Arc<PinnedVersions> {
-        self.cache_with(|| PinnedVersions::new(self.options.limits.state_bytes))
+        self.cache_with(|| PinnedVersions::new(self.options.accounts.limits().state_bytes))
     }
 }
 

@@ -1,4 +1,4 @@
-//! Handlers for `/v1/hosts`. A host can run instances of any app, so these routes require a
+//! Handlers for `/v1/hosts`. A host can run instances of any app, so most of these routes require a
 //! wildcard grant such as `read *`.
 
 use std::time::Duration;
@@ -6,7 +6,10 @@ use std::time::Duration;
 use roster_registry::access::{Level, Missing};
 use roster_registry::command::{DrainHost, ResumeHost, TransferHost};
 use roster_registry::names::{HostName, Revision};
-use roster_wire::host::{HostChanged, HostDrainBody, HostLine, HostOwnerBody, HostView};
+use roster_wire::host::{
+    ExternalServices, HostChanged, HostDrainBody, HostLine, HostOwnerBody, HostView,
+};
+use roster_wire::instance::InstanceView;
 use roster_wire::list::HostList;
 use roster_wire::query::{
     DrainWaitParams, DryRunParams, ForceParams, PageParams, ReadParams, ResumeWaitParams,
@@ -34,6 +37,7 @@ pub(super) fn routes() -> Routes {
     routes! {
         GET "/v1/hosts" => list;
         GET "/v1/hosts/{host}" => read;
+        GET "/v1/hosts/{host}/external-services" => external_services;
         PUT "/v1/hosts/{host}/drain" => drain [has_reserve];
         DELETE "/v1/hosts/{host}/drain" => resume [has_reserve];
         PUT "/v1/hosts/{host}/owner" => transfer;
@@ -94,6 +98,47 @@ async fn read(api: Api, Host(host): Host, Query(reading): Query<ReadParams>) -> 
     let host = version.catalog.stored_host_name(&host);
     version.catalog.known_host(&host)?;
     let response = async move { ApiResponse::json(&HostView::new(&version.catalog, &host)) };
+    api.run_in_background(response).await
+}
+
+/// Lists the external services of a host, whose name may be in any case. The list is empty for an
+/// unknown host.
+#[cfg_attr(feature = "openapi", utoipa::path(
+    get,
+    path = "/v1/hosts/{host}/external-services",
+    operation_id = "listExternalServices",
+    tag = "hosts",
+    params(Host, ReadParams),
+    responses(
+        (status = 200, description = "The services.", body = ExternalServices),
+        Rejected::<{ READ }>,
+    ),
+))]
+async fn external_services(
+    api: Api,
+    Host(host): Host,
+    Query(reading): Query<ReadParams>,
+) -> HandlerResult {
+    let readable = api.registry.readable()?;
+    let version = api.read(Subject::Node, reading).await?;
+    let response = async move {
+        let catalog = &version.catalog;
+        let mut view = ExternalServices { instances: Vec::new(), has_agent: false };
+        let mut timer = YieldTimer::within(Duration::MAX);
+        for (id, session) in catalog.users_of_host(&host) {
+            drop(timer.maybe_yield().await);
+            let keys = catalog.instances_of_session(id);
+            let mut keys = keys.filter(|key| readable.covers(key.app.as_str()));
+            if session.host().is_some() {
+                view.has_agent |= readable.is_all() || keys.next().is_some();
+            } else if let Some(key) = keys.next()
+                && let Some(instance) = catalog.instance(&key)
+            {
+                view.instances.push(InstanceView::new(catalog, &key.app, &key.id, instance));
+            }
+        }
+        ApiResponse::json(&view)
+    };
     api.run_in_background(response).await
 }
 

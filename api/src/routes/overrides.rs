@@ -59,7 +59,9 @@ async fn list(
     let response = async move {
         let shown = page.catalog().overrides_after(after.as_ref());
         let shown = shown.filter(|(key, _)| page.shows(key.app.as_str()));
-        let shown = shown.map(|(key, value)| (cursor_of_key(key), OverrideView::new(key, value)));
+        let shown = shown.map(|(key, value)| {
+            (cursor_of_key(key), OverrideView::new(page.catalog(), key, value))
+        });
         let (overrides, next_cursor) = page.take(shown, |(cursor, _)| cursor);
         page.respond(OverrideList::new, overrides.into_iter().map(|(_, view)| view), next_cursor)
     };
@@ -84,7 +86,8 @@ async fn read(api: Api, Key(key): Key, Query(reading): Query<ReadParams>) -> Han
         return Err(Rejection::UnknownApp(key.app).into());
     }
     let current = version.catalog.override_of(&key).ok_or_else(ApiError::unknown_override)?;
-    Ok(ApiResponse::json(&OverrideView::new(&key, current)).etag(current.revision))
+    Ok(ApiResponse::json(&OverrideView::new(&version.catalog, &key, current))
+        .etag(current.revision))
 }
 
 /// Overrides the state of an instance, for example to drain it.

@@ -21,7 +21,9 @@ use crate::reads::drain::{Drain, Round, unresponsive};
 use crate::registry::Unavailable;
 use crate::route::{Routes, routes};
 use crate::state::Api;
-use crate::subscribers::{Ack, Dependencies, LEFT, Name, QueryOutcome, SubscriberQuery};
+use crate::subscribers::{
+    Ack, DEPENDENCIES_MAX, Dependencies, LEFT, Name, QueryOutcome, SubscriberQuery,
+};
 
 #[cfg(feature = "openapi")]
 use crate::openapi::rejections::{BODY, READ, Rejected};
@@ -101,8 +103,9 @@ async fn dependencies(api: Api, _: Query<()>) -> HandlerResult {
             to: to_string(to),
             subscribers,
         };
+        let truncated = sums.len() >= DEPENDENCIES_MAX;
         let dependencies = sums.into_iter().map(edge).collect();
-        ApiResponse::json(&DependencyList { dependencies, unresponsive_nodes })
+        ApiResponse::json(&DependencyList { dependencies, truncated, unresponsive_nodes })
     };
     api.run_in_background(render).await
 }

@@ -8,6 +8,7 @@ use roster_registry::command::{DeleteToken, Put, Rejection};
 use roster_registry::names::TokenName;
 use roster_registry::version::Version;
 use roster_wire::query::{DeleteTokenParams, DryRunParams, ReadParams};
+use roster_wire::scalar::Moment;
 use roster_wire::token::{TokenBody, TokenChanged, TokenList, TokenView, WhoamiView};
 
 use crate::convert::token::{put_token, usage};
@@ -54,7 +55,7 @@ async fn list(api: Api, Query(reading): Query<ReadParams>) -> HandlerResult {
 }
 
 fn view(api: &Api, catalog: &Catalog, name: &TokenName, token: &Arc<access::Token>) -> TokenView {
-    let usage = usage(&api.accounts.of_token(name, token), catalog.usage_of(name));
+    let usage = usage(catalog, name, &api.options.accounts.of_token(name, token));
     TokenView::new(name, token, usage)
 }
 
@@ -182,8 +183,9 @@ async fn whoami(api: Api, Query(reading): Query<ReadParams>) -> HandlerResult {
     let name = api.registry.caller_name();
     let catalog = &version.catalog;
     let of_token = name.as_ref().filter(|name| catalog.access().tokens.contains_key(*name));
-    let usage = of_token.map(|name| usage(&api.registry.budget, catalog.usage_of(name)));
+    let usage = of_token.map(|name| usage(catalog, name, &api.registry.budget));
     let usage = usage.unwrap_or_default();
     let view = api.registry.check_grants(|grants| Ok(WhoamiView::new(name, grants, usage)))?;
-    Ok(ApiResponse::json(&view))
+    let expires_at = api.registry.caller_expires_at_ms(catalog.access()).map(Moment);
+    Ok(ApiResponse::json(&WhoamiView { expires_at, ..view }))
 }

@@ -437,6 +437,30 @@ async fn both_secrets_of_a_token_are_valid_during_a_rotation() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn no_rotation_ends_the_overlap_of_an_earlier_one() {
+    let server = secured();
+    server.set_leaders_clock(wall_time());
+    let admin = server.token("admin", "s", &["admin *"]).await;
+    let mut secrets = vec![server.token("ci", "0", &["read *"]).await];
+    let rejected = loop {
+        let secret = token_string("ci", &secrets.len().to_string());
+        let body = json!({"grants": ["read *"], "sha256": digest(&secret), "overlap": "1h"});
+        let reply = server.call_as(&admin, "PUT /v1/tokens/ci", &body.to_string()).await;
+        if reply.status != 200 || secrets.len() > 8 {
+            break reply;
+        }
+        secrets.push(secret);
+    };
+    assert!(rejected.text().contains("has 8 valid secrets"), "{}", rejected.text());
+    for secret in &secrets {
+        assert_eq!(server.call_as(secret, "GET /v1/apps", "").await.status, 200, "{secret}");
+    }
+    // A leaked secret can always be replaced.
+    server.token("ci", "new", &["read *"]).await;
+    assert_eq!(server.call_as(&secrets[0], "GET /v1/apps", "").await.status, 401);
+}
+
 /// Cluster time, the replicated clock, advances only while there is a leader. It pauses during an
 /// outage, and between a backup and its restore, so secrets must also expire by the wall clock.
 #[tokio::test(start_paused = true)]

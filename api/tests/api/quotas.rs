@@ -12,7 +12,9 @@ use futures::future::join_all;
 use futures::{FutureExt, StreamExt, stream};
 use http::{HeaderValue, Request, Response, Version};
 use roster_api::registry::IfBusy;
-use roster_api::{ApiOptions, Authentication, ClientConnection, ConnectionKind, InUse, NodeLimits};
+use roster_api::{
+    Accounts, ApiOptions, Authentication, ClientConnection, ConnectionKind, InUse, NodeLimits,
+};
 use serde_json::{Value, json};
 use tokio::task::yield_now;
 use tokio::time::{Instant, sleep};
@@ -147,7 +149,10 @@ async fn a_token_at_its_byte_quota_can_only_shrink_objects() {
 #[tokio::test(start_paused = true)]
 async fn a_full_node_stores_no_more_even_without_tokens() {
     let limits = NodeLimits { state_bytes: 1, ..NodeLimits::default() };
-    let server = Server::with(ApiOptions { limits, ..ApiOptions::default() });
+    let server = Server::with(ApiOptions {
+        accounts: Accounts::new(limits).into(),
+        ..ApiOptions::default()
+    });
     let put = format!("PUT {INSTANCE}");
     assert_eq!(server.call(&put, "{}").await.status, 201);
     let rejected = server.call("PUT /v1/apps/a-pay/instances/two", "{}").await;
@@ -271,7 +276,11 @@ async fn small_responses_count_only_on_multiplexed_connections() {
 async fn a_full_node_still_serves_small_requests_of_other_tokens_and_its_admin_socket() {
     let limits = NodeLimits { bytes_in_flight: 50_000, ..NodeLimits::default() };
     let authentication = Authentication::Required;
-    let server = Server::with(ApiOptions { limits, authentication, ..ApiOptions::default() });
+    let server = Server::with(ApiOptions {
+        accounts: Accounts::new(limits).into(),
+        authentication,
+        ..ApiOptions::default()
+    });
     let a = server.team("a", json!({"bytes_in_flight": 1_000_000})).await;
     let b = server.team("b", json!({})).await;
     server.register_large(&a, 10).await;
@@ -418,7 +427,11 @@ async fn a_lookup_with_many_replicas_runs_in_the_background_and_has_a_limit() {
 async fn queued_lists_pin_at_most_the_state_size_limit_in_old_versions() {
     let limits = NodeLimits { state_bytes: 150_000, ..NodeLimits::default() };
     let authentication = Authentication::Required;
-    let server = Server::with(ApiOptions { limits, authentication, ..ApiOptions::default() });
+    let server = Server::with(ApiOptions {
+        accounts: Accounts::new(limits).into(),
+        authentication,
+        ..ApiOptions::default()
+    });
     let a = server.team("a", json!({})).await;
     let busy = server.registry.background_gate.lock().await;
     let mut lists = Vec::new();
@@ -629,7 +642,11 @@ async fn a_large_write_whose_client_has_gone_delays_the_next_one() {
 async fn a_search_stops_waiting_once_it_would_pin_a_whole_old_state() {
     let limits = NodeLimits { state_bytes: 150_000, ..NodeLimits::default() };
     let authentication = Authentication::Required;
-    let server = Server::with(ApiOptions { limits, authentication, ..ApiOptions::default() });
+    let server = Server::with(ApiOptions {
+        accounts: Accounts::new(limits).into(),
+        authentication,
+        ..ApiOptions::default()
+    });
     let a = server.team("a", json!({})).await;
     server.register_large(&a, 10).await;
     let _busy = server.registry.background_gate.lock().await;
@@ -682,7 +699,11 @@ async fn the_cursors_of_one_token_do_not_evict_the_cursors_of_another() {
 async fn cursors_pin_at_most_the_state_size_limit_in_old_versions() {
     let limits = NodeLimits { state_bytes: 150_000, ..NodeLimits::default() };
     let authentication = Authentication::Required;
-    let server = Server::with(ApiOptions { limits, authentication, ..ApiOptions::default() });
+    let server = Server::with(ApiOptions {
+        accounts: Accounts::new(limits).into(),
+        authentication,
+        ..ApiOptions::default()
+    });
     let a = server.team("a", json!({})).await;
     let list = "GET /v1/apps/a-big/instances?limit=1";
     let mut next_pages = Vec::new();
@@ -729,4 +750,22 @@ async fn the_history_names_the_creator_of_a_shard_set_even_if_the_client_disconn
     let [id, detail, by] = ["id", "detail", "by"].map(|field| &events["events"][0][field]);
     assert_eq!(json!([id, detail, by]), json!(["a-set", "set this shard set", "a"]));
     assert_eq!(server.call_as(&a, "GET /v1/events?kind=audit&app=a-pay", "").await.status, 403);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_token_at_its_quotas_can_shrink_a_shard_set_and_drain_an_instance() {
+    let server = secured();
+    let a = server.team("a", json!({})).await;
+    let set = |count: u32| json!({"shards": count, "workers": "a-pay"}).to_string();
+    server.succeeds(&a, &format!("PUT {INSTANCE}"), "{}").await;
+    server.succeeds(&a, "PUT /v1/shard-sets/a-jobs", &set(400)).await;
+    let full = json!({"grants": ["operate a-*"], "quotas": {"bytes": 1_000, "objects": 3}});
+    server.as_admin("PUT /v1/tokens/a", full).await;
+
+    assert_over(&server.call_as(&a, "PUT /v1/shard-sets/a-jobs", &set(401)).await, "bytes");
+    let before = server.used(&a, "bytes").await.as_u64();
+    server.succeeds(&a, "PUT /v1/shard-sets/a-jobs", &set(10)).await;
+    assert!(server.used(&a, "bytes").await.as_u64() < before);
+    let drain = format!("PUT {INSTANCE}/override?force=true");
+    server.succeeds(&a, &drain, r#"{"state":"draining"}"#).await;
 }

@@ -7,9 +7,10 @@ use std::time::Duration;
 use futures::FutureExt;
 use futures::future::{join, join_all};
 use roster_api::ApiOptions;
-use roster_api::subscribers::SubscriberQuery;
+use roster_api::subscribers::{ABSENT_BYTES_MAX, SubscriberQuery};
 use roster_registry::access::Readable;
 use roster_registry::catalog::Catalog;
+use roster_wire::subscriber::LEASE;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
@@ -334,4 +335,24 @@ async fn bad_names_and_waits_are_rejected_before_anything_is_written() {
         assert_eq!((status, actual.replace('_', "-")), (400, code.replace('_', "-")));
     }
     assert_eq!(server.registry.written(), 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_drain_waits_for_a_disconnected_subscriber_that_there_was_no_memory_for() {
+    let server = with_instances("pay").await;
+    let others: String = (0..500).map(|it| format!("app={it:0>100}&")).collect();
+    for id in 0.. {
+        if server.registry.subscribers.most_absent_bytes().1 >= ABSENT_BYTES_MAX {
+            break;
+        }
+        drop(server.lines(&format!("/v1/watch?{others}subscriber={id}")).await);
+    }
+    drop(server.lines("/v1/watch?app=pay&subscriber=shop").await);
+
+    let line = "PUT /v1/apps/pay/instances/a/health?wait=1s";
+    let drain = async || server.call(line, r#"{"status":"draining"}"#).await.json()["drain"].take();
+    let early = drain().await;
+    assert_eq!((&early["complete"], &early["omitted"]), (&json!(false), &json!(1)));
+    sleep(LEASE).await;
+    assert_eq!(drain().await, complete());
 }

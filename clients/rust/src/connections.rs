@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -26,6 +27,7 @@ use tokio_rustls::TlsConnector;
 use crate::admin_socket;
 use crate::credentials::{read_cas, trusting};
 use crate::error::Error;
+use crate::periodic::Periodic;
 
 /// Timeout for opening a connection. The timeout is short because the nodes are expected to be on
 /// the same network as the client.
@@ -39,6 +41,9 @@ const TCP_KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(45);
 /// Interval of TCP keep-alive probes on connections that carry a long poll. It is short because
 /// only a probe reveals that the node's machine has rebooted.
 const LONG_POLL_TCP_KEEP_ALIVE: Duration = Duration::from_secs(2);
+
+/// Minimum interval between two reads of the system's CAs.
+const SYSTEM_CAS_INTERVAL: Range<Duration> = Duration::from_secs(1)..Duration::from_secs(2);
 
 pub(super) type Response = http::Response<Incoming>;
 
@@ -160,41 +165,53 @@ impl tower::Service<Uri> for Connector {
     }
 }
 
-/// The HTTP clients in use. If the CAs come from a file, the file is read again when a node's
-/// certificate fails verification, so that CAs can be replaced without a restart.
+/// The HTTP clients in use. The CAs are read again when a node's certificate fails verification, so
+/// that they can be replaced without a restart.
 #[derive(Debug)]
 pub(super) struct Connections {
     ca_file: Option<PathBuf>,
     http: ArcSwap<HttpClients>,
+    /// Limits how often the system's CAs are read, which takes some milliseconds.
+    system_cas: Periodic,
 }
 
 impl Connections {
     /// Creates clients that trust the CAs in `ca_file`, or the system's CAs if it is `None`.
     pub fn with_tls(ca_file: Option<&Path>) -> Result<Self, Error> {
         let http = HttpClients::new(ca_file.map(read_cas).transpose()?, None)?;
-        Ok(Self { ca_file: ca_file.map(Path::to_owned), http: ArcSwap::from_pointee(http) })
+        Ok(Self::new(ca_file, http))
     }
 
     /// Creates clients for plain HTTP. They trust no CA, which avoids loading the system's CAs.
     pub fn without_tls(socket: Option<&Path>) -> Result<Self, Error> {
         let http = HttpClients::new(Some(RootCertStore::empty()), socket)?;
-        Ok(Self { ca_file: None, http: ArcSwap::from_pointee(http) })
+        Ok(Self::new(None, http))
+    }
+
+    fn new(ca_file: Option<&Path>, http: HttpClients) -> Self {
+        Self {
+            ca_file: ca_file.map(Path::to_owned),
+            http: ArcSwap::from_pointee(http),
+            system_cas: Periodic::new(SYSTEM_CAS_INTERVAL),
+        }
     }
 
     pub fn http(&self) -> Arc<HttpClients> {
         self.http.load_full()
     }
 
-    /// Reloads the CA file after a node's certificate failed verification. `used` is the set of
-    /// HTTP clients that sent the failed request. Returns true if the trusted CAs have changed
+    /// Reloads the CAs after a node's certificate failed verification. `used` is the set of HTTP
+    /// clients that sent the failed request. Returns true if the trusted CAs may have changed
     /// since then, so that a retry may succeed.
     pub fn read_again(&self, used: &Arc<HttpClients>) -> bool {
         // The last CAs stay in use if the file cannot be read, for example while it is being
         // replaced.
-        if let Some(file) = &self.ca_file
-            && let Ok(cas) = read_cas(file)
-            && !self.http.load().trusts(&cas)
-            && let Ok(http) = HttpClients::new(Some(cas), None)
+        let renewed = match &self.ca_file {
+            Some(file) => read_cas(file).ok().filter(|cas| !self.http.load().trusts(cas)).map(Some),
+            None => self.system_cas.claim_if_due().then_some(None),
+        };
+        if let Some(cas) = renewed
+            && let Ok(http) = HttpClients::new(cas, None)
         {
             self.http.store(Arc::new(http));
         }

@@ -100,6 +100,8 @@ pub(super) struct Endpoints {
     /// reset when any endpoint responds.
     silent_attempts: Vec<AtomicUsize>,
     current: AtomicUsize,
+    /// The number of calls of [`Self::return_to`].
+    returns: AtomicUsize,
 }
 
 impl Endpoints {
@@ -131,8 +133,14 @@ impl Endpoints {
             active: ArcSwap::from_pointee(configured.clone()),
             silent_attempts: configured.iter().map(|_| AtomicUsize::new(0)).collect(),
             current: AtomicUsize::new(0),
+            returns: AtomicUsize::new(0),
             configured,
         }
+    }
+
+    pub fn shuffled(mut self) -> Self {
+        fastrand::shuffle(&mut self.configured);
+        Self::new(self.configured)
     }
 
     pub fn configured(&self) -> &[Endpoint] {
@@ -260,6 +268,17 @@ impl Endpoints {
     pub fn return_to(&self, index: usize) {
         self.active.store(Arc::new(self.configured.clone()));
         self.current.store(index, Ordering::Relaxed);
+        self.returns.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Returns how often the client has returned to a configured endpoint.
+    pub fn returns(&self) -> usize {
+        self.returns.load(Ordering::Relaxed)
+    }
+
+    /// Returns whether calls go to the first endpoint, and fail over only to configured ones.
+    pub fn is_at_first(&self) -> bool {
+        self.current() == 0 && !self.uses_learned()
     }
 
     /// Makes new calls prefer the endpoint that follows the one at index `failed`. Does nothing if

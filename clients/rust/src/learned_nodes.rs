@@ -2,64 +2,27 @@
 //! configured address responds. This keeps a client working after all the nodes that it was
 //! configured with have been replaced.
 
+use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::future::join_all;
 use roster_wire::cluster::{ClusterView, MemberView, NodeView};
 use serde::de::DeserializeOwned;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::sleep_until;
 
 use crate::endpoints::{Endpoint, Endpoints};
-use crate::{Call, Client, Code, Error};
+use crate::{ApiResponse, Call, Client, Code, Error};
 
 /// Delay between the creation of a client and its first read of the cluster's member list. The
 /// delay saves short-lived processes the extra requests.
 const FIRST_REFRESH_DELAY: Duration = Duration::from_secs(2);
 
-/// Interval between reads of the member list. Each interval is randomly extended by up to 20%, so
-/// that clients that started together do not all read the list at the same time.
-const REFRESH_INTERVAL_MS: u64 = 300_000;
+/// Interval between reads of the member list.
+pub(super) const REFRESH_INTERVAL: Range<Duration> = Duration::from_mins(5)..Duration::from_mins(6);
 
 /// Timeout of each request that reads the member list or checks an address.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// The time at which the cluster's member list is due to be read again.
-#[derive(Debug)]
-pub(super) struct MemberRefreshTimer {
-    created: Instant,
-    /// The time of the next read of the member list, in milliseconds since `created`.
-    at_ms: AtomicU64,
-}
-
-impl MemberRefreshTimer {
-    /// Schedules the first read of the cluster's member list. If `learns` is false, the list is
-    /// never read.
-    pub fn new(learns: bool) -> Self {
-        let at_ms = if learns { 0 } else { u64::MAX };
-        Self { created: Instant::now(), at_ms: AtomicU64::new(at_ms) }
-    }
-
-    /// Expires the timer, so that the member list is refreshed as soon as any endpoint responds to
-    /// a call.
-    fn make_due(&self) {
-        self.at_ms.store(0, Ordering::Relaxed);
-    }
-
-    /// Returns true if a read is due, and schedules the next one. Only one of several concurrent
-    /// callers gets true, and that caller must read the member list.
-    fn claim_if_due(&self) -> bool {
-        let now_ms = self.created.elapsed().as_millis() as u64;
-        let due_ms = self.at_ms.load(Ordering::Relaxed);
-        let next_ms = now_ms + REFRESH_INTERVAL_MS + fastrand::u64(..REFRESH_INTERVAL_MS / 5);
-        now_ms >= due_ms
-            && self
-                .at_ms
-                .compare_exchange(due_ms, next_ms, Ordering::Relaxed, Ordering::Relaxed)
-                .is_ok()
-    }
-}
 
 impl Client {
     /// Converts `api`, an address from the cluster's member list, to an endpoint. Use it to query
@@ -91,10 +54,12 @@ impl Client {
     /// that reads the list from the preferred endpoint.
     pub(super) fn record_response(&self) {
         self.endpoints.record_response();
-        if self.member_refresh.claim_if_due() {
+        self.return_if_due();
+        if let Some(refresh) = self.member_refresh.as_ref().filter(|it| it.claim_if_due()) {
+            let not_before = refresh.created + FIRST_REFRESH_DELAY;
             let client = self.clone();
             tokio::spawn(async move {
-                sleep_until(client.member_refresh.created + FIRST_REFRESH_DELAY).await;
+                sleep_until(not_before).await;
                 client.read_members(client.endpoints.get(client.endpoints.current())).await;
             });
         }
@@ -106,10 +71,10 @@ impl Client {
         let is_lost = matches!(error, Error::NoResponse { .. })
             || matches!(error.code(), Some(Code::NoLeader | Code::NotReady | Code::Timeout));
         if is_lost && self.endpoints.record_no_response(at, is_subscriber) {
-            // The client has just fallen back to addresses that it learned from the cluster.
-            // Refresh the member list soon, because the refresh also checks whether a configured
-            // endpoint is back.
-            self.member_refresh.make_due();
+            // The client has just fallen back to addresses that it learned from the cluster. The
+            // configured nodes may have been replaced, or may be back in a moment.
+            self.member_refresh.iter().for_each(|refresh| refresh.make_due());
+            self.return_check.make_due();
         }
     }
 
@@ -124,15 +89,6 @@ impl Client {
             fastrand::shuffle(&mut found);
             if !found.is_empty() {
                 self.endpoints.learn(found);
-            }
-        }
-        if self.endpoints.uses_learned() {
-            let configured = self.endpoints.configured().iter();
-            let responses = configured.map(|one| self.read::<NodeView>(one, "/v1/node"));
-            let is_back =
-                |node: &Result<NodeView, _>| node.as_ref().is_ok_and(|it| it.leader.is_some());
-            if let Some(index) = join_all(responses).await.iter().position(is_back) {
-                self.endpoints.return_to(index);
             }
         }
     }
@@ -150,11 +106,19 @@ impl Client {
         (node.cluster_id == cluster.cluster_id && node.id == member.id).then_some(endpoint)
     }
 
-    /// Reads an object from the given endpoint, without failing over to other endpoints.
     async fn read<T: DeserializeOwned>(&self, endpoint: &Endpoint, path: &str) -> Result<T, Error> {
+        self.get_from(endpoint, path).await?.json()
+    }
+
+    /// Sends a GET request to the given endpoint, without failing over to other endpoints.
+    pub(super) async fn get_from(
+        &self,
+        endpoint: &Endpoint,
+        path: &str,
+    ) -> Result<ApiResponse, Error> {
         let endpoints = Arc::new(Endpoints::new(vec![endpoint.clone()]));
         let only = Self { endpoints, ..self.clone() };
         let call = Call::get(path.into()).on_new_connection();
-        only.send_to(0, &call, RESPONSE_TIMEOUT, RESPONSE_TIMEOUT).await?.json()
+        only.send_to(0, &call, RESPONSE_TIMEOUT, RESPONSE_TIMEOUT).await
     }
 }

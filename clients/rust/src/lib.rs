@@ -73,6 +73,8 @@ mod lease;
 mod line_stream;
 mod locks;
 mod name_watch;
+mod periodic;
+mod preferred_node;
 mod registration;
 mod rejected_token;
 mod request;
@@ -132,7 +134,9 @@ pub use watch::{Item, Watch, WatchRequest};
 use crate::connections::Connections;
 use crate::credentials::Authorization;
 use crate::endpoints::Endpoints;
-use crate::learned_nodes::MemberRefreshTimer;
+use crate::learned_nodes::REFRESH_INTERVAL;
+use crate::periodic::Periodic;
+use crate::preferred_node::RETURN_CHECK_INTERVAL;
 use crate::timeouts::Timeouts;
 
 #[cfg(doctest)]
@@ -143,11 +147,15 @@ struct Readme;
 #[derive(Clone, Debug)]
 pub struct Options {
     /// PEM file with the CAs that issue the nodes' certificates; by default the system's CAs. The
-    /// client rereads the file when it rejects a certificate, so that CAs can be replaced without a
+    /// client rereads them when it rejects a certificate, so that CAs can be replaced without a
     /// restart.
     pub ca_file: Option<PathBuf>,
     /// The token with which the client authenticates itself.
     pub token: Option<Token>,
+    /// Whether the client puts its endpoints into a random order, so that clients with the same list
+    /// spread over the nodes. The default is true. Either way, the client prefers the first
+    /// endpoint, and returns to it within a minute after it has recovered from a failure.
+    pub shuffle_endpoints: bool,
     /// The name of the app that this process belongs to. When this process watches another app, it
     /// is listed under this name among that app's subscribers.
     pub app: Option<String>,
@@ -186,6 +194,7 @@ impl Default for Options {
         Self {
             ca_file: None,
             token: None,
+            shuffle_endpoints: true,
             app: None,
             zone: String::new(),
             call_timeout: Duration::from_secs(10),
@@ -222,7 +231,10 @@ impl Options {
 pub struct Client {
     connections: Arc<Connections>,
     endpoints: Arc<Endpoints>,
-    member_refresh: Arc<MemberRefreshTimer>,
+    /// When to read the cluster's member list. `None` if the client learns no addresses.
+    member_refresh: Option<Arc<Periodic>>,
+    /// When to check whether the client can return to an endpoint that it has left.
+    return_check: Arc<Periodic>,
     liveness_checks: Arc<request::LivenessChecks>,
     authorization: Arc<Authorization>,
     options: Arc<Options>,
@@ -232,7 +244,7 @@ pub struct Client {
 
 impl Client {
     /// Creates a client. `endpoints` are the API addresses of the nodes, separated by commas:
-    /// `HOST:PORT`, or `https://HOST:PORT` for nodes with TLS. The first one is tried first.
+    /// `HOST:PORT`, or `https://HOST:PORT` for nodes with TLS. A random one is tried first.
     /// `unix:///PATH` names the admin socket of a node; write a comma in the path as `%2C`. Opens no
     /// connection yet.
     ///
@@ -249,7 +261,10 @@ impl Client {
     /// # Errors
     /// Fails like [`Client::new`]. Also fails if the CA file or the token file cannot be used.
     pub fn with(endpoints: &str, options: Options) -> Result<Self, Error> {
-        let endpoints = Arc::new(Endpoints::parse(&options.with_schemes(endpoints))?);
+        let mut endpoints = Endpoints::parse(&options.with_schemes(endpoints))?;
+        if options.shuffle_endpoints {
+            endpoints = endpoints.shuffled();
+        }
         let connections = match (endpoints.uses_tls(), options.ca_file.as_deref()) {
             (true, ca_file) => Connections::with_tls(ca_file)?,
             (false, Some(_)) if endpoints.socket().is_none() => {
@@ -264,8 +279,9 @@ impl Client {
         let learns = is_safe && endpoints.socket().is_none() && !options.retry_timeout.is_zero();
         Ok(Self {
             connections: Arc::new(connections),
-            endpoints,
-            member_refresh: Arc::new(MemberRefreshTimer::new(learns)),
+            endpoints: Arc::new(endpoints),
+            member_refresh: learns.then(|| Arc::new(Periodic::due_now(REFRESH_INTERVAL))),
+            return_check: Arc::new(Periodic::new(RETURN_CHECK_INTERVAL)),
             liveness_checks: Arc::default(),
             authorization,
             options: Arc::new(options),
@@ -299,7 +315,8 @@ impl Client {
         let exposes_token = |client: &Self| client.options.exposes_token(&self.endpoints);
         if exposes_token(&client) && !exposes_token(self) {
             client.endpoints = Arc::new(Endpoints::new(self.endpoints.configured().into()));
-            client.member_refresh = Arc::new(MemberRefreshTimer::new(false));
+            client.member_refresh = None;
+            client.return_check = Arc::new(Periodic::new(RETURN_CHECK_INTERVAL));
             client.liveness_checks = Arc::default();
         }
         Ok(client)

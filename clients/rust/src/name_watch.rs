@@ -48,6 +48,8 @@ pub struct NameWatch {
     client: Client,
     /// The index of the node that serves the watch.
     at: usize,
+    /// See [`Client::should_move_watch`].
+    returns: usize,
     lines: LineStream,
 }
 
@@ -74,7 +76,7 @@ impl Client {
         let (at, response) = self.subscribe(call).await?;
         let mut lines = LineStream::of(response, load_timeout);
         lines.read_at = Some(Instant::now());
-        Ok(NameWatch { client: self.clone(), at, lines })
+        Ok(NameWatch { client: self.clone(), at, returns: self.endpoints.returns(), lines })
     }
 
     /// Changes the names of the subscriber's open watch. The result arrives on the watch.
@@ -95,7 +97,8 @@ impl NameWatch {
     /// Waits for the next item. Not cancel safe.
     ///
     /// # Errors
-    /// Fails when the stream ends or becomes silent. Open a new watch then.
+    /// Fails when the stream ends or becomes silent, or should move to another node. Open a new
+    /// watch then.
     pub async fn next(&mut self) -> Result<NameItem, Error> {
         let mut events = Vec::new();
         let mut is_initial_state = false;
@@ -122,6 +125,11 @@ impl NameWatch {
                 (MarkKind::InitialStateEnd, Some(revision), Some((began_after, names))) => {
                     self.lines.idle_timeout = SILENCE_MAX;
                     return Ok(NameItem::InitialState { revision, began_after, names, events });
+                }
+                (MarkKind::Bookmark, ..)
+                    if self.client.should_move_watch(self.at, self.returns) =>
+                {
+                    return Err(self.ended(&"the client has returned to the node that it prefers"));
                 }
                 (MarkKind::Bookmark, Some(at), _) => return Ok(NameItem::Bookmark(at)),
                 (MarkKind::AckRequest, Some(at), _) => return Ok(NameItem::AckRequested(at)),

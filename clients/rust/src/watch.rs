@@ -267,6 +267,8 @@ struct WatchConnection {
     /// The index of the node that the watch is connected to. While the watch is disconnected, this
     /// is the node to try next.
     at: usize,
+    /// See [`Client::should_move_watch`].
+    returns: usize,
     stream: Option<LineStream>,
     /// The time at which the last stream began.
     connected: Option<Instant>,
@@ -327,6 +329,7 @@ impl WatchConnection {
         Self {
             idle_timeout: usual_idle_timeout(&client, &request),
             at: client.endpoints.current(),
+            returns: 0,
             state: WatchState::new(request.from),
             backoff: Backoff::new(client.endpoints.node_count(), &options),
             has_advanced: false,
@@ -376,6 +379,7 @@ impl WatchConnection {
         match self.open(limit).await {
             Ok(lines) => {
                 self.stream = Some(lines);
+                self.returns = self.client.endpoints.returns();
                 self.has_advanced = false;
                 self.connected = Some(Instant::now());
                 self.started = true;
@@ -505,6 +509,12 @@ impl WatchConnection {
                 self.stream.iter_mut().for_each(|lines| lines.idle_timeout = self.idle_timeout);
                 self.backoff.reset();
                 self.compaction = None;
+                if matches!(self.ready.back(), Some(Item::Bookmark { .. }))
+                    && self.client.should_move_watch(self.at, self.returns)
+                {
+                    self.stream = None;
+                    self.at = self.client.endpoints.current();
+                }
                 Ok(())
             }
             Ok(Next::Lagging(detail)) => {

@@ -318,10 +318,11 @@ pub fn client(nodes: &[&Scripted]) -> Client {
     Client::with(&endpoints(nodes), fast_options()).expect("a client")
 }
 
-/// Returns client options for tests. Retry delays are short, and heartbeat timeouts are long enough
-/// that they do not expire on a slow machine.
+/// Returns client options for tests. Endpoints keep their order, retry delays are short, and
+/// heartbeat timeouts are long enough that they do not expire on a slow machine.
 pub fn fast_options() -> Options {
     Options {
+        shuffle_endpoints: false,
         heartbeat_timeout_min: LIMIT,
         backoff_min: Duration::from_millis(1),
         backoff_max: Duration::from_millis(5),

@@ -238,6 +238,7 @@ async fn main() -> Result<(), Failure> {
         token: file("ROSTER_TOKEN_FILE").map(Token::File),
         app: Some("driver".into()),
         zone: std::env::var("ROSTER_ZONE").unwrap_or_default(),
+        shuffle_endpoints: std::env::var_os("SHUFFLE_ENDPOINTS").is_some(),
         ..Options::default()
     };
     let client = Client::with(&std::env::var("ROSTER_ENDPOINT")?, options)?;

@@ -303,12 +303,7 @@ impl Edge {
             let stopped = list.keys().find(|it| self.stopped.borrow().contains(&it.port()));
             assert_eq!(stopped, None, "S20: an xDS caller calls a remote server after its drain");
         }
-        // If the limit on remembered disconnected subscribers is reduced, a node forgets a
-        // subscriber that switches to another node.
-        if app != CALLED
-            || self.probe.starves_clients()
-            || self.probe.has_shrunk("ABSENT_BYTES_MAX")
-        {
+        if app != CALLED || self.probe.starves_clients() {
             return;
         }
         for address in list.keys() {

@@ -9,6 +9,7 @@ mod duplicates;
 mod fail_static;
 mod host_owners;
 mod hosts;
+mod limits;
 mod outages;
 mod outside;
 mod owners;
@@ -24,6 +25,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cluster_tests::client::{CallError, Client, instance};
+use cluster_tests::client_in_order_with;
 use cluster_tests::cluster::Cluster;
 use cluster_tests::simulation::certificates;
 use cluster_tests::wait::{holds_throughout, until};
@@ -66,7 +68,7 @@ impl Host {
         file: Vec<Service>,
     ) -> Self {
         let options = Options { token: token.map(Token::Text), ..Options::default() };
-        let client = roster_client::Client::with(endpoints, options).expect("a client");
+        let client = client_in_order_with(endpoints, options);
         let agent = Agent::start(client, settings, file).expect("it starts");
         let all = roster_agent::dns::Settings::of(vec!["*".into()]);
         let zone = Zone::new(&agent, all).expect("a zone");

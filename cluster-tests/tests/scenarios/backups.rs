@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use cluster_tests::balancer::{Balancer, Silent};
 use cluster_tests::client::{Client, Credentials, instance};
+use cluster_tests::client_in_order;
 use cluster_tests::cluster::{Cluster, READY_WITHIN, TOKEN};
 use cluster_tests::faults::{files_in, flip_a_bit};
 use cluster_tests::history::History;
@@ -202,7 +203,7 @@ async fn numbers_of_the_earlier_cluster_mean_nothing_after_a_restore() {
 async fn clients_continue_with_a_restored_cluster() {
     let mut cluster = three_nodes().set("--restore-grace", "5s").start().await;
     let dir = TempDir::new().expect("a directory");
-    let app_client = RosterClient::new(&cluster.endpoints(0)).expect("a client");
+    let app_client = client_in_order(&cluster.endpoints(0));
     let registration =
         |ip: &str| Registration { ip: ip.into(), ttl: Some(TTL), ..Registration::default() };
     let mut stays =
@@ -261,7 +262,7 @@ async fn a_restored_cluster_grants_a_lock_only_after_its_earlier_holder_has_stop
     let alarms =
         async || client.at(1).get("/v1/cluster").await.expect("read").json()["alarms"].take();
     let at_first = alarms().await;
-    let other = RosterClient::new(&cluster.endpoints(0)).expect("a client");
+    let other = client_in_order(&cluster.endpoints(0));
     let _next = other.lock("db", &lock).await.expect("it is granted in the end");
     assert!(!held.lease().is_safe(), "two clients rely on the lock");
     assert_eq!((&at_first[0]["code"], alarms().await), (&json!("grace-period"), json!([])));

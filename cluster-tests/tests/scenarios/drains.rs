@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use cluster_tests::client_in_order_with;
 use cluster_tests::cluster::Cluster;
 use cluster_tests::wait::until;
 use cluster_tests::watch::{Form, Stream};
@@ -25,7 +26,7 @@ const AT_ONCE: Duration = Duration::from_millis(500);
 fn client(cluster: &Cluster, nodes: &[u64]) -> Client {
     let endpoints = Vec::from_iter(nodes.iter().map(|node| cluster.api(*node).to_string()));
     let options = Options { app: Some("shop".into()), ..Options::default() };
-    Client::with(&endpoints.join(","), options).expect("a client")
+    client_in_order_with(&endpoints.join(","), options)
 }
 
 async fn register(cluster: &Cluster, id: &str) {

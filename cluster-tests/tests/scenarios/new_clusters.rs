@@ -6,6 +6,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use cluster_tests::client::{Client, NodeClient, instance};
+use cluster_tests::client_in_order;
 use cluster_tests::cluster::Cluster;
 use cluster_tests::locks::session_number;
 use cluster_tests::watch::{Form, Stream};
@@ -141,7 +142,7 @@ async fn clients_of_an_earlier_cluster_continue_with_the_new_one() {
     let mut cluster = three_nodes().start().await;
     let client = cluster.client();
     register_many(&client).await;
-    let app_client = RosterClient::new(&cluster.endpoints(0)).expect("a client");
+    let app_client = client_in_order(&cluster.endpoints(0));
     let registration =
         Registration { ip: "192.0.2.1".into(), ttl: Some(TTL), ..Registration::default() };
     let mut alive = app_client.keep_alive("pay", "a", registration).await.expect("registered");

@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use cluster_tests::client::CallResult;
+use cluster_tests::client_in_order;
 use cluster_tests::cluster::{BackgroundProcess, Cluster, Plan, READY_WITHIN};
 use cluster_tests::history::History;
 use cluster_tests::load::{Load, Shape};
@@ -251,7 +252,7 @@ async fn nodes_and_an_agent_are_upgraded_and_downgraded_one_by_one_without_a_fai
     let seed = &mut Seed::from_env("upgrades");
     let load = Load::start(&cluster.client(), &history, &shape, seed);
     let ends = AtomicBool::new(false);
-    let calls = calls(Client::new(&cluster.endpoints(0)).expect("a client"), &ends);
+    let calls = calls(client_in_order(&cluster.endpoints(0)), &ends);
     let rolls = async {
         for (binary, added) in [(new, "second"), (old, "third"), (new, "fourth")] {
             roll(&mut cluster, binary, &history).await;

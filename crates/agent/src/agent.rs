@@ -10,6 +10,7 @@ use roster_client::{
     Client, Code, DrainView, Error, Health, HealthStatus, Lease, ShardRunner, ShardWork,
 };
 use roster_registry::names::TokenName;
+use roster_util::limit_use::LimitUse;
 use roster_wire::instance::id_on_host;
 use roster_world::wall_ms;
 use tokio::sync::watch;
@@ -20,6 +21,7 @@ use crate::datacenters::{Datacenter, Datacenters};
 use crate::downstreams::Downstreams;
 use crate::error::AgentError;
 use crate::host::{Limits, Origin, SharedHost};
+use crate::limits::LimitMeters;
 use crate::metrics::Metrics;
 use crate::publish::{Progress, Publisher};
 use crate::recovery::RECOVERY_TIME;
@@ -64,11 +66,16 @@ impl Agent {
         services: Vec<Service>,
     ) -> Result<Self, AgentError> {
         settings.data_dir.as_deref().map_or(Ok(()), Store::create)?;
-        Self::start_for(Owner::Host, client, settings, services)
+        let agent =
+            Self::start_for(Owner::Host, LimitMeters::default(), client, settings, services)?;
+        agent.tasks.spawn(agent.metrics.limits.clone().warn_when_near());
+        Ok(agent)
     }
 
+    /// Starts the agent of a host or of a tenant. All of them share the `meters`.
     pub(crate) fn start_for(
         owner: Owner,
+        meters: LimitMeters,
         client: Client,
         settings: Settings,
         services: Vec<Service>,
@@ -120,10 +127,11 @@ impl Agent {
             datacenters: Arc::new(datacenters),
             downstreams: Arc::new(downstreams),
             store,
-            metrics: Metrics::default(),
+            metrics: Metrics { limits: meters, ..Metrics::default() },
             tenants: TenantAgents::default(),
             tasks,
         };
+        agent.add_limit_meters();
         agent.spawn_tasks(progress_sender);
         if has_lost_services {
             // Otherwise each restart would begin a new recovery.
@@ -131,6 +139,24 @@ impl Agent {
             agent.tasks.spawn_graceful(async move { registrar.save().await });
         }
         Ok(agent)
+    }
+
+    fn add_limit_meters(&self) {
+        let meters = &self.metrics.limits;
+        meters.add(&self.registrar.host, |host| {
+            let host = host.lock();
+            LimitUse {
+                name: "services",
+                subject: "services".into(),
+                used: host.services.len() as u64,
+                max: host.limits.services as u64,
+                remedy: "Deregister those that are gone, or set DeregisterCriticalServiceAfter"
+                    .into(),
+            }
+        });
+        for Datacenter { cache, .. } in self.datacenters.iter() {
+            meters.add(cache, Cache::limit_use);
+        }
     }
 
     fn spawn_tasks(&self, progress: watch::Sender<Progress>) {

@@ -14,13 +14,15 @@ use hyper::service::{Service, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use parking_lot::Mutex;
+use prometheus_client::metrics::gauge::Gauge;
+use roster_util::limit_use::LimitUse;
 use roster_world::{Listener, Socket};
 use rustix::process::{Resource, getrlimit};
 use tokio::task::yield_now;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use crate::metrics::Metrics;
+use crate::metrics::{GaugeGuard, Metrics};
 use crate::tasks::Tasks;
 
 /// Each listening port may use at most `1 / FILE_PARTS` of the process's file descriptor limit. The
@@ -135,17 +137,31 @@ impl Connection {
 
 /// Accepts and serves connections until the agent stops.
 ///
-/// At `limit`, a new connection evicts the longest-idle connection of the client that has the most
+/// The limit on connections is given with its name in metrics. At the limit, a new connection evicts the longest-idle connection of the client that has the most
 /// connections. Rejecting new connections instead would lock out all local processes, because they
 /// share one address.
 pub(crate) fn accept<F: Future<Output = ()> + Send + 'static>(
     tasks: &Tasks,
     metrics: &Metrics,
     listener: Box<dyn Listener>,
-    limit: u64,
+    (name, own_limit): (&'static str, u64),
     serve: impl Fn(Box<dyn Socket>, Arc<Connection>) -> F + Send + 'static,
 ) {
-    let limit = share_of_files(limit);
+    let limit = share_of_files(own_limit);
+    let count = Arc::new(Gauge::default());
+    let port = listener.local_addr().map(|it| it.to_string()).unwrap_or_default();
+    let remedy = if (limit as u64) < own_limit {
+        "Raise the agent's limit on open files (LimitNOFILE, ulimit -Hn), a quarter of which a port may use"
+    } else {
+        "Beyond it, connections are closed. Spread the callers over more agents"
+    };
+    metrics.limits.add(&count, move |count: &Gauge| LimitUse {
+        name,
+        subject: format!("connections to {port}"),
+        used: count.get() as u64,
+        max: limit as u64,
+        remedy: remedy.into(),
+    });
     let connection_tasks = tasks.clone();
     let closed_connections = metrics.closed_connections.clone();
     tasks.spawn(async move {
@@ -155,7 +171,7 @@ pub(crate) fn accept<F: Future<Output = ()> + Send + 'static>(
                 sleep(RETRY_AFTER).await;
                 continue;
             };
-            if open.len() >= limit {
+            if open.len() >= limit.min(2 * count.get() as usize) {
                 open.retain(|it| !it.end.is_cancelled());
             }
             if open.len() >= limit {
@@ -170,7 +186,9 @@ pub(crate) fn accept<F: Future<Output = ()> + Send + 'static>(
             let connection = Arc::new(connection);
             open.push(connection.clone());
             let served = serve(socket, connection);
+            let counted = GaugeGuard::new(&count);
             connection_tasks.spawn(async move {
+                let _counted = counted;
                 end.run_until_cancelled(served).await;
                 end.cancel();
             });

@@ -34,8 +34,9 @@ use crate::checks::short;
 use crate::connections::{ClientAddr, accept, serve_http};
 use crate::error::AgentError;
 
-/// Maximum number of connections per port. Each blocking query occupies one connection.
-const CONNECTIONS_MAX: u64 = 2_048;
+/// Maximum number of connections per port. Each blocking query occupies one connection, and
+/// Prometheus has one for each app.
+const CONNECTIONS_MAX: u64 = 16_384;
 
 /// Serves Consul's API on any number of ports. Create at most one per agent.
 pub struct Server {
@@ -97,7 +98,7 @@ impl Server {
             self.agent.tasks(),
             self.agent.metrics(),
             listener,
-            CONNECTIONS_MAX,
+            ("consul_connections", CONNECTIONS_MAX),
             move |socket, connection| {
                 let router = router.clone();
                 async move {

@@ -76,16 +76,22 @@ pub async fn serve(
 fn start(tasks: &Tasks, metrics: &Metrics, tcp: Box<dyn Listener>, udp: Udp, zone: Arc<Zone>) {
     tasks.spawn(serve_udp(tasks.clone(), Arc::new(udp), zone.clone()));
     let queue = Arc::new(YieldQueue::new());
-    accept(tasks, metrics, tcp, CONNECTIONS_MAX, move |mut socket, connection| {
-        let zone = zone.clone();
-        let queue = queue.clone();
-        async move {
-            while let Ok(Ok(())) =
-                timeout(EXCHANGE_TIMEOUT, exchange(&mut socket, &connection, &zone, &queue)).await
-            {
+    accept(
+        tasks,
+        metrics,
+        tcp,
+        ("dns_connections", CONNECTIONS_MAX),
+        move |mut socket, connection| {
+            let zone = zone.clone();
+            let queue = queue.clone();
+            async move {
+                while let Ok(Ok(())) =
+                    timeout(EXCHANGE_TIMEOUT, exchange(&mut socket, &connection, &zone, &queue))
+                        .await
+                {}
             }
-        }
-    });
+        },
+    );
 }
 
 async fn bind(address: SocketAddr) -> io::Result<(Box<dyn Listener>, Udp)> {

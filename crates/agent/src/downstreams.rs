@@ -25,7 +25,7 @@ use tokio::time::Instant;
 use crate::store::{DOWNSTREAMS, Store};
 
 /// Maximum total number of subscriptions across all clients of this agent.
-pub(crate) const LISTS_MAX: usize = 10_000;
+pub(crate) const LISTS_MAX: usize = 20_000;
 
 /// A caller's self-reported identity, and its address.
 #[derive(Clone, Serialize, Deserialize)]
@@ -198,6 +198,11 @@ impl Downstreams {
         if self.all().values().any(|caller| caller.is_inherited) {
             self.changed.notify_one();
         }
+    }
+
+    /// Returns the number of subscriptions of all callers.
+    pub fn subscriptions(&self) -> usize {
+        self.all().values().map(|it| it.lists.len()).sum()
     }
 
     /// Returns true if no caller has a subscription.

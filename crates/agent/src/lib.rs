@@ -33,6 +33,7 @@ mod error;
 pub mod file;
 mod grpc;
 mod host;
+mod limits;
 mod metrics;
 mod publish;
 mod recovery;

@@ -5,6 +5,8 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 
+use crate::limits::LimitMeters;
+
 pub(crate) type Label = [(&'static str, &'static str); 1];
 
 /// The counters and gauges of one agent. Clones share their values.
@@ -18,6 +20,7 @@ pub(crate) struct Metrics {
     pub xds_streams_rejected: Counter,
     pub xds_rejections: Counter,
     pub xds_omitted: Gauge,
+    pub limits: LimitMeters,
 }
 
 /// A guard that increments a gauge when created and decrements the gauge when dropped.

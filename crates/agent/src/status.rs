@@ -17,6 +17,7 @@ use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::Registry;
 use roster_client::{Code, HealthStatus};
+use roster_util::limit_use::LimitUse;
 
 use crate::agent::{Agent, TenantAgents};
 use crate::cache::{Stats, Unknown};
@@ -43,6 +44,17 @@ struct Status {
 }
 
 impl Status {
+    fn of(agent: &Agent) -> Self {
+        Self {
+            host_name: agent.settings().name.clone(),
+            registrar: agent.registrar().clone(),
+            datacenters: agent.datacenters().clone(),
+            metrics: agent.metrics().clone(),
+            tenants: agent.tenants().clone(),
+            store: agent.store().clone(),
+        }
+    }
+
     /// Returns why the nodes reject the agent's token, if they do.
     fn rejection(&self) -> Option<String> {
         match self.datacenters.home_cache().stats().failure {
@@ -72,25 +84,21 @@ pub fn serve(agent: &Agent, address: SocketAddr) -> Result<SocketAddr, AgentErro
     let listener = roster_world::listen(address).map_err(failed)?;
     let address = listener.local_addr().map_err(failed)?;
     let router = router(agent);
-    accept(agent.tasks(), agent.metrics(), listener, CONNECTIONS_MAX, move |socket, it| {
-        serve_http(socket, it, router.clone())
-    });
+    accept(
+        agent.tasks(),
+        agent.metrics(),
+        listener,
+        ("metrics_connections", CONNECTIONS_MAX),
+        move |socket, it| serve_http(socket, it, router.clone()),
+    );
     Ok(address)
 }
 
 pub(crate) fn router(agent: &Agent) -> Router {
-    let status = Status {
-        host_name: agent.settings().name.clone(),
-        registrar: agent.registrar().clone(),
-        datacenters: agent.datacenters().clone(),
-        metrics: agent.metrics().clone(),
-        tenants: agent.tenants().clone(),
-        store: agent.store().clone(),
-    };
     Router::new()
         .route("/metrics", get(metrics))
         .route("/readyz", get(ready))
-        .with_state(Arc::new(status))
+        .with_state(Arc::new(Status::of(agent)))
 }
 
 /// Checks that the agent can register its services and that its cache is up to date. The error
@@ -207,10 +215,22 @@ async fn metrics(State(status): State<Arc<Status>>) -> impl IntoResponse {
     );
     let help = "Instances in service that xDS cannot represent";
     registry.register("xds_instances_omitted", help, counters.xds_omitted.clone());
+    register_limits(&mut registry, &counters.limits.measure());
     let mut body = String::new();
     // Writing to a string cannot fail.
     let _ = encode(&mut body, &registry);
     ([(CONTENT_TYPE, OPEN_METRICS)], body)
+}
+
+fn register_limits(registry: &mut Registry, limits: &[LimitUse]) {
+    let used = Family::<Label, Gauge>::default();
+    let max = Family::<Label, Gauge>::default();
+    for limit in limits {
+        used.get_or_create(&[("limit", limit.name)]).set(limit.used as i64);
+        max.get_or_create(&[("limit", limit.name)]).set(limit.max as i64);
+    }
+    registry.register("limit_used", "Use of each limit that growth can reach", used);
+    registry.register("limit_max", "The value of each limit", max);
 }
 
 fn register_remotes(registry: &mut Registry, datacenters: &Datacenters) {

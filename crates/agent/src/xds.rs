@@ -35,8 +35,6 @@ use crate::connections::{Connection, accept, share_of_files};
 use crate::dns::{DEFAULT_ZONE, origin_of};
 use crate::downstreams::LISTS_MAX;
 use crate::error::AgentError;
-use crate::metrics::Metrics;
-use crate::tasks::Tasks;
 use crate::yield_queue::YieldQueue;
 
 /// The port that Consul uses for xDS.
@@ -79,8 +77,7 @@ pub struct Server(Arc<Shared>);
 
 struct Shared {
     streams: Streams,
-    tasks: Tasks,
-    metrics: Metrics,
+    agent: Agent,
     /// Keeps busy connections from starving other tasks. A connection waits in this queue after
     /// each expensive poll. The tasks that build endpoint lists use a separate queue, so a flood of
     /// requests does not delay endpoint updates.
@@ -125,12 +122,11 @@ impl Server {
             listener_permits: Semaphore::new(LISTS_MAX),
             nack_log: LogLimiter::new(NACK_LOG_LIMITS),
         };
-        Ok(Self(Arc::new(Shared {
-            streams,
-            tasks: agent.tasks().clone(),
-            metrics: agent.metrics().clone(),
-            queue: YieldQueue::new(),
-        })))
+        let shared = Arc::new(Shared { streams, agent: agent.clone(), queue: YieldQueue::new() });
+        let meters = &agent.metrics().limits;
+        meters.add(&shared, |it| it.streams.use_of_streams());
+        meters.add(&shared, |it| it.streams.use_of_subscriptions());
+        Ok(Self(shared))
     }
 
     /// Serves xDS on `address` until the agent stops, and returns the bound address. Port 0 selects
@@ -147,10 +143,10 @@ impl Server {
         let address = listener.local_addr().map_err(failed)?;
         let server = self.clone();
         accept(
-            &self.0.tasks,
-            &self.0.metrics,
+            self.0.agent.tasks(),
+            self.0.agent.metrics(),
             listener,
-            CONNECTIONS_MAX,
+            ("xds_connections", CONNECTIONS_MAX),
             move |socket, connection| {
                 let shows_all = address.ip().is_loopback() && connection.client.is_loopback();
                 let server = server.clone();

@@ -17,7 +17,7 @@ use std::process::ExitCode;
 
 use crate::commands::{
     agent, app, cert, cluster, diagnose, election, events, health, host, instance, lock, login,
-    node, nova, ring, run_service, session, shards, token, watch,
+    node, nova, prune, ring, run_service, session, shards, token, watch,
 };
 use crate::show::output::{CommandError, CommandFuture, USAGE, exit, fail};
 use crate::supervise::child_guard;
@@ -81,6 +81,13 @@ pub enum Command {
     ///
     /// A host is a machine on which `roster agent` or `roster run` runs.
     Host(host::Host),
+    /// Remove the drains and maintenance of hosts and instances that are gone
+    ///
+    /// A drained host stays drained while it is down, and an instance stays in maintenance while it
+    /// is not registered, because both may come back. The cluster never ends these by itself. This
+    /// command lists them, and asks before it removes them.
+    #[command(after_help = "Example: roster prune --older-than 30d --dry-run")]
+    Prune(prune::Prune),
     /// Open, renew, show and close sessions
     ///
     /// A session is a lease that heartbeats renew. Instances, locks and election candidates belong
@@ -197,6 +204,7 @@ impl Command {
             Self::App(app) => run(None, app.run()),
             Self::Instance(instance) => run(None, instance.run()),
             Self::Host(host) => run(None, host.run()),
+            Self::Prune(prune) => run(None, prune.run()),
             Self::Session(session) => run(None, session.run()),
             Self::Watch(watch) => run(None, watch.run()),
             Self::Events(events) => run(None, events.run()),

@@ -3,19 +3,19 @@
 //! Grants do not distinguish between apps, shard sets, locks and elections: a grant for `pay`
 //! applies to every object named `pay`.
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::hash::Hasher;
 use std::str::FromStr;
 use std::sync::Arc;
 
+use imbl::OrdMap;
+use imbl::ordmap::DiffItem;
 use roster_probes::sometimes;
 use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher24;
 use smol_str::SmolStr;
 
 use crate::command::{BatchItem, Command, CoveredApps, Rejection, ReleasedBy};
-use crate::limits::TOKEN_SECRETS_MAX;
 use crate::names::{AppName, Revision, SessionId, TokenName};
 use crate::quota::{Quota, Quotas};
 
@@ -415,12 +415,18 @@ impl Token {
         self.quotas.get(&quota).copied().or_else(|| has_defaults().then_some(default))
     }
 
-    /// Adds a secret. Earlier secrets stay valid for at most `overlap_ms`. Returns whether an
-    /// earlier secret became invalid immediately.
+    /// Adds a secret. Earlier secrets stay valid for at most `overlap_ms`, and only the newest
+    /// `limit` secrets are kept. Returns whether an earlier secret became invalid immediately.
     ///
     /// `now` is the current time on two clocks: cluster time, which advances only while there is a
     /// leader, and the wall clock.
-    pub(crate) fn rotate(&mut self, secret: Secret, now: (u64, u64), overlap_ms: u64) -> bool {
+    pub(crate) fn rotate(
+        &mut self,
+        secret: Secret,
+        now: (u64, u64),
+        overlap_ms: u64,
+        limit: usize,
+    ) -> bool {
         let (cluster_ms, wall_ms) = now;
         let count = self.secrets.len();
         if overlap_ms == 0 {
@@ -434,7 +440,7 @@ impl Token {
             shorten(&mut earlier.expires_wall_ms, wall_ms);
         }
         self.secrets.push(secret);
-        let surplus = self.secrets.len().saturating_sub(TOKEN_SECRETS_MAX);
+        let surplus = self.secrets.len().saturating_sub(limit);
         self.secrets.drain(..surplus);
         self.secrets.len() <= count
     }
@@ -466,9 +472,18 @@ impl Access {
 /// it can authenticate heartbeats before its state is loaded.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Access {
-    pub tokens: BTreeMap<TokenName, Arc<Token>>,
+    pub tokens: OrdMap<TokenName, Arc<Token>>,
     /// The key that signs session ids. `None` in a backup, and on a node that has no state yet.
     pub session_key: Option<SessionKey>,
+}
+
+impl Access {
+    /// Returns whether this differs from `before` at most by further tokens. Takes time in proportion
+    /// to the difference, if this was derived from `before`.
+    pub fn only_adds_to(&self, before: &Self) -> bool {
+        self.session_key == before.session_key
+            && before.tokens.diff(&self.tokens).all(|it| matches!(it, DiffItem::Add(..)))
+    }
 }
 
 /// The key with which the cluster signs session ids, so that nobody can guess one.
@@ -554,13 +569,13 @@ mod tests {
             restricted_at: Revision(1),
             expired: None,
         };
-        token.rotate(secret(2), (1_000, 5_000), 60_000);
+        token.rotate(secret(2), (1_000, 5_000), 60_000, 2);
         let ends: Vec<_> = token.secrets.iter().map(|secret| secret.expires_at_ms).collect();
         assert_eq!(ends, [Some(61_000), None]);
-        token.rotate(secret(3), (2_000, 6_000), 90_000);
+        token.rotate(secret(3), (2_000, 6_000), 90_000, 2);
         let retained: Vec<_> = token.secrets.iter().map(|secret| secret.digest.0[0]).collect();
-        assert_eq!(retained, [2, 3], "a token has at most two secrets");
-        token.rotate(secret(4), (3_000, 7_000), 0);
+        assert_eq!(retained, [2, 3], "only the newest secrets are kept");
+        token.rotate(secret(4), (3_000, 7_000), 0, 2);
         assert_eq!(token.secrets, [secret(4)]);
     }
 }

@@ -21,6 +21,7 @@ mod restore;
 mod rings;
 mod sessions;
 mod shard_events;
+mod shard_set_index;
 mod shard_sets;
 mod store;
 mod tokens;
@@ -42,7 +43,7 @@ pub use tokens::Revocation;
 use roster_probes::limit;
 
 use crate::access::{Access, Author, LOCAL, SessionKey};
-use crate::command::{Command, Outcome, Rejection, Reply, SAFEGUARDS_SINCE};
+use crate::command::{Command, FLEET_LIMITS_SINCE, Outcome, Rejection, Reply, SAFEGUARDS_SINCE};
 use crate::events::{Address, Event};
 use crate::eviction::{EvictionMode, Scope, SelfPreservation};
 use crate::limits::{
@@ -53,6 +54,7 @@ use crate::names::{
     AppName, HostName, IdempotencyKey, InstanceId, InstanceKey, LockKey, Revision, SessionId,
     ShardSetName, TokenName,
 };
+use crate::quota::StateLimits;
 pub use crate::records::{
     App, AppRecord, At, CachedResponse, Clock, Counts, Document, Host, HostRecord, Instance,
     Override, Record, Session, ShardSet, ShardSetRecord, State, StateHash, recomputed_hash,
@@ -84,6 +86,7 @@ pub struct Catalog {
     // The following fields are derived from the maps above, and rebuilt when a snapshot is loaded.
     /// The name of each app, after its [`AppName::folded`] form.
     folded_names: OrdSet<(AppName, AppName)>,
+    sets_by_app: shard_set_index::ShardSetIndex,
     /// Instances attached to each shared session. Private sessions are not listed: each has a
     /// single instance, which is stored in its [`Session`].
     held: OrdSet<(SessionId, InstanceKey)>,
@@ -343,6 +346,15 @@ impl Catalog {
     /// Returns whether the cluster version is at least [`SAFEGUARDS_SINCE`].
     pub fn has_safeguards(&self) -> bool {
         self.clock.cluster_version >= SAFEGUARDS_SINCE
+    }
+
+    /// Returns whether the cluster version is at least [`FLEET_LIMITS_SINCE`].
+    fn has_fleet_limits(&self) -> bool {
+        self.clock.cluster_version >= FLEET_LIMITS_SINCE
+    }
+
+    pub fn limits(&self) -> StateLimits {
+        StateLimits::of(self.clock.cluster_version)
     }
 
     /// Returns the hash of all replicated records. Nodes that have applied the same log index have

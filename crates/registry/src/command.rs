@@ -58,6 +58,10 @@ pub const SHARD_SETTINGS_SINCE: u32 = 2;
 /// The cluster version from which apps have a [`TrafficPolicy`].
 pub const TRAFFIC_POLICY_SINCE: u32 = 2;
 
+/// The cluster version from which the [limits](crate::quota::StateLimits) fit a large fleet, a shard
+/// set can shrink at its token's quota, and empty apps that nobody has configured are deleted.
+pub const FLEET_LIMITS_SINCE: u32 = 2;
+
 /// A command together with the type of its reply.
 pub trait Operation: Into<Command> {
     type Reply;
@@ -637,6 +641,23 @@ impl ShardSetConfig {
             CoveredApps::All => *app != self.workers,
             CoveredApps::Apps(apps) => apps.contains(app),
         }
+    }
+
+    /// Returns false if a set with this configuration certainly has no more shards and workers than
+    /// with `old`.
+    pub(crate) fn may_exceed(&self, old: &Self) -> bool {
+        let adds_apps = match (&self.apps, &old.apps) {
+            (CoveredApps::Apps(apps), _) => apps.iter().any(|app| !old.covers(app)),
+            (CoveredApps::All, old) => *old != CoveredApps::All,
+        };
+        let keeps_condition = |(key, wanted): (&SmolStr, &Option<SmolStr>)| {
+            self.metadata.get(key).is_some_and(|own| wanted.is_none() || own == wanted)
+        };
+        let had = |id: ShardId| old.shards.as_ref().is_some_and(|shards| shards.contains(&id));
+        self.workers != old.workers
+            || adds_apps
+            || !old.metadata.iter().all(keeps_condition)
+            || !self.static_shards().all(had)
     }
 
     /// Returns true if an instance's metadata matches the shard set's metadata filter.
@@ -1297,6 +1318,11 @@ pub enum Rejection {
     TokenWithoutSecret(TokenName),
     #[error("there are {limit} tokens, which is the limit; revoke one first")]
     TooManyTokens { limit: u64 },
+    #[error(
+        "token \"{token}\" has {limit} valid secrets, which is the limit; wait until the overlap of \
+         an earlier rotation has ended, or rotate without an overlap, which ends them all"
+    )]
+    TooManySecrets { token: TokenName, limit: u64 },
     #[error(
         "token \"{token}\" has reached its quota {quota}={limit}; reduce its usage, or have an \
          administrator run `roster token update {token} --quota {quota}=…`"

@@ -95,6 +95,10 @@ pub struct AppRecord {
     /// The app's size when an operator last took one of its instances out of service.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recent_size: Option<RecentSize>,
+    /// True if a registration or a document created the app, and nobody has set its policy since.
+    /// Such an app is deleted once it has been empty for `IMPLICIT_APP_EMPTY_MS`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_implicit: bool,
 }
 
 /// The number of instances that an app had at a recent drain.
@@ -106,7 +110,7 @@ pub struct RecentSize {
 }
 
 impl AppRecord {
-    /// Returns all fields except `members_changed`, `token` and `recent_size`, which are hashed
+    /// Returns all fields except `members_changed` and the optional ones, which are hashed
     /// separately. This avoids rehashing the other fields whenever a registration updates
     /// `members_changed`.
     pub(crate) fn rarely_changed(&self) -> impl PartialEq + Serialize + '_ {
@@ -118,6 +122,7 @@ impl AppRecord {
             documents_changed,
             token: _,
             recent_size: _,
+            is_implicit: _,
         } = self;
         (policy, revision, empty_since_ms, documents_changed)
     }
@@ -708,6 +713,8 @@ impl StateHash {
         self.change(kind::APP_TOKEN, app, token(before), token(now));
         let size = |record: Option<&AppRecord>| record?.recent_size;
         self.change(kind::RECENT_SIZE, app, size(before), size(now));
+        let implicit = |record: Option<&AppRecord>| record?.is_implicit.then_some(true);
+        self.change(kind::IMPLICIT_APP, app, implicit(before), implicit(now));
     }
 
     /// Updates the hash after a shard set's record has changed. The configuration is hashed
@@ -784,6 +791,7 @@ pub(crate) mod kind {
     pub const HOST: u8 = 21;
     pub const RECENT_SIZE: u8 = 22;
     pub const FAILING_WORKERS: u8 = 23;
+    pub const IMPLICIT_APP: u8 = 24;
 }
 
 fn hash_of<K: Serialize, V: Serialize>(kind: u8, key: &K, value: &V) -> u64 {

@@ -168,7 +168,11 @@ pub const RING_SEED_MAX: u64 = (1 << 53) - 1;
 
 /// Maximum number of apps with per-app metrics enabled, each of which adds time series to
 /// `/metrics`. Error if exceeded: 429 `rate-limited`.
-pub const APPS_WITH_METRICS_MAX: usize = 200;
+pub const APPS_WITH_METRICS_MAX: usize = 10_000;
+
+/// How long an app that nobody has configured may have no instances before it is deleted, in
+/// milliseconds. It is longer than a weekend.
+pub const IMPLICIT_APP_EMPTY_MS: u64 = 72 * 60 * 60 * 1000;
 
 /// Maximum warm-up period for an app's instances, in milliseconds. Larger values are rejected with
 /// `invalid-warm_up`.
@@ -204,8 +208,8 @@ pub const REJECTION_APPS_MAX: usize = 20;
 pub const HOST_OWNED_MS: u64 = 72 * 60 * 60 * 1000;
 
 /// Maximum number of hosts that are remembered for one token. Beyond it, the host that would expire
-/// first is forgotten. Containers often have a new host name at every start.
-pub const HOST_RECORDS_PER_TOKEN_MAX: usize = 10_000;
+/// first is forgotten, unless it is drained. Containers often have a new host name at every start.
+pub const HOST_RECORDS_PER_TOKEN_MAX: usize = 25_000;
 
 /// Maximum number of drained hosts with the same address that are searched when an instance
 /// registers itself with that address.
@@ -224,9 +228,9 @@ pub const SHARD_ID_BYTES_MAX: usize = 3 * ID_BYTES_MAX + 1 + ID_BYTES_MAX;
 /// if exceeded: `invalid-value`.
 pub const SHARD_COPIES_MAX: u8 = 16;
 
-/// Maximum number of shard sets per cluster. The limit is low because all sets must be checked
+/// Maximum number of shard sets per cluster. Each has its own metrics, and may have to be updated
 /// whenever an instance changes. Error if exceeded: 429 `rate-limited`.
-pub const SHARD_SETS_MAX: usize = 64;
+pub const SHARD_SETS_MAX: usize = 1_000;
 
 /// Maximum number of apps in a shard set's configuration. Error if exceeded: `invalid-apps`.
 pub const SHARD_SET_APPS_MAX: usize = 1_000;
@@ -274,24 +278,25 @@ pub const LOCK_REQUESTS_MAX: usize = 10_000;
 pub const TOKEN_NAME_BYTES_MAX: usize = 40;
 
 /// Maximum number of tokens in a cluster. Error if exceeded: 429 `rate-limited`.
-pub const TOKENS_MAX: usize = 1_000;
+pub const TOKENS_MAX: usize = 20_000;
 
 /// Maximum number of grants per token. Error if exceeded: `invalid-grants`.
 pub const GRANTS_MAX: usize = 64;
 
-/// Maximum number of valid secrets per token. A token has more than one during a rotation.
-pub const TOKEN_SECRETS_MAX: usize = 2;
+/// Maximum number of valid secrets per token. A token has more than one during a rotation. Error
+/// if exceeded: 429 `rate-limited`.
+pub const TOKEN_SECRETS_MAX: usize = 8;
 
 /// Default quota for the number of objects that a token may store. Error if exceeded: 429
 /// `rate-limited`.
-pub const QUOTA_OBJECTS_DEFAULT: u64 = 25_000;
+pub const QUOTA_OBJECTS_DEFAULT: u64 = 100_000;
 
 /// Default quota for the number of bytes that a token may store. A write that would exceed the
 /// quota is rejected with 429 `rate-limited`.
 pub const QUOTA_BYTES_DEFAULT: u64 = 64 * 1024 * 1024;
 
 /// Default quota for the number of shard sets per token. Error if exceeded: 429 `rate-limited`.
-pub const QUOTA_SHARD_SETS_DEFAULT: u64 = SHARD_SETS_MAX as u64 / 4;
+pub const QUOTA_SHARD_SETS_DEFAULT: u64 = 100;
 
 /// Maximum number of matching apps that a case-insensitive name lookup returns.
 pub const CASE_VARIANTS_MAX: usize = 8;

@@ -281,7 +281,11 @@ impl TokenName {
     /// Returns true for the name `anonymous`. Callers without a token have the grants of the token
     /// with this name.
     pub fn is_anonymous(&self) -> bool {
-        self.as_str() == "anonymous"
+        *self == Self::anonymous()
+    }
+
+    pub fn anonymous() -> Self {
+        Self(SmolStr::new_static("anonymous"))
     }
 }
 

@@ -18,7 +18,7 @@ pub enum Quota {
     /// The memory used by the objects that count against the token's quota, such as apps and shard
     /// sets. This includes the hash rings of the apps and the shards of the shard sets.
     Bytes,
-    /// The number of shard sets. They have their own quota because the cluster-wide limit is low.
+    /// The number of shard sets. They have their own quota because the cluster has a limit on them.
     ShardSets,
     /// Open connections to one node.
     Connections,

@@ -61,6 +61,9 @@ pub struct NodeView {
     /// How much of its state the node has loaded during startup. Absent once loading has finished.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub loading: Option<String>,
+    /// When the first of the node's certificates expires. Absent if the node uses no TLS.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub certificate_expires_at: Option<Moment>,
 }
 
 /// A node's settings and recent log lines, for troubleshooting.

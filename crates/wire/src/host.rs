@@ -93,6 +93,18 @@ pub struct AgentView {
     pub suspect: bool,
 }
 
+/// The external services of a host: persistent instances with the id `SERVICE@HOST`, as Consul's
+/// `catalog/register` creates them.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct ExternalServices {
+    /// The services that the caller may read, oldest first.
+    pub instances: Vec<InstanceView>,
+    /// True if an agent uses the host's name, too. Without the grant `read *`, only agents with an
+    /// instance that the caller may read count.
+    pub has_agent: bool,
+}
+
 /// A request to drain a host.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]

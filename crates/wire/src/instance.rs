@@ -316,6 +316,9 @@ pub struct OverrideView {
     pub state: OutOfServiceState,
     #[serde(flatten)]
     pub set: SetOverrideView,
+    /// True if no instance with this id is registered. Omitted if false.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub absent: bool,
     #[cfg_attr(feature = "openapi", schema(value_type = u64))]
     pub revision: Revision,
 }

@@ -177,6 +177,10 @@ impl DrainView {
 pub struct DependencyList {
     /// The edges of the graph, at most 10,000.
     pub dependencies: Vec<Dependency>,
+    /// True if the list has reached its limit, so edges may be missing and counts too low. The
+    /// subscribers of a single app can still be listed. Omitted if false.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub truncated: bool,
     /// Nodes whose subscribers are unknown, because the node did not respond or has just started.
     pub unresponsive_nodes: Vec<String>,
 }

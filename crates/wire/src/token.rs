@@ -180,4 +180,7 @@ pub struct WhoamiView {
     /// The quotas of the caller's token. Absent if there is no token.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub usage: Vec<UsageView>,
+    /// When the secret in the request expires. Absent if it never does.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub expires_at: Option<Moment>,
 }

@@ -5,6 +5,8 @@
 mod formats;
 #[cfg(test)]
 mod layers;
+#[cfg(test)]
+mod limits;
 mod run;
 mod tasks;
 #[cfg(test)]

@@ -475,6 +475,7 @@ impl Health for SingleNode {
             ],
             cpu_seconds: 1.5,
             memory_bytes: 4096,
+            certificate_expires_at_ms: None,
             loading: None,
         }
     }

@@ -48,7 +48,11 @@ async fn a_lock_request_leaves_a_host_that_ignores_connection_attempts() {
     let _cut = impair(Impairment::Cut, |_, to| to == 9);
     let acquired = json!({"name": "db", "fencing_token": 5, "mode": "exclusive", "revision": 5});
     let node = Scripted::start([Action::ApiResponse(200, acquired)]).await;
-    let client = Client::new(&format!("{dead},{}", node.address)).expect("a client");
+    let client = Client::with(
+        &format!("{dead},{}", node.address),
+        Options { shuffle_endpoints: false, ..Options::default() },
+    )
+    .expect("a client");
     let wait = Duration::from_secs(600);
     let acquiring = client.acquire_lock("db", "4", "", LockMode::Exclusive, wait);
     within("the other node", acquiring).await.expect("acquired");
@@ -233,7 +237,7 @@ async fn the_only_node_that_is_left_gets_the_time_to_say_why_it_fails() {
             Action::After(timed_out.clone(), Box::new(problem(503, "no-leader", "none")));
         let node = Scripted::start([Action::Silence, rejection]).await;
         let list = format!("{},{},{}", node.address, unused_address(), unused_address());
-        let options = Options { retry_timeout, ..Options::default() };
+        let options = Options { retry_timeout, shuffle_endpoints: false, ..Options::default() };
         let client = Client::with(&list, options).expect("a client");
         let (sent, ()) = tokio::join!(client.send(put()), async {
             tokio::time::sleep(Duration::from_secs(8)).await;

@@ -9,4 +9,5 @@ mod key_router;
 mod registration;
 mod rings;
 mod shards;
+mod spreading;
 mod watch;

@@ -85,9 +85,7 @@ impl FuzzClient {
             if probe.starves_clients() {
                 continue;
             }
-            // Skip this check if the limit on remembered disconnected subscribers is reduced. A
-            // node then forgets a subscriber that switches to another node.
-            if let Some(chosen) = chosen.filter(|_| !probe.has_shrunk("ABSENT_BYTES_MAX")) {
+            if let Some(chosen) = chosen {
                 self.checker.called(&who, &chosen.id, chosen.incarnation.0);
             }
             let ids = cache.instances().into_iter().map(|it| it.id.to_string());

@@ -62,14 +62,12 @@ impl FuzzClient {
 
     /// Checks the response to a request that drains an instance (takes it out of service). Returns
     /// `Some` if the drain completed. Also returns `Some` if the drain may never complete, because
-    /// this run has so many clients.
+    /// this run has more clients than its limits allow.
     pub(super) fn has_drained(&self, drain: &Value) -> Option<()> {
-        // With many clients, some subscriber has always just reconnected. If nodes forget the
-        // revisions that disconnected subscribers acknowledged, drains keep waiting for such
-        // subscribers.
-        let is_forgetful = self.shared.probe.has_shrunk("ABSENT_BYTES_MAX");
-        let is_crowded_out =
-            self.shared.is_crowd && (is_forgetful || waits_only_for_rejected_watches(drain));
+        // Some subscriber has always just disconnected. If nodes have no memory for these, drains
+        // keep waiting for them.
+        let is_crowded_out = self.shared.probe.has_shrunk("ABSENT_BYTES_MAX")
+            || (self.shared.is_crowd && waits_only_for_rejected_watches(drain));
         (drain["complete"] == true || is_crowded_out).then_some(())
     }
 

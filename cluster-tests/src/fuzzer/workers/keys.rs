@@ -205,9 +205,7 @@ impl Workers {
     /// Records that a worker's drain is complete, unless reduced limits cause an exception of
     /// invariant S20. The first router must be able to reach a majority.
     pub(super) fn record_drain(&self, incarnation: u64) {
-        // With this limit reduced, a node forgets a subscriber that switches to another node.
-        let is_exempt = self.probe.starves_clients() || self.probe.has_shrunk("ABSENT_BYTES_MAX");
-        if !is_exempt {
+        if !self.probe.starves_clients() {
             self.keys.drained.borrow_mut().insert(incarnation, now());
         }
     }

@@ -4,6 +4,7 @@ use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use cluster_tests::client_in_order;
 use cluster_tests::cluster::Cluster;
 use cluster_tests::wait::{holds_throughout, until};
 use cluster_tests::{apply, simulated};
@@ -21,7 +22,7 @@ use crate::{operate, three_nodes};
 const WAIT: Duration = Duration::from_secs(600);
 
 fn client(cluster: &Cluster) -> Client {
-    Client::new(&cluster.endpoints(0)).expect("a client")
+    client_in_order(&cluster.endpoints(0))
 }
 
 fn boot(endpoints: &str, number: usize, apps: &[String]) -> Host {

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use cluster_tests::client::Client;
+use cluster_tests::client_in_order;
 use cluster_tests::cluster::Cluster;
 use cluster_tests::wait::until;
 use cluster_tests::{apply, simulated};
@@ -237,7 +238,7 @@ async fn a_file_from_a_newer_version_is_left_alone() {
 
     let of_host = data_dir().join("services.json");
     fs::write(&of_host, newer).expect("written");
-    let client = roster_client::Client::new(&cluster.endpoints(0)).expect("a client");
+    let client = client_in_order(&cluster.endpoints(0));
     let why = roster_agent::Agent::start(client, lasting(1), Vec::new()).err().expect("it fails");
     assert!(why.to_string().contains("newer"), "{why}");
     assert_eq!(fs::read_to_string(of_host).expect("it is there"), newer);

@@ -11,6 +11,7 @@ use futures::FutureExt;
 use futures::future::join_all;
 use hickory_proto::op::{Edns, Message, Query, ResponseCode};
 use hickory_proto::rr::RecordType::{self, A, AAAA, SRV, TXT};
+use hickory_proto::rr::rdata::opt::EdnsOption;
 use hickory_proto::rr::{Name, RData};
 use roster_agent::dns::{Settings, Transport, Zone};
 use serde_json::{Value, json};
@@ -375,4 +376,36 @@ async fn a_damaged_query_gets_a_valid_response_or_none() {
             assert!(Message::from_vec(&response).is_ok(), "{packet:?}");
         }
     }
+}
+
+#[apply(simulated)]
+async fn a_response_over_tcp_says_how_many_records_did_not_fit() {
+    let cluster = cluster_with(many(1_000)).await;
+    let more = (1_000..2_000).map(|id| {
+        let ip = Ipv4Addr::from_bits(0x0a00_0001 + id);
+        json!({"op": "register", "app": "pay", "id": id.to_string(), "ip": ip, "port": 80})
+    });
+    let host = Host::start(&cluster, 0).await;
+    let response = async |kind| {
+        send(&host.zone, &query("pay.service.roster", kind, Some(1_232)), Transport::Tcp).await
+    };
+    let notice = |response: &Message| {
+        let options = response.edns.as_ref().expect("EDNS").options().as_ref();
+        options.iter().find_map(|(_, option)| match option {
+            EdnsOption::Unknown(15, data) => Some(String::from_utf8_lossy(&data[2..]).into_owned()),
+            _ => None,
+        })
+    };
+    let complete = response(A).await;
+    assert_eq!((complete.answers.len(), notice(&complete)), (1_000, None));
+
+    let body = json!({"items": Vec::from_iter(more)});
+    cluster.client().at(1).post_once("/v1/instances:batch", "more", &body).await.expect("added");
+    sleep(Duration::from_secs(1)).await;
+    for kind in [A, SRV] {
+        let partial = response(kind).await;
+        let expected = format!("only {} of 2000 records fit", partial.answers.len());
+        assert_eq!(notice(&partial), Some(expected));
+    }
+    assert_eq!(host.metric(r#"limit_used{limit="dns_records"}"#).await, 2_000);
 }

@@ -4,6 +4,7 @@ use std::fs;
 use std::time::Duration;
 
 use cluster_tests::client::instance;
+use cluster_tests::client_in_order;
 use cluster_tests::cluster::Cluster;
 use cluster_tests::wait::{holds_throughout, until};
 use cluster_tests::{apply, simulated};
@@ -26,7 +27,7 @@ const TTL: Duration = Duration::from_secs(15);
 fn start_other_host(cluster: &Cluster, number: usize) {
     let endpoints = cluster.endpoints(number);
     simulator::spawn(machine(number), &format!("host-{number}"), move || {
-        let client = roster_client::Client::new(&endpoints).expect("a client");
+        let client = client_in_order(&endpoints);
         async move {
             let pay = super::service(json!({"name": "pay", "port": 80}));
             let _agent = roster_agent::Agent::start(client, settings(number), vec![pay]);

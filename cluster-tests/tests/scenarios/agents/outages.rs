@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use cluster_tests::client::Client;
+use cluster_tests::client_in_order;
 use cluster_tests::cluster::Cluster;
 use cluster_tests::{apply, simulated};
 use roster_agent::{Agent, Service, Settings, consul};
@@ -32,7 +33,7 @@ fn spawn_agent(cluster: &Cluster, file: &[Service]) -> Process {
     let endpoints = cluster.endpoints(0);
     let file = file.to_vec();
     simulator::spawn(AGENT_HOST, "agent", move || {
-        let client = roster_client::Client::new(&endpoints).expect("a client");
+        let client = client_in_order(&endpoints);
         let settings = Settings { ttl: Some(SESSION_TTL), ..lasting(1) };
         let agent = Agent::start(client, settings, file.clone()).expect("it starts");
         async move {

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use cluster_tests::balancer::{Balancer, Silent};
 use cluster_tests::client::Client as HttpClient;
+use cluster_tests::client_in_order_with;
 use cluster_tests::cluster::Cluster;
 use cluster_tests::metrics::Metrics;
 use cluster_tests::simulation::{CLIENTS, certificates};
@@ -56,7 +57,7 @@ impl Setup {
 
     fn client(&self, endpoints: &str) -> Client {
         let token = Some(Token::Text(self.token.clone()));
-        Client::with(endpoints, Options { token, ..Options::default() }).expect("a client")
+        client_in_order_with(endpoints, Options { token, ..Options::default() })
     }
 
     /// Starts an agent, and returns it with a client that sends the token `team` to it.

@@ -5,6 +5,7 @@ use std::time::Duration;
 use cluster_tests::cluster::Cluster;
 use cluster_tests::simulation::certificates;
 use cluster_tests::{apply, simulated};
+use cluster_tests::{client_in_order, client_in_order_with};
 use hickory_proto::rr::RecordType;
 use roster_agent::{Remote, Settings};
 use roster_client::{Client, Options, Token};
@@ -41,7 +42,7 @@ async fn three_datacenters() -> ([Cluster; 3], Host) {
 fn agent_of(all: &[Cluster; 3], settings: Settings) -> Host {
     let remote = |(name, place): (&str, usize)| Remote {
         name: name.into(),
-        client: Client::new(&all[place].endpoints(0)).expect("a client"),
+        client: client_in_order(&all[place].endpoints(0)),
     };
     let remotes = [("dc2", 1), ("dc3", 2), ("same", 0)].map(remote).into();
     Host::with(&all[0].endpoints(0), None, Settings { remotes, ..settings }, Vec::new())
@@ -152,7 +153,7 @@ async fn the_fallback_comes_after_the_other_zones_and_is_never_the_home_cluster(
     register(&all[1], "pay", SECOND, json!({"zone": "a"})).await;
     let remotes = [("same", &all[0]), ("dc2", &all[1])].map(|(name, cluster)| Remote {
         name: name.into(),
-        client: Client::new(&cluster.endpoints(0)).expect("a client"),
+        client: client_in_order(&cluster.endpoints(0)),
     });
     let settings = Settings { remotes: remotes.into(), zone: "a".into(), ..settings(2) };
     let host = Host::with(&all[0].endpoints(0), None, settings, Vec::new());
@@ -310,8 +311,7 @@ async fn a_wrong_token_for_a_remote_cluster_is_reported_before_the_first_query()
         token: Some(Token::Text(format!("rst_dc1_{}", "A".repeat(43)))),
         ..Options::default()
     };
-    let client =
-        Client::with(&format!("http://{}", second.endpoints(0)), options).expect("a client");
+    let client = client_in_order_with(&format!("http://{}", second.endpoints(0)), options);
     let settings = Settings { remotes: vec![Remote { name: "dc2".into(), client }], ..settings(1) };
     let host = Host::with(&home.endpoints(0), None, settings, Vec::new());
     sleep(LEASE).await;

@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use std::ops::{Deref, DerefMut};
 use std::time::Duration;
 
+use cluster_tests::client_in_order;
 use cluster_tests::cluster::Cluster;
 use cluster_tests::xds::{Connection, GO, List, NODE, PYTHON, Stream};
 use cluster_tests::{apply, simulated};
@@ -344,7 +345,7 @@ async fn callers_are_still_awaited_if_the_next_agent_exits_before_it_has_reporte
         cluster.client().at(2).get("/v1/apps/pay/subscribers").await.expect("a list").parse();
     let apps = vec!["pay".into()];
     let subscriber = listed.subscribers[0].id.clone();
-    let next = roster_client::Client::new(&cluster.endpoints(1)).expect("a client");
+    let next = client_in_order(&cluster.endpoints(1));
     let request = WatchRequest { apps, subscriber, ..WatchRequest::default() };
     next.watch(request).next().await.expect("an event");
     assert!(drain_completes(&cluster, "pay", 1).await > CALLERS_RETURN_WITHIN - A_MOMENT);
@@ -391,7 +392,7 @@ async fn the_nodes_learn_of_a_first_caller_immediately_and_skip_an_agent_that_ha
     let endpoints = cluster.endpoints(1);
     let port = address(AGENT, 8502);
     let agent = simulator::spawn(AGENT, "agent", move || {
-        let client = roster_client::Client::new(&endpoints).expect("a client");
+        let client = client_in_order(&endpoints);
         async move {
             let agent = Agent::start(client, settings(1), Vec::new()).expect("it starts");
             roster_agent::dns::Zone::new(

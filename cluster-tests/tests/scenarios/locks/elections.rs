@@ -3,6 +3,7 @@
 use std::future::pending;
 use std::time::Duration;
 
+use cluster_tests::client_in_order;
 use cluster_tests::cluster::Cluster;
 use cluster_tests::locks::{QueueEvent, all_nodes_agree, resign, wait_for_queue_length};
 use cluster_tests::watch::{Event, Form, Line, Stream};
@@ -22,7 +23,7 @@ const EVENT_TIMEOUT: Duration = Duration::from_secs(30);
 fn candidate(cluster: &Cluster, host: Host, value: &'static str) -> Process {
     let endpoints = cluster.endpoints(host as usize);
     simulator::spawn(host, value, move || {
-        let client = Client::new(&endpoints).expect("a client");
+        let client = client_in_order(&endpoints);
         async move {
             let session = SessionSettings {
                 name: value.into(),
@@ -39,7 +40,7 @@ fn candidate(cluster: &Cluster, host: Host, value: &'static str) -> Process {
 #[apply(simulated)]
 async fn a_leader_learns_that_it_was_deposed_although_it_started_watching_during_an_outage() {
     let cluster = three_nodes().start().await;
-    let client = Client::new(&cluster.endpoints(0)).expect("a client");
+    let client = client_in_order(&cluster.endpoints(0));
     let session =
         SessionSettings { name: "a".into(), ttl: Some(10 * EVENT_TIMEOUT), ..Default::default() };
     let elected = client.lead_unless("scheduler", &session, "a", pending::<Error>());
@@ -130,7 +131,7 @@ async fn next_revision_events(stream: &mut Stream) -> Vec<Event> {
 #[apply(simulated)]
 async fn a_victory_that_is_read_after_the_lease_is_an_error() {
     let cluster = three_nodes().nodes(1).start().await;
-    let client = Client::new(&cluster.endpoints(0)).expect("a client");
+    let client = client_in_order(&cluster.endpoints(0));
     let ttl = Duration::from_secs(2);
     let session = SessionSettings { ttl: Some(ttl), ..Default::default() };
     // Whether the client first notices the response or the expiry of the lease is random.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use cluster_tests::client_in_order;
 use cluster_tests::cluster::Cluster;
 use cluster_tests::wait::until;
 use cluster_tests::{apply, simulated};
@@ -93,7 +94,7 @@ impl Scenario {
             id: format!("w{number}"),
             registration: Registration { ip: "192.0.2.1".into(), ..Registration::default() },
         };
-        let client = Client::new(&self.cluster.endpoints(number % 3)).expect("a client");
+        let client = client_in_order(&self.cluster.endpoints(number % 3));
         let worker = client.work_on_shards(settings, self.work.clone()).await.expect("registered");
         self.workers.insert(number, worker);
     }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use cluster_tests::client::{NodeClient, instance};
+use cluster_tests::client_in_order;
 use cluster_tests::sets::{counts, shards};
 use cluster_tests::{apply, simulated};
 use roster_client::{Client, Registration, ShardToken, ShardWork, ShardWorkerSettings};
@@ -98,7 +99,7 @@ impl ShardWork for Starts {
 #[apply(simulated)]
 async fn a_rollout_of_eight_workers_moves_each_shard_once() {
     let cluster = three_nodes().start().await;
-    let client = Client::new(&cluster.endpoints(0)).expect("a client");
+    let client = client_in_order(&cluster.endpoints(0));
     let starts = Arc::<Starts>::default();
     let plain = cluster.client();
     let at = plain.at(1);

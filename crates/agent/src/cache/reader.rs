@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use roster_registry::names::AppName;
+use roster_util::limit_use::LimitUse;
 use roster_util::weak_map::WeakMap;
 use roster_wire::subscriber::{BOOKMARK_EVERY, LEASE};
 use roster_world::wall_ms;
@@ -12,7 +13,9 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, timeout_at};
 
 use super::listing::{Listing, LocalServices};
-use super::machine::{FIRST_WAIT, Freshness, Machine, PersistedCache, Query, Read, Stats, Unknown};
+use super::machine::{
+    CACHED_MAX, FIRST_WAIT, Freshness, Machine, PersistedCache, Query, Read, Stats, Unknown,
+};
 use crate::downstreams::EntryVersion;
 use crate::host::DesiredState;
 use crate::publish::Progress;
@@ -94,6 +97,19 @@ impl Cache {
 
     pub fn stats(&self) -> Stats {
         self.machine.lock().stats(Instant::now())
+    }
+
+    pub fn limit_use(&self) -> LimitUse {
+        LimitUse {
+            name: "cached_names",
+            subject: "cached names".into(),
+            used: self.machine.lock().size() as u64,
+            max: CACHED_MAX as u64,
+            remedy:
+                "Beyond it, the least recently queried are evicted. Spread the callers over more \
+                     agents"
+                    .into(),
+        }
     }
 
     /// See [`Machine::names_in_grace`].

@@ -1,10 +1,12 @@
 //! TLS for health checks, with error messages that explain how to fix a failed handshake.
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, LazyLock};
+use std::time::Duration;
 use std::{fs, io};
 
+use parking_lot::Mutex;
 use roster_client::tls_config;
 use roster_world::Socket;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
@@ -16,6 +18,7 @@ use rustls::sign::CertifiedKey;
 use rustls::{
     AlertDescription, ClientConfig, DigitallySignedStruct, InconsistentKeys, SignatureScheme,
 };
+use tokio::time::Instant;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
@@ -29,6 +32,9 @@ const NOTHING_IN_COMMON: &str = "the server may support only CBC ciphers, RSA ke
 
 pub(super) const WANTS_CERTIFICATE: &str =
     "the server asks for a client certificate; set cert_file and key_file to one that it trusts";
+
+/// How long all checks share the system's CAs before these are read again.
+const SYSTEM_CAS_KEPT: Duration = Duration::from_secs(10);
 
 #[derive(Clone)]
 pub(super) struct Tls {
@@ -83,14 +89,12 @@ impl Tls {
     }
 
     fn trust(&self) -> Result<ClientConfig, String> {
-        static OF_SYSTEM: LazyLock<Result<ClientConfig, String>> =
-            LazyLock::new(|| tls_config(None).map_err(|e| e.to_string()));
         match &self.ca_file {
             Some(file) => tls_config(Some(file)).map_err(|e| e.to_string()),
             None if self.skips_verify => {
                 tls_without_verification().map(Arc::unwrap_or_clone).map_err(|e| e.to_string())
             }
-            None => OF_SYSTEM.clone(),
+            None => trusting_system_cas(),
         }
     }
 
@@ -116,6 +120,22 @@ impl Tls {
         }
         Ok(Some(Arc::new(key)))
     }
+}
+
+/// Returns settings that trust the system's CAs. The last CAs stay in use while the new ones cannot be
+/// read.
+fn trusting_system_cas() -> Result<ClientConfig, String> {
+    static LAST: Mutex<Option<(Instant, ClientConfig)>> = Mutex::new(None);
+    let mut last = LAST.lock();
+    if let Some((_, config)) = last.as_ref().filter(|(at, _)| at.elapsed() < SYSTEM_CAS_KEPT) {
+        return Ok(config.clone());
+    }
+    let config = match (tls_config(None), last.take()) {
+        (Ok(config), _) | (Err(_), Some((_, config))) => config,
+        (Err(e), None) => return Err(e.to_string()),
+    };
+    *last = Some((Instant::now(), config.clone()));
+    Ok(config)
 }
 
 /// Supplies the optional client certificate for one TLS connection.

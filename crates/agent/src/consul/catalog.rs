@@ -22,6 +22,7 @@ use roster_client::{
 };
 use roster_registry::access::{Grants, Level};
 use roster_wire::consul::{Extras, OutsideNode};
+use roster_wire::host::ExternalServices;
 use roster_wire::instance::{id_on_host, service_id};
 use serde_json::{Map, Value};
 use tokio::sync::Mutex;
@@ -171,6 +172,10 @@ impl Catalog {
     /// Fails if `node` is a host that runs an agent. In Consul, a service registered on such a host
     /// through the catalog would be removed by the host's agent.
     async fn reject_host(&self, node: &str) -> Result<(), Rejection> {
+        if !external_services(&self.client, node).await.map_err(failed)?.has_agent {
+            return Ok(());
+        }
+        // The agent does not count if the name belongs to another token's external node.
         let call = Call::get(path(&["v1", "health", "node", node]).map_err(failed)?);
         let checks = self.client.send(call).await.and_then(|it| it.json::<Vec<Value>>());
         if checks.map_err(failed)?.iter().any(|check| check["CheckID"] == "serfHealth") {
@@ -229,13 +234,24 @@ async fn read(
     node: &str,
     grants: &Grants,
 ) -> Result<Vec<(Member, Instance)>, Error> {
-    let mut found = client.search(&id_on_host("", node)).await?;
+    let mut found = external_services(client, node).await?.instances;
     found.sort_by_key(|instance| instance.incarnation);
     let member = |it: Instance| {
         let may_join = grants.require(Level::Join, &it.app).is_ok();
         Some((Member::of(&it, node, may_join)?, it))
     };
     Ok(found.into_iter().filter_map(member).collect())
+}
+
+async fn external_services(client: &Client, node: &str) -> Result<ExternalServices, Error> {
+    match client.send(Call::get(path(&["v1", "hosts", node, "external-services"])?)).await {
+        // Nodes of Roster 0.1 can only search all instances.
+        Err(why) if why.is(Code::UnknownRoute) => {
+            let instances = client.search(&id_on_host("", node)).await?;
+            Ok(ExternalServices { instances, has_agent: true })
+        }
+        response => response?.json(),
+    }
 }
 
 enum Write<'a> {

@@ -17,6 +17,7 @@ use bytes::Bytes;
 use http::Uri;
 use parking_lot::Mutex;
 use roster_client::{Call, Client, Code, Error, Problem, path};
+use roster_util::limit_use::LimitUse;
 use roster_util::single_flight::{Flight, SingleFlight};
 use roster_util::weak_map::WeakMap;
 use roster_wire::consul::{INDEX, KNOWN_LEADER, LAST_CONTACT, Query};
@@ -31,6 +32,7 @@ use super::rejection::{Rejection, bad_request, failed};
 use crate::cache::{Cache, Owner};
 use crate::connections::Outbox;
 use crate::datacenters::{Datacenter, Datacenters};
+use crate::limits::LimitMeters;
 use crate::store::{RESPONSES, Store};
 use crate::tasks::Tasks;
 
@@ -66,9 +68,9 @@ const WAIT_WITHOUT_NODES: Duration = Duration::from_secs(2);
 /// until their wait is over.
 const POLLS_MAX: usize = 128;
 
-/// Limit on the number of cached responses. When the cache is full, responses about individual
-/// hosts (nodes, in Consul's terms) are no longer added.
-const CACHED_MAX: usize = 64;
+/// Maximum number of cached responses about individual hosts (nodes, in Consul's terms). Those that
+/// were least recently requested are evicted.
+const CACHED_HOSTS_MAX: usize = 256;
 
 /// The path and the index of a blocking query, and whether it is `consistent`.
 type PollKey = (String, u64, bool);
@@ -117,6 +119,7 @@ pub(super) fn router(
     datacenters: Arc<Datacenters>,
     store: &Arc<Store>,
     tasks: &Tasks,
+    meters: &LimitMeters,
     outbox: Arc<Outbox>,
 ) -> Router {
     let relay = |Datacenter { client, cache }: &Datacenter| {
@@ -131,6 +134,7 @@ pub(super) fn router(
             is_crowded: AtomicBool::new(false),
             requests: WeakMap::default(),
         });
+        meters.add(&relay, Relay::use_of_polls);
         let persisted = relay.clone();
         store.persist(tasks, file, relay.changed.clone(), move || persisted.cached.lock().clone());
         relay
@@ -326,14 +330,36 @@ impl Relay {
         if wakes && !self.cache.catch_up().await {
             return Err(Error::Background("the cache has not received the change yet".into()));
         }
+        self.remember(path, response.clone());
+        Ok(response)
+    }
+
+    /// Caches a response, and evicts the oldest one about a host if there are too many.
+    fn remember(&self, path: String, response: Relayed) {
         let mut cached = self.cached.lock();
-        let is_fixed = PATHS.contains(&path.as_str()) || STATE_PATHS.contains(&path.as_str());
-        let has_capacity = is_fixed || cached.len() < CACHED_MAX || cached.contains_key(&path);
-        if has_capacity
-            && cached.insert(path, response.clone()).is_none_or(|old| old.body != response.body)
-        {
+        let body = response.body.clone();
+        if cached.insert(path, response).is_none_or(|old| old.body != body) {
             self.changed.notify_one();
         }
-        Ok(response)
+        let is_of_host = |path: &str| !PATHS.contains(&path) && !STATE_PATHS.contains(&path);
+        let of_hosts = || cached.iter().filter(|(path, _)| is_of_host(path));
+        if of_hosts().count() > CACHED_HOSTS_MAX
+            && let Some((oldest, _)) = of_hosts().min_by_key(|(_, it)| it.current_at_ms)
+        {
+            let oldest = oldest.clone();
+            cached.remove(&oldest);
+        }
+    }
+
+    fn use_of_polls(&self) -> LimitUse {
+        LimitUse {
+            name: "relayed_queries",
+            subject: "different blocking queries about all services or about hosts".into(),
+            used: (POLLS_MAX - self.poll_slots.available_permits()) as u64,
+            max: POLLS_MAX as u64,
+            remedy: format!(
+                "Further ones see a change up to {WAIT_MAX:?} late. Query single services instead"
+            ),
+        }
     }
 }

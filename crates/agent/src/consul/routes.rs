@@ -49,7 +49,13 @@ pub(super) fn router(agent: &Agent, Resources { queue, outbox }: &Resources) -> 
     services::router(registrar.clone(), tasks.clone())
         .merge(views::router(agent.settings().clone(), registrar.host.clone(), datacenters.clone()))
         .merge(reads)
-        .merge(relay::router(datacenters.clone(), agent.store(), tasks, outbox.clone()))
+        .merge(relay::router(
+            datacenters.clone(),
+            agent.store(),
+            tasks,
+            &agent.metrics().limits,
+            outbox.clone(),
+        ))
         .merge(catalog::router(
             agent.client().clone(),
             datacenters.home_cache().clone(),

@@ -24,6 +24,7 @@ use parking_lot::Mutex;
 use roster_client::{Client, Token};
 use roster_registry::access::{Grants, LOCAL};
 use roster_registry::names::TokenName;
+use roster_util::limit_use::LimitUse;
 use roster_util::weak_map::WeakMap;
 use roster_wire::token::PREFIX;
 use sha2::{Digest, Sha256};
@@ -37,6 +38,7 @@ use crate::cache::Owner;
 use crate::checks::LastResult;
 use crate::connections::ClientAddr;
 use crate::error::AgentError;
+use crate::limits::LimitMeters;
 use crate::recovery::RECOVERY_TIME;
 use crate::settings::Settings;
 use crate::store::{Stored, is_absent, secrets_in, set_tenant_aside};
@@ -75,6 +77,7 @@ struct Tenants {
     /// The agents of the active tenants. The host's `/metrics` endpoint also reads this map.
     agents: TenantAgents,
     resources: Resources,
+    meters: LimitMeters,
     /// Held while a tenant is being started or stopped.
     changing: tokio::sync::Mutex<()>,
     /// One mutex per client address. It ensures that only one new token secret from that address is
@@ -122,10 +125,18 @@ pub(super) fn router(host: &Agent, resources: Resources) -> Router {
         active: Mutex::default(),
         agents: host.tenants().clone(),
         resources,
+        meters: host.metrics().limits.clone(),
         changing: tokio::sync::Mutex::default(),
         new_secrets: WeakMap::default(),
         suspended: Mutex::default(),
         unrestored: Mutex::default(),
+    });
+    tenants.meters.add(&tenants, |tenants| LimitUse {
+        name: "tenants",
+        subject: "tokens in use on the Consul API".into(),
+        used: tenants.active.lock().len() as u64,
+        max: TENANTS_MAX as u64,
+        remedy: "Let the clients share tokens, or give them another agent".into(),
     });
     tenants.resume();
     tenants.tasks.spawn_graceful(tenants.clone().run());
@@ -290,7 +301,8 @@ impl Tenants {
         };
         let client = self.client.with_token(Token::Text(secret.into()));
         let client = client.map_err(|why| AgentError::Invalid(why.to_string()))?;
-        let agent = Agent::start_for(Owner::Tenant, client, settings, Vec::new())?;
+        let agent =
+            Agent::start_for(Owner::Tenant, self.meters.clone(), client, settings, Vec::new())?;
         let last_rejected = String::new();
         let used_at = Instant::now();
         let access = Mutex::new(Access { secrets, last_rejected, grants: None, used_at });

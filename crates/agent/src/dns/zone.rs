@@ -4,14 +4,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash};
 use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use hickory_proto::op::{Edns, Message, OpCode, ResponseCode};
+use hickory_proto::rr::rdata::opt::EdnsOption;
 use hickory_proto::rr::rdata::{CNAME, NS, SOA, SRV};
 use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
+use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use roster_registry::names::AppName;
+use roster_util::limit_use::LimitUse;
 use roster_wire::app::dns_label;
 use roster_wire::balancing::Rules;
+use tokio::time::Instant;
 
 use super::addresses::{Addresses, Found, LookupError};
 use super::names::{Node, origin_of};
@@ -52,6 +57,13 @@ const SRV_BYTES: usize = 6;
 /// every second.
 const ADDRESS_TTL: u32 = 24 * 60 * 60;
 
+/// The code of the EDNS option for an Extended DNS Error (RFC 8914), and the space reserved for it.
+const EXTENDED_ERROR: u16 = 15;
+const EXTENDED_ERROR_BYTES: usize = 64;
+
+/// How long the fullest response over TCP is reported as the use of that limit.
+const FULLEST_KEPT: Duration = Duration::from_secs(10 * 60);
+
 /// Maximum number of CNAME records in a response.
 const ALIASES_MAX: usize = 3;
 
@@ -86,6 +98,21 @@ pub struct Zone {
     hosts: Vec<Arc<Addresses>>,
     foreign: Arc<Addresses>,
     responses: [Counter; CODES.len()],
+    fullest: Mutex<Option<FullestResponse>>,
+}
+
+/// The recent response over TCP that was closest to the size limit of a DNS message.
+struct FullestResponse {
+    name: Name,
+    size: AnswerSize,
+    at: Instant,
+}
+
+/// How many records a name has, and how many of them fit into a response.
+#[derive(Clone, Copy, Default)]
+struct AnswerSize {
+    records: usize,
+    fitting: usize,
 }
 
 /// A response that has not been sent yet.
@@ -130,6 +157,7 @@ struct Search {
     instances: Option<StateCounts>,
     /// See [`QueryLog::omitted`].
     omitted: Option<String>,
+    size: AnswerSize,
 }
 
 /// Maps each lower-case tag to the addresses of the app's instances that have the tag. The DNS
@@ -219,7 +247,8 @@ impl Zone {
             |(_, code)| agent.metrics().dns_responses.get_or_create(&[("code", code)]).clone();
         let host = agent.settings();
         let datacenters = agent.datacenters().iter();
-        Ok(Arc::new(Self {
+        let zone = Arc::new(Self {
+            fullest: Mutex::default(),
             own: (host.name.to_ascii_lowercase(), Host::of(&host.ip).into_iter().collect()),
             hosts: datacenters
                 .map(|it| Addresses::of_hosts(agent.tasks(), &it.client, settings.clone()))
@@ -231,7 +260,46 @@ impl Zone {
             salt,
             datacenters: agent.datacenters().clone(),
             host_zone: host.zone.clone(),
-        }))
+        });
+        agent.metrics().limits.add(&zone, Self::limit_use);
+        Ok(zone)
+    }
+
+    fn limit_use(&self) -> LimitUse {
+        let fullest = self.fullest.lock();
+        let recent = fullest.as_ref().filter(|it| it.at.elapsed() < FULLEST_KEPT);
+        let size = recent.map(|it| it.size).unwrap_or_default();
+        LimitUse {
+            name: "dns_records",
+            subject: format!("records of {} that fit into a DNS message", recent.map_or(&self.origin, |it| &it.name)),
+            used: size.records as u64,
+            max: size.fitting as u64,
+            remedy: "Beyond it, each resolver gets another part of the instances. Callers that need all \
+                     of them can use the HTTP API or xDS"
+                .into(),
+        }
+    }
+
+    /// Records the size of a response over TCP. If records are missing, says so in an Extended DNS
+    /// Error. The truncation flag would make some resolvers discard the response.
+    fn report_size(&self, name: &Name, size: AnswerSize, response: &mut Message) {
+        let AnswerSize { records, fitting } = size;
+        if records > fitting
+            && let Some(edns) = &mut response.edns
+        {
+            let text = format!("only {fitting} of {records} records fit");
+            // The first two bytes are the code 0, "Other Error".
+            let data = [&[0, 0], text.as_bytes()].concat();
+            edns.options_mut().insert(EdnsOption::Unknown(EXTENDED_ERROR, data));
+        }
+        let mut fullest = self.fullest.lock();
+        let is_fuller = |old: &FullestResponse| {
+            records * old.size.fitting >= old.size.records * fitting
+                || old.at.elapsed() >= FULLEST_KEPT
+        };
+        if records > 0 && fullest.as_ref().is_none_or(is_fuller) {
+            *fullest = Some(FullestResponse { name: name.clone(), size, at: Instant::now() });
+        }
     }
 
     /// Returns the response to a packet, or `None` if the packet is not a query. Waits up to 3 s
@@ -340,7 +408,7 @@ impl Zone {
             usize::from(limit) - HEADER_BYTES - name_bytes(&query.name) - QUESTION_BYTES;
         if request.edns.is_some() {
             response.edns.insert(Edns::new()).set_max_payload(EDNS_BYTES);
-            space -= OPT_BYTES;
+            space -= OPT_BYTES + if is_tcp { EXTENDED_ERROR_BYTES } else { 0 };
         }
         let is_ours = query.query_class == DNSClass::IN
             && !matches!(query.query_type, RecordType::AXFR | RecordType::IXFR)
@@ -388,6 +456,9 @@ impl Zone {
                 reason: search.reason.take().or(is_unknown.then_some(Reason::NoDataYet)),
             })
         });
+        if is_tcp {
+            self.report_size(&query.name, search.size, &mut response);
+        }
         response.metadata.truncation &= self.settings.truncates && transport == Transport::Udp;
         response.queries.push(query);
         let miss = search.miss.take();
@@ -484,11 +555,17 @@ impl Zone {
             AAAA => &records.aaaa,
             _ => &records.srv,
         };
-        let (mut chosen, space) = choose(all, space, name, seed);
+        let (mut chosen, left) = choose(all, space, name, seed);
+        let fitting = if chosen.len() < all.len() {
+            chosen.len()
+        } else {
+            chosen.len() * space / (space - left).max(1)
+        };
+        search.size = AnswerSize { records: all.len(), fitting };
         fastrand::shuffle(&mut chosen);
         response.answers.extend(chosen.iter().map(|it| record(ttl, it.data.clone())));
         response.metadata.truncation = chosen.len() < all.len();
-        response.additionals = glue(&chosen, space);
+        response.additionals = glue(&chosen, left);
         Some(records.exists)
     }
 

@@ -24,9 +24,6 @@ use crate::downstreams::{Downstreams, Mark, Newest, SourceVersions};
 use crate::tasks::Tasks;
 use crate::yield_queue::YieldQueue;
 
-/// Maximum number of distinct resource names that all streams together can subscribe to.
-pub(super) const FEEDS_MAX: usize = 2_000;
-
 /// Interval at which an endpoint list is rechecked even if no update has arrived. The recheck keeps
 /// the app cached, finds a fallback that has been loaded meanwhile, and gradually raises the weights
 /// of instances that have just started serving.
@@ -65,23 +62,22 @@ impl Feeds {
         Self { running: WeakMap::default(), tasks, context: Arc::new(context) }
     }
 
+    /// Logs a warning, unless too many were logged recently.
+    pub fn warn(&self, message: String) {
+        self.context.warnings.warn(message);
+    }
+
     /// Returns the clusters that a wildcard subscription receives: each `--xds-app` that is a full
     /// name.
     pub fn named(&self) -> impl Iterator<Item = &String> {
         self.context.exposed.iter().filter(|name| !name.ends_with('*'))
     }
 
-    /// Returns the feed for `request`, starting the feed if necessary. Returns `None` if a new feed
-    /// would exceed [`FEEDS_MAX`].
-    pub fn get(&self, request: &Request) -> Option<Arc<Feed>> {
-        if let Some(feed) = self.running.get(request) {
-            return Some(feed);
-        }
-        if self.running.live_count() >= FEEDS_MAX {
-            return None;
-        }
+    /// Returns the feed for `request`, starting the feed if necessary. The limit on subscriptions
+    /// bounds the number of feeds.
+    pub fn get(&self, request: &Request) -> Arc<Feed> {
         let start = || Feed::start(&self.tasks, self.context.clone(), request.clone());
-        Some(self.running.get_or_insert_with(request.clone(), start))
+        self.running.get_or_insert_with(request.clone(), start)
     }
 }
 

@@ -6,8 +6,8 @@
 //! Endpoint lists (`ClusterLoadAssignment`) are sent one at a time: the agent waits for the client's
 //! response before sending the next list. Otherwise the agent could not match
 //! responses to lists, because a NACK does not name a resource, and a lagging client responds only
-//! to the last message that it received. Only the lists of shards are sent together, because many of
-//! them change at once, and each acknowledgement repeats all their names.
+//! to the last message that it received. But each acknowledgement repeats all names, so lists of which
+//! many are due at once are sent together: those of shards, and the first ones of a proxy.
 //!
 //! The agent goes on reading requests while a response is unread. gRPC for Go reads no response while
 //! it is blocked in sending a request, so each side would otherwise wait for the other.
@@ -31,13 +31,14 @@ use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderValue, Request, Response};
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use prost::Message;
+use roster_util::limit_use::LimitUse;
 use roster_util::log_limiter::{LogLimiter, LogLimits};
 use roster_wire::subscriber::STALLED_AFTER;
 use tokio::sync::{Semaphore, SemaphorePermit, watch};
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
 use super::clients::{Groups, Library};
-use super::feed::{FEEDS_MAX, Feed, FeedUpdate, Feeds, ListStatus};
+use super::feed::{Feed, FeedUpdate, Feeds, ListStatus};
 use super::messages::{
     ASSIGNMENT, CLUSTER, CallPolicy, Cluster, DiscoveryRequest, LISTENER, Listener, METHOD,
     PREFIX_BYTES, Resources,
@@ -51,18 +52,13 @@ use crate::yield_queue::YieldQueue;
 /// Timeout for the HTTP/2 handshake of a connection, and for the first request of a stream.
 pub(super) const BEGINS_WITHIN: Duration = Duration::from_secs(10);
 
-/// Maximum size of a request. It is large because Envoy lists all of its extensions in every
-/// request.
-const REQUEST_BYTES_MAX: usize = 256 * 1024;
+/// Maximum size of a request. It is large because Envoy lists all of its extensions and
+/// clusters in every request.
+const REQUEST_BYTES_MAX: usize = 512 * 1024;
 
 /// If a request is larger than this, the stream waits in a queue before decoding it, so that other
 /// tasks can run first.
 const SMALL_REQUEST_BYTES: usize = 1024;
-
-/// Maximum number of resource names in a request.
-const NAMES_MAX: usize = 1_000;
-/// Maximum combined size of the resource names and the type URL in a request.
-const NAMES_BYTES_MAX: usize = 64 * 1024;
 
 /// How long a client has to ACK or NACK an assignment before its stream is closed.
 const RESPONSES_WITHIN: Duration = Duration::from_secs(60);
@@ -70,6 +66,8 @@ const RESPONSES_WITHIN: Duration = Duration::from_secs(60);
 /// Rate limit for log lines about NACKs, which a client may repeat indefinitely.
 pub(super) const NACK_LOG_LIMITS: LogLimits =
     LogLimits { lines_max: 10, period: Duration::from_secs(60), keys_max: 1 };
+
+const SPREAD_CALLERS: &str = "Beyond it, streams are rejected. Spread the callers over more agents";
 
 /// The characters that must be percent-encoded in a `grpc-message` trailer.
 const ESCAPED: &AsciiSet = &CONTROLS.add(b'%');
@@ -87,6 +85,29 @@ pub(super) struct Streams {
     /// Limits the subscriptions to listeners, as [`Downstreams`] limits those to assignments.
     pub listener_permits: Semaphore,
     pub nack_log: LogLimiter<()>,
+}
+
+impl Streams {
+    pub fn use_of_streams(&self) -> LimitUse {
+        LimitUse {
+            name: "xds_streams",
+            subject: "xDS streams".into(),
+            used: (self.streams_max - self.permits.available_permits()) as u64,
+            max: self.streams_max as u64,
+            remedy: SPREAD_CALLERS.into(),
+        }
+    }
+
+    pub fn use_of_subscriptions(&self) -> LimitUse {
+        let listeners = LISTS_MAX - self.listener_permits.available_permits();
+        LimitUse {
+            name: "xds_subscriptions",
+            subject: "xDS subscriptions".into(),
+            used: listeners.max(self.downstreams.subscriptions()) as u64,
+            max: LISTS_MAX as u64,
+            remedy: SPREAD_CALLERS.into(),
+        }
+    }
 }
 
 /// The other end of a connection.
@@ -154,6 +175,9 @@ pub(super) async fn serve(
         }
         End::Rejected(code, why) => {
             counters.xds_streams_rejected.inc();
+            if matches!(code, Code::ResourceExhausted) {
+                shared.feeds.warn(format!("an xDS stream was rejected: {why}"));
+            }
             drop(responses.output.send_trailers(status(code as u16, &why)));
         }
     }
@@ -453,16 +477,8 @@ impl Stream<'_> {
 
     /// Handles a request.
     fn take(&mut self, mut request: DiscoveryRequest) -> Result<(), End> {
-        if request.resource_names.len() > NAMES_MAX {
-            return Err(too_many(NAMES_MAX, "names in a request"));
-        }
-        if request.resource_names.iter().chain([&request.type_url]).map(String::len).sum::<usize>()
-            > NAMES_BYTES_MAX
-        {
-            return Err(too_many(
-                NAMES_BYTES_MAX,
-                "bytes per request for all resource names combined",
-            ));
+        if request.resource_names.len() > LISTS_MAX {
+            return Err(too_many(LISTS_MAX, "subscriptions"));
         }
         let mut names = BTreeSet::from_iter(std::mem::take(&mut request.resource_names));
         let kind = request.type_url.as_str();
@@ -545,13 +561,12 @@ impl Stream<'_> {
         }
     }
 
-    fn feed(&self, name: &str) -> Result<Arc<Feed>, End> {
-        let feed = self.shared.feeds.get(&target::Request {
+    fn feed(&self, name: &str) -> Arc<Feed> {
+        self.shared.feeds.get(&target::Request {
             name: name.into(),
             is_grpc: self.library.is_grpc(),
             is_trusted: self.peer.shows_all,
-        });
-        feed.ok_or_else(|| too_many(FEEDS_MAX, "different names"))
+        })
     }
 
     fn subscribe_to_listeners(
@@ -567,7 +582,7 @@ impl Stream<'_> {
                 continue;
             }
             let permit = self.shared.listener_permits.try_acquire();
-            let feed = self.feed(&name)?;
+            let feed = self.feed(&name);
             let subscription = ListenerSubscription {
                 _permit: permit.map_err(|_| too_many(LISTS_MAX, "subscriptions"))?,
                 updates: feed.updates.clone(),
@@ -615,7 +630,7 @@ impl Stream<'_> {
             if all.contains_key(&name) {
                 continue;
             }
-            let feed = self.feed(&name)?;
+            let feed = self.feed(&name);
             if !self.presence.subscribe(&name, feed.newest.clone(), former) {
                 return Err(too_many(LISTS_MAX, "subscriptions"));
             }
@@ -637,16 +652,19 @@ impl Stream<'_> {
     }
 
     /// Returns the next assignment to send, choosing the subscription that was updated least
-    /// recently. If that is a shard, all shards that are due come with it. Returns `None` while an
-    /// earlier assignment is unacknowledged.
+    /// recently. If that is a shard, or the first list of a proxy's cluster, all such lists that are
+    /// due come with it. Returns `None` while an earlier assignment is unacknowledged.
     fn next_assignments(&mut self) -> Option<[Bytes; 2]> {
         let all = self.assignments.as_mut().filter(|_| self.unacknowledged.is_none())?;
         let mut due =
             Vec::from_iter(all.iter_mut().filter_map(|(name, it)| Some((it.due()?, name, it))));
         let (_, oldest, first) = due.iter().min_by_key(|(.., it)| it.sent_as)?;
         let oldest = *oldest;
-        let is_of_set = first.feed.is_of_set;
-        due.retain(|(_, name, it)| *name == oldest || (is_of_set && it.feed.is_of_set));
+        let is_proxy = !self.library.is_grpc();
+        let is_batched =
+            |it: &Subscription| it.feed.is_of_set || (is_proxy && it.sent.unwrap_or(0) == 0);
+        let is_batch = is_batched(first);
+        due.retain(|(_, name, it)| *name == oldest || (is_batch && is_batched(it)));
 
         let mut lists = Vec::new();
         let mut groups = BTreeMap::new();

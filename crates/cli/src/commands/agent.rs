@@ -143,8 +143,8 @@ impl RemoteOptions {
             };
             let ca_file = file(ca_files);
             let token = file(token_files).map(Token::File);
-            let client =
-                Connection { ca_file, token, ..Connection::open(endpoints.clone()) }.client();
+            let client = Connection { ca_file, token, ..Connection::open(endpoints.clone()) }
+                .long_lived_client();
             Ok(Remote {
                 name: name.clone(),
                 client: client.map_err(|why| format!("--remote {name}: {why}"))?,
@@ -218,9 +218,11 @@ impl HostOptions {
         let settings =
             Settings { name: name.clone(), ip: ip.clone(), zone, role, ttl, data_dir, remotes };
         let agent =
-            Agent::start(connection.client()?, settings, services).map_err(|why| match why {
-                AgentError::InUse { .. } => CommandError::failed(why),
-                why => CommandError::usage(why),
+            Agent::start(connection.long_lived_client()?, settings, services).map_err(|why| {
+                match why {
+                    AgentError::InUse { .. } => CommandError::failed(why),
+                    why => CommandError::usage(why),
+                }
             })?;
         tracing::info!(host = name, ip, endpoints = connection.endpoints, "agent started");
         if self.ip.is_none() && ip.parse().is_ok_and(|ip: IpAddr| ip.is_loopback()) {

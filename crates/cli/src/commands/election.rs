@@ -189,7 +189,7 @@ impl Campaign {
     async fn run(self) -> Result<(), CommandError> {
         check_command(&self.command)?;
         let mut signals = Signals::to_pass_on()?;
-        let client = self.target.client()?;
+        let client = self.target.connection()?.long_lived_client()?;
         let session = session_settings("roster election campaign", self.ttl);
         let held = client.lead_unless(&self.name, &session, &self.value, signals.ended()).await?;
         if self.command.is_empty() {

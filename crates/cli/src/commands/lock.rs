@@ -360,7 +360,7 @@ impl Run {
     async fn run(self) -> Result<(), CommandError> {
         check_command(&self.command)?;
         let mut signals = Signals::to_pass_on()?;
-        let client = self.target.client()?;
+        let client = self.target.connection()?.long_lived_client()?;
         let session = session_settings("roster lock run", self.ttl);
         let settings = LockSettings { session, mode: mode(self.shared), wait: self.wait.0 };
         let held = client.lock_unless(&self.name, &settings, signals.ended()).await?;

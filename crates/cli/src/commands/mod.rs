@@ -17,6 +17,7 @@ pub(crate) mod lock;
 pub(crate) mod login;
 pub(crate) mod node;
 pub(crate) mod nova;
+pub(crate) mod prune;
 mod quotas;
 pub(crate) mod ring;
 pub(crate) mod run_service;

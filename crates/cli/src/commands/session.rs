@@ -222,7 +222,8 @@ impl KeepAlive {
         let stop = shutdown::on_signal().map_err(CommandError::Signals)?;
         let settings = self.options.settings();
         let ttl = settings.ttl.unwrap_or_default();
-        let session = self.target.client()?.keep_session(&settings).await?;
+        let session =
+            self.target.connection()?.long_lived_client()?.keep_session(&settings).await?;
         let printed = print_opened(self.target.output, session.id(), ttl, "; Ctrl-C closes it");
         let result = match printed {
             Ok(()) => tokio::select! {
@@ -237,7 +238,7 @@ impl KeepAlive {
 
     async fn keep_existing(&self, session: &str) -> Result<(), CommandError> {
         let stop = shutdown::on_signal().map_err(CommandError::Signals)?;
-        let client = self.target.client()?;
+        let client = self.target.connection()?.long_lived_client()?;
         let mut is_first = true;
         let mut is_failing = false;
         loop {

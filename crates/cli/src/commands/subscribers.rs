@@ -32,6 +32,11 @@ impl Subscribers {
         }
         let text = |list: DependencyList| {
             warn_about_unresponsive(&list.unresponsive_nodes);
+            if list.truncated {
+                note(
+                    "the cluster has too many dependencies to list them all, so the tree may be incomplete",
+                );
+            }
             let mut lines = vec![escaped(&self.app)];
             let mut shown = BTreeSet::from([self.app.as_str()]);
             append_branches(&list.dependencies, &self.app, &[], &mut shown, &mut lines);

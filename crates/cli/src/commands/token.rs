@@ -8,10 +8,11 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use roster_client::{Call, Client, Code, Error, Outcome, path};
 use roster_registry::access::Grant;
+use roster_registry::command::FLEET_LIMITS_SINCE;
 use roster_registry::duration::Span;
-use roster_registry::limits::TOKEN_SECRETS_MAX;
 use roster_registry::names::TokenName;
 use roster_registry::quota::{Quota, Quotas};
+use roster_wire::cluster::ClusterView;
 use roster_wire::query::DeleteTokenParams;
 use roster_wire::scalar::{Integer, Millis};
 use roster_wire::token::{
@@ -370,12 +371,17 @@ impl Rotate {
             }
             last => last.and_then(lifetime).map(|lifetime| lifetime.to_string()),
         };
-        if !overlap.0.is_zero() && current.secrets.len() >= TOKEN_SECRETS_MAX {
-            let action = format!(
-                "token {name} can have only {TOKEN_SECRETS_MAX} secrets; end the overlap of the \
-                 oldest one now"
-            );
-            confirm(*yes, &action)?;
+        if !overlap.0.is_zero() && current.secrets.len() > 1 {
+            // An older cluster drops the oldest secret instead of rejecting the rotation.
+            let cluster: ClusterView =
+                client.send(Call::get("/v1/cluster".into())).await?.json()?;
+            if cluster.cluster_version < FLEET_LIMITS_SINCE {
+                let action = format!(
+                    "until `roster cluster upgrade`, token {name} can have only 2 secrets; end the \
+                     overlap of the oldest one now"
+                );
+                confirm(*yes, &action)?;
+            }
         }
         out.as_deref().map_or(Ok(()), |file| require_file_of(name, file))?;
         let token = NewToken::new(name, out.as_deref(), true)?;

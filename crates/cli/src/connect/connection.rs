@@ -13,6 +13,7 @@ const DEV_ENDPOINTS: &str = "127.0.0.1:7401,127.0.0.1:7402,127.0.0.1:7403";
 /// Environment variables that supply the token. There is no flag for the token, since other users
 /// of the machine can read the arguments of a process.
 const TOKEN_FILE: &str = "ROSTER_TOKEN_FILE";
+const SHUFFLE_ENDPOINTS: &str = "ROSTER_SHUFFLE_ENDPOINTS";
 const TOKEN: &str = "ROSTER_TOKEN";
 
 #[derive(Clone, Debug, clap::Args)]
@@ -31,6 +32,9 @@ pub struct ConnectionOptions {
     /// (3) The addresses stored by `roster login`.
     ///
     /// (4) The addresses of `roster dev`: ports 7401 to 7403 on 127.0.0.1.
+    ///
+    /// Agents and other commands that send heartbeats try the addresses in a random order, to spread
+    /// over the nodes. Set ROSTER_SHUFFLE_ENDPOINTS=false to keep the given order.
     ///
     /// A secured cluster requires an access token. It is taken from ROSTER_TOKEN_FILE, ROSTER_TOKEN
     /// or `roster login`, in that order.
@@ -150,12 +154,27 @@ impl Connection {
         self.endpoints.trim_start().starts_with("unix://")
     }
 
-    /// Creates a client.
+    /// Creates a client that tries the addresses in the given order.
     ///
     /// # Errors
     /// Fails if an address, the CA file or the token is invalid.
     pub fn client(&self) -> Result<Client, Error> {
         self.client_with(Options::default())
+    }
+
+    /// Creates a client for a command that keeps running, of which a fleet may have thousands. These
+    /// spread over the nodes, unless `ROSTER_SHUFFLE_ENDPOINTS` is `false`.
+    ///
+    /// # Errors
+    /// See [`Connection::client`]. Also fails if the variable is invalid.
+    pub fn long_lived_client(&self) -> Result<Client, Error> {
+        let shuffle_endpoints = match variable(SHUFFLE_ENDPOINTS) {
+            Some(text) => text.parse().map_err(|_| {
+                Error::Invalid(format!("{SHUFFLE_ENDPOINTS} must be true or false, not {text:?}"))
+            })?,
+            None => true,
+        };
+        self.with_credentials(Options { shuffle_endpoints, ..Options::default() })
     }
 
     /// Creates a client with custom options, such as timeouts. The connection's CA file and token
@@ -164,6 +183,10 @@ impl Connection {
     /// # Errors
     /// See [`Connection::client`].
     pub fn client_with(&self, options: Options) -> Result<Client, Error> {
+        self.with_credentials(Options { shuffle_endpoints: false, ..options })
+    }
+
+    fn with_credentials(&self, options: Options) -> Result<Client, Error> {
         let ca_file = self.ca_file.clone();
         let token = self.token.clone();
         Client::with(&self.endpoints, Options { ca_file, token, ..options })

@@ -14,7 +14,6 @@ use crate::command::{
 };
 use crate::events::{Event, InstanceState, Reason};
 use crate::eviction::Scope;
-use crate::limits::APPS_WITH_METRICS_MAX;
 use crate::names::{AppName, InstanceKey, Revision};
 use crate::quota::Usage;
 
@@ -28,8 +27,9 @@ impl Catalog {
         let current = self.apps.get(&c.app).map(|app| app.record.revision);
         check(c.condition, current, || Rejection::AppExists(c.app.clone()))?;
         let others = || self.apps_with_metrics().filter(|(name, _)| **name != c.app).count();
-        if c.policy.metrics && others() >= APPS_WITH_METRICS_MAX {
-            return Err(Rejection::TooManyAppsWithMetrics { limit: APPS_WITH_METRICS_MAX as u64 });
+        let limit = self.limits().apps_with_metrics;
+        if c.policy.metrics && others() >= limit {
+            return Err(Rejection::TooManyAppsWithMetrics { limit: limit as u64 });
         }
         match self.apps.get(&c.app) {
             Some(old) => {
@@ -39,9 +39,10 @@ impl Catalog {
                 self.change_app(&c.app, |record| {
                     record.policy = c.policy.clone();
                     record.revision = at.revision;
+                    record.is_implicit = false;
                 });
             }
-            None => self.make_app(at, &c.app, c.policy.clone()),
+            None => self.make_app(at, &c.app, Some(c.policy.clone())),
         }
         let created = current.is_none();
         events.push(Event::AppPut { app: c.app.clone(), policy: c.policy.clone(), created });
@@ -53,10 +54,12 @@ impl Catalog {
         self.apps_after(None).filter(|(_, app)| app.record.policy.metrics)
     }
 
-    /// Creates an app without instances.
-    pub(super) fn make_app(&mut self, at: At, name: &AppName, policy: AppPolicy) {
+    /// Creates an app without instances. Without a `policy`, the app is
+    /// [implicit](AppRecord::is_implicit).
+    pub(super) fn make_app(&mut self, at: At, name: &AppName, policy: Option<AppPolicy>) {
         let record = AppRecord {
-            policy,
+            is_implicit: policy.is_none() && self.has_fleet_limits(),
+            policy: policy.unwrap_or_default(),
             revision: at.revision,
             members_changed: at.revision,
             empty_since_ms: Some(self.clock.cluster_ms),
@@ -75,7 +78,7 @@ impl Catalog {
     ) -> ApplyResult<Removed> {
         let app = self.known_app(&c.app)?;
         check(c.condition, Some(app.record.revision), || Rejection::AppExists(c.app.clone()))?;
-        if let Some(set) = self.set_with_workers(&c.app) {
+        if let Some((set, _)) = self.sets_with_workers(&c.app).next() {
             return Err(Rejection::AppInUse { app: c.app.clone(), set: set.clone() });
         }
         let instances = app.instances.len() as u64;
@@ -98,10 +101,17 @@ impl Catalog {
         Ok(Removed { instances })
     }
 
-    /// Deletes an app that has had no instances for the time set in its
-    /// `remove_when_empty_after_ms` policy. Apps that have documents or a ring are never deleted
-    /// this way.
+    /// Deletes an app that has had no instances for too long; see `empty_app_timer`.
+    ///
+    /// Nobody has asked for the deletion of an implicit app, so it must not end an operator's
+    /// overrides. While the app has any, its time begins anew instead.
     pub(super) fn end_empty_app(&mut self, name: &AppName, events: &mut Vec<Event>) {
+        let has_overrides = self.overrides_of(name).next().is_some()
+            || self.eviction_overrides.contains_key(&Scope::App(name.clone()));
+        if has_overrides && self.app(name).is_some_and(|app| app.record.is_implicit) {
+            let now_ms = self.clock.cluster_ms;
+            return self.change_app(name, |record| record.empty_since_ms = Some(now_ms));
+        }
         self.forget_overrides(name);
         self.forget_self_preservation(name, &Reason::Empty, events);
         self.remove_app(name);

@@ -73,15 +73,19 @@ impl HostRecords {
         Some(record)
     }
 
-    /// Returns the host whose record would expire first, if its owner has too many records.
-    fn surplus_of(&self, owner: &Option<TokenName>) -> Option<HostName> {
-        let owned = self.by_owner.get(owner)?;
-        let (_, first) = owned.get_min()?;
-        (owned.len() > HOST_RECORDS_PER_TOKEN_MAX).then(|| first.clone())
+    /// If `owner` has too many records, returns them all in the order in which they expire.
+    fn surplus_of(&self, owner: &Option<TokenName>) -> impl Iterator<Item = &HostRecord> {
+        let owned = self.by_owner.get(owner).filter(|it| it.len() > HOST_RECORDS_PER_TOKEN_MAX);
+        owned.into_iter().flatten().filter_map(|(_, name)| self.by_name.get(name))
     }
 }
 
 impl Catalog {
+    /// Returns each token that owns hosts, with the number of hosts that are remembered for it.
+    pub fn host_record_counts(&self) -> impl Iterator<Item = (Option<&TokenName>, usize)> {
+        self.host_records.by_owner.iter().map(|(owner, hosts)| (owner.as_ref(), hosts.len()))
+    }
+
     /// Returns the token that owns a host. Returns `None` if the name is not in use, or is used
     /// without a token.
     pub fn host_owner(&self, host: &HostName) -> Option<&TokenName> {
@@ -215,7 +219,10 @@ impl Catalog {
     fn put_host_record(&mut self, name: HostName, owner: Option<TokenName>, address: SmolStr) {
         let expires_at_ms = self.clock.cluster_ms.saturating_add(HOST_OWNED_MS);
         self.insert_host_record(HostRecord { name, owner: owner.clone(), address, expires_at_ms });
-        if let Some(surplus) = self.host_records.surplus_of(&owner) {
+        // A drain needs the address in its host's record. Drains count against a quota.
+        let surplus = self.host_records.surplus_of(&owner).map(|record| &record.name);
+        let surplus = surplus.filter(|name| !self.host_drains.contains_key(*name)).cloned().next();
+        if let Some(surplus) = surplus {
             self.remove_host_record(&surplus);
         }
     }

@@ -23,7 +23,6 @@ use crate::command::{
 };
 use crate::events::{Address, Event, Reason, ShardHolder};
 use crate::instance_profile::PackedProfile;
-use crate::limits::SHARD_SETS_MAX;
 use crate::names::{AppName, InstanceId, InstanceKey, ShardId, ShardSetName};
 use crate::shards::scaling;
 use crate::shards::{
@@ -45,8 +44,9 @@ impl Catalog {
         }
         let created = existing.is_none();
         let config = Arc::new(c.config.clone());
-        if created && self.shard_sets.len() >= SHARD_SETS_MAX {
-            return Err(Rejection::TooManyShardSets { limit: SHARD_SETS_MAX as u64 });
+        let limit = self.limits().shard_sets;
+        if created && self.shard_sets.len() >= limit {
+            return Err(Rejection::TooManyShardSets { limit: limit as u64 });
         }
         if created {
             let record = ShardSetRecord {
@@ -207,8 +207,7 @@ impl Catalog {
     /// Returns the [`Surplus`] of an app's workers, summed over all shard sets that they work for.
     pub fn surplus_of(&self, workers: &AppName) -> Surplus {
         let mut surplus = Surplus::default();
-        let sets = self.shard_sets.values().filter(|set| set.record.config.workers == *workers);
-        sets.for_each(|set| surplus.add(&set.table));
+        self.sets_with_workers(workers).for_each(|(_, set)| surplus.add(&set.table));
         surplus
     }
 
@@ -219,7 +218,9 @@ impl Catalog {
     /// matches. If a set uses the instance's app for its workers, the instance joins that set as a
     /// worker.
     pub(super) fn add_to_shard_sets(&mut self, key: &InstanceKey, profile: &PackedProfile) {
-        for set in self.sets_that(|config| config.covers(&key.app) && config.selects(profile)) {
+        for set in
+            self.sets_that(&key.app, |config| config.covers(&key.app) && config.selects(profile))
+        {
             self.add_instance_shard(&set, &ShardId::from(key), profile);
         }
         self.update_in_shard_sets(key);
@@ -262,7 +263,7 @@ impl Catalog {
                 || config.selects(before) != config.selects(now)
                 || instance_traits(config, before) != instance_traits(config, now)
         };
-        let sets = self.sets_that(|config| config.covers(&key.app) && differs(config));
+        let sets = self.sets_that(&key.app, |config| config.covers(&key.app) && differs(config));
         for set in sets {
             let shard = ShardId::from(key);
             let is_selected = |set: &Arc<ShardSet>| set.record.config.selects(now);
@@ -297,7 +298,7 @@ impl Catalog {
     /// shard set that uses the instances of this app as workers. If the instance is not yet a
     /// worker in such a set, it is added.
     pub(super) fn update_in_shard_sets(&mut self, key: &InstanceKey) {
-        let sets = self.sets_that(|config| config.workers == key.app);
+        let sets = self.sets_that(&key.app, |config| config.workers == key.app);
         if sets.is_empty() {
             return;
         }
@@ -318,7 +319,9 @@ impl Catalog {
     ) -> Vec<ShardHolder> {
         let shard = ShardId::from(key);
         let mut held = Vec::new();
-        for set in self.sets_that(|config| config.covers(&key.app) && config.selects(profile)) {
+        for set in
+            self.sets_that(&key.app, |config| config.covers(&key.app) && config.selects(profile))
+        {
             self.remember_address(key, profile);
             let existing = self.shard_sets.get(&set).and_then(|set| set.table.shard(&shard));
             held.push(ShardHolder {
@@ -332,7 +335,7 @@ impl Catalog {
             Reason::Replaced { .. } => Departure::Crashed { silent_ms: 0 },
             _ => Departure::Left,
         };
-        for set in self.sets_that(|config| config.workers == key.app) {
+        for set in self.sets_that(&key.app, |config| config.workers == key.app) {
             self.update_shard_table(&set, |table| {
                 table.remove_worker(at.revision, &key.id, departure);
             });
@@ -357,7 +360,7 @@ impl Catalog {
         for name in std::mem::take(&mut self.touched.shard_sets) {
             let Some(set) = self.shard_sets.get_mut(&name) else { continue };
             let set = Arc::make_mut(set);
-            let mut changes = set.table.finish(at.revision);
+            let mut changes = self.ledger.tracking(set, |table| table.finish(at.revision));
             add_moved(&mut changes, &moved, &set.table);
             let epoch = set.table.epoch();
             let counts = set.table.counts();
@@ -586,30 +589,41 @@ impl Catalog {
 
     fn update_shard_table(&mut self, set: &ShardSetName, change: impl FnOnce(&mut ShardTable)) {
         if let Some(existing) = self.shard_sets.get_mut(set) {
-            let table = &mut Arc::make_mut(existing).table;
-            if self.clock.cluster_version >= SHARD_SETTINGS_SINCE {
-                table.set_time(self.clock.cluster_ms, self.clock.wall_ms);
-            }
-            change(table);
+            self.ledger.tracking(Arc::make_mut(existing), |table| {
+                if self.clock.cluster_version >= SHARD_SETTINGS_SINCE {
+                    table.set_time(self.clock.cluster_ms, self.clock.wall_ms);
+                }
+                change(table);
+            });
             self.touch_shard_set(set);
         }
     }
 
-    pub(super) fn sets_that(&self, wanted: impl Fn(&ShardSetConfig) -> bool) -> Vec<ShardSetName> {
-        // This function is called for every registration, and most clusters have no shard sets.
-        // Creating an iterator takes longer than this check.
-        if self.shard_sets.is_empty() {
-            return Vec::new();
-        }
-        let sets = self.shard_sets.iter().filter(|(_, set)| wanted(&set.record.config));
+    /// Returns the sets that cover `app` or use its instances as workers, in name order.
+    pub(super) fn sets_of(
+        &self,
+        app: &AppName,
+    ) -> impl Iterator<Item = (&ShardSetName, &Arc<ShardSet>)> + use<'_> {
+        let names = self.sets_by_app.sets_of(app).into_iter();
+        names.filter_map(|name| self.shard_sets.get_key_value(name))
+    }
+
+    /// Returns the names of those of [`Self::sets_of`] whose configuration is `wanted`.
+    pub(super) fn sets_that(
+        &self,
+        app: &AppName,
+        wanted: impl Fn(&ShardSetConfig) -> bool,
+    ) -> Vec<ShardSetName> {
+        let sets = self.sets_of(app).filter(|(_, set)| wanted(&set.record.config));
         sets.map(|(name, _)| name.clone()).collect()
     }
 
-    /// Returns the name of a shard set that uses the app's instances as workers. If there are
-    /// several such sets, returns the name that sorts first.
-    pub(super) fn set_with_workers(&self, app: &AppName) -> Option<&ShardSetName> {
-        let mut sets = self.shard_sets.iter();
-        sets.find(|(_, set)| set.record.config.workers == *app).map(|(name, _)| name)
+    /// Returns the sets that use the instances of `app` as workers, in name order.
+    pub fn sets_with_workers<'a>(
+        &'a self,
+        app: &'a AppName,
+    ) -> impl Iterator<Item = (&'a ShardSetName, &'a Arc<ShardSet>)> {
+        self.sets_of(app).filter(move |(_, set)| set.record.config.workers == *app)
     }
 
     fn known_shard_set(&self, set: &ShardSetName) -> Result<&Arc<ShardSet>, Rejection> {
@@ -618,6 +632,10 @@ impl Catalog {
 
     pub fn shard_set(&self, set: &ShardSetName) -> Option<&Arc<ShardSet>> {
         self.shard_sets.get(set)
+    }
+
+    pub fn shard_set_count(&self) -> usize {
+        self.shard_sets.len()
     }
 
     /// Returns all shard sets in name order.

@@ -14,6 +14,7 @@ use crate::access::{Access, SessionKey, Token};
 use crate::command::ShardSetConfig;
 use crate::eviction::{EvictionMode, Scope, SelfPreservation};
 use crate::instance_profile::Shapes;
+use crate::limits::IMPLICIT_APP_EMPTY_MS;
 use crate::lock::{LockQueue, LockRequest};
 use crate::names::{
     AppName, DocumentName, HostName, IdempotencyKey, InstanceKey, LockKey, Revision, SessionId,
@@ -247,7 +248,10 @@ impl Catalog {
         }
         self.count_worker_sets(&record.config.workers, 1);
         self.move_timer(None, scaling_timer(&record), || Timer::Scaling(set.clone()));
-        self.shard_sets.insert(set, Arc::new(ShardSet { record, table }));
+        self.sets_by_app.insert(&set, &record.config);
+        let new = ShardSet { record, table };
+        self.charge(new.record.token.as_ref(), Usage::default(), Usage::of_shard_set(&new));
+        self.shard_sets.insert(set, Arc::new(new));
     }
 
     /// Removes a shard set with all its shards.
@@ -258,6 +262,8 @@ impl Catalog {
             self.hash.subtract(kind::SHARD, &(set, shard), value);
         }
         self.count_worker_sets(&old.record.config.workers, -1);
+        self.sets_by_app.remove(set, &old.record.config);
+        self.charge(old.record.token.as_ref(), Usage::of_shard_set(&old), Usage::default());
         self.move_timer(scaling_timer(&old.record), None, || Timer::Scaling(set.clone()));
         Some(old)
     }
@@ -275,6 +281,8 @@ impl Catalog {
             record.config = config.clone();
             record.revision = revision;
         });
+        self.sets_by_app.remove(set, &old);
+        self.sets_by_app.insert(set, &config);
         if old.workers != config.workers {
             self.count_worker_sets(&old.workers, -1);
             self.count_worker_sets(&config.workers, 1);
@@ -685,14 +693,16 @@ pub(super) fn scaling_timer(record: &ShardSetRecord) -> Option<u64> {
 }
 
 /// Returns the [cluster time](super::Clock::cluster_ms) at which an app without instances will be
-/// deleted, if its policy enables automatic deletion. Returns `None` while the app has documents or
+/// deleted, if it is implicit or its policy says so. Returns `None` while the app has documents or
 /// a ring, or provides the workers of a shard set.
 pub(super) fn empty_app_timer(app: &App) -> Option<u64> {
     if !app.documents.is_empty() || app.ring.is_some() || app.worker_sets > 0 {
         return None;
     }
-    let AppRecord { empty_since_ms, policy, .. } = &app.record;
-    Some(empty_since_ms.as_ref()?.saturating_add(policy.remove_when_empty_after_ms?))
+    let AppRecord { empty_since_ms, policy, is_implicit, .. } = &app.record;
+    let delay_ms =
+        policy.remove_when_empty_after_ms.or(is_implicit.then_some(IMPLICIT_APP_EMPTY_MS));
+    Some(empty_since_ms.as_ref()?.saturating_add(delay_ms?))
 }
 
 impl PartialEq for Catalog {

@@ -11,7 +11,6 @@ use super::{ApplyResult, At, Catalog, Session};
 use crate::access::{Grants, Level, Secret, Token};
 use crate::command::{ClusterVersion, DeleteToken, Put, PutToken, RaiseClusterVersion, Rejection};
 use crate::events::{Event, Reason};
-use crate::limits::TOKENS_MAX;
 use crate::names::{HostName, InstanceKey, LockKey, SessionId, TokenName};
 
 /// What a token loses when it is revoked, or when its grants are replaced.
@@ -47,8 +46,9 @@ impl Catalog {
         let existing = self.access.tokens.get(&name);
         let exists = || Rejection::TokenExists(name.clone());
         check(condition, existing.map(|token| token.revision), exists)?;
-        if existing.is_none() && self.access.tokens.len() >= TOKENS_MAX {
-            return Err(Rejection::TooManyTokens { limit: TOKENS_MAX as u64 });
+        let limits = self.limits();
+        if existing.is_none() && self.access.tokens.len() >= limits.tokens {
+            return Err(Rejection::TooManyTokens { limit: limits.tokens as u64 });
         }
         let created = existing.is_none();
         let has_other_grants = existing.is_some_and(|existing| existing.grants != grants);
@@ -62,6 +62,10 @@ impl Catalog {
             Token { grants, quotas, note, secrets, revision: at.revision, restricted_at, expired };
         match secret {
             Some(digest) if token.secrets.iter().all(|secret| secret.digest != digest) => {
+                let limit = limits.secrets_per_token;
+                if overlap_ms > 0 && token.secrets.len() >= limit && self.has_fleet_limits() {
+                    return Err(Rejection::TooManySecrets { token: name, limit: limit as u64 });
+                }
                 let cluster_ms = self.clock.cluster_ms;
                 let wall_ms = self.clock.wall_ms;
                 let secret = Secret {
@@ -70,7 +74,7 @@ impl Catalog {
                     expires_at_ms: expires_in_ms.map(|ms| cluster_ms.saturating_add(ms)),
                     expires_wall_ms: expires_in_ms.map(|ms| wall_ms.saturating_add(ms)),
                 };
-                if token.rotate(secret, (cluster_ms, wall_ms), overlap_ms) {
+                if token.rotate(secret, (cluster_ms, wall_ms), overlap_ms, limit) {
                     token.restricted_at = at.revision;
                 }
             }

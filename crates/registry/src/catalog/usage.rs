@@ -15,17 +15,15 @@ use super::{
     App, CachedResponse, Catalog, Document, HostRecord, Instance, Override, Session, ShardSet,
 };
 use crate::access::Level;
-use crate::command::{AppPolicy, BatchItem, Command, Patch, Register, Rejection};
+use crate::command::{AppPolicy, BatchItem, Command, OverrideState, Patch, Register, Rejection};
 use crate::instance_profile::PackedProfile;
-use crate::limits::{
-    IDEMPOTENCY_BYTES_COUNTED_MIN, QUOTA_BYTES_DEFAULT, QUOTA_OBJECTS_DEFAULT,
-    QUOTA_SHARD_SETS_DEFAULT, TTL_MS_PERSISTENT,
-};
+use crate::limits::{IDEMPOTENCY_BYTES_COUNTED_MIN, TTL_MS_PERSISTENT};
 use crate::lock::LockRequest;
 use crate::names::{
     AppName, DocumentName, HostName, InstanceId, InstanceKey, LockKey, SessionId, TokenName,
 };
 use crate::quota::{Quota, Usage};
+use crate::shards::ShardTable;
 
 /// Estimated memory of an object in bytes, excluding its strings.
 const OBJECT_BYTES: usize = 640;
@@ -43,8 +41,7 @@ const SLOT_BYTES: usize = 16;
 /// Number of copies of a name that the state keeps, in the record and in its indexes.
 const NAME_COPIES: usize = 3;
 
-/// Running totals of usage, overall and per token. Excludes shard sets, which are few enough to be
-/// summed on demand.
+/// Running totals of usage, overall and per token.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Ledger {
     total: Usage,
@@ -60,6 +57,21 @@ impl Ledger {
         if *used == Usage::default() {
             self.by_token.remove(token);
         }
+    }
+
+    /// Changes the table of a shard set, and records how its size has changed.
+    pub fn tracking<T>(
+        &mut self,
+        set: &mut ShardSet,
+        change: impl FnOnce(&mut ShardTable) -> T,
+    ) -> T {
+        let before = Usage::of_shard_set(set);
+        let result = change(&mut set.table);
+        let now = Usage::of_shard_set(set);
+        if before != now {
+            self.change(set.record.token.as_ref(), before, now);
+        }
+        result
     }
 }
 
@@ -130,7 +142,7 @@ impl Usage {
         Self { response_bytes: cached.bytes.max(IDEMPOTENCY_BYTES_COUNTED_MIN), ..Self::default() }
     }
 
-    fn of_shard_set(set: &ShardSet) -> Self {
+    pub(super) fn of_shard_set(set: &ShardSet) -> Self {
         let shards = set.table.shard_count();
         let workers = set.table.worker_count();
         let rows =
@@ -186,14 +198,22 @@ impl Catalog {
 
     /// Returns the storage used by a token.
     pub fn usage_of(&self, token: &TokenName) -> Usage {
-        let sets = self.shard_sets.values().filter(|set| set.record.token.as_ref() == Some(token));
-        let counted = self.ledger.by_token.get(token).copied().unwrap_or_default();
-        sets.fold(counted, |sum, set| sum + Usage::of_shard_set(set))
+        self.ledger.by_token.get(token).copied().unwrap_or_default()
+    }
+
+    /// Returns a token's limit for a storage quota, or `None` if it has none.
+    pub fn storage_quota(&self, token: &TokenName, quota: Quota) -> Option<u64> {
+        self.access.tokens.get(token)?.quota(quota, self.limits().default_of(quota)?)
+    }
+
+    /// Returns each token that stores anything, with its usage. It may have been revoked.
+    pub fn usage_by_token(&self) -> impl Iterator<Item = (&TokenName, &Usage)> {
+        self.ledger.by_token.iter()
     }
 
     /// Returns the total storage used by all clients.
     pub fn usage(&self) -> Usage {
-        self.shard_sets.values().fold(self.ledger.total, |sum, set| sum + Usage::of_shard_set(set))
+        self.ledger.total
     }
 
     /// Returns the total size in bytes of all objects that were replaced or removed since this node
@@ -250,13 +270,12 @@ impl Catalog {
             let of_other = ring.filter(|app| app.record.token.as_ref() != Some(name));
             let used = self.usage_of(name) + of_other.map(|app| app.ring_usage).unwrap_or_default();
             if growth.adds_shard_set {
-                let default = QUOTA_SHARD_SETS_DEFAULT;
-                self.check_quota(name, Quota::ShardSets, used.shard_sets, default)?;
+                self.check_quota(name, Quota::ShardSets, used.shard_sets)?;
             }
             if growth.adds_object {
-                self.check_quota(name, Quota::Objects, used.objects, QUOTA_OBJECTS_DEFAULT)?;
+                self.check_quota(name, Quota::Objects, used.objects)?;
             }
-            self.check_quota(name, Quota::Bytes, used.bytes, QUOTA_BYTES_DEFAULT)?;
+            self.check_quota(name, Quota::Bytes, used.bytes)?;
         }
         let ring_payer = ring.and_then(|app| app.record.token.as_ref());
         growth.app.map_or(Ok(()), |app| self.check_payers_of(app, ring_payer))
@@ -275,23 +294,16 @@ impl Catalog {
             let token = self.access.tokens.get(*name);
             token.is_some_and(|token| token.grants.require(Level::Join, app.as_str()).is_ok())
         };
-        let records = self.shard_sets.values().map(|set| &set.record);
-        let enlarged = records.filter(|set| set.config.covers(app) || set.config.workers == *app);
-        let of_sets = enlarged.filter_map(|set| set.token.as_ref());
+        let of_sets = self.sets_of(app).filter_map(|(_, set)| set.record.token.as_ref());
         let tokens: BTreeSet<_> = of_sets.chain(of_ring).collect();
-        tokens.into_iter().filter(may_join).try_for_each(|name| {
-            self.check_quota(name, Quota::Bytes, self.usage_of(name).bytes, QUOTA_BYTES_DEFAULT)
-        })
+        tokens
+            .into_iter()
+            .filter(may_join)
+            .try_for_each(|name| self.check_quota(name, Quota::Bytes, self.usage_of(name).bytes))
     }
 
-    fn check_quota(
-        &self,
-        name: &TokenName,
-        quota: Quota,
-        used: u64,
-        default: u64,
-    ) -> Result<(), Rejection> {
-        match self.access.tokens.get(name).and_then(|token| token.quota(quota, default)) {
+    fn check_quota(&self, name: &TokenName, quota: Quota, used: u64) -> Result<(), Rejection> {
+        match self.storage_quota(name, quota) {
             Some(limit) if used >= limit => {
                 sometimes!("a token reached a quota");
                 Err(Rejection::QuotaReached { token: name.clone(), quota, limit })
@@ -325,6 +337,12 @@ impl Catalog {
                 let old = old.map(|old| (&old.token, old.value.len() + old.by.len()));
                 replacing(old, c.value.len() + c.by.len())
             }
+            // A drain is how an instance is removed without losing calls, and it ends with it.
+            Command::PutOverride(c)
+                if c.state == OverrideState::Draining && self.has_fleet_limits() =>
+            {
+                Growth::default()
+            }
             Command::PutOverride(c) => {
                 let old = self.override_of(&c.key).map(|old| (&old.token, old.reason.len()));
                 replacing(old, c.reason.len())
@@ -334,10 +352,13 @@ impl Catalog {
                 Growth::of(old.is_none(), c.policy.heap_bytes() > old.unwrap_or(0))
             }
             Command::PutRing(c) => Growth::of(false, self.ring(&c.app).is_none()),
-            Command::PutShardSet(c) => {
-                let is_new = self.shard_set(&c.set).is_none();
-                Growth { adds_shard_set: is_new, ..Growth::of(is_new, true) }
-            }
+            Command::PutShardSet(c) => match self.shard_set(&c.set) {
+                Some(old) => {
+                    let may_grow = c.config.may_exceed(&old.record.config);
+                    Growth::of(false, may_grow || !self.has_fleet_limits())
+                }
+                None => Growth { adds_shard_set: true, ..Growth::of(true, true) },
+            },
             Command::OpenSession(c) => Growth::of(self.resumed_by(c, author).is_none(), false),
             Command::DrainHost(c) => {
                 let old = self.host_drain(&c.host).map(|old| (&old.token, old.reason.len()));
@@ -392,6 +413,9 @@ impl Catalog {
             for (name, document) in &app.documents {
                 add(document.token.as_ref(), Usage::of_document(name, document));
             }
+        }
+        for set in self.shard_sets.values() {
+            add(set.record.token.as_ref(), Usage::of_shard_set(set));
         }
         for (key, lock) in &self.locks {
             for request in lock.lock_requests() {

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use imbl::OrdSet;
 
 use super::rings::held;
+use super::shard_set_index::ShardSetIndex;
 use super::store::{empty_app_timer, scaling_timer};
 use super::{App, Catalog, Inconsistent, Session, ShardSet, Timer, recomputed_hash};
 use crate::command::OverrideState;
@@ -29,6 +30,11 @@ impl Catalog {
         let folded_names = self.apps.keys().map(|name| (name.folded(), name.clone()));
         check(self.folded_names == folded_names.collect(), || {
             "the index of folded names does not match the apps".into()
+        })?;
+        let mut sets_by_app = ShardSetIndex::default();
+        self.shard_sets().for_each(|(name, set)| sets_by_app.insert(name, &set.record.config));
+        check(self.sets_by_app == sets_by_app, || {
+            "the index of shard sets does not match their configurations".into()
         })?;
         check(self.ledger == self.recomputed_ledger(), || {
             format!("the per-token usage does not match the records: {:?}", self.ledger)
@@ -93,8 +99,7 @@ impl Catalog {
             })?;
             verify_documents(name, app)?;
             app.ring.as_ref().map_or(Ok(()), |ring| self.verify_ring(name, app, ring))?;
-            let sets = self.shard_sets.values();
-            let worker_sets = sets.filter(|set| set.record.config.workers == *name).count();
+            let worker_sets = self.sets_with_workers(name).count();
             check(app.worker_sets as usize == worker_sets, || {
                 format!(
                     "app {name} provides the workers for {worker_sets} shard sets, but its counter \

@@ -110,8 +110,7 @@ impl Catalog {
     }
 
     fn work_of_change(&self, key: &InstanceKey) -> usize {
-        let sets = self.sets_that(|config| config.covers(&key.app) || config.workers == key.app);
-        1 + sum(sets.iter().map(|set| self.work_in_set(set)))
+        1 + sum(self.sets_of(&key.app).map(|(set, _)| self.work_in_set(set)))
     }
 
     fn work_of_budget(&self, key: &InstanceKey) -> usize {
@@ -131,8 +130,7 @@ impl Catalog {
     /// Estimates the work of removing an instance. If it is a worker, this includes releasing all
     /// its shards.
     fn work_of_end(&self, key: &InstanceKey) -> usize {
-        let sets = self.sets_that(|config| config.workers == key.app);
-        let shares = sets.iter().filter_map(|set| Some(self.shard_set(set)?.table.share(&key.id)));
+        let shares = self.sets_with_workers(&key.app).map(|(_, set)| set.table.share(&key.id));
         let of_shards = sum(shares.map(|share| share.held + share.incoming));
         self.work_of_change(key) + self.work_on_ring(key, None) + of_shards
     }

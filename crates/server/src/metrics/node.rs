@@ -19,6 +19,7 @@ pub fn write(source: &MetricsSource, to: &mut Families<'_>) -> Result<(), Error>
     service(source, to)?;
     http(source, to)?;
     background(source, to)?;
+    limits(source, to)?;
     writes(source, to)
 }
 
@@ -204,6 +205,25 @@ fn background(source: &MetricsSource, to: &mut Families<'_>) -> Result<(), Error
             "Searches and long lists rejected because too many were waiting.",
         ),
         Some(load.rejected as f64),
+    )
+}
+
+fn limits(source: &MetricsSource, to: &mut Families<'_>) -> Result<(), Error> {
+    let status = source.running.iter().map(|running| &running.status);
+    let uses = Vec::from_iter(
+        status.flat_map(|it| [it.state_limits.uses(), it.node_limits.uses()].concat()),
+    );
+    to.gauges(
+        family(
+            "limit_used",
+            "Use of each limit that growth can reach. For a limit of each token, the use of the \
+             token that is closest to it. Measured every 10 s.",
+        ),
+        uses.iter().map(|it| (vec![("limit", it.name)], it.used as f64)),
+    )?;
+    to.gauges(
+        family("limit_max", "The value of each limit in roster_limit_used."),
+        uses.iter().map(|it| (vec![("limit", it.name)], it.max as f64)),
     )
 }
 

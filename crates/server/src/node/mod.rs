@@ -18,6 +18,7 @@ use std::sync::Arc;
 use arc_swap::ArcSwap;
 use roster_api::subscribers::Subscribers;
 use roster_api::traffic::Traffic;
+use roster_api::{Accounts, NodeLimits};
 use roster_registry::access::Access;
 use tokio::runtime::Handle;
 use tokio_util::task::TaskTracker;
@@ -30,7 +31,7 @@ use crate::raft::rpc::{LogEnd, Probe, ProbeResponse};
 use crate::raft::{Raft, known_leader};
 use crate::replica::raft_node::RaftNode;
 use crate::runtime::RuntimeHandles;
-use crate::runtime::background::BackgroundPool;
+use crate::runtime::background::{BackgroundPool, TASKS_PER_THREAD};
 
 /// The startup phase of a node. A node goes through the phases in this order. Until it is
 /// `Running`, it is unavailable to clients and to Raft, and serves only health checks, metrics and
@@ -56,6 +57,7 @@ struct Node {
     connections: TaskTracker,
     /// Counters of client requests.
     traffic: Traffic,
+    accounts: Arc<Accounts>,
     /// The clients that are connected to this node and watch the instances of an app.
     subscribers: Subscribers,
     counts: Arc<Counts>,
@@ -71,7 +73,15 @@ impl Node {
     fn new(local: Arc<LocalNode>, RuntimeHandles { clients, background }: RuntimeHandles) -> Self {
         let count = local.config.threads.background;
         let timeout = local.config.request_timeout;
+        let limits = NodeLimits {
+            connections: local.config.connections_max as u64,
+            watches: local.config.watch.watchers_max as u64,
+            bytes_in_flight: local.config.in_flight_bytes_max,
+            state_bytes: local.config.state_bytes_max,
+            background_tasks: (count * TASKS_PER_THREAD) as u64,
+        };
         Self {
+            accounts: Arc::new(Accounts::new(limits)),
             clients,
             background: BackgroundPool::new(background, count, timeout),
             stored_access: stored_access::load(&local.data),

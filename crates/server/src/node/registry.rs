@@ -356,6 +356,11 @@ impl Health for Node {
             checks: self.checks(),
             cpu_seconds: usage.cpu_seconds,
             memory_bytes: usage.memory_bytes,
+            certificate_expires_at_ms: self
+                .local
+                .encryption
+                .certificates()
+                .map(|it| it.expires_at() * 1_000),
             loading: None,
         };
         match self.running() {
@@ -474,6 +479,7 @@ impl Monitoring for Node {
         alarms.extend(quorum_alarm(&running.replica, &nodes, &responses));
         alarms.extend(reported_alarms(&responses).chain(of_datacenters));
         alarms.extend(running.replica.leader_status.elections.alarm());
+        alarms.extend(running.status.state_limits.alarms());
         alarms.extend(unavailable_apps::alarm(responses.iter().map(|it| &it.unavailable_apps)));
         ClusterStatus {
             cluster_id,

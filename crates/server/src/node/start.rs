@@ -40,11 +40,11 @@ use crate::raft::steering::fast_election::watch_leader;
 use crate::raft::steering::heartbeats::send_heartbeats;
 use crate::replica::Replica;
 use crate::replica::leader_health::LeaderHealth;
+use crate::replica::limits::LimitSources;
 use crate::replica::maintenance::{Maintenance, check_leader};
 use crate::replica::raft_node::RaftNode;
 use crate::replica::subscribers::renew_node_lease;
 use crate::runtime::RuntimeHandles;
-use crate::runtime::background::TASKS_PER_THREAD;
 use crate::tls::Encryption;
 use crate::watch::{Watches, close_watchers, dispatch};
 
@@ -227,13 +227,7 @@ fn api_options(node: &Node) -> roster_api::ApiOptions {
     roster_api::ApiOptions {
         traffic: node.traffic.clone(),
         subscribers: node.subscribers.clone(),
-        limits: roster_api::NodeLimits {
-            connections: config.connections_max as u64,
-            watches: config.watch.watchers_max as u64,
-            bytes_in_flight: config.in_flight_bytes_max,
-            state_bytes: config.state_bytes_max,
-            background_tasks: (config.threads.background * TASKS_PER_THREAD) as u64,
-        },
+        accounts: node.accounts.clone(),
         version: crate::VERSION.into(),
         datacenter: config.datacenter.clone(),
         authentication,
@@ -301,6 +295,13 @@ async fn join_cluster(
     let forward = running.forward.clone();
     let subscribers = node.subscribers.clone();
     tasks.spawn(renew_node_lease(replica.clone(), forward, subscribers.clone()).boxed());
+    let limits = LimitSources {
+        node: running.clone(),
+        accounts: node.accounts.clone(),
+        subscribers: subscribers.clone(),
+        connections: node.connections.clone(),
+    };
+    tasks.spawn_on(limits.track().boxed(), &runtimes.background);
     let unavailable_apps = running.status.unavailable_apps.clone();
     tasks.spawn_on(unavailable_apps.track(replica.clone(), subscribers).boxed(), &runtimes.clients);
     if is_creator {

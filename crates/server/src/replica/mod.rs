@@ -6,6 +6,8 @@
 pub mod clock_skew;
 pub mod leader_health;
 pub mod leader_status;
+pub mod limit_alarms;
+pub mod limits;
 pub mod links;
 pub mod maintenance;
 pub mod members;

@@ -18,6 +18,7 @@ use roster_world::wall_ms;
 use tokio::time::Instant;
 
 use super::clock_skew::ClockSkew;
+use super::limit_alarms::LimitAlarms;
 use super::links::Links;
 use super::members::{followers_up, voter_limits};
 use super::round_trips::RoundTrips;
@@ -66,6 +67,9 @@ pub struct Status {
     unreached: Mutex<BTreeMap<NodeId, Instant>>,
     pub clock_skew: ClockSkew,
     pub unavailable_apps: UnavailableApps,
+    /// The limits of the replicated state. Each node knows them, so their alarms are not passed on.
+    pub state_limits: LimitAlarms,
+    pub node_limits: LimitAlarms,
     voter_limits: VoterLimits,
     datacenter: (String, u64),
     /// Set if this node has recovered from a damaged disk. Holds the time and reason of the
@@ -97,6 +101,8 @@ impl Status {
             unreached: Mutex::default(),
             clock_skew: ClockSkew::new(node.config.node_id),
             unavailable_apps: UnavailableApps::default(),
+            state_limits: LimitAlarms::default(),
+            node_limits: LimitAlarms::default(),
             voter_limits: voter_limits(&node.config),
             datacenter: (node.config.datacenter.clone(), wall_ms()),
             healed: node.identity().returns_to.zip(Some(node.data.path().join(SET_ASIDE_DIR))),
@@ -163,6 +169,7 @@ impl Status {
             alarms.push(Alarm::new("shared-id", since_ms, detail));
         }
         alarms.extend(self.traffic.quota_alarm(self.replica.id()));
+        alarms.extend(self.node_limits.alarms());
         alarms.extend(self.certificates.iter().flat_map(|it| it.alarms(self.replica.id())));
         alarms
     }

@@ -386,14 +386,13 @@ impl Watches {
         }
     }
 
-    /// If the access tokens have changed in the new state `version`, wakes all watchers so that
-    /// they recheck their permissions. This ensures that revoking a token also closes its idle
-    /// watches.
+    /// If a token was changed or revoked in the new state `version`, wakes all watchers so that they
+    /// recheck their permissions. This ensures that revoking a token also closes its idle watches.
+    /// A new token concerns no watcher.
     fn notify_of_changed_tokens(&self, version: &Version) {
         let newest = version.catalog.access();
         let before = std::mem::replace(&mut *self.access.lock(), newest.clone());
-        // Usually cheap: `==` skips the content if both are the same `Arc`.
-        if before == *newest {
+        if Arc::ptr_eq(&before, newest) || newest.only_adds_to(&before) {
             return;
         }
         for watcher in self.watchers.read().all() {

@@ -79,12 +79,13 @@ impl From<&Override> for SetOverrideView {
 }
 
 impl OverrideView {
-    pub fn new(key: &InstanceKey, state_override: &Override) -> Self {
+    pub fn new(catalog: &Catalog, key: &InstanceKey, state_override: &Override) -> Self {
         Self {
             app: key.app.as_str().into(),
             id: key.id.as_str().into(),
             state: state_override.state.into(),
             set: state_override.into(),
+            absent: catalog.instance(key).is_none(),
             revision: state_override.revision,
         }
     }

@@ -40,6 +40,11 @@ fn grant_strings(grants: &Grants) -> Vec<String> {
 
 impl WhoamiView {
     pub fn new(name: Option<TokenName>, grants: &Grants, usage: Vec<UsageView>) -> Self {
-        Self { name: name.map(|name| name.to_string()), grants: grant_strings(grants), usage }
+        Self {
+            name: name.map(|name| name.to_string()),
+            grants: grant_strings(grants),
+            usage,
+            expires_at: None,
+        }
     }
 }

@@ -8,7 +8,7 @@ use roster_wire::subscriber::LEASE;
 use tokio::time::Instant;
 
 use super::interface::{Effect, FIRST_WAIT, Freshness, RETRY_AFTER, Unknown};
-use super::state::{Machine, Watch};
+use super::state::{Machine, Watch, size};
 use crate::cache::entry::{Entry, State};
 
 /// Maximum time that a reader waits for a read barrier if the cache has data.
@@ -215,6 +215,11 @@ impl Machine {
     /// Returns whether the machine has ever tried to open its watch.
     pub fn has_subscribed(&self) -> bool {
         !matches!(self.watch, Watch::Idle)
+    }
+
+    /// Returns how much of [`CACHED_MAX`](super::CACHED_MAX) is in use.
+    pub fn size(&self) -> usize {
+        self.entries.keys().map(size).sum()
     }
 
     pub fn stats(&self, now: Instant) -> Stats {

@@ -266,7 +266,7 @@ impl Register {
     async fn keep_one(&self) -> Result<(), CommandError> {
         let stop = shutdown::on_signal().map_err(CommandError::Signals)?;
         let (app, id) = self.which().key()?;
-        let client = self.target.client()?;
+        let client = self.target.connection()?.long_lived_client()?;
         if !self.takeover && !self.create_only {
             let read = Call::get(self.which().path(&[])?);
             if read_optional(&client, read).await?.is_some_and(|it: Instance| it.persistent) {
@@ -354,7 +354,8 @@ impl Register {
         let ttl = self.ttl.map_or(KEEP_ALIVE_TTL, |Span(ttl)| ttl);
         let name = format!("roster instance register, pid {}", std::process::id());
         let settings = SessionSettings { name, ttl: Some(ttl), ..Default::default() };
-        let session = self.target.client()?.keep_session(&settings).await?;
+        let session =
+            self.target.connection()?.long_lived_client()?.keep_session(&settings).await?;
         let mut result = tokio::select! {
             registered = self.register_all(file, Some(session.id())) => registered,
             () = stop.cancelled() => Ok(()),

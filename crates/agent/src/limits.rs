@@ -1,0 +1,54 @@
+//! The use of the agent's limits that normal growth can reach, for metrics, the log and `roster
+//! diagnose`. docs/reference/limits.md lists them, and a test compares it with a live agent.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use roster_util::limit_use::{LimitUse, NearLimits, fullest};
+use roster_world::wall_ms;
+use tokio::time::sleep;
+
+const MEASURE_EVERY: Duration = Duration::from_secs(10);
+
+/// Measures one limit. Returns `None` once the part of the agent that has the limit is gone.
+type Meter = Box<dyn Fn() -> Option<LimitUse> + Send>;
+
+/// The meters of an agent and its tenants. Clones share them.
+#[derive(Clone, Default)]
+pub(crate) struct LimitMeters(Arc<Mutex<Vec<Meter>>>);
+
+impl LimitMeters {
+    /// Measures a limit of `part` from now on, for as long as that exists.
+    pub fn add<T: Send + Sync + 'static>(
+        &self,
+        part: &Arc<T>,
+        measure: impl Fn(&T) -> LimitUse + Send + 'static,
+    ) {
+        let part = Arc::downgrade(part);
+        self.0.lock().push(Box::new(move || Some(measure(&*part.upgrade()?))));
+    }
+
+    /// Measures all limits. Of several with one name, such as those of each port, returns the one
+    /// that is closest to being reached.
+    pub fn measure(&self) -> Vec<LimitUse> {
+        let mut by_name = BTreeMap::<_, Vec<_>>::new();
+        self.0.lock().retain(|meter| {
+            meter().map(|it| by_name.entry(it.name).or_default().push(it)).is_some()
+        });
+        let with_numbers = |it: LimitUse| (it.clone(), it.used, it.max);
+        let closest =
+            by_name.into_values().filter_map(|all| fullest(all.into_iter().map(with_numbers)));
+        closest.map(|(it, ..)| it).collect()
+    }
+
+    /// Logs each limit that becomes near, until the agent stops.
+    pub async fn warn_when_near(self) {
+        let near = NearLimits::default();
+        loop {
+            sleep(MEASURE_EVERY).await;
+            near.update(&self.measure(), wall_ms());
+        }
+    }
+}
