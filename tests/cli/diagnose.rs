@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::responses;
-use crate::run::{Cluster, Ended, ended, out};
+use crate::run::{Cluster, Ended, Running, ended, out};
 use scripted_node::{Action, Scripted, endpoints, unused_address};
 
 /// Runs `roster diagnose`. Returns its exit code and output, and the content of the file it writes.
@@ -108,4 +108,44 @@ async fn alarms_clocks_and_unstable_instances_are_causes() {
         ended.out.contains("3. slow-network") && ended.out.contains("lists 3 more"),
         "{ended:?}"
     );
+}
+
+#[tokio::test]
+async fn the_agent_explains_its_path_to_the_nodes_and_each_instance_of_an_app() {
+    let cluster = Cluster::start(1).await;
+    let node = cluster.endpoints();
+    let run = async |line: &str| out(&Vec::from_iter(line.split(' ')), &node).await;
+    for (id, version) in [("good", 1), ("canary", 2), ("repaired", 1), ("left", 1)] {
+        run(&format!(
+            "instance register pay {id} --persistent --ip 192.0.2.1 --port 80 --version {version}"
+        ))
+        .await;
+    }
+    run("app split pay 1=100").await;
+    run("instance maintenance pay repaired --reason disk").await;
+    run("instance deregister pay left").await;
+
+    let dead = unused_address();
+    let line =
+        "agent --hostname h --ip 192.0.2.9 --listen 127.0.0.1:0 --dns 127.0.0.1:0 --dns-app cart";
+    let mut agent = Running::start(&Vec::from_iter(line.split(' ')), &format!("{node},{dead}"));
+    let serving = agent.error_with("serving Consul").await;
+    let (_, listen) = serving.split_once("address=").expect("an address");
+    agent.error_with("serving DNS").await;
+    let dir = TempDir::new().expect("a directory");
+    let file = dir.path().join("diagnosis.json");
+    let report = run(&format!("diagnose pay --agent {listen} --out {}", file.display())).await;
+    for expected in [
+        &format!("PROBLEM  http://{dead}: no response"),
+        &format!("ok       http://{node}: node 1 is ready"),
+        "warning  address: services are registered with 192.0.2.9, which is not an address of",
+        "warning  DNS: the app has no DNS records. Add --dns-app pay",
+        "ok       good: gets 100% of the calls at 192.0.2.1 port 80",
+        "warning  canary: no calls: the app's split gives no share to its version \"2\"",
+        "warning  repaired: no calls: an operator set it or its host to maintenance",
+        "left: no calls: it was removed at",
+    ] {
+        assert!(report.contains(expected), "{expected:?} is not in:\n{report}");
+    }
+    cluster.stop().await;
 }

@@ -118,13 +118,14 @@ async fn a_token_says_what_goes_with_its_grants_and_leaves_its_persistent_instan
 }
 
 #[tokio::test]
-async fn a_rotation_asks_before_it_ends_the_overlap_of_an_earlier_one() {
+async fn a_second_rotation_keeps_the_overlap_of_the_first() {
     let cluster = Secured::start().await;
     let run = async |line: &str| end(&mut cluster.command(&Vec::from_iter(line.split(' ')))).await;
     assert_exit(&run("token create ci").await, 0, "rst_ci_");
     assert_exit(&run("token rotate ci --overlap 1h").await, 0, "rst_ci_");
-    assert_exit(&run("token rotate ci --overlap 1h").await, 2, "end the overlap of the oldest");
-    assert_exit(&run("token rotate ci --overlap 1h --yes").await, 0, "rst_ci_");
+    assert_exit(&run("token rotate ci --overlap 1h").await, 0, "rst_ci_");
+    let token: Value = serde_json::from_str(&run("token show ci -o json").await.out).expect("JSON");
+    assert_eq!(token["secrets"].as_array().map(Vec::len), Some(3), "{token}");
     cluster.stop().await;
 }
 

@@ -25,7 +25,7 @@ use roster_util::weak_map::WeakMap;
 use self::allowance::Allowance;
 pub use self::allowance::Work;
 use crate::error::ApiError;
-use crate::http::options::NodeLimits;
+use crate::http::node_limits::NodeLimits;
 
 /// Divisor for the default quotas: a token may use `1 / PARTS` of each of the node's limits.
 const PARTS: u64 = 4;

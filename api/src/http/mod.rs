@@ -9,6 +9,7 @@ pub(crate) mod failure_log;
 pub mod frames;
 pub(crate) mod in_flight;
 pub(crate) mod in_use;
+pub(crate) mod node_limits;
 pub(crate) mod options;
 pub mod query;
 pub(crate) mod quota_alarm;

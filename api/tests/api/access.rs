@@ -441,6 +441,7 @@ async fn both_secrets_of_a_token_are_valid_during_a_rotation() {
 async fn no_rotation_ends_the_overlap_of_an_earlier_one() {
     let server = secured();
     server.set_leaders_clock(wall_time());
+    server.registry.upgrade().await;
     let admin = server.token("admin", "s", &["admin *"]).await;
     let mut secrets = vec![server.token("ci", "0", &["read *"]).await];
     let rejected = loop {

@@ -755,6 +755,7 @@ async fn the_history_names_the_creator_of_a_shard_set_even_if_the_client_disconn
 #[tokio::test(start_paused = true)]
 async fn a_token_at_its_quotas_can_shrink_a_shard_set_and_drain_an_instance() {
     let server = secured();
+    server.registry.upgrade().await;
     let a = server.team("a", json!({})).await;
     let set = |count: u32| json!({"shards": count, "workers": "a-pay"}).to_string();
     server.succeeds(&a, &format!("PUT {INSTANCE}"), "{}").await;
@@ -768,4 +769,5 @@ async fn a_token_at_its_quotas_can_shrink_a_shard_set_and_drain_an_instance() {
     assert!(server.used(&a, "bytes").await.as_u64() < before);
     let drain = format!("PUT {INSTANCE}/override?force=true");
     server.succeeds(&a, &drain, r#"{"state":"draining"}"#).await;
+    assert_over(&server.call_as(&a, &drain, r#"{"state":"maintenance"}"#).await, "objects");
 }

@@ -73,7 +73,7 @@ async fn overrides_are_listed_with_the_maintenance_of_ids_that_are_not_registere
     let first = server.get("/v1/overrides?limit=1").await.json();
     assert_eq!(first["overrides"][0]["id"], "c");
     let cursor = first["next_cursor"].as_str().expect("a second page");
-    insta::assert_snapshot!(server.get(&format!("/v1/overrides?cursor={cursor}")).await.text(), @r#"{"overrides":[{"app":"pay","id":"a","state":"maintenance","reason":"","since":"2026-11-21T20:36:17.352Z","expires":null,"revision":2}],"next_cursor":null,"revision":9}"#);
+    insta::assert_snapshot!(server.get(&format!("/v1/overrides?cursor={cursor}")).await.text(), @r#"{"overrides":[{"app":"pay","id":"a","state":"maintenance","reason":"","since":"2026-11-21T20:36:17.352Z","expires":null,"absent":true,"revision":2}],"next_cursor":null,"revision":9}"#);
 }
 
 #[tokio::test(start_paused = true)]

@@ -11,8 +11,11 @@ use roster_wire::cluster::{ClusterView, MemberView, NodeView};
 use serde::de::DeserializeOwned;
 use tokio::time::sleep_until;
 
+use crate::credentials::Authorization;
 use crate::endpoints::{Endpoint, Endpoints};
-use crate::{ApiResponse, Call, Client, Code, Error};
+use crate::periodic::Periodic;
+use crate::preferred_node::RETURN_CHECK_INTERVAL;
+use crate::{ApiResponse, Call, Client, Code, Error, Options};
 
 /// Delay between the creation of a client and its first read of the cluster's member list. The
 /// delay saves short-lived processes the extra requests.
@@ -48,6 +51,35 @@ impl Client {
         } else {
             Ok(endpoint.to_string())
         }
+    }
+
+    /// Returns each configured endpoint as a URL, with a client that calls only that node, once, for
+    /// at most `timeout`. These read the token file anew, and their failures do not affect this
+    /// client. Use them to find out which nodes work.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`] if the token file cannot be used any more.
+    pub fn each_node(&self, timeout: Duration) -> Result<Vec<(String, Self)>, Error> {
+        let options = Arc::new(Options {
+            call_timeout: timeout,
+            retry_timeout: Duration::ZERO,
+            ..Options::clone(&self.options)
+        });
+        let mut nodes = Vec::new();
+        for endpoint in self.endpoints.configured() {
+            let client = Self {
+                endpoints: Arc::new(Endpoints::new(vec![endpoint.clone()])),
+                authorization: Arc::new(Authorization::new(options.token.clone())?),
+                options: options.clone(),
+                member_refresh: None,
+                return_check: Arc::new(Periodic::new(RETURN_CHECK_INTERVAL)),
+                liveness_checks: Arc::default(),
+                ..self.clone()
+            };
+            nodes.push((endpoint.url(""), client));
+        }
+        nodes.sort_by(|(a, _), (b, _)| a.cmp(b));
+        Ok(nodes)
     }
 
     /// Records that an endpoint responded. If a read of the member list is due, spawns a task

@@ -1,7 +1,7 @@
 //! Creates the parts of an agent, starts their tasks, and stops them.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures::stream::unfold;
@@ -39,6 +39,13 @@ const RESPONSE_TIME: Duration = Duration::from_millis(100);
 /// tenant (a client with its own access token), and includes the sub-agents' metrics in its own.
 pub(crate) type TenantAgents = Arc<Mutex<BTreeMap<TokenName, Agent>>>;
 
+/// The values of `--dns-app` and `--xds-app`. Each is unset if its protocol is not served.
+#[derive(Default)]
+pub(crate) struct ExposedApps {
+    pub dns: OnceLock<Vec<String>>,
+    pub xds: OnceLock<Vec<String>>,
+}
+
 /// A handle to a running agent. Clones refer to the same agent, which runs until [`Agent::stop`] or
 /// [`Agent::stop_for_restart`] is called.
 #[derive(Clone)]
@@ -51,6 +58,7 @@ pub struct Agent {
     store: Arc<Store>,
     metrics: Metrics,
     tenants: TenantAgents,
+    exposed: Arc<ExposedApps>,
     tasks: Tasks,
 }
 
@@ -129,6 +137,7 @@ impl Agent {
             store,
             metrics: Metrics { limits: meters, ..Metrics::default() },
             tenants: TenantAgents::default(),
+            exposed: Arc::default(),
             tasks,
         };
         agent.add_limit_meters();
@@ -305,6 +314,10 @@ impl Agent {
 
     pub(crate) fn tenants(&self) -> &TenantAgents {
         &self.tenants
+    }
+
+    pub(crate) fn exposed(&self) -> &ExposedApps {
+        &self.exposed
     }
 
     pub(crate) fn tasks(&self) -> &Tasks {

@@ -32,6 +32,7 @@ use routes::{Resources, router};
 use crate::agent::Agent;
 use crate::checks::short;
 use crate::connections::{ClientAddr, accept, serve_http};
+use crate::diagnosis;
 use crate::error::AgentError;
 
 /// Maximum number of connections per port. Each blocking query occupies one connection, and
@@ -66,7 +67,10 @@ impl Server {
         if !address.ip().is_loopback() {
             return self.listen_with_tokens(address);
         }
-        let for_host = || router(&self.agent, &self.resources).layer(from_fn(reject_pages));
+        let for_host = || {
+            let router = router(&self.agent, &self.resources);
+            diagnosis::router(&self.agent).merge(router).layer(from_fn(reject_pages))
+        };
         self.open(address, self.for_host.get_or_init(for_host), |client| client.is_loopback())
     }
 

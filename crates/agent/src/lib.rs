@@ -8,7 +8,8 @@
 //! Each module may depend only on the modules listed below it or to its right:
 //!
 //! ```text
-//! consul, status, dns, xds, file       serve clients and read the service files
+//! consul, diagnosis, status,           serve clients and read the service files
+//!   xds, dns, file
 //! agent                                creates the parts below and starts their tasks
 //! registrar                            applies and persists changes to local services
 //! datacenters, cache, downstreams      cache each cluster's apps and track xDS acknowledgements
@@ -27,6 +28,7 @@ mod connections;
 pub mod consul;
 mod consul_schema;
 mod datacenters;
+pub mod diagnosis;
 pub mod dns;
 mod downstreams;
 mod error;

@@ -94,6 +94,11 @@ pub fn serve(agent: &Agent, address: SocketAddr) -> Result<SocketAddr, AgentErro
     Ok(address)
 }
 
+/// Returns the reason if the agent is not ready, as `/readyz` does.
+pub(crate) fn readiness(agent: &Agent) -> Result<(), String> {
+    check_ready(&Status::of(agent))
+}
+
 pub(crate) fn router(agent: &Agent) -> Router {
     Router::new()
         .route("/metrics", get(metrics))

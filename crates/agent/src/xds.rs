@@ -141,6 +141,7 @@ impl Server {
         let failed = |source| AgentError::Listen { callers: "xDS", address, source };
         let listener = roster_world::listen(address).map_err(failed)?;
         let address = listener.local_addr().map_err(failed)?;
+        self.0.agent.exposed().xds.get_or_init(|| self.0.streams.feeds.exposed().to_vec());
         let server = self.clone();
         accept(
             self.0.agent.tasks(),

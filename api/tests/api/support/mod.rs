@@ -26,8 +26,8 @@ use roster_compat::{ApiService, Counters, Settings, service};
 use roster_registry::access::{Access, Author, SessionKey};
 use roster_registry::catalog::{At, Catalog, CatalogBuilder, Record};
 use roster_registry::command::{
-    AppPolicy, CLUSTER_VERSION, Command, Condition, EncodedCommand, Outcome, PutApp, Rebalance,
-    Stamp,
+    AppPolicy, CLUSTER_VERSION, Command, Condition, EncodedCommand, Outcome, PutApp,
+    RaiseClusterVersion, Rebalance, Stamp,
 };
 use roster_registry::events::{Change, EventFilter, Kinds, WatchCache, WatchCacheLimits};
 use roster_registry::names::{
@@ -182,6 +182,12 @@ impl SingleNode {
         let sets = vec![set.parse().expect("a name")];
         let outcome = self.propose(Command::Rebalance(Rebalance { sets }), None).await;
         outcome.expect("a response").result.expect("a plan");
+    }
+
+    /// Raises the cluster version to the newest one.
+    pub async fn upgrade(&self) {
+        let raise = RaiseClusterVersion { cluster_version: CLUSTER_VERSION };
+        self.propose(Command::RaiseClusterVersion(raise), None).await.expect("a response");
     }
 
     /// Installs a key that signs session ids, as in every real cluster. Without a key, session ids

@@ -23,7 +23,7 @@ async fn call(client: &Client) {
 
 #[apply(simulated)]
 async fn clients_with_one_list_use_all_of_its_nodes() {
-    let start = || Scripted::start([always(success)]);
+    let start = || Scripted::on([("/v1/apps", vec![always(success)])]);
     let nodes = [&start().await, &start().await, &start().await];
     for _ in 0..90 {
         let options = Options { shuffle_endpoints: true, ..fast_options() };
@@ -35,20 +35,19 @@ async fn clients_with_one_list_use_all_of_its_nodes() {
 
 #[apply(simulated)]
 async fn a_client_returns_to_its_first_node_once_that_is_ready() {
-    let starting = || problem(503, "not-ready", "not-applied");
+    let starting = || problem(503, "not-ready", "none");
     let first = Scripted::on([
         ("/readyz", vec![starting(), always(success)]),
         ("/v1/apps", vec![starting(), always(success)]),
     ])
     .await;
-    let second = Scripted::start([always(success)]).await;
+    let second = Scripted::on([("/v1/apps", vec![always(success)])]).await;
     let client = client(&[&first, &second]);
     for _ in 0..125 {
         call(&client).await;
         sleep(Duration::from_secs(1)).await;
     }
-    let mut requests = first.lines();
-    requests.retain(|line| line != "GET /v1/cluster");
+    let requests = first.lines();
     let expected = ["GET /v1/apps", "GET /readyz", "GET /readyz", "GET /v1/apps"];
     assert_eq!(requests[..4.min(requests.len())], expected);
 }

@@ -107,7 +107,7 @@ impl Cache {
             max: CACHED_MAX as u64,
             remedy:
                 "Beyond it, the least recently queried are evicted. Spread the callers over more \
-                     agents"
+                 agents"
                     .into(),
         }
     }

@@ -69,7 +69,7 @@ const WAIT_WITHOUT_NODES: Duration = Duration::from_secs(2);
 const POLLS_MAX: usize = 128;
 
 /// Maximum number of cached responses about individual hosts (nodes, in Consul's terms). Those that
-/// were least recently requested are evicted.
+/// a node has least recently confirmed are evicted.
 const CACHED_HOSTS_MAX: usize = 256;
 
 /// The path and the index of a blocking query, and whether it is `consistent`.

@@ -261,6 +261,7 @@ impl Zone {
             datacenters: agent.datacenters().clone(),
             host_zone: host.zone.clone(),
         });
+        agent.exposed().dns.get_or_init(|| zone.settings.apps.clone());
         agent.metrics().limits.add(&zone, Self::limit_use);
         Ok(zone)
     }

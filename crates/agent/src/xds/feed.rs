@@ -67,6 +67,11 @@ impl Feeds {
         self.context.warnings.warn(message);
     }
 
+    /// Returns the values of `--xds-app`.
+    pub fn exposed(&self) -> &[String] {
+        &self.context.exposed
+    }
+
     /// Returns the clusters that a wildcard subscription receives: each `--xds-app` that is a full
     /// name.
     pub fn named(&self) -> impl Iterator<Item = &String> {

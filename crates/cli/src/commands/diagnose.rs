@@ -1,5 +1,7 @@
 //! `roster diagnose`: prints the likely causes of a problem, and writes the collected data to a
-//! file for a bug report.
+//! file for a bug report. It asks the nodes, and the agent of this host.
+
+mod agent;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -12,6 +14,7 @@ use roster_wire::event::EventView;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
+use self::agent::LocalAgent;
 use crate::connect::connection::ConnectionOptions;
 use crate::connect::survey::{Report, Survey, client, outage, reason};
 use crate::files::{self, PRIVATE};
@@ -44,8 +47,15 @@ const EVICTIONS_MIN: usize = 3;
 const CLOCK_DIFFERENCE_MAX: Duration = Duration::from_secs(1);
 
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Example: roster diagnose --endpoint a:7400 --out /tmp/roster.json")]
+#[command(after_help = "Examples:
+  roster diagnose --endpoint a:7400 --out /tmp/roster.json
+  roster diagnose pay")]
 pub struct Diagnose {
+    /// Also explain why callers on this host do or do not get each instance of this app
+    app: Option<String>,
+    /// Address of the agent on this host, as in its --listen
+    #[arg(long, default_value = "127.0.0.1:8500", value_name = "ADDRESS")]
+    agent: String,
     /// File to write the collected information to; must not exist yet
     /// [default: roster-diagnosis-TIME.json in the current directory]
     #[arg(long, value_name = "FILE")]
@@ -56,7 +66,11 @@ pub struct Diagnose {
 
 impl Diagnose {
     pub async fn run(self) -> Result<(), CommandError> {
-        let survey = Survey::of(&self.connection.connection()?).await;
+        let connection = self.connection.connection()?;
+        let agent = LocalAgent::at(&self.agent)?;
+        let (survey, host) = futures::join!(Survey::of(&connection), agent.check_host());
+        // A host needs no settings for the command line: its agent knows the cluster.
+        let has_cluster = !connection.is_default || survey.cluster().is_ok() || host.is_err();
         if let Err(e @ Error::Invalid(_)) = survey.cluster() {
             return Err(e.into());
         }
@@ -74,6 +88,7 @@ impl Diagnose {
             "version": env!("CARGO_PKG_VERSION"),
             "writes": writable.as_ref().map_or_else(ToString::to_string, |()| "succeed".into()),
             "causes": causes,
+            "host": host.as_ref().map_or_else(|e| json!(e.to_string()), |findings| json!(findings)),
             "nodes": nodes.iter().map(NodeResponses::json).collect::<Vec<_>>(),
             "events": match &events {
                 Ok(events) => events.iter().map(without_value).collect(),
@@ -81,12 +96,21 @@ impl Diagnose {
             },
         });
         let outage = survey.cluster().ok().and_then(|(cluster, _)| outage(cluster));
-        print(&summary(&writable, outage, &causes))?;
+        if has_cluster {
+            print(&format!("{}\n", summary(&writable, outage, &causes)))?;
+        }
+        print(&agent.describe_host(&host, has_cluster))?;
+        if let Some(app) = &self.app {
+            print(&format!("\n{}", agent.describe_app(app).await?))?;
+        }
         files::write(&path, PRIVATE, &format!("{file:#}\n"), false)?;
         let path = escaped(&path.display().to_string());
         print(&format!("\nFull diagnostics for a bug report: {path}"))?;
         // Fail if no node responded, because the diagnosis file is then useless.
-        survey.cluster().map(drop).map_err(CommandError::AlreadyPrinted)
+        match survey.cluster() {
+            Err(e) if has_cluster => Err(CommandError::AlreadyPrinted(e)),
+            _ => Ok(()),
+        }
     }
 }
 
@@ -101,7 +125,7 @@ fn summary(writable: &Result<(), Error>, outage: Option<&AlarmView>, causes: &[S
         (Err(e), None) => format!("Writes fail: {}", escaped(&reason(e))),
     };
     text += match causes {
-        [] => "\n\nNo problems were found.",
+        [] => "\n\nNo problems were found in the cluster.",
         _ => "\n\nMost likely causes:",
     };
     for (number, cause) in causes.iter().take(CAUSES_SHOWN).enumerate() {

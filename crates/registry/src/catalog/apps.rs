@@ -42,7 +42,7 @@ impl Catalog {
                     record.is_implicit = false;
                 });
             }
-            None => self.make_app(at, &c.app, Some(c.policy.clone())),
+            None => self.make_app(at, &c.app, c.policy.clone(), false),
         }
         let created = current.is_none();
         events.push(Event::AppPut { app: c.app.clone(), policy: c.policy.clone(), created });
@@ -54,12 +54,17 @@ impl Catalog {
         self.apps_after(None).filter(|(_, app)| app.record.policy.metrics)
     }
 
-    /// Creates an app without instances. Without a `policy`, the app is
-    /// [implicit](AppRecord::is_implicit).
-    pub(super) fn make_app(&mut self, at: At, name: &AppName, policy: Option<AppPolicy>) {
+    /// Creates an app without instances. See [`AppRecord::is_implicit`].
+    pub(super) fn make_app(
+        &mut self,
+        at: At,
+        name: &AppName,
+        policy: AppPolicy,
+        is_implicit: bool,
+    ) {
         let record = AppRecord {
-            is_implicit: policy.is_none() && self.has_fleet_limits(),
-            policy: policy.unwrap_or_default(),
+            is_implicit: is_implicit && self.has_fleet_limits(),
+            policy,
             revision: at.revision,
             members_changed: at.revision,
             empty_since_ms: Some(self.clock.cluster_ms),

@@ -44,7 +44,7 @@ impl Catalog {
         // Do all checks above this line. The code below changes the state, and a rejected command
         // must leave the state unchanged.
         if existing_app.is_none() {
-            self.make_app(at, &c.app, None);
+            self.make_app(at, &c.app, AppPolicy::default(), true);
             let policy = AppPolicy::default();
             events.push(Event::AppPut { app: c.app.clone(), policy, created: true });
         }

@@ -74,7 +74,7 @@ impl Catalog {
         // must leave the state unchanged.
         let app = existing_app.map(|app| app.name.clone());
         if existing_app.is_none() {
-            self.make_app(at, &c.key.app, None);
+            self.make_app(at, &c.key.app, default_policy.clone(), true);
             let made = c.key.app.clone();
             events.push(Event::AppPut { app: made, policy: default_policy, created: true });
         }

@@ -344,8 +344,12 @@ impl Catalog {
                 Growth::default()
             }
             Command::PutOverride(c) => {
-                let old = self.override_of(&c.key).map(|old| (&old.token, old.reason.len()));
-                replacing(old, c.reason.len())
+                // Maintenance outlasts its instance, so it does not inherit a drain's exemption.
+                let is_exempt = |old: &&Override| {
+                    old.state == OverrideState::Draining && self.has_fleet_limits()
+                };
+                let old = self.override_of(&c.key).filter(|old| !is_exempt(old));
+                replacing(old.map(|old| (&old.token, old.reason.len())), c.reason.len())
             }
             Command::PutApp(c) => {
                 let old = self.app(&c.app).map(|old| old.record.policy.heap_bytes());

@@ -115,7 +115,7 @@ impl LimitSources {
             max: ABSENT_BYTES_MAX as u64,
             remedy:
                 "Beyond it, drains wait longer. Find out why so many subscribers reconnect, or \
-                     divide them among several tokens"
+                 divide them among several tokens"
                     .into(),
         }
     }
@@ -151,6 +151,8 @@ fn of_state(catalog: &Catalog) -> Vec<LimitUse> {
             .into(),
     };
     let (owner, hosts) = catalog.host_record_counts().max_by_key(|(_, it)| *it).unwrap_or_default();
+    // A token's own responses count twice against the limit, which leaves room for the others.
+    let most_response_bytes = catalog.usage_by_token().map(|(_, it)| it.response_bytes).max();
     let mut uses = vec![
         counted(
             "tokens",
@@ -173,18 +175,19 @@ fn of_state(catalog: &Catalog) -> Vec<LimitUse> {
             limits.apps_with_metrics,
             "Switch off the metrics of some apps",
         ),
-        counted(
-            "token_hosts",
-            &format!("remembered hosts of {}", describe(owner)),
-            hosts,
-            HOST_RECORDS_PER_TOKEN_MAX,
-            "Beyond it, hosts that are down lose their owner sooner. Give agents names that \
-             survive a restart (--hostname), or divide the hosts among several tokens",
-        ),
+        LimitUse {
+            name: "token_hosts",
+            subject: format!("remembered hosts of {}", describe(owner)),
+            used: hosts as u64,
+            max: HOST_RECORDS_PER_TOKEN_MAX as u64,
+            remedy: "Beyond it, hosts that are down lose their owner sooner. Give agents names \
+                     that survive a restart (--hostname), or divide the hosts among several tokens"
+                .into(),
+        },
         LimitUse {
             name: "idempotency_bytes",
             subject: "bytes of responses that are kept for idempotency keys".into(),
-            used: catalog.usage().response_bytes,
+            used: catalog.usage().response_bytes + most_response_bytes.unwrap_or(0),
             max: IDEMPOTENCY_BYTES_MAX,
             remedy: "Each is kept for 10 minutes. Open fewer sessions, or send fewer batches"
                 .into(),
@@ -222,7 +225,7 @@ fn of_largest_objects(catalog: &Catalog) -> impl Iterator<Item = LimitUse> {
         max: RING_SLOTS_MAX as u64,
         remedy:
             "Beyond it, further workers get no keys. Lower their weights, then run `roster ring \
-                 compact`"
+             compact`"
                 .into(),
     });
     let queues = [LockKind::Lock, LockKind::Election].map(|kind| catalog.locks_after(kind, None));

@@ -8,9 +8,9 @@ use roster_registry::command::{
     PutToken, Register, ReleaseLock, Request, ShardSetConfig, Stamp, TransferHost,
 };
 use roster_registry::limits::{
-    APPS_WITH_METRICS_MAX, COMMAND_BYTES_MAX, DOCUMENT_BYTES_MAX, HOST_RECORDS_PER_TOKEN_MAX,
-    ID_BYTES_MAX, IDEMPOTENCY_BYTES_MAX, LOCK_REQUESTS_MAX, RING_SLOTS_MAX,
-    SESSION_ATTACHMENTS_MAX, SHARD_SETS_MAX, TEXT_BYTES_MAX, TIMERS_PER_ENTRY_MAX, WEIGHT_MAX,
+    COMMAND_BYTES_MAX, DOCUMENT_BYTES_MAX, HOST_RECORDS_PER_TOKEN_MAX, ID_BYTES_MAX,
+    IDEMPOTENCY_BYTES_MAX, LOCK_REQUESTS_MAX, RING_SLOTS_MAX, SESSION_ATTACHMENTS_MAX,
+    TEXT_BYTES_MAX, TIMERS_PER_ENTRY_MAX, WEIGHT_MAX,
 };
 use roster_registry::lock::{LockOwner, Mode};
 use roster_registry::names::{AppName, InstanceKey, LockKey, LockKind, SessionId};
@@ -230,7 +230,7 @@ fn shard_set(name: &str) -> PutShardSet {
 fn the_number_of_shard_sets_is_limited() {
     let mut catalog = Catalog::default();
     catalog.apply(at(1), Command::Register(actions::register("work", "w")));
-    let limit = SHARD_SETS_MAX as u64;
+    let limit = catalog.limits().shard_sets as u64;
     for n in 0..limit {
         let (outcome, _) =
             catalog.apply(at(n + 2), Command::PutShardSet(shard_set(&n.to_string())));
@@ -253,7 +253,7 @@ fn the_number_of_apps_with_metrics_is_limited() {
         let app = app.parse().expect("a name");
         Command::PutApp(PutApp { app, policy, condition: Condition::Any })
     };
-    let limit = APPS_WITH_METRICS_MAX as u64;
+    let limit = catalog.limits().apps_with_metrics as u64;
     for n in 0..limit {
         catalog.apply(at(n + 1), put(n.to_string(), true));
     }

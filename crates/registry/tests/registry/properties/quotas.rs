@@ -4,7 +4,7 @@
 use proptest::prelude::*;
 use roster_registry::access::{Author, Digest, Grants};
 use roster_registry::catalog::{At, Catalog};
-use roster_registry::command::{Command, Condition, DeleteToken, PutToken};
+use roster_registry::command::{Command, Condition, DeleteToken, OverrideState, PutToken};
 use roster_registry::names::{Revision, TokenName};
 use roster_registry::quota::Quota;
 
@@ -31,6 +31,12 @@ fn create(catalog: &mut Catalog, name: TokenName) {
     catalog.apply(At::default(), Command::PutToken(token)).0.result.expect("it is created");
 }
 
+fn drains_of(catalog: &Catalog, name: &TokenName) -> u64 {
+    let drains =
+        catalog.overrides_after(None).filter(|(_, it)| it.state == OverrideState::Draining);
+    drains.filter(|(_, it)| it.token.as_ref() == Some(name)).count() as u64
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { cases: 64, ..ProptestConfig::default() })]
 
@@ -49,8 +55,10 @@ proptest! {
             at = At { revision: Revision(step.at.revision.0 + 1), ..step.at };
             prop_assert_eq!(world.catalog.verify(), Ok(()));
             for name in teams() {
-                // The last command may create an app together with the object in it.
-                prop_assert!(world.catalog.usage_of(&name).objects <= OBJECTS + 1, "{}", name);
+                // The last command may create an app together with the object in it. Drains are
+                // always allowed.
+                let allowed = OBJECTS + 1 + drains_of(&world.catalog, &name);
+                prop_assert!(world.catalog.usage_of(&name).objects <= allowed, "{}", name);
             }
         }
         let catalog = &mut world.catalog;
