@@ -137,9 +137,9 @@ impl Connection {
 
 /// Accepts and serves connections until the agent stops.
 ///
-/// The limit on connections is given with its name in metrics. At the limit, a new connection evicts the longest-idle connection of the client that has the most
-/// connections. Rejecting new connections instead would lock out all local processes, because they
-/// share one address.
+/// The limit on connections is given with its name in metrics. At the limit, a new connection evicts
+/// the longest-idle connection of the client that has the most connections. Rejecting new
+/// connections instead would lock out all local processes, because they share one address.
 pub(crate) fn accept<F: Future<Output = ()> + Send + 'static>(
     tasks: &Tasks,
     metrics: &Metrics,
@@ -151,7 +151,8 @@ pub(crate) fn accept<F: Future<Output = ()> + Send + 'static>(
     let count = Arc::new(Gauge::default());
     let port = listener.local_addr().map(|it| it.to_string()).unwrap_or_default();
     let remedy = if (limit as u64) < own_limit {
-        "Raise the agent's limit on open files (LimitNOFILE, ulimit -Hn), a quarter of which a port may use"
+        "Raise the agent's limit on open files (LimitNOFILE, ulimit -Hn), a quarter of which a \
+         port may use"
     } else {
         "Beyond it, connections are closed. Spread the callers over more agents"
     };

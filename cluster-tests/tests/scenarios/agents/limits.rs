@@ -5,12 +5,14 @@ use std::time::Duration;
 
 use cluster_tests::client::NodeClient;
 use cluster_tests::metrics::Metrics;
-use cluster_tests::wait::until;
+use cluster_tests::wait::{holds_throughout, until};
 use cluster_tests::{apply, simulated};
 use roster_agent::{dns, status, xds};
 use serde_json::json;
+use tokio::time::sleep;
 
 use super::{Host, node_with_tokens, put_token, service, settings};
+use crate::three_nodes;
 
 /// How long a node may take to measure its limits again.
 const MEASURES_WITHIN: Duration = Duration::from_secs(15);
@@ -66,4 +68,57 @@ async fn an_alarm_names_the_setting_while_80_percent_of_a_quota_are_in_use() {
 
     put_token(&cluster, json!({"grants": ["join *"], "quotas": {"objects": 11}})).await;
     until("the alarm ends", MEASURES_WITHIN, async || alarm().await.map_or(Ok(()), Err)).await;
+}
+
+#[apply(simulated)]
+async fn agents_return_to_their_nodes_after_a_rolling_restart() {
+    let mut cluster = three_nodes().start().await;
+    let mut hosts = Vec::new();
+    for number in 1..=3 {
+        hosts.push(Host::with_pay(&cluster, number).await);
+    }
+    for host in &hosts {
+        host.until_resolves_to(&[1, 2, 3]).await;
+    }
+    let client = cluster.client();
+    let watchers = async || {
+        let mut counts = Vec::new();
+        for node in 1..=3 {
+            let metrics = Metrics::of(&client.at(node)).await.expect("metrics");
+            counts.push(metrics.value("roster_watchers", &[]));
+        }
+        counts
+    };
+    sleep(Duration::from_secs(5)).await;
+    let even = watchers().await;
+    assert!(even.iter().all(|count| *count > 0.0), "{even:?}");
+
+    for node in cluster.ids() {
+        cluster.stop(node).await;
+        cluster.start(node, &[]);
+        cluster.ready().await;
+    }
+    assert_ne!(watchers().await, even);
+    holds_throughout("callers get all instances", Duration::from_mins(3), async || {
+        for host in &hosts {
+            host.resolves_to(&[1, 2, 3]).await?;
+        }
+        Ok::<_, String>(())
+    })
+    .await;
+    assert_eq!(watchers().await, even);
+}
+
+#[apply(simulated)]
+async fn the_hosts_that_were_queried_last_are_served_in_an_outage() {
+    let mut cluster = three_nodes().nodes(1).start().await;
+    let host = Host::start(&cluster, 1).await;
+    let port = host.port.with_timeout(Duration::from_secs(60));
+    let query = async |number| port.at(0).get(&format!("/v1/catalog/node/n{number}")).await;
+    for number in 0..300 {
+        query(number).await.expect("a response");
+        sleep(Duration::from_millis(1)).await;
+    }
+    cluster.kill(1);
+    assert!(query(299).await.is_ok() && query(0).await.is_err());
 }

@@ -220,8 +220,9 @@ impl Catalog {
         let expires_at_ms = self.clock.cluster_ms.saturating_add(HOST_OWNED_MS);
         self.insert_host_record(HostRecord { name, owner: owner.clone(), address, expires_at_ms });
         // A drain needs the address in its host's record. Drains count against a quota.
-        let surplus = self.host_records.surplus_of(&owner).map(|record| &record.name);
-        let surplus = surplus.filter(|name| !self.host_drains.contains_key(*name)).cloned().next();
+        let is_undrained = |record: &&HostRecord| !self.host_drains.contains_key(&record.name);
+        let surplus = self.host_records.surplus_of(&owner).find(is_undrained);
+        let surplus = surplus.map(|record| record.name.clone());
         if let Some(surplus) = surplus {
             self.remove_host_record(&surplus);
         }
