@@ -13,8 +13,8 @@ use cluster_tests::watch::{Form, Stream};
 use cluster_tests::{apply, simulated};
 use reqwest::Method;
 use roster_client::{
-    Client as RosterClient, Incarnation, Item, LockSettings, Registration, Revision,
-    SessionSettings, Status, Watch, WatchRequest,
+    Incarnation, Item, LockSettings, Registration, Revision, SessionSettings, Status, Watch,
+    WatchRequest,
 };
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, BufReader};

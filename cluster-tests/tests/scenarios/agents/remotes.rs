@@ -8,7 +8,7 @@ use cluster_tests::{apply, simulated};
 use cluster_tests::{client_in_order, client_in_order_with};
 use hickory_proto::rr::RecordType;
 use roster_agent::{Remote, Settings};
-use roster_client::{Client, Options, Token};
+use roster_client::{Options, Token};
 use roster_wire::subscriber::LEASE;
 use serde_json::json;
 use simulator::MAIN_HOST;

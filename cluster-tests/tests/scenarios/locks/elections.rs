@@ -8,7 +8,7 @@ use cluster_tests::cluster::Cluster;
 use cluster_tests::locks::{QueueEvent, all_nodes_agree, resign, wait_for_queue_length};
 use cluster_tests::watch::{Event, Form, Line, Stream};
 use cluster_tests::{apply, simulated};
-use roster_client::{Client, Error, SessionSettings};
+use roster_client::{Error, SessionSettings};
 use simulator::{Exit, Host, Process};
 use tokio::time::{advance, sleep, timeout};
 

@@ -11,7 +11,7 @@ use cluster_tests::wait::until;
 use cluster_tests::{apply, simulated};
 use parking_lot::Mutex;
 use roster_client::{
-    Client, PrepareError, Registration, ShardToken, ShardWork, ShardWorker, ShardWorkerSettings,
+    PrepareError, Registration, ShardToken, ShardWork, ShardWorker, ShardWorkerSettings,
 };
 use serde_json::{Value, json};
 use simulator::now;

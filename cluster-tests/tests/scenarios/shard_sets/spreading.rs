@@ -10,7 +10,7 @@ use cluster_tests::client::{NodeClient, instance};
 use cluster_tests::client_in_order;
 use cluster_tests::sets::{counts, shards};
 use cluster_tests::{apply, simulated};
-use roster_client::{Client, Registration, ShardToken, ShardWork, ShardWorkerSettings};
+use roster_client::{Registration, ShardToken, ShardWork, ShardWorkerSettings};
 use serde_json::json;
 use tokio::time::sleep;
 
