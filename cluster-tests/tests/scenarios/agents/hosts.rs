@@ -106,7 +106,7 @@ async fn idle_connections_are_closed_for_new_ones_but_a_blocking_query_is_not() 
     let blocked = send(format!("{path}?index={index}&wait=20s")).await;
     sleep(Duration::from_secs(1)).await;
     let mut silent = Vec::new();
-    for _ in 0..2_100 {
+    for _ in 0..host.metric(r#"limit_max{limit="consul_connections"}"#).await + 60 {
         silent.push(connect(address).await.expect("connected"));
     }
     for mut socket in [send(path.into()).await, blocked] {

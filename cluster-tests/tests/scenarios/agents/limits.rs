@@ -1,13 +1,16 @@
 //! Limits that growth can reach are measured, documented, and reported before they are reached.
 
 use std::collections::BTreeSet;
+use std::net::SocketAddr;
 use std::time::Duration;
 
-use cluster_tests::client::NodeClient;
+use cluster_tests::client::{Client, NodeClient};
+use cluster_tests::cluster::Cluster;
 use cluster_tests::metrics::Metrics;
 use cluster_tests::wait::{holds_throughout, until};
 use cluster_tests::{apply, simulated};
-use roster_agent::{dns, status, xds};
+use reqwest::Method;
+use roster_agent::{Agent, consul, dns, status, xds};
 use serde_json::json;
 use tokio::time::sleep;
 
@@ -30,21 +33,45 @@ async fn measured(at: NodeClient<'_>, metric: &str) -> BTreeSet<String> {
     samples.filter(|it| it.name == metric).map(|it| it.labels["limit"].clone()).collect()
 }
 
-#[apply(simulated)]
-async fn the_reference_page_lists_the_limits_that_nodes_and_agents_measure() {
-    let cluster = node_with_tokens().await;
-    let host = Host::with_pay(&cluster, 1).await;
-    let any = simulator::network::address(simulator::MAIN_HOST, 0);
-    host.server.listen_with_tokens(any).expect("it listens");
-    status::serve(&host.agent, any).expect("it listens");
-    dns::serve(&host.agent, any, host.zone.clone()).await.expect("it listens");
-    let xds = xds::Server::new(&host.agent, xds::Settings::of(vec!["pay".into()]));
-    xds.expect("a server").listen(any).expect("it listens");
+/// Starts an agent with a token and this many instances of `pay`.
+fn host_with_token(cluster: &Cluster, token: Option<String>, instances: u32) -> Host {
+    let services = (1..=instances).map(|id| service(json!({"name": "pay", "id": id.to_string()})));
+    Host::with(&format!("http://{}", cluster.api(1)), token, settings(1), services.collect())
+}
 
-    let of_node = measured(cluster.client().at(1), "roster_limit_max").await;
-    assert_eq!(of_node, documented("Measured limits of a node"));
-    let of_agent = measured(host.port.at(0), "roster_agent_limit_max").await;
-    assert_eq!(of_agent, documented("Measured limits of an agent"));
+#[apply(simulated)]
+async fn the_reference_page_lists_the_limits_that_a_node_measures() {
+    let cluster = node_with_tokens().await;
+    let token = put_token(&cluster, json!({"grants": ["join *"]})).await;
+    let _host = host_with_token(&cluster, token, 1);
+    let client = cluster.client();
+    let at = client.at(1);
+    at.put("/v1/apps/workers", &json!({})).await.expect("an app");
+    at.put("/v1/apps/workers/ring", &json!({})).await.expect("a ring");
+    let opened = at.post_once("/v1/sessions", "open", &json!({"ttl": "1h"})).await;
+    let holder = json!({"session": opened.expect("a session").json()["session"]});
+    let acquire = at.request(Method::POST, "/v1/locks/backup/acquire").json(&holder);
+    at.send(acquire).await.expect("a lock");
+    sleep(MEASURES_WITHIN).await;
+    assert_eq!(measured(at, "roster_limit_max").await, documented("Measured limits of a node"));
+}
+
+/// Uses real sockets, because the simulation has no UDP.
+#[tokio::test]
+async fn the_reference_page_lists_the_limits_that_an_agent_measures() {
+    let nowhere = roster_client::Client::new("127.0.0.1:1").expect("a client");
+    let agent = Agent::start(nowhere, settings(1), Vec::new()).expect("it starts");
+    let any = SocketAddr::from(([127, 0, 0, 1], 0));
+    let consul = consul::Server::new(&agent);
+    consul.listen(any).and_then(|_| consul.listen_with_tokens(any)).expect("it listens");
+    let zone = dns::Zone::new(&agent, dns::Settings::of(vec!["*".into()])).expect("a zone");
+    dns::serve(&agent, any, zone).await.expect("it listens");
+    let xds = xds::Server::new(&agent, xds::Settings::of(Vec::new())).expect("a server");
+    xds.listen(any).expect("it listens");
+    let port = Client::new([(0, status::serve(&agent, any).expect("it listens"))].into());
+
+    let names = measured(port.at(0), "roster_agent_limit_max").await;
+    assert_eq!(names, documented("Measured limits of an agent"));
 }
 
 #[apply(simulated)]
@@ -52,8 +79,7 @@ async fn an_alarm_names_the_setting_while_80_percent_of_a_quota_are_in_use() {
     let cluster = node_with_tokens().await;
     let token = put_token(&cluster, json!({"grants": ["join *"], "quotas": {"objects": 10}})).await;
     // With the session and the app, these are eight objects.
-    let services = (1..=6).map(|id| service(json!({"name": "pay", "id": id.to_string()})));
-    let _host = Host::with(&cluster.endpoints(0), token, settings(1), services.collect());
+    let _host = host_with_token(&cluster, token, 6);
     let client = cluster.client();
     let alarm = async || {
         let view = client.at(1).get("/v1/cluster").await.expect("a response").json();

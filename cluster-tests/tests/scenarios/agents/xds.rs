@@ -663,8 +663,18 @@ async fn envoy_gets_the_named_clusters_and_each_other_name_an_empty_list() {
 
     let long = "x".repeat(2_000);
     caller.ask(ASSIGNMENT, &["", "PAY", "new", "pay.dc9", &long]);
-    for _ in 0..5 {
-        assert!(caller.takes().await.is_empty());
+    // A proxy gets its first lists together.
+    let mut lists = 0;
+    while lists < 5 {
+        for resource in &caller.response().await.expect("a response").resources {
+            let list =
+                messages::ClusterLoadAssignment::decode(&resource.value[..]).expect("a list");
+            let mut endpoints = list.endpoints.iter().flat_map(|it| &it.lb_endpoints);
+            // Port 1 is that of placeholders.
+            assert!(endpoints.all(|it| it.endpoint.address.socket_address.port_value == 1));
+            lists += 1;
+        }
+        caller.respond(None);
     }
     let began = Instant::now();
     register(&cluster, "new", 7, json!({})).await;
@@ -688,7 +698,7 @@ async fn bad_input_gets_a_status_and_a_flood_ends_no_other_stream() {
     for (bytes, expected) in [
         (&[0, 0, 0, 0, 1, 0xff][..], "3 not a DiscoveryRequest"),
         (&[1, 0, 0, 0, 0], "12 requests must not be compressed"),
-        (&[0, 1, 0, 0, 0], "8 Roster's agent serves at most 262144 bytes"),
+        (&[0, 1, 0, 0, 0], "8 Roster's agent serves at most 524288 bytes"),
         (&[], "4 no request within 10s"),
     ] {
         let mut stream = connection.stream().await.expect("a stream");
