@@ -154,13 +154,16 @@ pub enum Command {
         #[arg(allow_hyphen_values = true)]
         ignored: Vec<String>,
     },
-    /// Diagnose a cluster, and write a file for a bug report
+    /// Diagnose a cluster and this host, and write a file for a bug report
     ///
     /// Queries all nodes and prints the most likely problems, each with what to do next. The file
     /// contains the nodes' status, metrics, settings, log lines and recent changes. It includes app
     /// names, instance ids and addresses, but no tokens, documents or data attached to instances
     /// (such as metadata). In a secured cluster, collecting settings and log lines requires a token
     /// with the grant `admin *`.
+    ///
+    /// It also has the agent on this host check itself and its path to each node. That needs no
+    /// credentials.
     Diagnose(diagnose::Diagnose),
     /// Check whether nodes are ready to serve requests
     ///

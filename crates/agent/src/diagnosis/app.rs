@@ -30,13 +30,18 @@ pub(super) async fn explain(agent: &Agent, name: &str) -> Vec<Finding> {
         Err(why) => return vec![Finding::problem("app", format!("invalid name: {why}"))],
     };
     let mut findings = check_exposure(agent, &name);
-    findings.extend(rejected_here(agent, &name));
+    let rejected = rejected_here(agent, &name);
+    let is_rejected = !rejected.is_empty();
+    findings.extend(rejected);
     let view = match agent.datacenters().home_cache().get(&name, Freshness::Cached).await {
         Ok(view) => view,
         Err(why) => {
             let remedy = match why {
-                Unknown::Rejected(_) => format!("The agent needs a valid token with `read {name}`"),
-                Unknown::Unreachable(_) => "The agent has no cached list to serve instead".into(),
+                Unknown::Rejected(_) => {
+                    "Give the agent a valid token that may read the app. `roster token update \
+                     --grant` replaces all grants, so repeat the others"
+                }
+                Unknown::Unreachable(_) => "The agent has no cached list to serve instead",
             };
             findings.push(Finding::problem(
                 "app",
@@ -52,7 +57,7 @@ pub(super) async fn explain(agent: &Agent, name: &str) -> Vec<Finding> {
         );
         findings.push(Finding::problem("app", detail));
     }
-    if view.listing.apps.is_empty() {
+    if view.listing.apps.is_empty() && !is_rejected {
         let detail = format!("the cluster has no app {name}. `roster app list` shows the names");
         findings.push(Finding::problem("app", detail));
     }
@@ -195,11 +200,16 @@ fn why_no_share(listed: &Listed, policy: &Policy, zone: &str) -> String {
     if has_share(&policy.traffic.split, profile.version()) {
         format!(
             "no calls: it is in zone {:?}, and the app's own_zone_first keeps them in this host's \
-             zone {zone:?}",
-            profile.zone()
+             zone {zone:?} while {} or more instances are up there. See `roster app put --help`",
+            profile.zone(),
+            policy.own_zone_first.unwrap_or_default()
         )
     } else {
-        format!("no calls: the app's split gives no share to its version {:?}", profile.version())
+        format!(
+            "no calls: the app's split gives no share to its version {:?}. See `roster app \
+             split --help`",
+            profile.version()
+        )
     }
 }
 

@@ -43,6 +43,13 @@ pub(super) async fn check(agent: &Agent) -> Vec<Finding> {
         Ok(nodes) => findings.extend(check_cluster(nodes, &settings.name).await),
         Err(why) => findings.push(Finding::problem("token", why.to_string())),
     }
+    if let denied @ 1.. = agent.datacenters().home_cache().stats().denied_names {
+        let detail = format!(
+            "it may not read {denied} of the apps that callers have asked for. `roster diagnose \
+             APP` names the missing grant"
+        );
+        findings.push(Finding::warning("token", detail));
+    }
     findings.extend(check_services(agent));
     findings.extend(check_remotes(agent));
     let limits = agent.metrics().limits.measure().into_iter().filter(LimitUse::is_near);
@@ -103,7 +110,7 @@ impl NodeResponses {
             (Err(Error::NoResponse { detail, .. }), _) => Finding::problem(
                 url,
                 format!(
-                    "no response: {detail}. Check that the node runs, that the agent's --endpoint \
+                    "unreachable: {detail}. Check that the node runs, that the agent's --endpoint \
                      is right, and that no firewall is between them"
                 ),
             ),
@@ -144,6 +151,15 @@ fn is_soon(expiry: Moment) -> bool {
 async fn check_cluster(nodes: Vec<(String, Client)>, host: &str) -> Vec<Finding> {
     let nodes = join_all(nodes.into_iter().map(NodeResponses::of)).await;
     let mut findings = Vec::from_iter(nodes.iter().flat_map(NodeResponses::findings));
+    let ready = nodes.iter().filter(|it| it.ready.is_ok()).count();
+    if ready < nodes.len() {
+        let detail = format!(
+            "{ready} of {} are ready for this host. Writes need a majority of the cluster's voters; \
+             `roster cluster show` says whether other hosts are affected too",
+            nodes.len()
+        );
+        findings.push(Finding::warning("nodes", detail));
+    }
     let views = nodes.iter().filter_map(|it| it.node.as_ref().ok());
     let clusters = BTreeSet::from_iter(views.filter_map(|node| node.cluster_id.as_deref()));
     if clusters.len() > 1 {
@@ -161,7 +177,9 @@ async fn check_cluster(nodes: Vec<(String, Client)>, host: &str) -> Vec<Finding>
             tokio::join!(check_drain(client, host), get::<ClusterView>(client, "/v1/cluster"));
         findings.extend(drain);
         let alarms = cluster.into_iter().flat_map(|it| it.alarms);
-        findings.extend(alarms.map(|alarm| Finding::warning(CLUSTER, alarm.detail)));
+        findings.extend(alarms.map(|alarm| {
+            Finding::warning(CLUSTER, format!("alarm {}: {}", alarm.code, alarm.detail))
+        }));
     }
     findings
 }
@@ -173,7 +191,7 @@ fn check_clock(nodes: &[NodeResponses]) -> Option<Finding> {
     let urls = Vec::from_iter(skewed.iter().map(|(url, _)| *url)).join(", ");
     let detail = format!(
         "this host's clock is {:.0} s {relation} that of {urls}. Synchronize them with NTP; \
-         otherwise warm-ups are wrong, and valid certificates may be rejected",
+         otherwise times in logs and warm-ups are wrong, and valid certificates may be rejected",
         seconds.abs()
     );
     Some(Finding::warning("clock", detail))
