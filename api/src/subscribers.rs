@@ -39,7 +39,7 @@ use tokio::task::yield_now;
 use tokio::time::Instant;
 
 /// Per-token memory limit in bytes for remembering disconnected subscribers, enough for about
-/// 10,000 agents that watch 50 apps each. Further ones are only counted, as [`Unlisted`]. Connected
+/// 10,000 agents that watch 50 apps each. Further ones are only counted, as `Unlisted`. Connected
 /// subscribers count against the token's watch quota instead.
 pub const ABSENT_BYTES_MAX: usize = 64 << 20;
 

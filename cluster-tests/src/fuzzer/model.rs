@@ -667,7 +667,11 @@ impl Model {
                 self.resumed(name, host.as_ref(), author).is_none().then(|| author.clone())
             }
             Write::PutDocument { key, .. } => is_new(self.documents.get(key).map(|it| &it.payer)),
-            Write::PutOverride { key, .. } => is_new(self.overrides.get(key).map(|it| &it.payer)),
+            Write::PutOverride { state: "draining", .. } => None,
+            Write::PutOverride { key, .. } => {
+                let old = self.overrides.get(key).filter(|it| it.state != "draining");
+                is_new(old.map(|it| &it.payer))
+            }
             Write::DrainHost { host, .. } => is_new(self.host_drains.get(host)),
             Write::Acquire { lock, by, .. } => {
                 self.request(lock, by).is_none().then(|| self.payer_of(by.session))

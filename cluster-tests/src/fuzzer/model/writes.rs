@@ -249,7 +249,7 @@ impl Write {
             Self::PutApp { .. }
                 | Self::Register(_)
                 | Self::Patch(_)
-                | Self::PutOverride { .. }
+                | Self::PutOverride { state: "maintenance", .. }
                 | Self::DrainHost { .. }
                 | Self::PutDocument { .. }
                 | Self::OpenSession { .. }
