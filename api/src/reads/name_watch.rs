@@ -24,9 +24,11 @@ use crate::registry::Encoding;
 use crate::state::Api;
 use crate::subscribers::Subscription;
 
-/// Maximum number of revisions that a watch may be behind when it resumes. Beyond this, an initial
-/// state is cheaper than a scan of the history.
-const REPLAY_MAX: u64 = 100_000;
+/// Maximum number of revisions that a watch may be behind when it resumes, for each started
+/// [`REPLAY_NAMES`] of its names. Beyond this, an initial state is cheaper than a scan of all changes.
+/// After an outage, a scan for each agent would keep the nodes too busy to recover.
+const REPLAY_MAX: u64 = 1_000;
+const REPLAY_NAMES: usize = 100;
 
 /// Raise this when name watches begin to report a further kind of object. A watch that began at an
 /// older node is then reloaded instead of resumed.
@@ -153,7 +155,8 @@ fn check_growth(
 /// reasonable cost.
 pub(crate) fn may_resume(resume: &ResumeBody, options: &WatchOptions, version: &Version) -> bool {
     let behind = version.revision().0.checked_sub(resume.from.0);
-    behind.is_some_and(|behind| behind <= limit!(REPLAY_MAX))
+    let behind_max = limit!(REPLAY_MAX) * resume.names.len().div_ceil(REPLAY_NAMES).max(1) as u64;
+    behind.is_some_and(|behind| behind <= behind_max)
         && resume.fingerprint == fingerprint(&options.interest.readable, version)
 }
 

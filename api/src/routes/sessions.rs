@@ -31,6 +31,10 @@ use {
     roster_wire::schemas::Tag,
 };
 
+/// Maximum number of past revisions that a long poll scans for a change of its session. If it is
+/// further behind, it returns at once, which costs less.
+const SCANNED_MAX: u64 = 1_000;
+
 pub(super) fn routes() -> Routes {
     routes! {
         GET "/v1/sessions" => list;
@@ -156,7 +160,10 @@ async fn read(
         // A missing session has ended. Report that as a change newer than any `index`, so that the
         // long poll returns immediately.
         let is_gone = |version: &Version| version.catalog.session(id).is_none();
-        let last_change = |version: &Version, _| is_gone(version).then_some(Revision(u64::MAX));
+        let last_change = |version: &Version, index: Revision| {
+            let is_far_behind = version.revision().0.saturating_sub(index.0) > SCANNED_MAX;
+            (is_gone(version) || is_far_behind).then_some(Revision(u64::MAX))
+        };
         api.await_change(poll, interest.clone(), |_| true, last_change).await?;
     }
     let version = api.read(&interest, reading).await?;

@@ -5,6 +5,7 @@ use std::time::Duration;
 use axum::body::Body;
 use http::Request;
 use serde_json::{Value, json};
+use tokio::time::Instant;
 use tokio::time::sleep;
 
 use crate::access::{digest, secured};
@@ -181,4 +182,32 @@ async fn a_late_acknowledgement_does_not_overwrite_a_newer_one() {
         let subscribers = server.get("/v1/apps/pay/subscribers").await.json();
         assert_eq!(subscribers["subscribers"][0]["id"], listed);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_agent_that_is_far_behind_makes_the_node_scan_no_history() {
+    let server = secured();
+    let token = server.token("host", "secret", &["join *"]).await;
+    register(&server, "pay", "a").await;
+    let opened = server.call_as(&token, "POST /v1/sessions", "{}").await.json();
+    let mut first = open(&server, &token, json!({"sequence": 1, "add": ["pay"]})).await;
+    let (_, end) = until_loaded(&mut first).await;
+    let (from, fingerprint) = (&end["revision"], &end["names"]["fingerprint"]);
+    let is_reloaded = async |names: Vec<String>| {
+        let resume = json!({"from": from, "fingerprint": fingerprint, "names": names});
+        let mut watch = open(&server, &token, json!({"sequence": 2, "resume": resume})).await;
+        until_loaded(&mut watch).await.1["names"]["reloaded"] == true
+    };
+    let names = |count| Vec::from_iter((0..count).map(|it| format!("app-{it}")));
+    for _ in 0..1_001 {
+        server.as_admin("PUT /v1/apps/busy", json!({})).await;
+    }
+    assert!(is_reloaded(names(100)).await);
+    assert!(!is_reloaded(names(101)).await, "more names cost more to load");
+
+    let began = Instant::now();
+    let session = opened["session"].as_str().expect("an id");
+    let poll = format!("GET /v1/sessions/{session}?index={from}&wait=1m");
+    assert_eq!(server.call_as(&token, &poll, "").await.status, 200);
+    assert!(began.elapsed().as_secs() == 0, "the poll has waited");
 }

@@ -356,3 +356,31 @@ async fn a_drain_waits_for_a_disconnected_subscriber_that_there_was_no_memory_fo
     sleep(LEASE).await;
     assert_eq!(drain().await, complete());
 }
+
+/// An acknowledgement has room for 1,000 callers and settling times, so a full one may omit some.
+#[tokio::test(start_paused = true)]
+async fn a_drain_assumes_that_a_full_acknowledgement_has_omitted_its_app() {
+    let caller = |id| json!({"watched_app": "cart", "id": format!("{id}"), "protocol": "xds", "connected": true});
+    for (callers, outlasts_lease) in [(999, false), (1_000, true)] {
+        let server = with_instances("pay").await;
+        let watch = server.lines("/v1/watch?app=pay&app=cart&subscriber=s").await;
+        let ack = json!({"revision": 2, "callers": Vec::from_iter((0..callers).map(caller))});
+        assert_eq!(server.call("PUT /v1/subscribers/s", &ack.to_string()).await.status, 200);
+        drop(watch);
+        let (_, tenths) = drain(&server, "pay").await;
+        assert_eq!(tenths > 2 * LEASE.as_millis() / 100, outlasts_lease, "{callers}: {tenths}");
+    }
+    for (apps, seconds) in [(999, 0), (1_000, 9)] {
+        let server = with_instances("pay").await;
+        let _watch = server.lines("/v1/watch?app=pay&subscriber=s").await;
+        let settling =
+            serde_json::Map::from_iter((0..apps).map(|it| (format!("a-{it}"), json!("9s"))));
+        let ack = json!({"revision": 3, "settling": settling}).to_string();
+        let acknowledge = async {
+            sleep(Duration::from_millis(10)).await;
+            server.call("PUT /v1/subscribers/s", &ack).await
+        };
+        let ((drained, tenths), _) = join(drain(&server, "pay"), acknowledge).await;
+        assert_eq!((drained, tenths / 10), (complete(), seconds));
+    }
+}

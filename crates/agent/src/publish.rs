@@ -57,6 +57,11 @@ const RESUMING_HEARTBEATS_PER_TTL: u32 = 6;
 /// registered the same id.
 const CALLS_AT_ONCE: usize = 16;
 
+/// Number of registration requests that are sent one after the other before the agent uses another
+/// connection. A TLS handshake costs a node more than a registration, and after an outage all agents
+/// register at once.
+const CALLS_PER_CONNECTION: usize = 16;
+
 /// How often the agent fetches an instance again when another process has registered the same id.
 /// The agent does so even if its long poll on that instance reports no change.
 const DUPLICATE_READ_EVERY: Duration = Duration::from_secs(5);
@@ -291,7 +296,8 @@ impl Publisher {
             let due = self.slots.iter_mut().filter(|(_, slot)| slot.is_wanted() == is_wanted);
             let due = due.filter(|(_, slot)| slot.is_due());
             let calls = Vec::from_iter(due.map(|(key, slot)| slot.settle(&writer, key).boxed()));
-            let mut calls = stream::iter(calls).buffer_unordered(CALLS_AT_ONCE).boxed();
+            let connections = calls.len().div_ceil(CALLS_PER_CONNECTION).clamp(1, CALLS_AT_ONCE);
+            let mut calls = stream::iter(calls).buffer_unordered(connections).boxed();
             while let Some(result) = calls.next().await {
                 let Err(why) = result else { continue };
                 drop(calls);

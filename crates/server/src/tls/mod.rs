@@ -167,6 +167,10 @@ impl Certificates {
             let _permit = semaphore.acquire().await;
             // Lets other work run between two key exchanges.
             yield_now().await;
+            // Clients that give up waiting come back at once, so a backlog would never shrink.
+            if hello.io.is_closed_by_peer() {
+                return Err(HandshakeError::Closed(io::ErrorKind::ConnectionAborted.into()));
+            }
             hello.into_stream(config.clone())
         };
         let stream = accepting.await?;
