@@ -79,7 +79,11 @@ pub struct Running {
 
 impl Running {
     pub fn start(arguments: &[&str], endpoints: &str) -> Self {
-        let mut process = roster(arguments, endpoints).spawn().expect("it starts");
+        Self::of(&mut roster(arguments, endpoints))
+    }
+
+    pub fn of(command: &mut Command) -> Self {
+        let mut process = command.spawn().expect("it starts");
         let lines = BufReader::new(process.stdout.take().expect("its output")).lines();
         let errors = BufReader::new(process.stderr.take().expect("its notes")).lines();
         Self { process, lines, errors }

@@ -10,7 +10,7 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::process::{Child, Command};
 
 use crate::responses;
-use crate::run::{Ended, ended, roster, within};
+use crate::run::{Ended, Running, ended, roster, within};
 use scripted_node::{Action, Scripted, endpoints, problem};
 
 /// The name of the data directory. It has characters with a meaning in a list of endpoints, because
@@ -399,4 +399,35 @@ async fn escape_sequences_in_a_response_do_not_reach_the_terminal() {
     let renewed = ended(&["instance", "heartbeat", "pay", "a"], &endpoints(&[&node])).await;
     assert_exit(&renewed, 1, "must be a duration");
     assert!(!renewed.error.contains('\x1b') && renewed.out.is_empty(), "{renewed:?}");
+}
+
+#[tokio::test]
+async fn an_agent_diagnoses_its_cas_and_its_token_and_reads_the_system_cas_again() {
+    let cluster = Secured::start().await;
+    let path = |name: &str| cluster.dir.path().join(name).display().to_string();
+    let run = async |arguments: &[&str]| {
+        let ended = end(&mut cluster.command(arguments)).await;
+        assert_exit(&ended, 0, "");
+    };
+    run(&["token", "create", "hosts", "--grant=join *", "--expires=3d", "--out", &path("token")])
+        .await;
+    run(&["cert", "create", &path("other"), "1=127.0.0.1"]).await;
+    let system_cas = path("other/ca.crt");
+    let mut agent = roster(&["agent", "--listen=127.0.0.1:0"], &cluster.endpoint);
+    agent.env("ROSTER_TOKEN_FILE", path("token")).env("SSL_CERT_FILE", &system_cas);
+    let mut agent = Running::of(agent.env_remove("SSL_CERT_DIR"));
+    let serving = agent.error_with("serving Consul").await;
+    let (_, address) = serving.split_once("address=").expect("an address");
+    let diagnose = async |file: &str| {
+        end(&mut cluster.command(&["diagnose", "--agent", address, "--out", &path(file)])).await
+    };
+    assert_exit(&diagnose("1.json").await, 0, "TLS fails: the node's certificate was not issued");
+
+    std::fs::copy(cluster.data().join("certs/ca.crt"), &system_cas).expect("it is replaced");
+    agent.error_with("all services are registered again").await;
+    assert_exit(&diagnose("2.json").await, 0, "warning  token: hosts expires at");
+
+    run(&["token", "revoke", "hosts", "--yes"]).await;
+    assert_exit(&diagnose("3.json").await, 0, "PROBLEM  token: the nodes reject it");
+    cluster.stop().await;
 }

@@ -1,6 +1,8 @@
 //! Creates the parts of an agent, starts their tasks, and stops them.
 
 use std::collections::BTreeMap;
+use std::io::ErrorKind;
+use std::net::{IpAddr, UdpSocket};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -197,6 +199,12 @@ impl Agent {
     /// results. Each service must have passed [`Service::validate`].
     pub fn set_services(&self, services: Vec<Service>) {
         self.registrar.host.change(|host| host.replace_all(Origin::File, services));
+    }
+
+    /// Returns true if the agent's address is an IP address that this host does not have.
+    pub fn has_lost_address(&self) -> bool {
+        let bound = self.settings.ip.parse().map(|ip: IpAddr| UdpSocket::bind((ip, 0)));
+        matches!(bound, Ok(Err(e)) if e.kind() == ErrorKind::AddrNotAvailable)
     }
 
     /// Overrides the health of a service, regardless of its checks.

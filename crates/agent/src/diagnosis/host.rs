@@ -1,8 +1,6 @@
 //! Checks the agent, its services, and its path to each node.
 
 use std::collections::BTreeSet;
-use std::io::ErrorKind;
-use std::net::{IpAddr, UdpSocket};
 use std::time::{Duration, SystemTime};
 
 use futures::future::join_all;
@@ -38,7 +36,7 @@ pub(super) async fn check(agent: &Agent) -> Vec<Finding> {
         Ok(()) => Finding::ok("agent", format!("ready; {identity}")),
         Err(why) => Finding::problem("agent", format!("{identity}, is not ready: {why}")),
     }];
-    findings.extend(check_address(&settings.ip));
+    findings.extend(check_address(agent));
     match agent.client().each_node(NODE_TIMEOUT) {
         Ok(nodes) => findings.extend(check_cluster(nodes, &settings.name).await),
         Err(why) => findings.push(Finding::problem("token", why.to_string())),
@@ -57,10 +55,9 @@ pub(super) async fn check(agent: &Agent) -> Vec<Finding> {
     findings
 }
 
-/// The agent chooses its address when it starts, and the host may have got another one since.
-fn check_address(ip: &str) -> Option<Finding> {
-    let error = UdpSocket::bind((ip.parse::<IpAddr>().ok()?, 0)).err()?;
-    (error.kind() == ErrorKind::AddrNotAvailable).then(|| {
+fn check_address(agent: &Agent) -> Option<Finding> {
+    let ip = &agent.settings().ip;
+    agent.has_lost_address().then(|| {
         let detail = format!(
             "services are registered with {ip}, which is not an address of this host. Unless it is \
              forwarded to this host, restart the agent or correct its --ip"

@@ -1,6 +1,7 @@
 //! `roster agent`: checks and registers the services of a host, and serves Consul's agent API, DNS
 //! and xDS.
 
+use std::future::pending;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -13,6 +14,7 @@ use roster_logging::LogFormat;
 use roster_registry::duration::Span;
 use roster_wire::consul::datacenter_name;
 use rustix::process::Signal;
+use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 use crate::connect::connection::{Connection, ConnectionOptions};
@@ -23,6 +25,9 @@ use crate::supervise::shutdown::Signals;
 /// An address used to find the local IP address on the default route. It is reserved for
 /// documentation (RFC 5737), so no other route should match it.
 const FAR_AWAY: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), 9);
+
+/// Interval at which the agent checks that the host still has the address that the agent has chosen.
+const ADDRESS_CHECKED_EVERY: Duration = Duration::from_secs(5);
 
 /// Interval at which `--wait-for-ports` retries binding a port.
 const PORTS_TRIED_EVERY: Duration = Duration::from_millis(100);
@@ -287,35 +292,77 @@ impl AgentCommand {
             return Err(CommandError::Usage(why));
         }
         let remotes = self.remotes.remotes().map_err(CommandError::Usage)?;
-        let file::Definitions { services, without_effect } =
+        let file::Definitions { mut services, without_effect } =
             file::read(&self.file).map_err(CommandError::usage)?;
         if self.validate {
             without_effect.iter().try_for_each(|line| print(line))?;
             return print(&format!("the files are valid; services: {}", services.len()));
         }
         let mut signals = Signals::to_stop_or_reload()?;
-        let agent = self.host.start("agent".into(), self.data_dir.clone(), remotes, services)?;
         warn_about_ignored(&without_effect);
-        let stopped = async {
-            loop {
-                match reaping(signals.next()).await {
-                    Signal::HUP if self.file.is_empty() => {}
-                    Signal::HUP => reload(&agent, &self.file),
-                    signal => return signal,
+        loop {
+            let data_dir = self.data_dir.clone();
+            let agent =
+                self.host.start("agent".into(), data_dir, remotes.clone(), services.clone())?;
+            let ended = tokio::select! {
+                biased;
+                Err(why) = self.listen(&agent) => Err(why),
+                signal = self.until_stopped(&agent, &mut signals, &mut services) => Ok(Some(signal)),
+                () = self.until_address_changes(&agent) => Ok(None),
+            };
+            if matches!(ended, Ok(Some(Signal::INT))) {
+                agent.stop().await;
+            } else {
+                agent.stop_for_restart().await;
+            }
+            if ended.map_err(CommandError::failed)?.is_some() {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Waits for a signal that stops the agent. Until then, reloads `services` at each SIGHUP.
+    async fn until_stopped(
+        &self,
+        agent: &Agent,
+        signals: &mut Signals,
+        services: &mut Vec<Service>,
+    ) -> Signal {
+        loop {
+            match reaping(signals.next()).await {
+                Signal::HUP if self.file.is_empty() => {}
+                Signal::HUP => reload(agent, &self.file, services),
+                signal => return signal,
+            }
+        }
+    }
+
+    /// Returns when the agent should start again, because the host has another address than the one
+    /// that the agent has chosen.
+    async fn until_address_changes(&self, agent: &Agent) {
+        let (None, Ok(connection)) = (&self.host.ip, self.host.connection.connection()) else {
+            return pending().await;
+        };
+        let new = loop {
+            sleep(ADDRESS_CHECKED_EVERY).await;
+            if agent.has_lost_address() {
+                let connection = connection.clone();
+                // Without a network, the only route may be to a node on this host.
+                let new = spawn_blocking(move || own_address(&connection)).await.ok().flatten();
+                if let Some(new) = new.filter(|it| !it.is_loopback()) {
+                    break new;
                 }
             }
         };
-        let ended = tokio::select! {
-            biased;
-            Err(why) = self.listen(&agent) => Err(why),
-            signal = stopped => Ok(signal),
-        };
-        if ended.as_ref().is_ok_and(|signal| *signal == Signal::INT) {
-            agent.stop().await;
-        } else {
-            agent.stop_for_restart().await;
+        if self.data_dir.is_some() || self.no_listen {
+            return tracing::warn!(%new, "this host has another address; starting again with it");
         }
-        ended.map(drop).map_err(CommandError::failed)
+        tracing::error!(
+            %new,
+            "this host has another address, but its services are registered with the old one; \
+             restart the agent. With --data-dir, it would do so itself"
+        );
+        pending().await
     }
 
     /// Returns the address that clients should use to connect to the first xDS port.
@@ -408,11 +455,13 @@ fn warn_about_ignored(details: &[String]) {
     }
 }
 
-fn reload(agent: &Agent, paths: &[PathBuf]) {
+/// Replaces the services of `agent`, and `current`, with those in the files.
+fn reload(agent: &Agent, paths: &[PathBuf], current: &mut Vec<Service>) {
     match file::read(paths) {
         Ok(file::Definitions { services, without_effect }) => {
             warn_about_ignored(&without_effect);
             tracing::info!(services = services.len(), "reloaded the service files");
+            current.clone_from(&services);
             agent.set_services(services);
         }
         Err(why) => {
