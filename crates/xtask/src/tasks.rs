@@ -188,6 +188,11 @@ pub const CHORES: &[Task] = &[
         "WRITE_FORMATS=1 cargo test --package xtask formats::",
     ),
     task(
+        "limits",
+        "Record the limits in the source after updating docs/reference/limits.md",
+        "WRITE_LIMITS=1 cargo test --package xtask limits::",
+    ),
+    task(
         "keep-data",
         "Save this version's node data, agent data and backup for the compatibility tests",
         r#"cluster-tests/releases/keep "$roster""#,
@@ -199,7 +204,7 @@ pub const CHORES: &[Task] = &[
     ),
     task(
         "bench",
-        "Measure a million instances (scale), or compare two builds (versus FILE)",
+        "Measure 2,000 agents (fleet), a million instances (scale), or two builds (versus FILE)",
         "cargo build --release && cargo run --release --package roster-bench --",
     ),
     task(

@@ -17,6 +17,7 @@ use roster_registry::names::{
     AppName, Incarnation, InstanceId, InstanceKey, LockKey, LockKind, Revision, SessionId, ShardId,
     ShardSetName,
 };
+use roster_registry::quota::StateLimits;
 use roster_registry::shards::scaling::ScalingPolicy;
 use smol_str::SmolStr;
 
@@ -575,4 +576,10 @@ fn the_bytes_of_events_of_locks() {
     \x81\xb0LockRequestEnded\x93\x92\xa8Election\xa6backup\x96\x92\x03\xa1x\xa6Shared\xa1v\x07\x08\t\xacLockReleased
     \x81\xb0LockRequestEnded\x93\x92\xa8Election\xa6backup\x96\x92\x03\xa1x\xa6Shared\xa1v\x07\x08\t\xa9LeftQueue
     ");
+}
+
+/// Nodes of Roster 0.1 apply these, and so must all others until the cluster version is raised.
+#[test]
+fn the_limits_of_the_first_cluster_version() {
+    insta::assert_snapshot!(format!("{:?}", StateLimits::of(1)), @"StateLimits { tokens: 1000, secrets_per_token: 2, shard_sets: 64, apps_with_metrics: 200, objects_per_token: 25000, bytes_per_token: 67108864, shard_sets_per_token: 16 }");
 }
