@@ -4,8 +4,8 @@ after another.
 
     bench/agents.py --agents 30 target/release/roster OLD
 
-Each binary gets its own three nodes with 500 apps of 100 instances. Every agent has one service, and receives DNS
-queries for five apps, one at a time. Needs Linux.
+Each binary gets its own three nodes with TLS, tokens and 500 apps of 100 instances. Every agent has one service, and
+receives DNS queries for five apps, one at a time. Needs Linux.
 """
 
 import argparse
@@ -13,6 +13,7 @@ import json
 import os
 import re
 import socket
+import ssl
 import struct
 import subprocess
 import tempfile
@@ -23,7 +24,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 
 APPS, INSTANCES, QUERIED_APPS = 500, 100, 5
-API_PORT, PEER_PORT, FIRST_DNS_PORT = 17401, 17501, 18000
+API_PORT, PEER_PORT, FIRST_DNS_PORT = 17401, 17501, 20000
 NODES = [f"127.0.0.1:{API_PORT + number}" for number in range(3)]
 QUERIES = 20_000
 CHANGES = 200
@@ -56,10 +57,17 @@ def idle(pids: list[int], seconds: float) -> float:
     return used / took
 
 
-def call(method: str, path: str, body: object) -> None:
-    request = urllib.request.Request(f"http://{NODES[0]}{path}", json.dumps(body).encode(), method=method)
-    request.add_header("content-type", "application/json")
-    urllib.request.urlopen(request).read()
+def connect(data: Path) -> Callable[[str, str, object], None]:
+    """Returns a function that sends a request to the first node of `roster dev --secure`, as its administrator."""
+    tls = ssl.create_default_context(cafile=data / "certs/ca.crt")
+    tls.verify_flags &= ~ssl.VERIFY_X509_STRICT
+    headers = {"content-type": "application/json", "authorization": f"Bearer {(data / 'token').read_text().strip()}"}
+
+    def call(method: str, path: str, body: object) -> None:
+        request = urllib.request.Request(f"https://{NODES[0]}{path}", json.dumps(body).encode(), headers, method=method)
+        urllib.request.urlopen(request, context=tls).read()
+
+    return call
 
 
 def resolve(port: int, app: str, times: int = 1) -> float:
@@ -90,10 +98,13 @@ def until_ports_are_free() -> None:
                 time.sleep(0.1)
 
 
-def measure(roster: str, count: int, directory: Path, stack: ExitStack) -> dict[str, str]:
-    def start(*arguments: str, log: Path = Path(os.devnull)) -> int:
+def measure(roster: str, options: argparse.Namespace, directory: Path, stack: ExitStack) -> dict[str, str]:
+    count, data = options.agents, directory / "data"
+    of_agent = {"ROSTER_CA_FILE": f"{data}/certs/ca.crt", "ROSTER_TOKEN_FILE": f"{directory}/agents.token"}
+
+    def start(*arguments: str, log: Path = Path(os.devnull), env: dict[str, str] | None = None) -> int:
         with log.open("w") as output:
-            process = stack.enter_context(subprocess.Popen([roster, *arguments], stdout=output, stderr=output))
+            process = stack.enter_context(subprocess.Popen([roster, *arguments], stdout=output, stderr=output, env=env))
         stack.callback(process.kill)
         return process.pid
 
@@ -101,19 +112,22 @@ def measure(roster: str, count: int, directory: Path, stack: ExitStack) -> dict[
     stack.callback(until_ports_are_free)
     # Older builds do not have this option.
     no_agent = ["--no-agent"] * (b"--no-agent" in subprocess.check_output([roster, "dev", "--help"]))
-    dev = start("dev", *no_agent, f"--api-port={API_PORT}", f"--peer-port={PEER_PORT}", f"--data-dir={directory}/data", log=log)
+    dev = start("dev", "--secure", *no_agent, f"--api-port={API_PORT}", f"--peer-port={PEER_PORT}", f"--data-dir={data}", log=log)
     while "Stop with Ctrl-C" not in log.read_text():
         if os.waitid(os.P_PID, dev, os.WEXITED | os.WNOHANG | os.WNOWAIT):
             raise SystemExit(log.read_text())
         time.sleep(0.1)
     nodes = [int(pid) for pid in re.findall(r"\(pid (\d+)\)", log.read_text())]
+    call = connect(data)
+    create = [roster, "token", "create", "agents", "--grant=join *", f"--out={directory}/agents.token", f"--endpoint={NODES[0]}"]
+    subprocess.run(create, env=of_agent | {"ROSTER_TOKEN_FILE": f"{data}/token"}, check=True, capture_output=True)
     for app in range(APPS):
         record = {"op": "register", "app": f"app-{app}", "port": 8080, "ttl": "1h", "version": "1.2.3"}
         items = [{**record, "id": str(it), "ip": f"10.{app // 256}.{app % 256}.{it}"} for it in range(INSTANCES)]
         call("POST", "/v1/instances:batch", {"items": items})
     (directory / "agent.toml").write_text('[[service]]\nname = "own"\nport = 80\n')
     time.sleep(10)
-    at_rest = idle(nodes, 10)
+    at_rest, memory_at_rest = idle(nodes, 30), resident_mib(nodes)
 
     agents: list[int] = []
     firsts: list[float] = []
@@ -121,16 +135,25 @@ def measure(roster: str, count: int, directory: Path, stack: ExitStack) -> dict[
     def start_agents() -> None:
         for number in range(count):
             port, endpoints = FIRST_DNS_PORT + number, ",".join(NODES[number % 3 :] + NODES[: number % 3])
-            options = [f"--endpoint={endpoints}", f"--hostname=host-{number}", f"--file={directory}/agent.toml"]
-            agents.append(start("agent", *options, "--no-listen", f"--dns=127.0.0.1:{port}", "--dns-app=*"))
+            flags = [f"--endpoint={endpoints}", f"--hostname=host-{number}", f"--file={directory}/agent.toml"]
+            agents.append(start("agent", *flags, "--no-listen", f"--dns=127.0.0.1:{port}", "--dns-app=*", env=of_agent))
             # No agent is queried for the last app.
             firsts.extend(resolve(port, f"app-{(number * QUERIED_APPS + it) % (APPS - 1)}") for it in range(QUERIED_APPS))
         time.sleep(1)
 
     starts, took = cost(nodes, start_agents, at_rest)
     own_start = cpu_ms(agents)
-    time.sleep(10)
-    with_agents, of_agents = idle(nodes, 30), idle(agents, 30)
+    # The nodes close the connections that were needed only for the start after 30 s.
+    time.sleep(40)
+    with_agents = idle(nodes, options.idle_seconds)
+    of_idle = {
+        "Idle nodes without agents": f"{at_rest / 1e3:.4f} cores",
+        "Idle agents: CPU time of the nodes": f"{(with_agents - at_rest) / 1e3:.4f} cores",
+        "Idle agents: memory of the nodes": f"{resident_mib(nodes) - memory_at_rest:.1f} MiB",
+    }
+    if options.idle_only:
+        return of_idle
+    of_agents = idle(agents, 30)
 
     def change_other_app() -> None:
         for number in range(CHANGES):
@@ -150,7 +173,7 @@ def measure(roster: str, count: int, directory: Path, stack: ExitStack) -> dict[
         "Cached response: CPU time": f"{cached / QUERIES * 1e3:.1f} µs",
         "A change in another app: CPU time of an agent": f"{changes / CHANGES / count * 1e3:.1f} µs",
         "A drain in another app": f"{drained * 1e3:.0f} ms",
-        "Idle agents: CPU time of the nodes": f"{(with_agents - at_rest) / 1e3:.3f} cores",
+        **of_idle,
         "An idle agent: CPU time, memory": f"{of_agents / count:.2f} ms/s, {resident_mib(agents) / count:.1f} MiB",
         "Memory of a node": f"{resident_mib(nodes) / 3:.0f} MiB",
     }
@@ -176,12 +199,14 @@ def measure(roster: str, count: int, directory: Path, stack: ExitStack) -> dict[
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("--agents", type=int, default=30)
+    parser.add_argument("--idle-seconds", type=int, default=60, help="how long the idle agents are measured")
+    parser.add_argument("--idle-only", action="store_true", help="stop after that measurement")
     parser.add_argument("binaries", nargs="+")
     options = parser.parse_args()
     for roster in options.binaries:
         with ExitStack() as stack:
             directory = Path(stack.enter_context(tempfile.TemporaryDirectory(ignore_cleanup_errors=True)))
-            results = measure(roster, options.agents, directory, stack)
+            results = measure(roster, options, directory, stack)
         print(roster, *(f"  {name}: {value}" for name, value in results.items()), sep="\n", flush=True)
 
 

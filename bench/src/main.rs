@@ -5,6 +5,7 @@
 //! same machine. `compare/` contains the comparison with etcd and ZooKeeper, written in Go to use their client libraries.
 
 mod connection;
+mod fleet;
 mod load;
 mod requests;
 mod scale;
@@ -32,6 +33,8 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Suite {
+    /// Run a company's fleet of agents through a rollout and through outages
+    Fleet(fleet::Options),
     /// Measure memory, restarts, outages, evictions and backups with a million instances
     Scale(scale::Options),
     /// Compare the CPU time per operation with another build
@@ -45,6 +48,7 @@ async fn main() -> ExitCode {
         eprintln!("this is not an optimized build, so rates and delays are meaningless");
     }
     let ended = match suite {
+        Suite::Fleet(options) => until_interrupted(fleet::run(&options)).await,
         Suite::Scale(options) => scale::run(&options).await,
         Suite::Versus(options) => until_interrupted(versus::run(&options)).await,
     };

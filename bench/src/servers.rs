@@ -32,7 +32,10 @@ pub struct Servers {
 impl Servers {
     /// Starts a new cluster, and waits until all nodes are ready.
     pub async fn start(binary: &Path) -> Self {
-        let cluster = Plan::new(binary).start().await;
+        Self::of(Plan::new(binary).start().await)
+    }
+
+    pub fn of(cluster: Cluster) -> Self {
         let nodes = cluster.ids().into_iter().map(|id| Endpoint(cluster.api(id))).collect();
         Self { cluster, nodes }
     }

@@ -138,3 +138,16 @@ async fn two_builds_are_compared_in_each_load() {
     }
     assert_nothing_is_left(dir.path());
 }
+
+#[tokio::test]
+async fn a_small_fleet_of_agents_goes_through_every_step() {
+    let dir = TempDir::new().expect("a directory");
+    let layout = ["--hosts=8", "--apps=8", "--instances=16", "--followed=3", "--processes=2"];
+    let mut fleet = bench(dir.path(), &["fleet", "--scrapers=1", "--pause=100ms"]);
+    let (output, text) = ended(fleet.args(layout).spawn().expect("it starts")).await;
+    assert!(output.status.success(), "{text}");
+    for step in ["Failed checks", "Rollout: 12 instances", "Killed leader", "Cold start"] {
+        assert!(text.contains(step), "{step} is not in {text}");
+    }
+    assert_nothing_is_left(dir.path());
+}
