@@ -40,7 +40,7 @@ const POLL_EVERY: Duration = Duration::from_millis(10);
 const INSTALLED_AT_ONCE: usize = 16;
 
 /// Number of apps that are rolled out at the same time, each one instance after the other.
-const ROLLED_OUT_AT_ONCE: usize = 10;
+const ROLLED_OUT_AT_ONCE: usize = 50;
 
 /// The pause after each host, while the run checks that callers get addresses.
 const LOOKUP_PAUSE: Duration = Duration::from_millis(25);

@@ -498,6 +498,20 @@ pub struct ListCache {
 struct CachedLists {
     bytes: usize,
     lists: HashMap<AppName, CachedList>,
+    /// The number of lists after the last call of [`Self::drop_deleted`].
+    swept_count: usize,
+}
+
+impl CachedLists {
+    /// Drops the lists of apps that `catalog` does not have. Does so only each time that the number
+    /// of lists has doubled, so that an insertion takes constant time on average.
+    fn drop_deleted(&mut self, catalog: &Catalog) {
+        if self.lists.len() > 2 * self.swept_count {
+            self.lists.retain(|name, _| catalog.app(name).is_some());
+            self.bytes = self.lists.iter().map(|(name, list)| list.bytes(name)).sum();
+            self.swept_count = self.lists.len();
+        }
+    }
 }
 
 struct CachedList {
@@ -505,6 +519,12 @@ struct CachedList {
     /// revision changes.
     members_changed: Revision,
     encoded: Bytes,
+}
+
+impl CachedList {
+    fn bytes(&self, name: &AppName) -> usize {
+        ENTRY_BYTES + name.as_str().len() + self.encoded.len()
+    }
 }
 
 impl ListCache {
@@ -526,17 +546,18 @@ impl ListCache {
         }
         let changed = app.record.members_changed;
         let encoded = (self.encode)(catalog, name, app);
-        self.insert(name, changed, encoded.clone());
+        self.insert(catalog, name, changed, encoded.clone());
         encoded
     }
 
-    fn insert(&self, name: &AppName, members_changed: Revision, encoded: Bytes) {
+    fn insert(&self, catalog: &Catalog, name: &AppName, members_changed: Revision, encoded: Bytes) {
         let mut cached = self.cached.write();
         // Another request may have stored a newer list in the meantime.
         if cached.lists.get(name).is_some_and(|list| list.members_changed >= members_changed) {
             return;
         }
-        let size = |list: &CachedList| ENTRY_BYTES + name.as_str().len() + list.encoded.len();
+        cached.drop_deleted(catalog);
+        let size = |list: &CachedList| list.bytes(name);
         let list = CachedList { members_changed, encoded };
         if size(&list) > limit!(CACHE_BYTES_MAX) {
             return;
@@ -640,6 +661,21 @@ mod tests {
 
     fn app() -> AppName {
         "pay".parse().expect("a name")
+    }
+
+    #[test]
+    fn the_lists_of_deleted_apps_leave_the_cache() {
+        let page = page(1, 1);
+        let catalog = page.catalog();
+        let live = catalog.app(&app()).expect("it exists");
+        let cache = ListCache::new(encode);
+        cache.encoded(catalog, &app(), live);
+        for number in 0..100 {
+            let deleted = format!("preview-{number}").parse().expect("a name");
+            cache.insert(catalog, &deleted, Revision(1), Bytes::new());
+        }
+        assert!(cache.cached.read().lists.len() <= 3);
+        assert!(cache.get(&app(), live).is_some());
     }
 
     #[tokio::test]

@@ -85,6 +85,9 @@ impl Trail {
         drop(cache);
         if has_grown && let Some(history) = self.writer() {
             history.wake();
+            if let Some(stored) = history.durable_upto() {
+                self.cache.lock().release(stored);
+            }
         }
     }
 
