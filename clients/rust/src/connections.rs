@@ -18,15 +18,18 @@ use hyper_util::client::legacy::connect::{Connected, Connection};
 use hyper_util::client::legacy::{Client, ResponseFuture};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use parking_lot::Mutex;
+use roster_world::Socket;
 use rustls::RootCertStore;
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
 
 use crate::admin_socket;
 use crate::credentials::{read_cas, trusting};
 use crate::error::Error;
+use crate::handshakes::{Handshake, Handshakes};
 use crate::periodic::Periodic;
 
 /// Timeout for opening a connection. The timeout is short because the nodes are expected to be on
@@ -77,8 +80,12 @@ pub(super) struct HttpClients {
 impl HttpClients {
     fn new(cas: Option<RootCertStore>, socket: Option<&Path>) -> Result<Self, Error> {
         let tls = Arc::new(trusting(cas.clone())?);
-        let connector =
-            Connector { tls, socket: socket.map(Arc::from), keep_alive: TCP_KEEP_ALIVE };
+        let connector = Connector {
+            tls,
+            socket: socket.map(Arc::from),
+            keep_alive: TCP_KEEP_ALIVE,
+            handshakes: Arc::default(),
+        };
         Ok(Self { connector, pooled: Mutex::default(), cas })
     }
 
@@ -91,7 +98,10 @@ impl HttpClients {
         is_long_poll: bool,
     ) -> ResponseFuture {
         let keep_alive = if is_long_poll { LONG_POLL_TCP_KEEP_ALIVE } else { TCP_KEEP_ALIVE };
-        let new = |idle_max| Connector { keep_alive, ..self.connector.clone() }.client(idle_max);
+        let new = |idle_max| {
+            let handshakes = Arc::default();
+            Connector { keep_alive, handshakes, ..self.connector.clone() }.client(idle_max)
+        };
         let Some(address) = request.uri().authority().filter(|_| may_reuse) else {
             return new(0).request(request);
         };
@@ -112,6 +122,8 @@ struct Connector {
     tls: Arc<rustls::ClientConfig>,
     socket: Option<Arc<Path>>,
     keep_alive: Duration,
+    /// A connector that opens connections belongs to one pool, so these are all with one node.
+    handshakes: Arc<Handshakes<TlsStream<Box<dyn Socket>>>>,
 }
 
 trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
@@ -136,6 +148,9 @@ impl Connector {
         if let Some(path) = &self.socket {
             return Ok(Box::new(admin_socket::connect(path).await?));
         }
+        if let Some(earlier) = self.handshakes.take() {
+            return Ok(Box::new(self.handshakes.finish(earlier).await?));
+        }
         let address = uri.authority().ok_or(io::ErrorKind::InvalidInput)?;
         let addresses = roster_world::look_up(address.to_string()).await?;
         let socket = roster_world::connect(&addresses, CONNECT_TIMEOUT).await?;
@@ -145,7 +160,8 @@ impl Connector {
         }
         let host = address.host().trim_matches(['[', ']']).to_owned();
         let name = ServerName::try_from(host).map_err(io::Error::other)?;
-        Ok(Box::new(TlsConnector::from(self.tls).connect(name, socket).await?))
+        let handshake = Handshake::begin(TlsConnector::from(self.tls).connect(name, socket));
+        Ok(Box::new(self.handshakes.finish(handshake).await?))
     }
 }
 

@@ -60,6 +60,7 @@ mod endpoints;
 mod error;
 mod event;
 mod failures;
+mod handshakes;
 mod heartbeat_schedule;
 mod held_lock;
 mod history;

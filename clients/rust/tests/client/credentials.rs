@@ -6,6 +6,7 @@ use std::net::{SocketAddr, TcpListener};
 use std::path::Path;
 use std::sync::Arc;
 use std::thread;
+use std::time::Duration;
 
 use rcgen::{CertifiedKey, KeyPair, generate_simple_self_signed};
 use roster_client::{Call, Client, Code, Error, Item, Options, Token, WatchRequest};
@@ -89,8 +90,10 @@ fn certificate() -> CertifiedKey<KeyPair> {
     generate_simple_self_signed(["127.0.0.1".into()]).expect("a certificate")
 }
 
-/// Starts a node with TLS that responds to each call with an empty object.
-fn start_tls_node(CertifiedKey { cert, signing_key }: &CertifiedKey<KeyPair>) -> SocketAddr {
+/// Starts a node with TLS that responds to each call with an empty object. It serves one connection
+/// at a time, and waits for `delay` before each handshake.
+fn start_tls_node(certified: &CertifiedKey<KeyPair>, delay: Duration) -> SocketAddr {
+    let CertifiedKey { cert, signing_key } = certified;
     let certificate = cert.der().clone();
     let key = PrivatePkcs8KeyDer::from(signing_key.serialize_der()).into();
     let config = ServerConfig::builder_with_provider(Arc::new(default_provider()))
@@ -105,6 +108,7 @@ fn start_tls_node(CertifiedKey { cert, signing_key }: &CertifiedKey<KeyPair>) ->
     #[expect(clippy::disallowed_methods, reason = "a real server, outside any simulation")]
     thread::spawn(move || {
         for connection in listener.incoming() {
+            thread::sleep(delay);
             let tls = ServerConnection::new(config.clone()).expect("TLS");
             let mut connection = StreamOwned::new(tls, connection.expect("a connection"));
             // Clients that do not trust the node send no request.
@@ -126,7 +130,7 @@ async fn a_call_is_retried_if_the_ca_file_has_the_ca_of_the_node_by_now() {
     let other_ca = certificate().cert.pem();
     std::fs::write(&file, &other_ca).expect("written");
     let options = Options { ca_file: Some(file.clone()), ..fast_options() };
-    let address = start_tls_node(&node);
+    let address = start_tls_node(&node, Duration::ZERO);
     let client = Client::with(&format!("https://{address}"), options).expect("a client");
     let call = || Call::post("/v1/sessions".into());
     let error = client.send(call()).await.expect_err("the file has only another CA");
@@ -136,6 +140,19 @@ async fn a_call_is_retried_if_the_ca_file_has_the_ca_of_the_node_by_now() {
     client.clone().send(call()).await.expect("the file has both CAs");
     std::fs::remove_file(&file).expect("removed");
     client.send(call()).await.expect("clones share the new CAs");
+}
+
+#[tokio::test]
+async fn a_retry_continues_a_handshake_that_takes_longer_than_an_attempt() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let file = dir.path().join("ca.crt");
+    let node = certificate();
+    std::fs::write(&file, node.cert.pem()).expect("written");
+    let address = start_tls_node(&node, Duration::from_secs(2));
+    let retry_timeout = Duration::from_secs(15);
+    let options = Options { ca_file: Some(file), retry_timeout, ..Options::default() };
+    let client = Client::with(&format!("https://{address}"), options).expect("a client");
+    client.send(Call::get("/v1/apps".into())).await.expect("a response");
 }
 
 #[test]
