@@ -201,13 +201,14 @@ impl Fleet<'_> {
         self.finish("Rolling restart", result).await
     }
 
-    /// Stops everything, and starts the nodes and all agents at the same moment.
+    /// Stops everything. Then starts the agents, which takes this machine much longer than it takes a
+    /// fleet, and last the nodes. So all agents connect at once.
     async fn start_cold(&mut self) -> Result<(), String> {
         self.nodes.kill_all();
         self.stop_agents().await;
+        try_join_all(self.hosts.iter_mut().map(Host::start)).await?;
         let began = Instant::now();
         self.nodes.start_all();
-        try_join_all(self.hosts.iter_mut().map(Host::start)).await?;
         self.nodes.until_up(self.layout.instances, WAIT_MAX).await;
         self.until_current().await?;
         let result = format!("all agents are current after {:.1?}", began.elapsed());

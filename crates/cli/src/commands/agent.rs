@@ -362,7 +362,7 @@ impl AgentCommand {
             "this host has another address, but its services are registered with the old one; \
              restart the agent. With --data-dir, it would do so itself"
         );
-        pending().await
+        pending::<()>().await;
     }
 
     /// Returns the address that clients should use to connect to the first xDS port.
