@@ -173,7 +173,8 @@ async fn an_endpoint_without_a_scheme_means_tls_with_a_token_or_a_ca_file() {
     let node = certificate();
     std::fs::write(&file, node.cert.pem()).expect("written");
     let options = Options { ca_file: Some(file), ..fast_options() };
-    let client = Client::with(&start_tls_node(&node).to_string(), options).expect("a client");
+    let client = Client::with(&start_tls_node(&node, Duration::ZERO).to_string(), options)
+        .expect("a client");
     client.send(Call::post("/v1/sessions".into())).await.expect("it uses TLS");
 
     let plain = Scripted::start([Action::ApiResponse(200, json!({}))]).await;
