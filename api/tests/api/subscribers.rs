@@ -360,7 +360,12 @@ async fn a_drain_waits_for_a_disconnected_subscriber_that_there_was_no_memory_fo
 /// An acknowledgement has room for 1,000 callers and settling times, so a full one may omit some.
 #[tokio::test(start_paused = true)]
 async fn a_drain_assumes_that_a_full_acknowledgement_has_omitted_its_app() {
-    let caller = |id| json!({"watched_app": "cart", "id": format!("{id}"), "protocol": "xds", "connected": true});
+    let caller = |id: u32| {
+        json!({
+            "watched_app": "cart", "id": id.to_string(), "protocol": "xds", "connected": true,
+            "stalled": false,
+        })
+    };
     for (callers, outlasts_lease) in [(999, false), (1_000, true)] {
         let server = with_instances("pay").await;
         let watch = server.lines("/v1/watch?app=pay&app=cart&subscriber=s").await;

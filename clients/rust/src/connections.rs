@@ -98,10 +98,7 @@ impl HttpClients {
         is_long_poll: bool,
     ) -> ResponseFuture {
         let keep_alive = if is_long_poll { LONG_POLL_TCP_KEEP_ALIVE } else { TCP_KEEP_ALIVE };
-        let new = |idle_max| {
-            let handshakes = Arc::default();
-            Connector { keep_alive, handshakes, ..self.connector.clone() }.client(idle_max)
-        };
+        let new = |idle_max| Connector { keep_alive, ..self.connector.clone() }.client(idle_max);
         let Some(address) = request.uri().authority().filter(|_| may_reuse) else {
             return new(0).request(request);
         };
@@ -122,7 +119,6 @@ struct Connector {
     tls: Arc<rustls::ClientConfig>,
     socket: Option<Arc<Path>>,
     keep_alive: Duration,
-    /// A connector that opens connections belongs to one pool, so these are all with one node.
     handshakes: Arc<Handshakes<TlsStream<Box<dyn Socket>>>>,
 }
 
@@ -148,10 +144,12 @@ impl Connector {
         if let Some(path) = &self.socket {
             return Ok(Box::new(admin_socket::connect(path).await?));
         }
-        if let Some(earlier) = self.handshakes.take() {
-            return Ok(Box::new(self.handshakes.finish(earlier).await?));
-        }
         let address = uri.authority().ok_or(io::ErrorKind::InvalidInput)?;
+        if let Some(earlier) = self.handshakes.take(address) {
+            let stream = self.handshakes.finish(earlier).await?;
+            stream.get_ref().0.keep_alive(self.keep_alive, TCP_KEEP_ALIVE_TIMEOUT)?;
+            return Ok(Box::new(stream));
+        }
         let addresses = roster_world::look_up(address.to_string()).await?;
         let socket = roster_world::connect(&addresses, CONNECT_TIMEOUT).await?;
         socket.keep_alive(self.keep_alive, TCP_KEEP_ALIVE_TIMEOUT)?;
@@ -160,7 +158,8 @@ impl Connector {
         }
         let host = address.host().trim_matches(['[', ']']).to_owned();
         let name = ServerName::try_from(host).map_err(io::Error::other)?;
-        let handshake = Handshake::begin(TlsConnector::from(self.tls).connect(name, socket));
+        let handshake =
+            Handshake::begin(address.clone(), TlsConnector::from(self.tls).connect(name, socket));
         Ok(Box::new(self.handshakes.finish(handshake).await?))
     }
 }

@@ -8,6 +8,7 @@ use std::collections::VecDeque;
 use std::io;
 use std::time::Duration;
 
+use http::uri::Authority;
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 use tokio_util::task::AbortOnDropHandle;
@@ -16,7 +17,7 @@ use tokio_util::task::AbortOnDropHandle;
 /// node waits just as long for it.
 const LIFETIME: Duration = Duration::from_secs(10);
 
-/// The abandoned handshakes with one node, oldest first. `S` is the resulting connection.
+/// The abandoned handshakes of a client, oldest first. `S` is the resulting connection.
 #[derive(Debug)]
 pub(super) struct Handshakes<S>(Mutex<VecDeque<Handshake<S>>>);
 
@@ -28,23 +29,28 @@ impl<S> Default for Handshakes<S> {
 
 #[derive(Debug)]
 pub(super) struct Handshake<S> {
+    node: Authority,
     began: Instant,
     task: AbortOnDropHandle<io::Result<S>>,
 }
 
 impl<S: Send + 'static> Handshake<S> {
-    pub fn begin(handshake: impl Future<Output = io::Result<S>> + Send + 'static) -> Self {
+    pub fn begin(
+        node: Authority,
+        handshake: impl Future<Output = io::Result<S>> + Send + 'static,
+    ) -> Self {
         let task = tokio::spawn(async { timeout(LIFETIME, handshake).await? });
-        Self { began: Instant::now(), task: AbortOnDropHandle::new(task) }
+        Self { node, began: Instant::now(), task: AbortOnDropHandle::new(task) }
     }
 }
 
 impl<S> Handshakes<S> {
-    /// Takes the oldest abandoned handshake that is still of use.
-    pub fn take(&self) -> Option<Handshake<S>> {
+    /// Takes the oldest abandoned handshake with `node` that is still of use.
+    pub fn take(&self, node: &Authority) -> Option<Handshake<S>> {
         let mut abandoned = self.0.lock();
         abandoned.retain(|it| it.began.elapsed() < LIFETIME);
-        abandoned.pop_front()
+        let oldest = abandoned.iter().position(|it| it.node == *node)?;
+        abandoned.remove(oldest)
     }
 
     /// Waits for a handshake. If this future is dropped, the handshake goes on, for [`Self::take`].
