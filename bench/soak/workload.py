@@ -100,7 +100,7 @@ class Workload:
         name = f"host-{self.day:04}-{number}"
         address = f"127.{1 + self.day // 256}.{self.day % 256}.{1 + number}"
         token = self.cluster.create_token(name) if number % 2 else self.shared_token
-        body = {"ttl": "1h", "host": {"name": name, "address": address, "version": "0.1.0"}}
+        body = {"ttl": "1h", "host": {"name": name, "address": address}}
         return Host(name, address, token, json.loads(self.admin.call("POST", "/v1/sessions", body, token))["session"])
 
     def replace_hosts(self) -> None:
