@@ -31,6 +31,7 @@ use tokio::runtime::Handle;
 use tokio::task::yield_now;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_io_timeout::TimeoutStream;
+use tokio_rustls::server::TlsStream;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tower::Service;
@@ -409,9 +410,12 @@ async fn connection(stream: Box<dyn Socket>, from: IpAddr, port: Arc<Port<impl H
             Encryption::Optional(certificates) | Encryption::Required(certificates),
             Protocol::Tls,
         ) => {
-            // Boxed, so that the large TLS future does not enlarge the task of every plain
-            // connection.
-            Box::pin(serve_tls(stream, certificates, remote, &port, closed)).await;
+            // Boxed, so that the connection does not keep the memory of the handshake.
+            let accepting = Box::pin(accept_tls(stream, certificates, remote, &port.role, &closed));
+            let Some((stream, protocol)) = accepting.await else { return };
+            let connection = ClientConnection { address: from, kind: ConnectionKind::Tls };
+            serve_protocol(stream, protocol, RemoteEnd { connection, is_peer }, &port, closed)
+                .await;
         }
         (Encryption::Required(_), Protocol::Http1 | Protocol::Http2 | Protocol::Frames) => {
             match &port.role {
@@ -447,28 +451,29 @@ async fn serve_protocol(
     }
 }
 
-async fn serve_tls(
+/// Performs the TLS handshake, and logs why it has failed. The stream is boxed, because each future
+/// that passes it on would otherwise have room for a copy.
+async fn accept_tls(
     stream: Box<dyn Socket>,
     certificates: &Certificates,
-    mut remote: RemoteEnd,
-    port: &Port<impl HttpService>,
-    closed: CancellationToken,
-) {
+    remote: RemoteEnd,
+    role: &PortRole,
+    closed: &CancellationToken,
+) -> Option<(Box<TlsStream<Box<dyn Socket>>>, Protocol)> {
     let accepted = tokio::select! {
         accepted = timeout(HANDSHAKE_TIMEOUT, certificates.accept(stream, remote.is_peer)) => {
             accepted.unwrap_or(Err(tls::HandshakeError::TimedOut))
         }
-        () = closed.cancelled() => return,
+        () = closed.cancelled() => return None,
     };
-    match (accepted, &port.role) {
+    match (accepted, role) {
         (Ok(stream), _) => {
             let protocol = match stream.get_ref().1.alpn_protocol() {
                 Some(tls::HTTP2) => Protocol::Http2,
                 Some(tls::FRAMES) => Protocol::Frames,
                 _ => Protocol::Http1,
             };
-            remote.connection.kind = ConnectionKind::Tls;
-            serve_protocol(stream, protocol, remote, port, closed).await;
+            return Some((Box::new(stream), protocol));
         }
         // A handshake that was broken off says nothing about certificates.
         (Err(why), PortRole::Nodes(rejections, _)) if !why.is_interruption() => {
@@ -478,6 +483,7 @@ async fn serve_tls(
             tracing::debug!(client = %remote.connection.address, "TLS connection rejected: {why}");
         }
     }
+    None
 }
 
 fn rejected_caller(from: IpAddr, why: &str) -> String {
