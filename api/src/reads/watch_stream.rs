@@ -40,9 +40,9 @@ use crate::subscribers::{Protocol, Subscription};
 /// revision.
 const BOOKMARK_EVERY: Duration = Duration::from_secs(8);
 
-/// Jitter for bookmarks: each watch shortens its interval by a random fraction up to this value.
-/// With equal intervals, thousands of watchers that reconnected together would all get their
-/// bookmarks at the same time.
+/// Jitter for bookmarks: each watch shortens its first interval by a random fraction up to this value.
+/// Otherwise thousands of watchers that reconnected together would all get their bookmarks at the
+/// same time.
 const BOOKMARK_JITTER: f64 = 0.2;
 
 /// Granularity of bookmark deadlines in milliseconds. Aligning the deadlines lets one wakeup serve
@@ -149,13 +149,13 @@ impl WatchStream {
             Consistency::Stale => pending().boxed(),
         };
         let is_named = options.subscriber.is_some();
-        let every = if is_named { subscriber::BOOKMARK_EVERY } else { BOOKMARK_EVERY };
-        let bookmark_every = every.mul_f64(1.0 - fastrand::f64() * BOOKMARK_JITTER);
+        let bookmark_every = if is_named { subscriber::BOOKMARK_EVERY } else { BOOKMARK_EVERY };
+        let first = bookmark_every.mul_f64(1.0 - fastrand::f64() * BOOKMARK_JITTER);
         // A subscriber that resumes on this node gets a bookmark immediately, which confirms that
         // its list is no longer stale.
         let is_due = is_named && options.from.is_some();
         Self {
-            bookmark_due: step_within(&api, if is_due { Duration::ZERO } else { bookmark_every }),
+            bookmark_due: step_within(&api, if is_due { Duration::ZERO } else { first }),
             frames: Frames::new(options.format),
             api,
             options,
