@@ -13,9 +13,9 @@ use cluster_tests::wait::until;
 use cluster_tests::{apply, simulated};
 use futures::future::join_all;
 use roster_wire::instance::RegisteredView;
-use serde_json::Value;
+use serde_json::{Value, json};
 use tokio::task::JoinSet;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use crate::three_nodes;
 
@@ -193,4 +193,37 @@ async fn wait_for_progress(written: &AtomicUsize) {
         }
     })
     .await;
+}
+
+#[apply(simulated)]
+async fn many_hosts_get_time_to_reconnect_after_a_restart_but_not_after_a_later_election() {
+    let mut cluster = three_nodes().start().await;
+    let client = cluster.client();
+    let at = client.at(1);
+    for number in 0..500 {
+        let host =
+            json!({"name": format!("host-{number}"), "address": format!("host-{number}.test")});
+        let body = json!({"ttl": "1h", "host": host});
+        at.post_once("/v1/sessions", &number.to_string(), &body).await.expect("a session");
+    }
+    let seconds_until_evicted = async |node| {
+        let began = Instant::now();
+        until("the instance is evicted", Duration::from_secs(60), async || {
+            let (_, listed) = client.at(node).list("pay").await.map_err(|e| e.to_string())?;
+            if listed.is_empty() { Ok(()) } else { Err("it is listed".to_owned()) }
+        })
+        .await;
+        began.elapsed().as_secs()
+    };
+    at.register("pay", "a", "3s").await.expect("registered");
+    cluster.kill_all();
+    cluster.start_all();
+    cluster.ready().await;
+    assert!((12..=15).contains(&seconds_until_evicted(1).await));
+
+    sleep(Duration::from_secs(60)).await;
+    let (leader, followers) = cluster.leader_and_followers().await;
+    at.register("pay", "b", "3s").await.expect("registered");
+    cluster.kill(leader);
+    assert!(seconds_until_evicted(followers[0]).await < 10);
 }
