@@ -36,6 +36,11 @@ const CHUNK_TIME: Duration = Duration::from_millis(50);
 /// Maximum number of instances to write between two checks of the time. They share one lookup.
 const INSTANCES_PER_STEP: usize = 32;
 
+/// How many times larger than other responses a name watch's initial state may be before it is
+/// written on the low-priority threads. Those get no CPU time while a whole fleet reconnects, and agents
+/// whose watch does not load would keep reconnecting.
+const NAME_WATCH_INLINE_FACTOR: u8 = 8;
+
 /// An initial state that a watch has not finished sending.
 pub(crate) struct InitialState {
     pub revision: Revision,
@@ -80,6 +85,8 @@ impl InitialState {
         if self.position.is_none() {
             self.position = Some(Box::default());
             chunk.mark(&Mark::InitialStateBegin(self.revision));
+        } else if self.is_small {
+            api.registry.budget.yield_to_others().await;
         }
         let is_small = self.is_small;
         let write = self.write_objects(chunk, api.registry.budget.clone());
@@ -136,7 +143,9 @@ fn is_small(options: &WatchOptions, catalog: &Catalog) -> bool {
             items += sets.map(|(_, set)| set.table.shard_count()).sum::<usize>();
         }
     }
-    items <= limit!(INLINE_ITEMS_MAX) && bytes <= INLINE_BYTES_MAX
+    let factor = if interest.names.is_some() { NAME_WATCH_INLINE_FACTOR } else { 1 };
+    items <= limit!(INLINE_ITEMS_MAX) * usize::from(factor)
+        && bytes <= INLINE_BYTES_MAX * u64::from(factor)
 }
 
 /// Returns whether the assignments of `set` are among the objects of `app`. A name watch gets them

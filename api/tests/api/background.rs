@@ -114,6 +114,21 @@ async fn a_node_busy_with_searches_rejects_more_but_serves_light_requests() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_watch_of_an_agent_needs_the_background_threads_only_for_thousands_of_instances() {
+    let server = Server::new();
+    let apps = ["a", "b", "c", "d", "e", "f", "g"];
+    for app in apps {
+        register(&server, app, MANY).await;
+    }
+    for (count, is_in_background) in [(6, false), (7, true)] {
+        let body = json!({"sequence": count, "add": apps[..count]});
+        let mut stream = crate::name_watch::open(&server, "", body).await;
+        stream.some(count * MANY).await;
+        assert_eq!(!background_jobs(&server).is_empty(), is_in_background, "{count} apps");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_watch_that_is_sending_its_initial_state_waits_when_the_node_is_busy() {
     let server = Server::new();
     register(&server, "many", MANY).await;
