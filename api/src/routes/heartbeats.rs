@@ -1,13 +1,14 @@
 //! Handlers for instance and session heartbeats.
 
 use roster_registry::access::Level;
+use roster_registry::catalog::Catalog;
 use roster_registry::command::Condition;
 use roster_registry::events::Address;
-use roster_registry::names::{Incarnation, InstanceKey};
-use roster_wire::heartbeat::RenewedView;
+use roster_registry::names::{Incarnation, InstanceKey, SessionId};
+use roster_wire::heartbeat::{RenewedView, checksum};
 use roster_wire::instance::heartbeat_interval;
 use roster_wire::query::HeartbeatParams;
-use roster_wire::scalar::Millis;
+use roster_wire::scalar::{Hex, Millis};
 
 use super::instances;
 use crate::convert::instance::RegisterHow;
@@ -16,6 +17,7 @@ use crate::http::access::Subject;
 use crate::http::extract::{Content, Key, Session};
 use crate::http::query::Query;
 use crate::http::response::{ApiResponse, HandlerResult};
+use crate::reads::background::INLINE_ITEMS_MAX;
 use crate::registry::{Heartbeat, HeartbeatError, HeartbeatTarget, Renewal};
 use crate::route::{Routes, routes};
 use crate::state::Api;
@@ -137,6 +139,15 @@ async fn renew(api: &Api, heartbeat: Heartbeat) -> HandlerResult {
     render_renewal(api, key.as_ref(), api.registry.heartbeat(heartbeat).await?)
 }
 
+fn instances_checksum(catalog: &Catalog, id: SessionId) -> Option<Hex> {
+    let session = catalog.session(id)?;
+    let is_small = usize::from(session.attachments) <= INLINE_ITEMS_MAX;
+    (session.host().is_some() && is_small).then(|| {
+        let keys = catalog.instances_of_session(id);
+        checksum(keys.filter_map(|key| Some(catalog.instance(&key)?.revision)))
+    })
+}
+
 /// Renders the response to a heartbeat. `key` identifies the instance, and is `None` for a session
 /// heartbeat.
 fn render_renewal(api: &Api, key: Option<&InstanceKey>, renewal: Renewal) -> HandlerResult {
@@ -149,6 +160,10 @@ fn render_renewal(api: &Api, key: Option<&InstanceKey>, renewal: Renewal) -> Han
                 heartbeat_interval: heartbeat_interval(renewed.ttl_ms),
                 revision,
                 record_revision: key.and_then(|key| Some(newest.catalog.instance(key)?.revision)),
+                instances_checksum: key
+                    .is_none()
+                    .then(|| instances_checksum(&newest.catalog, renewed.session))
+                    .flatten(),
             };
             Ok(ApiResponse::json(&view).at(revision))
         }
