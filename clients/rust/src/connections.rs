@@ -29,7 +29,7 @@ use tokio_rustls::client::TlsStream;
 use crate::admin_socket;
 use crate::credentials::{read_cas, trusting};
 use crate::error::Error;
-use crate::handshakes::{Handshake, Handshakes};
+use crate::handshakes::Handshakes;
 use crate::periodic::Periodic;
 
 /// Timeout for opening a connection. The timeout is short because the nodes are expected to be on
@@ -58,6 +58,17 @@ pub(super) async fn next_chunk(response: &mut Response) -> hyper::Result<Option<
         }
     }
     Ok(None)
+}
+
+/// Which connection a request uses. An idle one may have died silently.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Pooling {
+    /// An idle connection if there is one.
+    Pooled,
+    /// A new connection, which replaces the idle ones to its node.
+    NewPool,
+    /// A new connection for this request only.
+    Unpooled,
 }
 
 type HttpClient = Client<Connector, Full<Bytes>>;
@@ -89,22 +100,30 @@ impl HttpClients {
         Ok(Self { connector, pooled: Mutex::default(), cas })
     }
 
-    /// Sends a request, reusing an idle connection if `may_reuse` is set and one is available. Set
-    /// `is_long_poll` if the node may hold the request open for a long time.
+    /// Sends a request. Set `is_long_poll` if the node may hold it open for a long time.
     pub fn send(
         &self,
         request: Request<Full<Bytes>>,
-        may_reuse: bool,
+        pooling: Pooling,
         is_long_poll: bool,
     ) -> ResponseFuture {
         let keep_alive = if is_long_poll { LONG_POLL_TCP_KEEP_ALIVE } else { TCP_KEEP_ALIVE };
         let new = |idle_max| Connector { keep_alive, ..self.connector.clone() }.client(idle_max);
-        let Some(address) = request.uri().authority().filter(|_| may_reuse) else {
+        let Some(address) = request.uri().authority().filter(|_| pooling != Pooling::Unpooled)
+        else {
             return new(0).request(request);
         };
         let mut pooled = self.pooled.lock();
         let key = (address.to_string(), keep_alive);
+        if pooling == Pooling::NewPool {
+            pooled.remove(&key);
+        }
         pooled.entry(key).or_insert_with(|| new(usize::MAX)).request(request)
+    }
+
+    /// See [`Handshakes::patience`].
+    pub fn patience(&self) -> Duration {
+        self.connector.handshakes.patience()
     }
 
     fn trusts(&self, cas: &RootCertStore) -> bool {
@@ -145,22 +164,23 @@ impl Connector {
             return Ok(Box::new(admin_socket::connect(path).await?));
         }
         let address = uri.authority().ok_or(io::ErrorKind::InvalidInput)?;
-        if let Some(earlier) = self.handshakes.take(address) {
-            let stream = self.handshakes.finish(earlier).await?;
-            stream.get_ref().0.keep_alive(self.keep_alive, TCP_KEEP_ALIVE_TIMEOUT)?;
-            return Ok(Box::new(stream));
-        }
-        let addresses = roster_world::look_up(address.to_string()).await?;
-        let socket = roster_world::connect(&addresses, CONNECT_TIMEOUT).await?;
-        socket.keep_alive(self.keep_alive, TCP_KEEP_ALIVE_TIMEOUT)?;
+        let open = async {
+            let addresses = roster_world::look_up(address.to_string()).await?;
+            roster_world::connect(&addresses, CONNECT_TIMEOUT).await
+        };
+        let keep_alive =
+            |socket: &dyn Socket| socket.keep_alive(self.keep_alive, TCP_KEEP_ALIVE_TIMEOUT);
         if uri.scheme_str() != Some("https") {
+            let socket = open.await?;
+            keep_alive(&*socket)?;
             return Ok(Box::new(socket));
         }
         let host = address.host().trim_matches(['[', ']']).to_owned();
         let name = ServerName::try_from(host).map_err(io::Error::other)?;
-        let handshake =
-            Handshake::begin(address.clone(), TlsConnector::from(self.tls).connect(name, socket));
-        Ok(Box::new(self.handshakes.finish(handshake).await?))
+        let open = async { Ok(TlsConnector::from(self.tls).connect(name, open.await?)) };
+        let stream = self.handshakes.connect(address, open).await?;
+        keep_alive(&**stream.get_ref().0)?;
+        Ok(Box::new(stream))
     }
 }
 
@@ -174,8 +194,9 @@ impl tower::Service<Uri> for Connector {
     }
 
     fn call(&mut self, uri: Uri) -> Self::Future {
-        let late = |_| io::Error::other(format!("no response within {CONNECT_TIMEOUT:?}"));
-        let connecting = timeout(CONNECT_TIMEOUT, self.clone().connect(uri));
+        let limit = CONNECT_TIMEOUT.max(self.handshakes.patience());
+        let late = move |_| io::Error::other(format!("no response within {limit:.1?}"));
+        let connecting = timeout(limit, self.clone().connect(uri));
         Box::pin(async move { connecting.await.map_err(late)?.map(TokioIo::new) })
     }
 }

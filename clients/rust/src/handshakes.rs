@@ -1,15 +1,22 @@
-//! TLS handshakes that outlast the attempt that began them.
+//! TLS handshakes with nodes that may be overloaded.
 //!
 //! After an outage, thousands of clients connect at once, and a node may need longer for all their
 //! handshakes than an attempt waits. If each retry began another one, the node would complete only
-//! handshakes that nobody waits for any more, and never recover. So a retry continues the earlier one.
+//! handshakes that nobody waits for any more, and never recover. Three rules prevent that:
+//!
+//! - A retry continues the earlier handshake.
+//! - Unless a recent handshake was fast, the client has only one at a time with each node.
+//! - If all recent handshakes were slow, failing over will not help, so attempts wait longer. A node
+//!   that hangs completes no handshake, so it extends no timeout.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::io;
+use std::sync::Arc;
 use std::time::Duration;
 
 use http::uri::Authority;
 use parking_lot::Mutex;
+use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
 use tokio::time::{Instant, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -17,45 +24,102 @@ use tokio_util::task::AbortOnDropHandle;
 /// node waits just as long for it.
 const LIFETIME: Duration = Duration::from_secs(10);
 
-/// The abandoned handshakes of a client, oldest first. `S` is the resulting connection.
+/// A handshake that takes longer than this is slow.
+const SLOW: Duration = Duration::from_millis(500);
+
+/// A completed handshake is recent if it is one of the last [`RECENT_COUNT`], and not older than this.
+const RECENT_FOR: Duration = Duration::from_secs(30);
+const RECENT_COUNT: usize = 3;
+
+/// The handshakes of a client. `S` is the resulting connection.
 #[derive(Debug)]
-pub(super) struct Handshakes<S>(Mutex<VecDeque<Handshake<S>>>);
+pub(super) struct Handshakes<S> {
+    /// Those that no attempt waits for, oldest first.
+    abandoned: Mutex<VecDeque<Handshake<S>>>,
+    /// The end and the duration of the latest completed ones, newest first.
+    completed: Arc<Mutex<VecDeque<(Instant, Duration)>>>,
+    /// For each node, a lock that is held during a handshake that must be the only one.
+    locks: Mutex<BTreeMap<String, Arc<AsyncMutex<()>>>>,
+}
 
 impl<S> Default for Handshakes<S> {
     fn default() -> Self {
-        Self(Mutex::default())
+        Self { abandoned: Mutex::default(), completed: Arc::default(), locks: Mutex::default() }
     }
 }
 
 #[derive(Debug)]
-pub(super) struct Handshake<S> {
+struct Handshake<S> {
     node: Authority,
     began: Instant,
     task: AbortOnDropHandle<io::Result<S>>,
 }
 
-impl<S: Send + 'static> Handshake<S> {
-    pub fn begin(
-        node: Authority,
-        handshake: impl Future<Output = io::Result<S>> + Send + 'static,
-    ) -> Self {
-        let task = tokio::spawn(async { timeout(LIFETIME, handshake).await? });
-        Self { node, began: Instant::now(), task: AbortOnDropHandle::new(task) }
+impl<S: Send + 'static> Handshakes<S> {
+    /// Returns a connection to `node`, from an abandoned handshake or from a new one. `open` opens the
+    /// socket for a new handshake, and returns that handshake.
+    ///
+    /// If this future is dropped, the handshake goes on, for the next call.
+    pub async fn connect<H: Future<Output = io::Result<S>> + Send + 'static>(
+        &self,
+        node: &Authority,
+        open: impl Future<Output = io::Result<H>>,
+    ) -> io::Result<S> {
+        let turn = self.wait_for_turn(node).await;
+        if let Some(earlier) = self.take(node) {
+            drop(turn);
+            return self.finish(earlier).await;
+        }
+        let handshake = open.await?;
+        let began = Instant::now();
+        let completed = self.completed.clone();
+        let task = AbortOnDropHandle::new(tokio::spawn(async move {
+            let stream = timeout(LIFETIME, handshake).await??;
+            let mut completed = completed.lock();
+            completed.push_front((Instant::now(), began.elapsed()));
+            completed.truncate(RECENT_COUNT);
+            drop((completed, turn));
+            Ok(stream)
+        }));
+        self.finish(Handshake { node: node.clone(), began, task }).await
     }
 }
 
 impl<S> Handshakes<S> {
+    /// Returns the least time that an attempt should wait for a connection. It is zero unless all
+    /// recent handshakes were slow.
+    pub fn patience(&self) -> Duration {
+        let slow = self.fastest_recent().filter(|took| *took > SLOW);
+        slow.map_or(Duration::ZERO, |took| (took * 2).min(LIFETIME / 2))
+    }
+
+    fn fastest_recent(&self) -> Option<Duration> {
+        let completed = self.completed.lock();
+        let recent = completed.iter().filter(|(ended, _)| ended.elapsed() < RECENT_FOR);
+        recent.map(|(_, took)| *took).min()
+    }
+
+    /// Waits until a handshake with `node` may begin. Returns a guard if it must be the only one.
+    async fn wait_for_turn(&self, node: &Authority) -> Option<OwnedMutexGuard<()>> {
+        let is_fast = || self.fastest_recent().is_some_and(|took| took <= SLOW);
+        if is_fast() {
+            return None;
+        }
+        let lock = self.locks.lock().entry(node.to_string()).or_default().clone();
+        Some(lock.lock_owned().await).filter(|_| !is_fast())
+    }
+
     /// Takes the oldest abandoned handshake with `node` that is still of use.
-    pub fn take(&self, node: &Authority) -> Option<Handshake<S>> {
-        let mut abandoned = self.0.lock();
+    fn take(&self, node: &Authority) -> Option<Handshake<S>> {
+        let mut abandoned = self.abandoned.lock();
         abandoned.retain(|it| it.began.elapsed() < LIFETIME);
         let oldest = abandoned.iter().position(|it| it.node == *node)?;
         abandoned.remove(oldest)
     }
 
     /// Waits for a handshake. If this future is dropped, the handshake goes on, for [`Self::take`].
-    pub async fn finish(&self, handshake: Handshake<S>) -> io::Result<S> {
-        let mut awaited = Awaited { abandoned: self, handshake: None };
+    async fn finish(&self, handshake: Handshake<S>) -> io::Result<S> {
+        let mut awaited = Awaited { handshakes: self, handshake: None };
         let result = (&mut awaited.handshake.insert(handshake).task).await;
         awaited.handshake = None;
         result?
@@ -63,12 +127,63 @@ impl<S> Handshakes<S> {
 }
 
 struct Awaited<'a, S> {
-    abandoned: &'a Handshakes<S>,
+    handshakes: &'a Handshakes<S>,
     handshake: Option<Handshake<S>>,
 }
 
 impl<S> Drop for Awaited<'_, S> {
     fn drop(&mut self) {
-        self.abandoned.0.lock().extend(self.handshake.take());
+        self.handshakes.abandoned.lock().extend(self.handshake.take());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::future::join_all;
+    use tokio::time::sleep;
+
+    use super::*;
+
+    const FAST: Duration = Duration::from_millis(10);
+    const SECOND: Duration = Duration::from_secs(1);
+
+    async fn connect(handshakes: &Handshakes<()>, node: &'static str, takes: Duration) {
+        let handshake = async move {
+            sleep(takes).await;
+            Ok(())
+        };
+        let node = Authority::from_static(node);
+        handshakes.connect(&node, async { Ok(handshake) }).await.expect("connected");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn slow_handshakes_with_a_node_take_turns_and_fast_ones_wait_only_for_the_first() {
+        for (takes, turns) in [(SECOND, 4), (FAST, 2)] {
+            let handshakes = Handshakes::default();
+            let began = Instant::now();
+            join_all([(); 4].map(|()| connect(&handshakes, "a:1", takes))).await;
+            assert_eq!(began.elapsed(), takes * turns);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_node_that_hangs_delays_no_other_node_and_extends_no_timeout() {
+        let handshakes = Handshakes::default();
+        timeout(SECOND, connect(&handshakes, "a:1", LIFETIME * 2)).await.expect_err("it hangs");
+        timeout(FAST * 2, connect(&handshakes, "b:1", FAST)).await.expect("no wait");
+        sleep(LIFETIME).await;
+        assert_eq!(handshakes.patience(), Duration::ZERO);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn attempts_wait_longer_only_while_all_recent_handshakes_are_slow() {
+        let handshakes = Handshakes::default();
+        connect(&handshakes, "a:1", SECOND).await;
+        assert_eq!(handshakes.patience(), SECOND * 2);
+        sleep(RECENT_FOR).await;
+        assert_eq!(handshakes.patience(), Duration::ZERO);
+        connect(&handshakes, "b:1", FAST).await;
+        connect(&handshakes, "a:1", SECOND).await;
+        assert_eq!(handshakes.patience(), Duration::ZERO);
     }
 }

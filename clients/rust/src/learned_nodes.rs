@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use roster_wire::cluster::{ClusterView, MemberView, NodeView};
-use serde::de::DeserializeOwned;
 use tokio::time::sleep_until;
 
 use crate::credentials::Authorization;
@@ -113,7 +112,8 @@ impl Client {
     async fn read_members(&self, source: Endpoint) {
         // Keep the previously learned endpoints if the list cannot be read or has no reachable
         // member.
-        if let Ok(cluster) = self.read::<ClusterView>(&source, "/v1/cluster").await {
+        let response = self.send_only_to(&source, Call::get("/v1/cluster".into())).await;
+        if let Ok(cluster) = response.and_then(|it| it.json::<ClusterView>()) {
             let found = cluster.nodes.iter().map(|member| self.reach(&cluster, member));
             let mut found: Vec<_> = join_all(found).await.into_iter().flatten().collect();
             // Shuffle, so that clients do not all fall back to the same node when their configured
@@ -134,23 +134,19 @@ impl Client {
         if self.endpoints.configured().contains(&endpoint) {
             return None;
         }
-        let node: NodeView = self.read(&endpoint, "/v1/node").await.ok()?;
+        let call = Call::get("/v1/node".into()).on_new_connection();
+        let node: NodeView = self.send_only_to(&endpoint, call).await.ok()?.json().ok()?;
         (node.cluster_id == cluster.cluster_id && node.id == member.id).then_some(endpoint)
     }
 
-    async fn read<T: DeserializeOwned>(&self, endpoint: &Endpoint, path: &str) -> Result<T, Error> {
-        self.get_from(endpoint, path).await?.json()
-    }
-
-    /// Sends a GET request to the given endpoint, without failing over to other endpoints.
-    pub(super) async fn get_from(
+    /// Sends a call to the given endpoint, without failing over to other endpoints.
+    pub(super) async fn send_only_to(
         &self,
         endpoint: &Endpoint,
-        path: &str,
+        call: Call,
     ) -> Result<ApiResponse, Error> {
         let endpoints = Arc::new(Endpoints::new(vec![endpoint.clone()]));
         let only = Self { endpoints, ..self.clone() };
-        let call = Call::get(path.into()).on_new_connection();
         only.send_to(0, &call, RESPONSE_TIMEOUT, RESPONSE_TIMEOUT).await
     }
 }

@@ -51,6 +51,8 @@ pub struct NameWatch {
     /// See [`Client::should_move_watch`].
     returns: usize,
     lines: LineStream,
+    /// How long the node may be silent, unless all nodes are overloaded.
+    silence_max: Duration,
 }
 
 impl Client {
@@ -58,7 +60,7 @@ impl Client {
     /// each node once.
     ///
     /// The watch fails if its node is silent for 2 s. Until the first initial state is complete,
-    /// `load_timeout` applies instead.
+    /// `load_timeout` applies instead. Both are extended while all nodes are overloaded.
     ///
     /// # Errors
     /// See [`Client::send`].
@@ -76,7 +78,8 @@ impl Client {
         let (at, response) = self.subscribe(call).await?;
         let mut lines = LineStream::of(response, load_timeout);
         lines.read_at = Some(Instant::now());
-        Ok(NameWatch { client: self.clone(), at, returns: self.endpoints.returns(), lines })
+        let returns = self.endpoints.returns();
+        Ok(NameWatch { client: self.clone(), at, returns, lines, silence_max: load_timeout })
     }
 
     /// Changes the names of the subscriber's open watch. The result arrives on the watch.
@@ -103,6 +106,7 @@ impl NameWatch {
         let mut events = Vec::new();
         let mut is_initial_state = false;
         loop {
+            self.lines.idle_timeout = self.client.allowing_for_load(self.silence_max);
             let line = self.lines.next().await.map_err(|why| self.fail_over(&why))?;
             let mark = match WatchLine::parse(&line).map_err(|why| self.fail_over(&why))? {
                 Some(WatchLine::Mark(mark)) => mark,
@@ -123,7 +127,7 @@ impl NameWatch {
             match (event, revision, began_after.zip(names)) {
                 (MarkKind::InitialStateBegin, ..) => is_initial_state = true,
                 (MarkKind::InitialStateEnd, Some(revision), Some((began_after, names))) => {
-                    self.lines.idle_timeout = SILENCE_MAX;
+                    self.silence_max = SILENCE_MAX;
                     return Ok(NameItem::InitialState { revision, began_after, names, events });
                 }
                 (MarkKind::Bookmark, ..)

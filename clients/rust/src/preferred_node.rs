@@ -4,7 +4,7 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use crate::Client;
+use crate::{Call, Client};
 
 /// Interval at which a client that has left its first endpoint checks whether it can return.
 pub(super) const RETURN_CHECK_INTERVAL: Range<Duration> =
@@ -23,7 +23,8 @@ impl Client {
 
     async fn return_to_first_ready(self) {
         for (index, endpoint) in self.endpoints.configured().iter().enumerate() {
-            if self.get_from(endpoint, "/readyz").await.is_ok() {
+            if self.send_only_to(endpoint, Call::get("/readyz".into()).on_new_pool()).await.is_ok()
+            {
                 return self.endpoints.return_to(index);
             }
         }

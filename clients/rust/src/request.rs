@@ -24,7 +24,7 @@ use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::backoff::Backoff;
-use crate::connections::{HttpClients, Response, next_chunk};
+use crate::connections::{HttpClients, Pooling, Response, next_chunk};
 use crate::error::{Error, Outcome, Problem, tls_problem};
 use crate::failures::Failures;
 use crate::ring::LONG_POLL_WAIT;
@@ -118,9 +118,8 @@ pub struct Call {
     headers: HeaderMap,
     body: Option<Bytes>,
     idempotent: bool,
-    /// True if the call must not use an idle connection, which may have died silently. Calls that
-    /// are not idempotent always open a new connection.
-    new_connection: bool,
+    /// Calls that are not idempotent always use [`Pooling::Unpooled`].
+    pooling: Pooling,
     /// True if the node may hold the call open for a long time. The client then probes the node's
     /// `/livez` endpoint, and fails over if the node stops responding.
     checks_node: bool,
@@ -140,7 +139,7 @@ impl Call {
             headers: HeaderMap::new(),
             body: None,
             idempotent,
-            new_connection: false,
+            pooling: Pooling::Pooled,
             checks_node: false,
             subscribes: false,
             timeouts: None,
@@ -267,7 +266,14 @@ impl Call {
     }
 
     pub(super) fn on_new_connection(mut self) -> Self {
-        self.new_connection = true;
+        self.pooling = Pooling::Unpooled;
+        self
+    }
+
+    pub(super) fn on_new_pool(mut self) -> Self {
+        if self.pooling == Pooling::Pooled {
+            self.pooling = Pooling::NewPool;
+        }
         self
     }
 
@@ -385,7 +391,9 @@ impl Client {
             };
             // Open a new connection for the next attempt, since other idle connections to the node
             // have probably died, too.
-            call.new_connection |= matches!(error, Error::NoResponse { .. });
+            if matches!(error, Error::NoResponse { .. }) {
+                call = call.on_new_pool();
+            }
             failover.failed(&call, error).await?;
         }
     }
@@ -550,6 +558,12 @@ impl Client {
         if call.idempotent { timeouts } else { Timeouts { failover: timeouts.attempt, ..timeouts } }
     }
 
+    /// Extends an attempt's timeout, up to the call timeout, while the nodes are overloaded. That
+    /// allows as much time for the response as for the connection.
+    pub(super) fn allowing_for_load(&self, limit: Duration) -> Duration {
+        limit.max((self.connections.http().patience() * 2).min(self.options.call_timeout))
+    }
+
     /// Sends a call to one node. `begin` is the timeout for the response headers, `limit` the
     /// timeout for the whole response.
     pub(super) async fn send_to(
@@ -560,6 +574,7 @@ impl Client {
         limit: Duration,
     ) -> Result<ApiResponse, Error> {
         let endpoint = &self.endpoints.get(at);
+        let limit = self.allowing_for_load(limit);
         let exchange = async {
             let mut response = self.open_within(begin, at, call).await?;
             let status = response.status().as_u16();
@@ -594,6 +609,7 @@ impl Client {
         call: &Call,
     ) -> Result<Response, Error> {
         let endpoint = &self.endpoints.get(at);
+        let limit = self.allowing_for_load(limit);
         if self.authorization.is_rejected() {
             self.confirm_token(endpoint, limit).await?;
         }
@@ -647,8 +663,8 @@ impl Client {
     ) -> Result<Response, Error> {
         let mut request = call.request(endpoint)?;
         request.headers_mut().extend(token.map(|token| (AUTHORIZATION, token)));
-        let may_reuse = call.idempotent && !call.new_connection;
-        http.send(request, may_reuse, call.checks_node).await.map_err(|e| {
+        let pooling = if call.idempotent { call.pooling } else { Pooling::Unpooled };
+        http.send(request, pooling, call.checks_node).await.map_err(|e| {
             tls_problem(endpoint, &e, self.options.ca_file.as_deref())
                 .unwrap_or_else(|| Error::no_response(endpoint, &e))
         })

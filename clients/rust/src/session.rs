@@ -9,7 +9,7 @@ use roster_types::names::Incarnation;
 use roster_wire::error::Code;
 use roster_wire::heartbeat::RenewedView;
 use roster_wire::host::HostBody;
-use roster_wire::scalar::Millis;
+use roster_wire::scalar::{Hex, Millis};
 use roster_wire::session::SessionBody;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -70,6 +70,20 @@ impl Client {
         self.send(call).await?.json()
     }
 
+    /// Sends one heartbeat for a session. `interval` is the time between heartbeats: each node gets up
+    /// to half of it to respond.
+    ///
+    /// # Errors
+    /// See [`Client::send`]. Returns `unknown-session` if the session has ended.
+    pub async fn renew_session(
+        &self,
+        session: &str,
+        interval: Duration,
+    ) -> Result<RenewedView, Error> {
+        let call = Call::put(path(&["v1", "sessions", session, "heartbeat"])?);
+        self.send(call.within(heartbeat_timeouts(interval, &self.options))).await?.json()
+    }
+
     /// Closes a session. In a single revision, the cluster removes the session's candidacies and
     /// instances, and passes its locks to the next waiters.
     ///
@@ -97,17 +111,19 @@ impl Client {
             watch::channel(LeaseState::new(incarnation, sent, opened.ttl.duration()));
         let id = opened.session.clone();
         let ended = Arc::new(OnceLock::new());
+        let (checksum_sender, checksums) = watch::channel(None);
         let heartbeat_task = HeartbeatTask {
             client: self.clone(),
             schedule: HeartbeatSchedule::new(opened.heartbeat_interval.duration()),
             session: opened.session,
             incarnation,
             lease_sender,
+            checksum_sender,
             ended: ended.clone(),
         };
         let task = AbortOnDropHandle::new(tokio::spawn(heartbeat_task.run()));
         let lease = Lease::of(state);
-        Ok(SessionHandle { client: self.clone(), id, incarnation, lease, ended, task })
+        Ok(SessionHandle { client: self.clone(), id, incarnation, lease, checksums, ended, task })
     }
 
     /// Opens a session, keeps it alive, and calls `request` with the session's id.
@@ -171,6 +187,7 @@ pub struct SessionHandle {
     id: String,
     incarnation: Incarnation,
     lease: Lease,
+    checksums: watch::Receiver<Option<Hex>>,
     /// The reason why heartbeats have ended.
     ended: Arc<OnceLock<Error>>,
     task: AbortOnDropHandle<()>,
@@ -185,6 +202,13 @@ impl SessionHandle {
     /// Returns the lease: the time for which this process may rely on the session's locks.
     pub fn lease(&self) -> &Lease {
         &self.lease
+    }
+
+    /// Returns a channel that is updated by each heartbeat whose response has a
+    /// [checksum of the session's instances](RenewedView::instances_checksum). It gets `None` each time
+    /// that the nodes reject the token.
+    pub fn checksums(&self) -> watch::Receiver<Option<Hex>> {
+        self.checksums.clone()
     }
 
     /// Waits until this process can no longer be sure that the session exists. If heartbeats are
@@ -270,6 +294,7 @@ struct HeartbeatTask {
     incarnation: Incarnation,
     schedule: HeartbeatSchedule,
     lease_sender: watch::Sender<LeaseState>,
+    checksum_sender: watch::Sender<Option<Hex>>,
     ended: Arc<OnceLock<Error>>,
 }
 
@@ -279,8 +304,11 @@ impl HeartbeatTask {
             let safe_for = self.lease_sender.borrow().safe_for();
             sleep(self.schedule.pause(safe_for, fastrand::f64())).await;
             let sent = BootTime::now();
-            match self.heartbeat().await {
-                Ok(RenewedView { ttl, heartbeat_interval, .. }) => {
+            match self.client.renew_session(&self.session, self.schedule.interval()).await {
+                Ok(RenewedView { ttl, heartbeat_interval, instances_checksum, .. }) => {
+                    if instances_checksum.is_some() {
+                        self.checksum_sender.send_replace(instances_checksum);
+                    }
                     self.schedule.succeeded(heartbeat_interval.duration(), sent.elapsed());
                     self.lease_sender.send_replace(LeaseState::new(
                         self.incarnation,
@@ -289,6 +317,9 @@ impl HeartbeatTask {
                     ));
                 }
                 Err(error) if error.is_retryable() || error.is_access_denied() => {
+                    if error.is_access_denied() {
+                        self.checksum_sender.send_replace(None);
+                    }
                     self.schedule.failed(error.retry_after());
                 }
                 // The session has ended, or the cluster rejects it.
@@ -301,11 +332,5 @@ impl HeartbeatTask {
                 }
             }
         }
-    }
-
-    async fn heartbeat(&self) -> Result<RenewedView, Error> {
-        let path = path(&["v1", "sessions", &self.session, "heartbeat"])?;
-        let timeouts = heartbeat_timeouts(self.schedule.interval(), &self.client.options);
-        self.client.send(Call::put(path).within(timeouts)).await?.json()
     }
 }
