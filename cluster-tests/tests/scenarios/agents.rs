@@ -44,6 +44,8 @@ use crate::three_nodes;
 
 /// How long an agent may take to notice that the cluster is back.
 const RECOVERS_WITHIN: Duration = Duration::from_secs(20);
+/// How long an agent may take to send a heartbeat and to act on the response.
+const NEXT_HEARTBEAT: Duration = Duration::from_secs(7);
 /// How long an agent may take to compare its records with the cluster's.
 const AUDITS_WITHIN: Duration = Duration::from_secs(61);
 
@@ -359,7 +361,19 @@ async fn an_agent_writes_nothing_while_all_is_well_and_undoes_what_others_do_to_
     client.at(1).delete(&instance("pay", "pay@host-1")).await.expect("removed");
     let path = instance("pay", "pay@host-2") + "/health";
     client.at(1).put(&path, &json!({"status": "unhealthy"})).await.expect("set");
-    until_listed(&cluster, AUDITS_WITHIN, &["pay@host-1 up", "pay@host-2 up"]).await;
+    until_listed(&cluster, NEXT_HEARTBEAT, &["pay@host-1 up", "pay@host-2 up"]).await;
+}
+
+#[apply(simulated)]
+async fn an_instance_that_is_removed_between_its_registration_and_the_next_heartbeat_returns() {
+    let cluster = three_nodes().start().await;
+    let host = Host::with_pay(&cluster, 1).await;
+    sleep(AUDITS_WITHIN).await;
+    host.put("service/register", json!({"Name": "cart"})).await;
+    let client = cluster.client();
+    client.at(1).delete(&instance("cart", "cart@host-1")).await.expect("removed");
+    sleep(NEXT_HEARTBEAT).await;
+    assert_eq!(client.at(1).list("cart").await.expect("listed").1.len(), 1);
 }
 
 #[apply(simulated)]

@@ -21,12 +21,14 @@ use roster_client::{
 };
 use roster_registry::limits::TTL_MS_DEFAULT;
 use roster_registry::names::SessionId;
+use roster_wire::heartbeat::checksum;
 use roster_wire::host::HostBody;
 use roster_wire::instance::service_id;
 use roster_wire::query::PollParams;
+use roster_wire::scalar::Hex;
 use roster_wire::session::SessionView;
 use tokio::sync::{Notify, watch};
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::host::{DesiredState, Key, SharedHost};
@@ -34,13 +36,11 @@ use crate::settings::Settings;
 use crate::tasks::Tasks;
 use slot::{Slot, Writer};
 
-/// Minimum and maximum interval between periodic audits, in milliseconds. An audit compares the
-/// agent's instances with those registered in the cluster, and runs even if nothing has changed.
-/// The interval is random so that agents do not all poll at the same time.
+/// Minimum and maximum interval between audits if heartbeats do not show when one is needed, in
+/// milliseconds. An audit compares the agent's instances with those registered in the cluster. The
+/// interval is random so that agents do not all read at the same time.
 const AUDIT_EVERY_MS: Range<u64> = 30_000..60_000;
 
-/// Minimum interval between audits, which compare the local instances with the cluster's.
-const AUDIT_PAUSE: Duration = Duration::from_millis(250);
 /// Delay before retrying a failed audit, which compares the local instances with the cluster's.
 const AUDIT_RETRY_AFTER: Duration = Duration::from_secs(5);
 
@@ -138,10 +138,15 @@ pub(crate) struct Publisher {
     progress: watch::Sender<Progress>,
 }
 
-/// An open session, and a stream that yields the cluster's view of it after each change.
+/// The cluster's view of a session with the revision of that view, or why the session has ended.
+type Listing = Result<(Revision, SessionView), Error>;
+
+/// An open session, and a stream that yields the cluster's view of it after it has changed.
 struct Open {
     session: SessionHandle,
-    listings: BoxStream<'static, Result<(Revision, SessionView), Error>>,
+    listings: BoxStream<'static, Listing>,
+    /// The checksum that heartbeats report unless others have changed the agent's instances.
+    expected: watch::Sender<Hex>,
     /// Whether heartbeats are currently unacknowledged. Used to log only the transitions.
     is_unacknowledged: bool,
 }
@@ -230,6 +235,10 @@ impl Publisher {
             let retry_after = any_ms(if is_unlisted { AUDIT_EVERY_MS } else { RETRY_AFTER_MS });
             let rejected_until = self.slots.values().filter_map(Slot::retry_at).min();
             let retry_at = was_failing.then(|| Instant::now() + retry_after).or(rejected_until);
+            if let Some(open) = &self.open {
+                let revisions = self.slots.values().filter_map(Slot::own_revision);
+                open.expected.send_replace(checksum(revisions));
+            }
             tokio::select! {
                 Ok(()) = changes.changed() => {}
                 () = sleep_until(retry_at.unwrap_or_else(Instant::now)), if retry_at.is_some() => {}
@@ -330,8 +339,10 @@ impl Publisher {
         // The previous session may have expired because the agent was frozen or down. A service may
         // have died in that time.
         self.host.change(|host| host.confirm_old_passes());
+        let expected = watch::Sender::new(Hex(0));
         self.open = Some(Open {
-            listings: listings(self.client.clone(), id.clone()),
+            listings: listings(self.client.clone(), &session, expected.subscribe()),
+            expected,
             session,
             is_unacknowledged: false,
         });
@@ -383,16 +394,14 @@ impl Publisher {
 /// Sends heartbeats for the session `id` until it has ended. Resuming a session is a write, which
 /// may wait for one node for longer than the session lasts (invariant S21).
 async fn keep_alive(client: Client, id: String, ttl: Duration) {
-    let Ok(path) = path(&["v1", "sessions", &id, "heartbeat"]) else { return };
-    let ticks = stream::once(async {})
-        .chain(stream::repeat(()).then(|()| sleep(ttl / RESUMING_HEARTBEATS_PER_TTL)));
-    // A heartbeat may wait for a node just as long, so it must not delay the next one.
-    let heartbeats = ticks.map(|()| client.send(Call::put(path.clone())));
-    let mut responses = heartbeats.buffer_unordered(CALLS_AT_ONCE).boxed();
-    while let Some(response) = responses.next().await {
-        if response.is_err_and(|why| why.is(Code::UnknownSession)) {
+    let interval = ttl / RESUMING_HEARTBEATS_PER_TTL;
+    loop {
+        let next = Instant::now() + interval;
+        if client.renew_session(&id, interval).await.is_err_and(|why| why.is(Code::UnknownSession))
+        {
             return;
         }
+        sleep_until(next).await;
     }
 }
 
@@ -400,52 +409,71 @@ fn any_ms(range: Range<u64>) -> Duration {
     Duration::from_millis(fastrand::u64(range))
 }
 
-/// Returns a stream that yields the session's current state. The stream yields an item whenever one
-/// of the session's instances changes, and at least every [`AUDIT_EVERY_MS`]. An error means that
-/// the session has ended.
+/// Returns a stream that yields the session's current state: once at the start, and then whenever an
+/// audit is due. An error means that the session has ended.
 fn listings(
     client: Client,
-    id: String,
-) -> BoxStream<'static, Result<(Revision, SessionView), Error>> {
-    let next = |(client, id, mut index): (Client, String, Option<Revision>)| async move {
-        let mut is_rejected = false;
-        loop {
-            sleep(AUDIT_PAUSE).await;
-            match read_session(&client, &id, index.take()).await {
-                Err(why) if why.is(Code::Unauthenticated) && !replace(&mut is_rejected, true) => {
+    session: &SessionHandle,
+    expected: watch::Receiver<Hex>,
+) -> BoxStream<'static, Listing> {
+    let audits =
+        stream::unfold((session.checksums(), expected), async |(mut reported, expected)| {
+            until_audit_is_due(&mut reported, &expected).await;
+            Some(((), (reported, expected)))
+        });
+    let id = session.id().to_owned();
+    let read = move |()| read_session(client.clone(), id.clone());
+    stream::once(async {}).chain(audits).then(read).boxed()
+}
+
+/// Waits until a heartbeat reports another checksum than the expected one, or until none has reported
+/// any for [`AUDIT_EVERY_MS`].
+async fn until_audit_is_due(
+    reported: &mut watch::Receiver<Option<Hex>>,
+    expected: &watch::Receiver<Hex>,
+) {
+    loop {
+        let differs = async {
+            // The channel closes with the session, which the caller learns otherwise.
+            if reported.changed().await.is_err() {
+                pending::<()>().await;
+            }
+            *reported.borrow_and_update() != Some(*expected.borrow())
+        };
+        if timeout(any_ms(AUDIT_EVERY_MS), differs).await.unwrap_or(true) {
+            return;
+        }
+    }
+}
+
+/// Reads a session, retrying until that succeeds or the session has ended.
+async fn read_session(client: Client, id: String) -> Listing {
+    let call = Call::get(path(&["v1", "sessions", &id])?);
+    let mut is_rejected = false;
+    loop {
+        let response = client.send(call.clone()).await;
+        match response.and_then(|it| Ok((it.revision.unwrap_or_default(), it.json()?))) {
+            Err(why) if !why.is(Code::UnknownSession) => {
+                if why.is(Code::Unauthenticated) && !replace(&mut is_rejected, true) {
                     tracing::error!(
                         error = %why,
                         "the nodes reject the token, so the services of this host will be evicted; \
                          replace the token"
                     );
                 }
-                Err(why) if !why.is(Code::UnknownSession) => sleep(AUDIT_RETRY_AFTER).await,
-                listed => {
-                    let index = listed.as_ref().ok().map(|(revision, _)| *revision);
-                    return Some((listed, (client, id, index)));
-                }
+                sleep(AUDIT_RETRY_AFTER).await;
             }
+            listed => return listed,
         }
-    };
-    stream::unfold((client, id, None), next).boxed()
-}
-
-async fn read_session(
-    client: &Client,
-    id: &str,
-    index: Option<Revision>,
-) -> Result<(Revision, SessionView), Error> {
-    let wait = index.map(|_| any_ms(AUDIT_EVERY_MS));
-    let call = Call::get(path(&["v1", "sessions", id])?);
-    let call = call.params(&PollParams { index, wait: wait.map(Into::into) })?;
-    let response = client.poll_patiently(call, wait.unwrap_or_default()).await?;
-    Ok((response.revision.unwrap_or_default(), response.json()?))
+    }
 }
 
 /// Waits for the cluster to send the next update of the session's state. While waiting, logs any
 /// change in the heartbeat status. This function is cancel safe.
-async fn next_listing(open: Option<&mut Open>) -> Result<(Revision, SessionView), Error> {
-    let Some(Open { session, listings, is_unacknowledged }) = open else { return pending().await };
+async fn next_listing(open: Option<&mut Open>) -> Listing {
+    let Some(Open { session, listings, is_unacknowledged, .. }) = open else {
+        return pending().await;
+    };
     let mut on_status =
         |status| match (status, replace(is_unacknowledged, status == Unacknowledged)) {
             (Unacknowledged, false) => {

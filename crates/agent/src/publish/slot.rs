@@ -145,6 +145,11 @@ impl Slot {
         Some(self.rejected.as_ref()?.retry_at).filter(|at| Instant::now() < *at || self.is_due())
     }
 
+    /// Returns the revision of the agent's own record, if it knows that the cluster has one.
+    pub fn own_revision(&self) -> Option<Revision> {
+        if let ObservedState::Own(own) = &self.seen { Some(own.revision) } else { None }
+    }
+
     /// Returns the revision at which the agent saw that another process had registered this
     /// instance id. Returns `None` if the agent knows of no such registration.
     pub fn duplicate_read_at(&self) -> Option<Revision> {
