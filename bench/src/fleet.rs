@@ -31,16 +31,20 @@ use crate::print_line;
 use crate::servers::binary;
 
 /// Timeout for anything that the run waits for.
-const WAIT_MAX: Duration = Duration::from_mins(5);
+const WAIT_MAX: Duration = Duration::from_mins(2);
 
 /// Interval at which the callers that have not seen a change yet are asked again.
 const POLL_EVERY: Duration = Duration::from_millis(10);
+
+/// Number of hosts from which their agents compete with the nodes for this machine's cores. The nodes
+/// then run with a low priority.
+const MANY_HOSTS: usize = 100;
 
 /// Number of hosts that are installed at the same time.
 const INSTALLED_AT_ONCE: usize = 16;
 
 /// Number of apps that are rolled out at the same time, each one instance after the other.
-const ROLLED_OUT_AT_ONCE: usize = 50;
+const ROLLED_OUT_AT_ONCE: usize = 10;
 
 /// The pause after each host, while the run checks that callers get addresses.
 const LOOKUP_PAUSE: Duration = Duration::from_millis(25);
@@ -53,7 +57,7 @@ pub struct Options {
     #[command(flatten)]
     layout: Layout,
     /// Number of apps that are rolled out
-    #[arg(long, default_value_t = 100, value_name = "COUNT")]
+    #[arg(long, default_value_t = 20, value_name = "COUNT")]
     rollouts: usize,
     /// How long the fleet is left alone after each step. Evictions need more than a TTL of 15 s, and
     /// agents return to their nodes within a minute
@@ -76,7 +80,8 @@ pub async fn run(options: &Options) -> Result<(), String> {
         .map_err(|e| format!("cannot raise the limit on open files: {e}"))?;
     tracing_subscriber::fmt().with_max_level(options.log).with_writer(stderr).init();
     print_line(&layout.to_string());
-    let nodes = Nodes::start(binary(options.binary.as_deref())?).await?;
+    let nodes =
+        Nodes::start(binary(options.binary.as_deref())?, layout.hosts >= MANY_HOSTS).await?;
     let mut fleet = Fleet {
         layout,
         pause: *options.pause,
@@ -84,6 +89,7 @@ pub async fn run(options: &Options) -> Result<(), String> {
         scrapers: Vec::new(),
         nodes,
         delay: Delay::measure(),
+        idle_cores: 0.0,
         probes: 0,
         failures: Vec::new(),
     };
@@ -94,6 +100,7 @@ pub async fn run(options: &Options) -> Result<(), String> {
     fleet.restart_nodes().await?;
     fleet.start_cold().await?;
     fleet.fail_checks().await?;
+    print_line(&fleet.describe_agents());
     print_line(&fleet.nodes.describe_limits());
     fleet.stop_agents().await;
     if fleet.failures.is_empty() { Ok(()) } else { Err(fleet.failures.join("; ")) }
@@ -107,6 +114,8 @@ struct Fleet<'a> {
     hosts: Vec<Host>,
     nodes: Nodes,
     delay: Delay,
+    /// The cores that the nodes used in the pause after the last step.
+    idle_cores: f64,
     /// The number of changes to the app [`PROBE`] so far.
     probes: u32,
     failures: Vec<String>,
@@ -173,9 +182,12 @@ impl Fleet<'_> {
         let apps = stream::iter((0..self.layout.apps).filter(is_embedded).take(count));
         let drains =
             apps.map(roll_out_app).buffer_unordered(ROLLED_OUT_AT_ONCE).try_concat().await?;
-        let per_instance = (self.nodes.cpu_seconds() - cpu) * 1e3 / drains.len().max(1) as f64;
+        let idle = self.idle_cores * began.elapsed().as_secs_f64();
+        let per_instance =
+            (self.nodes.cpu_seconds() - cpu - idle) * 1e3 / drains.len().max(1) as f64;
         let result = format!(
-            "{} instances in {:.1?}, with {per_instance:.1} ms of the nodes' CPU time each; drains: {}",
+            "{} instances in {:.1?}, with {per_instance:.1} ms of the nodes' CPU time each beyond \
+             their idle time; drains: {}",
             drains.len(),
             began.elapsed(),
             summarize(drains)
@@ -186,9 +198,7 @@ impl Fleet<'_> {
     async fn kill_leader(&mut self) -> Result<(), String> {
         let leader = self.nodes.kill_leader().await;
         let began = Instant::now();
-        self.until_current().await?;
-        let result = format!("all agents are current after {:.1?}", began.elapsed());
-        self.finish("Killed leader", result).await?;
+        self.recover("Killed leader", began).await?;
         self.nodes.start_node(leader).await;
         Ok(())
     }
@@ -196,9 +206,7 @@ impl Fleet<'_> {
     async fn restart_nodes(&mut self) -> Result<(), String> {
         let began = Instant::now();
         self.nodes.restart_in_turn().await;
-        self.until_current().await?;
-        let result = format!("all agents are current {:.1?} after it began", began.elapsed());
-        self.finish("Rolling restart", result).await
+        self.recover("Rolling restart", began).await
     }
 
     /// Stops everything. Then starts the agents, which takes this machine much longer than it takes a
@@ -209,22 +217,38 @@ impl Fleet<'_> {
         try_join_all(self.hosts.iter_mut().map(Host::start)).await?;
         let began = Instant::now();
         self.nodes.start_all();
+        self.recover("Cold start", began).await
+    }
+
+    /// Waits until the fleet has recovered from a step that `began` at that time.
+    async fn recover(&mut self, step: &str, began: Instant) -> Result<(), String> {
+        self.nodes.until_watched_by(self.layout.hosts, WAIT_MAX).await;
+        let result = format!("all agents watch again after {:.1?}", began.elapsed());
+        self.finish(step, result).await?;
         self.nodes.until_up(self.layout.instances, WAIT_MAX).await;
-        self.until_current().await?;
-        let result = format!("all agents are current after {:.1?}", began.elapsed());
-        self.finish("Cold start", result).await
+        self.until_current().await
+    }
+
+    fn describe_agents(&self) -> String {
+        let (scraped, others) = self.hosts.split_at(self.layout.scrapers);
+        let [scraped, others] = [scraped, others]
+            .map(|hosts| hosts.iter().filter_map(Host::memory).max().unwrap_or(0) >> 20);
+        format!("\nMost memory of an agent: {others} MiB, or {scraped} MiB if it follows all apps")
     }
 
     async fn stop_agents(&mut self) {
         join_all(self.hosts.iter_mut().map(Host::stop)).await;
     }
 
-    /// Changes an app that all agents follow, and waits until all of them serve the change.
+    /// Changes an app that all agents follow, and waits until all of them serve the change. Then waits
+    /// for them to write their caches, which takes this machine seconds.
     async fn until_current(&mut self) -> Result<(), String> {
         self.probes += 1;
         let ip = Ipv4Addr::from_bits(Ipv4Addr::new(127, 2, 0, 0).to_bits() + self.probes);
         self.nodes.put_instance(PROBE, ip, WAIT_MAX).await;
-        until_all(&self.hosts, async |host| host.resolve(PROBE.into()).await == [ip]).await
+        until_all(&self.hosts, async |host| host.resolve(PROBE.into()).await == [ip]).await?;
+        sleep(self.pause / 10).await;
+        Ok(())
     }
 
     /// Leaves the fleet alone after a step, except for its callers. Then prints the step's result
@@ -233,6 +257,7 @@ impl Fleet<'_> {
         let cpu = self.nodes.cpu_seconds();
         let (lookups, empty) = self.look_up_for(self.pause).await;
         let cores = (self.nodes.cpu_seconds() - cpu) / self.pause.as_secs_f64();
+        self.idle_cores = cores;
         let evictions = self.nodes.count_new_evictions().await?;
         print_line(&format!("\n{step}: {result}"));
         print_line(&format!(

@@ -18,6 +18,10 @@ use std::process::ExitCode;
 use clap::{Parser, Subcommand};
 use tokio::signal::ctrl_c;
 
+/// The allocator of `roster`, for the agents that run in this process.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 /// Number of concurrent connections in the benchmarks that simulate many clients.
 const MANY: usize = 64;
 

@@ -87,7 +87,7 @@ fn cpu_seconds(pid: u32) -> Option<f64> {
 }
 
 /// Returns the resident memory of a process in bytes.
-fn memory(pid: u32) -> Option<u64> {
+pub fn memory(pid: u32) -> Option<u64> {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
     let kib: u64 = line.trim().strip_suffix("kB")?.trim().parse().ok()?;

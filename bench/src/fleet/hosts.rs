@@ -24,6 +24,7 @@ use tokio::time::timeout;
 
 use super::layout::Layout;
 use super::nodes::{Access, Nodes};
+use crate::servers::memory;
 
 const DNS_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -159,6 +160,12 @@ impl Host {
             HostAgent::Process { consul, .. } => Some(consul),
             HostAgent::Embedded(_) => None,
         }
+    }
+
+    /// Returns the resident memory of the agent in bytes, if it is a process of its own.
+    pub fn memory(&self) -> Option<u64> {
+        let HostAgent::Process { child, .. } = &self.agent else { return None };
+        memory(child.as_ref()?.id()?)
     }
 
     async fn put(&self, path: &str, body: Value) -> Result<(), String> {

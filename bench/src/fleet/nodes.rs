@@ -2,7 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
+use std::fs::{self, Permissions};
+use std::io;
 use std::net::Ipv4Addr;
+use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,8 +16,12 @@ use cluster_tests::metrics::Metrics;
 use cluster_tests::wait::until;
 use serde_json::json;
 use tokio::process::Command;
+use tokio::time::sleep;
 
 use crate::servers::Servers;
+
+/// Interval at which the metrics are read during a wait.
+const METRICS_EVERY: Duration = Duration::from_millis(400);
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -36,10 +43,27 @@ pub struct Nodes {
     limits: BTreeMap<String, (f64, f64)>,
 }
 
+/// Writes a script to `dir` that runs `binary` with a low priority, and returns its path.
+///
+/// In a real fleet, each agent has a CPU to itself. At equal priority, busy nodes would leave the agents
+/// in this process so little of it that their timeouts would pass before they read a response.
+fn with_low_priority(binary: &Path, dir: &Path) -> io::Result<PathBuf> {
+    let script = dir.join("nice");
+    symlink(binary.canonicalize()?, dir.join("roster"))?;
+    fs::write(&script, "#!/bin/sh\nexec nice -n 10 \"${0%/*}/roster\" \"$@\"\n")?;
+    fs::set_permissions(&script, Permissions::from_mode(0o700))?;
+    Ok(script)
+}
+
 impl Nodes {
-    pub async fn start(binary: PathBuf) -> Result<Self, String> {
+    pub async fn start(binary: PathBuf, has_low_priority: bool) -> Result<Self, String> {
         let mut cluster = Plan::new(&binary).prepare();
         let certificates = cluster.create_certificates("certs", &[]);
+        if has_low_priority {
+            let script = with_low_priority(&binary, cluster.dir())
+                .map_err(|e| format!("cannot write the script that starts the nodes: {e}"))?;
+            cluster.use_binary(&script);
+        }
         let ca_file = certificates.join("ca.crt");
         cluster.use_credentials(Credentials { ca_file: ca_file.clone(), token: TOKEN.into() });
         let token_file = cluster.dir().join("agents.token");
@@ -128,6 +152,21 @@ impl Nodes {
             let view = client.at(node).get("/v1/cluster").await.map_err(|e| e.to_string())?.json();
             let is_enough = view["counts"]["up"].as_u64() >= Some(count as u64);
             if is_enough { Ok(()) } else { Err(view.to_string()) }
+        })
+        .await;
+    }
+
+    /// Waits until the running nodes have at least this many watches.
+    pub async fn until_watched_by(&self, count: usize, limit: Duration) {
+        let (client, _) = self.client();
+        until("all agents watch", limit, async || {
+            sleep(METRICS_EVERY).await;
+            let mut watches = 0.0;
+            for node in self.running() {
+                let metrics = Metrics::of(&client.at(node)).await.map_err(|e| e.to_string())?;
+                watches += metrics.sum("roster_watchers", &[]).unwrap_or(0.0);
+            }
+            if watches >= count as f64 { Ok(()) } else { Err(format!("{watches} watches")) }
         })
         .await;
     }
