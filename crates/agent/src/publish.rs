@@ -39,7 +39,11 @@ use slot::{Slot, Writer};
 /// Minimum and maximum interval between audits if heartbeats do not show when one is needed, in
 /// milliseconds. An audit compares the agent's instances with those registered in the cluster. The
 /// interval is random so that agents do not all read at the same time.
-const AUDIT_EVERY_MS: Range<u64> = 30_000..60_000;
+const AUDIT_EVERY_MS: Range<u64> = 12_000..18_000;
+
+/// Range of the random delay before a host without services tries again to open a session that its
+/// token was not allowed to open, in milliseconds.
+const UNLISTED_RETRY_AFTER_MS: Range<u64> = 30_000..60_000;
 
 /// Delay before retrying a failed audit, which compares the local instances with the cluster's.
 const AUDIT_RETRY_AFTER: Duration = Duration::from_secs(5);
@@ -232,7 +236,8 @@ impl Publisher {
             if self.probe_again() {
                 continue;
             }
-            let retry_after = any_ms(if is_unlisted { AUDIT_EVERY_MS } else { RETRY_AFTER_MS });
+            let retry_after =
+                any_ms(if is_unlisted { UNLISTED_RETRY_AFTER_MS } else { RETRY_AFTER_MS });
             let rejected_until = self.slots.values().filter_map(Slot::retry_at).min();
             let retry_at = was_failing.then(|| Instant::now() + retry_after).or(rejected_until);
             if let Some(open) = &self.open {
