@@ -106,7 +106,8 @@ impl<S> Handshakes<S> {
             return None;
         }
         let lock = self.locks.lock().entry(node.to_string()).or_default().clone();
-        Some(lock.lock_owned().await).filter(|_| !is_fast())
+        let guard = lock.lock_owned().await;
+        (!is_fast()).then_some(guard)
     }
 
     /// Takes the oldest abandoned handshake with `node` that is still of use.
