@@ -195,6 +195,15 @@ impl HostOptions {
         start_logging(&self.log, self.log_format)
     }
 
+    fn name(&self) -> Result<String, String> {
+        match &self.hostname {
+            Some(name) => Ok(name.clone()),
+            None => hostname::get()
+                .map(|name| name.to_string_lossy().into_owned())
+                .map_err(|e| format!("cannot read the name of this host: {e}; specify --hostname")),
+        }
+    }
+
     /// Starts an agent. [`Settings`] explains the arguments.
     pub fn start(
         &self,
@@ -204,13 +213,7 @@ impl HostOptions {
         services: Vec<Service>,
     ) -> Result<Agent, CommandError> {
         let connection = self.connection.connection()?;
-        let name =
-            match &self.hostname {
-                Some(name) => name.clone(),
-                None => hostname::get().map(|name| name.to_string_lossy().into_owned()).map_err(
-                    |e| format!("cannot read the name of this host: {e}; specify --hostname"),
-                )?,
-            };
+        let name = self.name()?;
         let ip = self.ip.clone().or_else(|| Some(own_address(&connection)?.to_string()));
         let ip = ip.ok_or_else(|| {
             format!(
@@ -276,7 +279,7 @@ enum Port {
 }
 
 impl AgentCommand {
-    pub async fn run(self) -> Result<(), CommandError> {
+    pub async fn run(mut self) -> Result<(), CommandError> {
         self.host.start_logging()?;
         if let Some(app) = &self.print_xds_bootstrap {
             return print(
@@ -300,6 +303,9 @@ impl AgentCommand {
         }
         let mut signals = Signals::to_stop_or_reload()?;
         warn_about_ignored(&without_effect);
+        // DHCP may change the name together with the address. Under a new name, a drained host would
+        // get calls again.
+        self.host.hostname = Some(self.host.name()?);
         loop {
             let data_dir = self.data_dir.clone();
             let agent =
