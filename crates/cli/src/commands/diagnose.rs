@@ -100,12 +100,14 @@ impl Diagnose {
             print(&format!("{}\n", summary(&writable, outage, &causes)))?;
         }
         print(&agent.describe_host(&host, has_cluster))?;
-        if let Some(app) = &self.app {
-            print(&format!("\n{}", agent.describe_app(app).await?))?;
-        }
+        let of_app = match &self.app {
+            Some(app) => agent.describe_app(app).await.and_then(|it| print(&format!("\n{it}"))),
+            None => Ok(()),
+        };
         files::write(&path, PRIVATE, &format!("{file:#}\n"), false)?;
         let path = escaped(&path.display().to_string());
         print(&format!("\nFull diagnostics for a bug report: {path}"))?;
+        of_app?;
         // Fail if no node responded, because the diagnosis file is then useless.
         match survey.cluster() {
             Err(e) if has_cluster => Err(CommandError::AlreadyPrinted(e)),
