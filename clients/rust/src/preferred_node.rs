@@ -22,7 +22,10 @@ impl Client {
     }
 
     async fn return_to_first_ready(self) {
-        for (index, endpoint) in self.endpoints.configured().iter().enumerate() {
+        let configured = self.endpoints.configured();
+        let count =
+            if self.endpoints.uses_learned() { configured.len() } else { self.endpoints.current() };
+        for (index, endpoint) in configured.iter().take(count).enumerate() {
             if self.send_only_to(endpoint, Call::get("/readyz".into()).on_new_pool()).await.is_ok()
             {
                 return self.endpoints.return_to(index);
