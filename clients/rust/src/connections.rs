@@ -72,6 +72,7 @@ pub(super) enum Pooling {
 }
 
 type HttpClient = Client<Connector, Full<Bytes>>;
+type TlsHandshakes = Handshakes<TlsStream<Box<dyn Socket>>>;
 
 /// HTTP clients that trust the same CAs.
 #[derive(Debug)]
@@ -89,13 +90,17 @@ pub(super) struct HttpClients {
 }
 
 impl HttpClients {
-    fn new(cas: Option<RootCertStore>, socket: Option<&Path>) -> Result<Self, Error> {
+    fn new(
+        cas: Option<RootCertStore>,
+        socket: Option<&Path>,
+        handshakes: Arc<TlsHandshakes>,
+    ) -> Result<Self, Error> {
         let tls = Arc::new(trusting(cas.clone())?);
         let connector = Connector {
             tls,
             socket: socket.map(Arc::from),
             keep_alive: TCP_KEEP_ALIVE,
-            handshakes: Arc::default(),
+            handshakes,
         };
         Ok(Self { connector, pooled: Mutex::default(), cas })
     }
@@ -138,7 +143,7 @@ struct Connector {
     tls: Arc<rustls::ClientConfig>,
     socket: Option<Arc<Path>>,
     keep_alive: Duration,
-    handshakes: Arc<Handshakes<TlsStream<Box<dyn Socket>>>>,
+    handshakes: Arc<TlsHandshakes>,
 }
 
 trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
@@ -213,14 +218,19 @@ pub(super) struct Connections {
 
 impl Connections {
     /// Creates clients that trust the CAs in `ca_file`, or the system's CAs if it is `None`.
-    pub fn with_tls(ca_file: Option<&Path>) -> Result<Self, Error> {
-        let http = HttpClients::new(ca_file.map(read_cas).transpose()?, None)?;
+    pub fn with_tls(ca_file: Option<&Path>, has_one_address: bool) -> Result<Self, Error> {
+        let handshakes = Arc::new(Handshakes::new(has_one_address));
+        let http = HttpClients::new(ca_file.map(read_cas).transpose()?, None, handshakes)?;
         Ok(Self::new(ca_file, http))
     }
 
     /// Creates clients for plain HTTP. They trust no CA, which avoids loading the system's CAs.
     pub fn without_tls(socket: Option<&Path>) -> Result<Self, Error> {
-        let http = HttpClients::new(Some(RootCertStore::empty()), socket)?;
+        let http = HttpClients::new(
+            Some(RootCertStore::empty()),
+            socket,
+            Arc::new(Handshakes::new(false)),
+        )?;
         Ok(Self::new(None, http))
     }
 
@@ -247,7 +257,7 @@ impl Connections {
             None => self.system_cas.claim_if_due().then_some(None),
         };
         if let Some(cas) = renewed
-            && let Ok(http) = HttpClients::new(cas, None)
+            && let Ok(http) = HttpClients::new(cas, None, used.connector.handshakes.clone())
         {
             self.http.store(Arc::new(http));
         }

@@ -6,8 +6,11 @@
 //!
 //! - A retry continues the earlier handshake.
 //! - Unless a recent handshake was fast, the client has only one at a time with each node.
-//! - If all recent handshakes were slow, failing over will not help, so attempts wait longer. A node
-//!   that hangs completes no handshake, so it extends no timeout.
+//! - If all recent handshakes were slow, with more than one node, failing over will not help, so
+//!   attempts wait longer. A node that hangs completes no handshake, so it extends no timeout.
+//!
+//! A single address may belong to a load balancer, where only a new handshake reaches another node.
+//! There the first two rules apply only together with the third.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -36,16 +39,18 @@ const RECENT_COUNT: usize = 3;
 pub(super) struct Handshakes<S> {
     /// Those that no attempt waits for, oldest first.
     abandoned: Mutex<VecDeque<Handshake<S>>>,
-    /// The end and the duration of the latest completed ones, newest first.
-    completed: Arc<Mutex<VecDeque<(Instant, Duration)>>>,
+    /// The latest completed ones, newest first.
+    completed: Arc<Mutex<VecDeque<Completed>>>,
     /// For each node, a lock that is held during a handshake that must be the only one.
     locks: Mutex<BTreeMap<String, Arc<AsyncMutex<()>>>>,
+    has_one_address: bool,
 }
 
-impl<S> Default for Handshakes<S> {
-    fn default() -> Self {
-        Self { abandoned: Mutex::default(), completed: Arc::default(), locks: Mutex::default() }
-    }
+#[derive(Clone, Debug)]
+struct Completed {
+    node: Authority,
+    ended: Instant,
+    took: Duration,
 }
 
 #[derive(Debug)]
@@ -73,10 +78,15 @@ impl<S: Send + 'static> Handshakes<S> {
         let handshake = open.await?;
         let began = Instant::now();
         let completed = self.completed.clone();
+        let with = node.clone();
         let task = AbortOnDropHandle::new(tokio::spawn(async move {
             let stream = timeout(LIFETIME, handshake).await??;
             let mut completed = completed.lock();
-            completed.push_front((Instant::now(), began.elapsed()));
+            completed.push_front(Completed {
+                node: with,
+                ended: Instant::now(),
+                took: began.elapsed(),
+            });
             completed.truncate(RECENT_COUNT);
             drop((completed, turn));
             Ok(stream)
@@ -86,23 +96,43 @@ impl<S: Send + 'static> Handshakes<S> {
 }
 
 impl<S> Handshakes<S> {
-    /// Returns the least time that an attempt should wait for a connection. It is zero unless all
-    /// recent handshakes were slow.
+    /// Set `has_one_address` if only one endpoint is configured.
+    pub fn new(has_one_address: bool) -> Self {
+        Self {
+            abandoned: Mutex::default(),
+            completed: Arc::default(),
+            locks: Mutex::default(),
+            has_one_address,
+        }
+    }
+
+    /// Returns the least time that an attempt should wait for a connection. It is zero unless the
+    /// nodes are overloaded.
     pub fn patience(&self) -> Duration {
-        let slow = self.fastest_recent().filter(|took| *took > SLOW);
+        let recent = self.recent();
+        let is_widespread = if self.has_one_address {
+            recent.len() == RECENT_COUNT
+        } else {
+            recent.iter().any(|it| it.node != recent[0].node)
+        };
+        let fastest = recent.iter().map(|it| it.took).min();
+        let slow = fastest.filter(|took| is_widespread && *took > SLOW);
         slow.map_or(Duration::ZERO, |took| (took * 2).min(LIFETIME / 2))
     }
 
-    fn fastest_recent(&self) -> Option<Duration> {
-        let completed = self.completed.lock();
-        let recent = completed.iter().filter(|(ended, _)| ended.elapsed() < RECENT_FOR);
-        recent.map(|(_, took)| *took).min()
+    fn recent(&self) -> Vec<Completed> {
+        self.completed.lock().iter().filter(|it| it.ended.elapsed() < RECENT_FOR).cloned().collect()
+    }
+
+    /// Returns whether an attempt should wait for a handshake in progress instead of beginning one.
+    fn waits_for_earlier(&self) -> bool {
+        !self.has_one_address || !self.patience().is_zero()
     }
 
     /// Waits until a handshake with `node` may begin. Returns a guard if it must be the only one.
     async fn wait_for_turn(&self, node: &Authority) -> Option<OwnedMutexGuard<()>> {
-        let is_fast = || self.fastest_recent().is_some_and(|took| took <= SLOW);
-        if is_fast() {
+        let is_fast = || self.recent().iter().any(|it| it.took <= SLOW);
+        if is_fast() || !self.waits_for_earlier() {
             return None;
         }
         let lock = self.locks.lock().entry(node.to_string()).or_default().clone();
@@ -112,9 +142,11 @@ impl<S> Handshakes<S> {
 
     /// Takes the oldest abandoned handshake with `node` that is still of use.
     fn take(&self, node: &Authority) -> Option<Handshake<S>> {
+        let may_wait = self.waits_for_earlier();
         let mut abandoned = self.abandoned.lock();
         abandoned.retain(|it| it.began.elapsed() < LIFETIME);
-        let oldest = abandoned.iter().position(|it| it.node == *node)?;
+        let is_usable = |it: &Handshake<S>| it.node == *node && (may_wait || it.task.is_finished());
+        let oldest = abandoned.iter().position(is_usable)?;
         abandoned.remove(oldest)
     }
 
@@ -160,7 +192,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn slow_handshakes_with_a_node_take_turns_and_fast_ones_wait_only_for_the_first() {
         for (takes, turns) in [(SECOND, 4), (FAST, 2)] {
-            let handshakes = Handshakes::default();
+            let handshakes = Handshakes::new(false);
             let began = Instant::now();
             join_all([(); 4].map(|()| connect(&handshakes, "a:1", takes))).await;
             assert_eq!(began.elapsed(), takes * turns);
@@ -169,7 +201,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_node_that_hangs_delays_no_other_node_and_extends_no_timeout() {
-        let handshakes = Handshakes::default();
+        let handshakes = Handshakes::new(false);
         timeout(SECOND, connect(&handshakes, "a:1", LIFETIME * 2)).await.expect_err("it hangs");
         timeout(FAST * 2, connect(&handshakes, "b:1", FAST)).await.expect("no wait");
         sleep(LIFETIME).await;
@@ -177,9 +209,20 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn attempts_wait_longer_only_while_all_recent_handshakes_are_slow() {
-        let handshakes = Handshakes::default();
-        connect(&handshakes, "a:1", SECOND).await;
+    async fn behind_one_address_a_retry_does_not_wait_for_a_node_that_hangs() {
+        let handshakes = Handshakes::new(true);
+        timeout(SECOND, connect(&handshakes, "a:1", LIFETIME * 2)).await.expect_err("it hangs");
+        timeout(FAST * 2, connect(&handshakes, "a:1", FAST)).await.expect("another node");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn attempts_wait_longer_only_while_recent_handshakes_with_several_nodes_are_all_slow() {
+        let handshakes = Handshakes::new(false);
+        for _ in 0..RECENT_COUNT {
+            connect(&handshakes, "a:1", SECOND).await;
+        }
+        assert_eq!(handshakes.patience(), Duration::ZERO);
+        connect(&handshakes, "b:1", SECOND).await;
         assert_eq!(handshakes.patience(), SECOND * 2);
         sleep(RECENT_FOR).await;
         assert_eq!(handshakes.patience(), Duration::ZERO);

@@ -267,7 +267,7 @@ impl Client {
             endpoints = endpoints.shuffled();
         }
         let connections = match (endpoints.uses_tls(), options.ca_file.as_deref()) {
-            (true, ca_file) => Connections::with_tls(ca_file)?,
+            (true, ca_file) => Connections::with_tls(ca_file, endpoints.count() == 1)?,
             (false, Some(_)) if endpoints.socket().is_none() => {
                 return Err(Error::Invalid(format!(
                     "a CA file is set, but these endpoints do not begin with https://: {endpoints}"
