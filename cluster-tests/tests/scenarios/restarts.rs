@@ -12,6 +12,7 @@ use cluster_tests::history::{History, Sent, wait_for_removals};
 use cluster_tests::wait::until;
 use cluster_tests::{apply, simulated};
 use futures::future::join_all;
+use reqwest::Method;
 use roster_wire::instance::RegisteredView;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
@@ -200,12 +201,7 @@ async fn many_hosts_get_time_to_reconnect_after_a_restart_but_not_after_a_later_
     let mut cluster = three_nodes().start().await;
     let client = cluster.client();
     let at = client.at(1);
-    for number in 0..500 {
-        let host =
-            json!({"name": format!("host-{number}"), "address": format!("host-{number}.test")});
-        let body = json!({"ttl": "1h", "host": host});
-        at.post_once("/v1/sessions", &number.to_string(), &body).await.expect("a session");
-    }
+    add_500_hosts(&client).await;
     let seconds_until_evicted = async |node| {
         let began = Instant::now();
         until("the instance is evicted", Duration::from_secs(60), async || {
@@ -226,4 +222,31 @@ async fn many_hosts_get_time_to_reconnect_after_a_restart_but_not_after_a_later_
     at.register("pay", "b", "3s").await.expect("registered");
     cluster.kill(leader);
     assert!(seconds_until_evicted(followers[0]).await < 10);
+}
+
+#[apply(simulated)]
+async fn a_host_that_dies_while_others_get_time_to_reconnect_is_not_resumed() {
+    let mut cluster = three_nodes().start().await;
+    let client = cluster.client();
+    let at = client.at(1);
+    add_500_hosts(&client).await;
+    let path = "/v1/apps/pay/instances/dead";
+    at.put(path, &json!({"hostname": "host-1", "ttl": "1h"})).await.expect("registered");
+    at.put("/v1/hosts/host-1/drain?force=true", &json!({})).await.expect("drained");
+    cluster.kill_all();
+    cluster.start_all();
+    cluster.ready().await;
+    at.send(at.request(Method::PUT, &format!("{path}/heartbeat"))).await.expect("its last one");
+    let error = at.delete("/v1/hosts/host-1/drain?wait=2s").await.expect_err("it is silent");
+    assert!(error.to_string().contains("no-heartbeat"), "{error}");
+}
+
+async fn add_500_hosts(client: &Client) {
+    for number in 0..500 {
+        let host =
+            json!({"name": format!("host-{number}"), "address": format!("host-{number}.test")});
+        let body = json!({"ttl": "1h", "host": host});
+        let key = number.to_string();
+        client.at(1).post_once("/v1/sessions", &key, &body).await.expect("a session");
+    }
 }
