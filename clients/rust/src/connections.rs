@@ -131,6 +131,11 @@ impl HttpClients {
         self.connector.handshakes.patience()
     }
 
+    /// See [`Handshakes::record_response`].
+    pub fn record_response(&self, took: Duration) {
+        self.connector.handshakes.record_response(took);
+    }
+
     fn trusts(&self, cas: &RootCertStore) -> bool {
         self.cas.as_ref().is_some_and(|trusted| trusted.roots == cas.roots)
     }

@@ -7,10 +7,11 @@
 //! - A retry continues the earlier handshake.
 //! - Unless a recent handshake was fast, the client has only one at a time with each node.
 //! - If all recent handshakes were slow, with more than one node, failing over will not help, so
-//!   attempts wait longer. A node that hangs completes no handshake, so it extends no timeout.
+//!   attempts wait longer. A prompt response ends that, because nodes that were frozen also complete
+//!   slow handshakes when they continue.
 //!
 //! A single address may belong to a load balancer, where only a new handshake reaches another node.
-//! There the first two rules apply only together with the third.
+//! There a retry takes only a handshake that is complete, and waits for no other.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -110,29 +111,27 @@ impl<S> Handshakes<S> {
     /// nodes are overloaded.
     pub fn patience(&self) -> Duration {
         let recent = self.recent();
-        let is_widespread = if self.has_one_address {
-            recent.len() == RECENT_COUNT
-        } else {
-            recent.iter().any(|it| it.node != recent[0].node)
-        };
+        let is_widespread = recent.iter().any(|it| it.node != recent[0].node);
         let fastest = recent.iter().map(|it| it.took).min();
         let slow = fastest.filter(|took| is_widespread && *took > SLOW);
         slow.map_or(Duration::ZERO, |took| (took * 2).min(LIFETIME / 2))
+    }
+
+    /// Records how long a node took for a successful response.
+    pub fn record_response(&self, took: Duration) {
+        if took <= SLOW {
+            self.completed.lock().retain(|it| it.took <= SLOW);
+        }
     }
 
     fn recent(&self) -> Vec<Completed> {
         self.completed.lock().iter().filter(|it| it.ended.elapsed() < RECENT_FOR).cloned().collect()
     }
 
-    /// Returns whether an attempt should wait for a handshake in progress instead of beginning one.
-    fn waits_for_earlier(&self) -> bool {
-        !self.has_one_address || !self.patience().is_zero()
-    }
-
     /// Waits until a handshake with `node` may begin. Returns a guard if it must be the only one.
     async fn wait_for_turn(&self, node: &Authority) -> Option<OwnedMutexGuard<()>> {
         let is_fast = || self.recent().iter().any(|it| it.took <= SLOW);
-        if is_fast() || !self.waits_for_earlier() {
+        if self.has_one_address || is_fast() {
             return None;
         }
         let lock = self.locks.lock().entry(node.to_string()).or_default().clone();
@@ -142,7 +141,7 @@ impl<S> Handshakes<S> {
 
     /// Takes the oldest abandoned handshake with `node` that is still of use.
     fn take(&self, node: &Authority) -> Option<Handshake<S>> {
-        let may_wait = self.waits_for_earlier();
+        let may_wait = !self.has_one_address;
         let mut abandoned = self.abandoned.lock();
         abandoned.retain(|it| it.began.elapsed() < LIFETIME);
         let is_usable = |it: &Handshake<S>| it.node == *node && (may_wait || it.task.is_finished());
@@ -213,6 +212,10 @@ mod tests {
         let handshakes = Handshakes::new(true);
         timeout(SECOND, connect(&handshakes, "a:1", LIFETIME * 2)).await.expect_err("it hangs");
         timeout(FAST * 2, connect(&handshakes, "a:1", FAST)).await.expect("another node");
+        for _ in 0..RECENT_COUNT {
+            connect(&handshakes, "a:1", SECOND).await;
+        }
+        assert_eq!(handshakes.patience(), Duration::ZERO);
     }
 
     #[tokio::test(start_paused = true)]
@@ -224,6 +227,12 @@ mod tests {
         assert_eq!(handshakes.patience(), Duration::ZERO);
         connect(&handshakes, "b:1", SECOND).await;
         assert_eq!(handshakes.patience(), SECOND * 2);
+        handshakes.record_response(SECOND);
+        assert_eq!(handshakes.patience(), SECOND * 2);
+        handshakes.record_response(FAST);
+        assert_eq!(handshakes.patience(), Duration::ZERO);
+        connect(&handshakes, "a:1", SECOND).await;
+        connect(&handshakes, "b:1", SECOND).await;
         sleep(RECENT_FOR).await;
         assert_eq!(handshakes.patience(), Duration::ZERO);
         connect(&handshakes, "b:1", FAST).await;

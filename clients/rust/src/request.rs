@@ -614,7 +614,10 @@ impl Client {
             self.confirm_token(endpoint, limit).await?;
         }
         let late = |_| Err(no_response_within(endpoint, limit));
-        timeout(limit, self.open(endpoint, call)).await.unwrap_or_else(late)
+        let sent = Instant::now();
+        let response = timeout(limit, self.open(endpoint, call)).await.unwrap_or_else(late)?;
+        self.connections.http().record_response(sent.elapsed());
+        Ok(response)
     }
 
     /// Sends a call to one node. If the node rejects the token and the token file now contains a
