@@ -185,7 +185,8 @@ fn candidate(listed: &Listed) -> Candidate<'_> {
 fn describe_serving(id: &str, listed: &Listed, share: f64) -> Finding {
     let profile = &listed.instance.profile;
     let (ip, port) = (profile.ip(), profile.port());
-    let gets = format!("gets {:.0}% of the calls at {ip} port {port}", share * 100.0);
+    let percent = if share < 0.01 { "under 1".into() } else { format!("{:.0}", share * 100.0) };
+    let gets = format!("gets {percent}% of the calls at {ip} port {port}");
     if ip.is_empty() || port == 0 {
         Finding::warning(id, "it was registered without an address or a port, which callers need")
     } else if listed.state == State::Up {

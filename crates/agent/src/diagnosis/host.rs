@@ -211,8 +211,9 @@ fn check_token(nodes: &[NodeResponses]) -> Vec<Finding> {
         Some(expiry) => Finding::warning(
             "token",
             format!(
-                "{name} expires at {expiry}. Run `roster token rotate {name}`, and write the new \
-                 token to the file in the agent's ROSTER_TOKEN_FILE"
+                "{name} expires at {expiry} on this host. Write a newer secret to the file in \
+                 the agent's ROSTER_TOKEN_FILE. If the token has not been rotated yet, run `roster \
+                 token rotate {name} --overlap 24h`; without --overlap, other hosts lose access"
             ),
         ),
         None => {

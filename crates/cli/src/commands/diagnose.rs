@@ -228,6 +228,11 @@ fn without_value(event: &Event) -> Value {
 fn causes(survey: &Survey, nodes: &[NodeResponses], events: &[Event]) -> Vec<String> {
     let (cluster, _) = match survey.cluster() {
         Ok(cluster) => cluster,
+        Err(e) if e.is_access_denied() => {
+            return vec![format!(
+                "The nodes reject the token of this command: {e}. Run it with a valid one"
+            )];
+        }
         Err(e) => {
             return vec![format!(
                 "No node responds: {e}. Check the addresses (--endpoint), whether the nodes are \
