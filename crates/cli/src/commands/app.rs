@@ -117,7 +117,8 @@ struct Put {
     #[arg(long, value_name = "DURATION")]
     ttl_max: Option<Span>,
     /// Delete the app once it has had no instances for this long. The app is not deleted if it has
-    /// documents or a hash ring, or if a shard set uses it for its workers [default: never]
+    /// documents or a hash ring, or if a shard set uses it for its workers [default: never, but 72h
+    /// for an app that a registration has created and nobody has configured]
     #[arg(long, value_name = "DURATION")]
     remove_when_empty_after: Option<Span>,
     /// Export the app's instance count in /metrics on every node, for use in alerts
