@@ -48,6 +48,4 @@ jobs:
           apt-get install --yes --no-install-recommends maven iproute2 procps
       - name: Let root use the checkout of the runner's user
         run: git config --global --add safe.directory "$PWD"
-      # The systemd step boots its own container, which may be impossible inside this one. If it does boot, it must
-      # pass.
-      - run: .ci/run --may-skip systemd
+      - run: .ci/run

@@ -15,7 +15,7 @@ mod workflows;
 use std::process::ExitCode;
 
 use crate::run::{Compiler, Ended, Report};
-use crate::tasks::{BINARIES, CHECK, CHORES, CI, LINT, Plan, Task, steps};
+use crate::tasks::{BINARIES, CHECK, CHORES, CI, LINT, NIGHTLY, Plan, Task, steps};
 
 fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
@@ -27,6 +27,7 @@ fn main() -> ExitCode {
         }
         ["check", ref options @ ..] => run_plan(CHECK, options),
         ["ci", ref options @ ..] => run_plan(CI, options),
+        ["nightly", ref options @ ..] => run_plan(NIGHTLY, options),
         [name, ref more @ ..] => find(name).map(|task| run_task(task, more)),
     };
     match passed {
@@ -44,14 +45,17 @@ fn help() -> String {
         tasks.map(|task| format!("  {:<14}{}\n", task.name, task.about)).collect()
     };
     let check: Vec<_> = steps(CHECK).map(|step| step.name).collect();
-    let only_in_check = steps(CHECK).filter(|step| steps(CI).all(|it| it.name != step.name));
+    let not_in_ci = |plan| steps(plan).filter(|step| steps(CI).all(|it| it.name != step.name));
     format!(
         "Usage: cargo xtask TASK [ARGUMENT]...\n\n  \
          check         Before a commit: {}\n  \
-         ci            All steps. A step fails if a tool is missing, unless --may-skip STEP,... names it\n\n\
-         Steps:\n{}\nChores:\n{}",
+         ci            The steps for a pull request\n  \
+         nightly       The steps that run slow programs of other projects\n\n\
+         A step fails if a tool is missing, unless --may-skip STEP,... names it.\n\n\
+         Steps:\n{}\nNightly steps:\n{}\nChores:\n{}",
         check.join(", "),
-        list(&mut steps(CI).chain(only_in_check)),
+        list(&mut steps(CI).chain(not_in_ci(CHECK))),
+        list(&mut not_in_ci(NIGHTLY)),
         list(&mut CHORES.iter()),
     )
 }

@@ -1,4 +1,4 @@
-//! Defines all tasks, and the order in which `cargo xtask check` and `cargo xtask ci` run them.
+//! Defines all tasks, and the order in which `cargo xtask check`, `ci` and `nightly` run them.
 
 /// A named shell command.
 #[derive(Debug)]
@@ -33,16 +33,22 @@ pub type Plan<'a> = &'a [&'a [&'a [Task]]];
 /// The checks to run before a commit.
 pub const CHECK: Plan = &[&[&[FORMAT, LINT]], &[&[TESTS]]];
 
-/// All checks, as run by `cargo xtask ci`.
+/// The checks for every commit, as run by `cargo xtask ci`.
 pub const CI: Plan = &[
     &[&[BINARIES], &[FORMAT, LICENCES, VERSION, WORKFLOWS]],
     // These suites often wait, for example for an expiry, and leave the CPU to the compiler.
-    &[&[BUILD], &[PYTHON, EUREKA, AGENT], &[SENTINEL, CONSUL, SCHEMATHESIS, DEPLOY, KUBERNETES]],
+    &[&[BUILD], &[PYTHON, DEPLOY], &[SENTINEL, SCHEMATHESIS]],
     &[&[TESTS, DOCS, LONG_TESTS]],
+    &[&[CLIENTS], &[FUZZER, RUSTDOC, CRATES]],
+];
+
+/// The suites that run slow programs of other projects, as run by `cargo xtask nightly`.
+pub const NIGHTLY: Plan = &[
+    &[&[BINARIES]],
+    &[&[EUREKA, AGENT], &[CONSUL, KUBERNETES]],
     // The OpenStack and dashboard tests depend on work that the nodes do in low-priority threads,
-    // such as building long instance lists. Another suite would starve those threads, so only steps
-    // with an even lower priority run alongside these tests.
-    &[&[OPENSTACK, DASHBOARD, SYSTEMD, CLIENTS, XDS], &[FUZZER, RUSTDOC, CRATES]],
+    // such as building long instance lists. Another suite would starve those threads.
+    &[&[OPENSTACK, DASHBOARD, SYSTEMD, FRAMEWORKS, XDS]],
 ];
 
 /// Builds the binaries for the test suites that are written in other languages.
@@ -118,7 +124,12 @@ const SENTINEL: Task =
 const CLIENTS: Task = task(
     "clients",
     "Run the same scenarios with all four clients",
-    r#"cluster-tests/clients/run-tests "$roster""#,
+    r#"cluster-tests/clients/run-tests "$roster" -k "not (grpc or spring or counter)""#,
+);
+const FRAMEWORKS: Task = task(
+    "frameworks",
+    "Test the clients with gRPC and Spring Boot, and run examples/counter",
+    r#"cluster-tests/clients/run-tests "$roster" -k "grpc or spring or counter""#,
 );
 const AGENT: Task = task(
     "agent",
@@ -159,7 +170,7 @@ const SYSTEMD: Task =
     task("systemd", "Test the Debian package in a container", r#"deploy/check-package "$roster""#);
 
 /// Maintenance tasks, such as regenerating files or building a release. They are not part of
-/// `cargo xtask check` or `cargo xtask ci`.
+/// any [`Plan`].
 pub const CHORES: &[Task] = &[
     task(
         "fuzz",
@@ -237,5 +248,5 @@ pub fn steps(plan: Plan<'_>) -> impl Iterator<Item = &Task> {
 
 /// Returns all tasks, both checks and maintenance tasks. The result can contain duplicates.
 pub fn all() -> impl Iterator<Item = &'static Task> {
-    steps(CI).chain(steps(CHECK)).chain(CHORES)
+    steps(CI).chain(steps(CHECK)).chain(steps(NIGHTLY)).chain(CHORES)
 }

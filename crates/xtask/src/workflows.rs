@@ -13,7 +13,7 @@ fn the_workflows_name_only_tasks_that_exist() {
         let text = fs::read_to_string(&path).expect("it is text");
         let rests = ["cargo xtask ", "--may-skip "].iter().flat_map(|it| text.split(it).skip(1));
         let words = rests.filter_map(|rest| rest.split_whitespace().next());
-        for name in words.flat_map(|word| word.split(',')) {
+        for name in words.flat_map(|word| word.split(',')).filter(|name| *name != "nightly") {
             if let Err(error) = find(name) {
                 panic!("{}: {error}", path.display());
             }
