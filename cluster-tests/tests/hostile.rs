@@ -49,6 +49,10 @@ const IN_FLIGHT_MIB: u64 = 64;
 /// memory for large bodies and lists.
 const MEMORY_MIB: u64 = 384 + 4 * STATE_MIB + 3 * IN_FLIGHT_MIB + (CONNECTIONS + WATCHERS) / 4;
 
+/// The size of the hostile team's shard set. Unoptimized nodes that share two cores need longer for
+/// the largest set than a request may take, and L6 lets writes time out behind that one.
+const LARGE_SET_SHARDS: u32 = STATIC_SHARDS_MAX / 10;
+
 /// The most expensive filter: each requirement scans all metadata.
 const FILTER: &str = "!a,!b,!c,!d,!e,!f,!g,!h,!i,!j,!k,!l,!m,!n,!o,!p";
 
@@ -179,7 +183,7 @@ impl Hostile {
     fn give_work(&mut self, [first, second, third]: [SocketAddr; 3]) {
         let slowly = (SLOWLY, true);
         let again = (Duration::from_secs(1), false);
-        for shards in [1, STATIC_SHARDS_MAX] {
+        for shards in [1, LARGE_SET_SHARDS] {
             let set = json!({"workers": "a-big", "shards": shards});
             self.flood((10, first), again, move |_| send("PUT /v1/shard-sets/a-set", &set));
         }
