@@ -130,7 +130,8 @@ async fn run_to_end(
     );
     let local = Arc::new(LocalNode::new(config, encryption.clone(), data, identity));
     let node = Arc::new(Node::new(local.clone(), runtimes.clone()));
-    runtimes.clients.spawn(local.timing.clone().pulse());
+    let tls = encryption.clone();
+    runtimes.clients.spawn(local.timing.clone().pulse(move || tls.is_overloaded()));
     let tasks = TaskTracker::new();
     let peers_stop = CancellationToken::new();
     let service = roster_compat::service(

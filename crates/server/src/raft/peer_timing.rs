@@ -17,6 +17,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use roster_probes::observe;
 use roster_registry::names::NodeId;
+use roster_util::leaky_bucket::LeakyBucket;
+use roster_util::log_limiter::LogLimiter;
 use tokio::time::{Instant, sleep};
 
 use super::rpc::Times;
@@ -50,6 +52,14 @@ const FAILURE_LASTS: Duration = Duration::from_secs(3);
 /// while a follower is stalled. After this time, the follower is treated as down, because its
 /// clients have had enough time to fail over to another node.
 const STALL_REPORTED_MAX: Duration = Duration::from_secs(60);
+
+/// An overloaded node counts as stalled for about [`STALL_REPORTED_MAX`] at once, and for one part in
+/// this many of a longer time. Anybody can overload a port, and must not be able to stop all evictions.
+const OVERLOAD_PARTS: u32 = 10;
+
+const OVERLOADED: &str = "clients connect faster than this node completes TLS handshakes, so TTLs \
+    pause for up to a minute; if this goes on, give the node more CPU, or find the clients that keep \
+    reconnecting";
 
 /// Tracks election timeouts and clock readings, both for this node and for its peers. Peers report
 /// these values in their responses.
@@ -102,10 +112,22 @@ impl PeerTiming {
 
     /// Periodically records the current time, to show that the runtime is not stalled. Spawn this
     /// on the runtime that serves client requests.
-    pub async fn pulse(self: Arc<Self>) {
+    ///
+    /// The node also counts as stalled while `is_overloaded` says that clients cannot connect, within
+    /// the limit of [`OVERLOAD_PARTS`].
+    pub async fn pulse(self: Arc<Self>, is_overloaded: impl Fn() -> bool) {
+        let mut overload = LeakyBucket::new(Instant::now());
+        let warnings = LogLimiter::default();
         loop {
+            let now = Instant::now();
             let now_ms = millis(self.started.elapsed());
-            if now_ms >= self.failing_until_ms.load(Ordering::Relaxed) {
+            let is_overloaded = is_overloaded();
+            if is_overloaded {
+                warnings.warn(OVERLOADED.into());
+            }
+            if is_overloaded && overload.ready_at(STALL_REPORTED_MAX * OVERLOAD_PARTS) <= now {
+                overload.charge(now, PULSE_EVERY * OVERLOAD_PARTS);
+            } else if now_ms >= self.failing_until_ms.load(Ordering::Relaxed) {
                 self.pulse_ms.store(now_ms, Ordering::Relaxed);
             }
             sleep(PULSE_EVERY).await;
@@ -278,8 +300,8 @@ mod tests {
     async fn a_follower_whose_heartbeats_do_not_get_through_counts_as_stalled_until_they_do() {
         let leader = Arc::new(node(250));
         let follower = Arc::new(node(250));
-        tokio::spawn(leader.clone().pulse());
-        tokio::spawn(follower.clone().pulse());
+        tokio::spawn(leader.clone().pulse(|| false));
+        tokio::spawn(follower.clone().pulse(|| false));
         let is_stalled_after = async |time| {
             sleep(time).await;
             leader.record(2, follower.report());
@@ -289,6 +311,22 @@ mod tests {
         follower.heartbeats_failed();
         assert!(is_stalled_after(FAILURE_LASTS / 2).await);
         assert!(!is_stalled_after(FAILURE_LASTS).await);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_overloaded_node_counts_as_stalled_for_a_minute_but_not_for_ever() {
+        let leader = Arc::new(node(250));
+        tokio::spawn(leader.clone().pulse(|| true));
+        let stalled_seconds_of = async |seconds| {
+            let mut stalled = 0;
+            for _ in 0..seconds {
+                sleep(Duration::from_millis(1_010)).await;
+                stalled += u32::from(leader.is_any_node_stalled());
+            }
+            stalled
+        };
+        assert_eq!(stalled_seconds_of(60).await, 60);
+        assert!(stalled_seconds_of(600).await <= 60);
     }
 
     #[tokio::test(start_paused = true)]

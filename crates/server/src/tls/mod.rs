@@ -4,6 +4,7 @@
 //! certificates against the name [`NODE_NAME`], which the CA must issue to nodes only.
 
 mod dir;
+mod key_exchanges;
 mod reload;
 
 use std::io;
@@ -20,13 +21,13 @@ use roster_world::Socket;
 use roster_world::wall_ms;
 use rustls::pki_types::ServerName;
 use rustls::{CertificateError, Error, PeerIncompatible};
-use tokio::sync::Semaphore;
 use tokio::task::yield_now;
 use tokio::time::sleep;
 use tokio_rustls::{LazyConfigAcceptor, TlsConnector, client, server};
 use webpki::EndEntityCert;
 
 use self::dir::{CertificateSet, Unusable};
+use self::key_exchanges::KeyExchanges;
 use crate::config::{ConfigError, Security};
 
 /// The DNS name that identifies a node certificate. The CA must not issue certificates with this
@@ -41,11 +42,6 @@ pub const FRAMES: &[u8] = b"roster-frames";
 /// First byte of a TLS connection. No HTTP request starts with it, so it distinguishes TLS from
 /// plain HTTP on the same port.
 pub const FIRST_BYTE: u8 = 0x16;
-
-/// Maximum number of TLS key exchanges that run at the same time on one port. Each occupies a
-/// thread for about 0.3 ms. With this limit, other tasks wait for only a few key exchanges, even if
-/// thousands of clients connect at the same time.
-const KEY_EXCHANGES: usize = 4;
 
 /// Interval at which the certificate files are polled for changes.
 const READ_EVERY: Duration = Duration::from_secs(1);
@@ -78,6 +74,11 @@ impl Encryption {
             Self::Optional(certificates) | Self::Required(certificates) => Some(certificates),
         }
     }
+
+    /// Returns whether clients connect faster than this node completes their handshakes.
+    pub fn is_overloaded(&self) -> bool {
+        self.certificates().is_some_and(|it| it.client_key_exchanges.is_overloaded())
+    }
 }
 
 /// A node's certificates, which are reloaded when their files change.
@@ -91,8 +92,8 @@ pub struct Certificates {
     unused: Mutex<Option<(u64, String)>>,
     /// Limits the number of concurrent TLS key exchanges with clients. Key exchanges with other
     /// nodes have a separate limit, so that they are never queued behind those of clients.
-    client_key_exchanges: Semaphore,
-    peer_key_exchanges: Semaphore,
+    client_key_exchanges: KeyExchanges,
+    peer_key_exchanges: KeyExchanges,
 }
 
 impl Certificates {
@@ -115,8 +116,8 @@ impl Certificates {
             dir: dir.to_owned(),
             current: ArcSwap::from_pointee(set),
             unused: Mutex::default(),
-            client_key_exchanges: Semaphore::new(KEY_EXCHANGES),
-            peer_key_exchanges: Semaphore::new(KEY_EXCHANGES),
+            client_key_exchanges: KeyExchanges::default(),
+            peer_key_exchanges: KeyExchanges::default(),
         })
     }
 
@@ -157,14 +158,13 @@ impl Certificates {
     ) -> Result<server::TlsStream<Box<dyn Socket>>, HandshakeError> {
         let hello = LazyConfigAcceptor::new(Default::default(), stream).await?;
         let set = self.current.load_full();
-        let (config, semaphore) = if is_peer {
+        let (config, key_exchanges) = if is_peer {
             (&set.peer_server, &self.peer_key_exchanges)
         } else {
             (&set.api_server, &self.client_key_exchanges)
         };
         let accepting = {
-            // Acquiring cannot fail, since the semaphore is never closed.
-            let _permit = semaphore.acquire().await;
+            let _permit = key_exchanges.acquire().await;
             // Lets other work run between two key exchanges.
             yield_now().await;
             // Clients that give up waiting come back at once, so a backlog would never shrink.
