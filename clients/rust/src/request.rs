@@ -389,9 +389,9 @@ impl Client {
                 },
                 silence = self.wait_until_unresponsive(failover.at), if call.checks_node => silence,
             };
-            // Open a new connection for the next attempt, since other idle connections to the node
-            // have probably died, too.
-            if matches!(error, Error::NoResponse { .. }) {
+            // If a connection has died, the idle ones probably have, too. A failure to connect says
+            // nothing about them, and an overloaded node may accept no new one for a while.
+            if matches!(error, Error::NoResponse { outcome: Outcome::Unknown, .. }) {
                 call = call.on_new_pool();
             }
             failover.failed(&call, error).await?;

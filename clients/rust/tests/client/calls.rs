@@ -226,6 +226,17 @@ async fn a_dead_node_is_not_reached_whether_it_refuses_or_closes_connections() {
     assert_eq!(error.to_string(), expected);
 }
 
+#[apply(simulated)]
+async fn a_node_that_is_not_reached_costs_no_connection_to_another() {
+    let script = [problem(503, "no-leader", "none"), Action::ApiResponse(200, json!({}))];
+    let node = Scripted::start(script).await;
+    let list = format!("{},{}", node.address, unused_address());
+    let client = Client::with(&list, fast_options()).expect("a client");
+    client.send(Call::get("/v1/apps".into())).await.expect("the second round succeeds");
+    let received = node.received();
+    assert_eq!(received[0].from, received[1].from);
+}
+
 /// A node without a leader reports that only after its own timeout, which is longer than the
 /// client's failover timeout.
 #[apply(simulated)]
