@@ -85,8 +85,6 @@ impl InitialState {
         if self.position.is_none() {
             self.position = Some(Box::default());
             chunk.mark(&Mark::InitialStateBegin(self.revision));
-        } else if self.is_small {
-            api.registry.budget.yield_to_others().await;
         }
         let is_small = self.is_small;
         let write = self.write_objects(chunk, api.registry.budget.clone());

@@ -30,6 +30,11 @@ use crate::subscribers::Subscription;
 const REPLAY_MAX: u64 = 1_000;
 const REPLAY_NAMES: usize = 100;
 
+/// Number of app names that are looked up before other requests may run. Each time, the watch queues
+/// again behind all requests of its token. If every name took a turn, a fleet's watches would all
+/// advance together, and all time out.
+const LOOKUPS_PER_STEP: usize = 256;
+
 /// Raise this when name watches begin to report a further kind of object. A watch that began at an
 /// older node is then reloaded instead of resumed.
 const CONTENT_VERSION: u64 = 1;
@@ -113,12 +118,17 @@ impl NameWatch {
         let mut apps = BTreeSet::new();
         let mut elections = BTreeSet::new();
         let mut denied = Vec::new();
+        let mut lookups = 0;
         for name in added.unwrap_or(&self.names) {
-            api.registry.budget.yield_to_others().await;
+            if lookups >= limit!(LOOKUPS_PER_STEP) {
+                api.registry.budget.yield_to_others().await;
+                lookups = 0;
+            }
             if !readable.covers_in_any_case(name.as_str()) {
                 denied.push(name.clone());
             }
             let variants = version.catalog.case_variants(name).into_iter();
+            lookups += variants.len();
             let existing = variants.filter(|app| version.catalog.app(app).is_some());
             apps.extend(existing.filter(|app| readable.covers(app.as_str())));
             let election = lock_named(LockKind::Election, name);

@@ -17,6 +17,7 @@ use futures::stream::unfold;
 use roster_probes::{limit, may_stall, sometimes};
 use roster_registry::events::Change;
 use roster_registry::names::Revision;
+use roster_registry::version::Version;
 use roster_wire::name_watch::{NameChangeBody, ResumeBody};
 use roster_wire::query::Consistency;
 use roster_wire::subscriber;
@@ -391,7 +392,7 @@ async fn start_for_names(
         return Ok((ChangeStream::new(feed, Arc::new(options), from), Some(initial_state)));
     }
     sometimes!("a name watch was reloaded");
-    start_over(api, options, Some(watch)).await
+    start_at(api, options, Some(watch), version).await
 }
 
 /// Begins a watch with the initial state of everything that it selects.
@@ -401,6 +402,16 @@ async fn start_over(
     names: Option<&NameWatch>,
 ) -> Result<Start, ApiError> {
     let version = api.read(&options.interest, options.reading).await?;
+    start_at(api, options, names, version).await
+}
+
+/// Like [`start_over`], with a `version` that has just been read.
+async fn start_at(
+    api: &Api,
+    options: &Arc<WatchOptions>,
+    names: Option<&NameWatch>,
+    version: Arc<Version>,
+) -> Result<Start, ApiError> {
     let revision = version.revision();
     // The subscription begins before the initial state is sent, so no change is lost, however long
     // the sending takes.

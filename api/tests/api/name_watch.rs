@@ -1,10 +1,13 @@
 //! Name watches, whose set of names changes while they are open.
 
+use std::pin::pin;
 use std::time::Duration;
 
 use axum::body::Body;
+use futures::poll;
 use http::Request;
 use serde_json::{Value, json};
+use tokio::task::yield_now;
 use tokio::time::Instant;
 use tokio::time::sleep;
 
@@ -210,4 +213,23 @@ async fn an_agent_that_is_far_behind_makes_the_node_scan_no_history() {
     let poll = format!("GET /v1/sessions/{session}?index={from}&wait=1m");
     assert_eq!(server.call_as(&token, &poll, "").await.status, 200);
     assert!(began.elapsed().as_secs() == 0, "the poll has waited");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_watch_queues_behind_its_tokens_other_requests_only_once_unless_it_has_many_names() {
+    let server = secured();
+    let token = server.token("host", "secret", &["read *"]).await;
+    let turns_of_others = async |names: u32| {
+        let add = Vec::from_iter((0..names).map(|it| format!("app-{it}")));
+        let mut opening = pin!(open(&server, &token, json!({"sequence": names, "add": add})));
+        let mut turns = 0;
+        while poll!(&mut opening).is_pending() {
+            turns += 1;
+            yield_now().await;
+        }
+        turns
+    };
+    let for_one = turns_of_others(1).await;
+    assert_eq!(turns_of_others(50).await, for_one);
+    assert!(turns_of_others(2_000).await >= for_one + 10);
 }
