@@ -9,12 +9,18 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
+use tokio::task::yield_now;
 use tokio::time::Instant;
 
 /// Maximum number of TLS key exchanges that run at the same time on one port. Each occupies a
 /// thread for about 0.3 ms. With this limit, other tasks wait for only a few key exchanges, even if
 /// thousands of clients connect at the same time.
 const RUNNING_MAX: usize = 4;
+
+/// How often a key exchange yields to other tasks while more are waiting. A new connection brings
+/// several requests, and each of them yields too. If connections were accepted faster than their requests
+/// are served, the requests would time out, and their clients would connect again.
+const YIELDS_WHEN_BUSY: usize = 16;
 
 /// A port is overloaded while a key exchange has waited for longer than this.
 const OVERLOADED_AFTER: Duration = Duration::from_secs(1);
@@ -50,6 +56,12 @@ impl KeyExchanges {
         let number = self.0.lock().push(Waiter { since: Instant::now(), start });
         let permit = Permit { queue: &self.0, number };
         drop(started.await);
+        for _ in 0..YIELDS_WHEN_BUSY {
+            yield_now().await;
+            if self.0.lock().waiting.is_empty() {
+                break;
+            }
+        }
         permit
     }
 
@@ -91,7 +103,10 @@ impl Drop for Permit<'_> {
 
 #[cfg(test)]
 mod tests {
+    use std::pin::pin;
+
     use futures::future::join_all;
+    use futures::{FutureExt, poll};
     use tokio::time::{sleep, timeout};
 
     use super::*;
@@ -112,6 +127,22 @@ mod tests {
         let waits = join_all((0..2_000).map(connect)).await;
         let prompt = waits.into_iter().flatten().filter(|wait| *wait <= takes * 2).count();
         assert!(prompt >= 950, "only {prompt} clients were served without delay");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn requests_get_more_turns_than_a_crowd_of_key_exchanges_but_do_not_delay_a_single_one() {
+        let queue = KeyExchanges::default();
+        let turns_of_requests = async |clients| {
+            let mut all = pin!(join_all((0..clients).map(|_| queue.acquire().map(drop))));
+            let mut turns = 0;
+            while poll!(&mut all).is_pending() {
+                turns += 1;
+                yield_now().await;
+            }
+            turns
+        };
+        assert_eq!(turns_of_requests(1).await, 1);
+        assert!(turns_of_requests(24).await > 2 * 24);
     }
 
     #[tokio::test(start_paused = true)]

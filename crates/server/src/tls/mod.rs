@@ -21,7 +21,6 @@ use roster_world::Socket;
 use roster_world::wall_ms;
 use rustls::pki_types::ServerName;
 use rustls::{CertificateError, Error, PeerIncompatible};
-use tokio::task::yield_now;
 use tokio::time::sleep;
 use tokio_rustls::{LazyConfigAcceptor, TlsConnector, client, server};
 use webpki::EndEntityCert;
@@ -165,8 +164,6 @@ impl Certificates {
         };
         let accepting = {
             let _permit = key_exchanges.acquire().await;
-            // Lets other work run between two key exchanges.
-            yield_now().await;
             // Clients that give up waiting come back at once, so a backlog would never shrink.
             if hello.io.is_closed_by_peer() {
                 return Err(HandshakeError::Closed(io::ErrorKind::ConnectionAborted.into()));
