@@ -457,7 +457,7 @@ pub struct LastHeartbeat {
     /// True if the session is renewed only by heartbeats that other processes send on its behalf
     /// (`observed=true`).
     pub is_observed: bool,
-    /// True if the times are not those of a heartbeat, but those that the leader assigned at its
+    /// True if this leader has not heard from the client yet, so the times are those of its
     /// election.
     #[serde(default)]
     pub is_assumed: bool,

@@ -12,11 +12,10 @@ use cluster_tests::history::{History, Sent, wait_for_removals};
 use cluster_tests::wait::until;
 use cluster_tests::{apply, simulated};
 use futures::future::join_all;
-use reqwest::Method;
 use roster_wire::instance::RegisteredView;
-use serde_json::{Value, json};
+use serde_json::Value;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use crate::three_nodes;
 
@@ -194,59 +193,4 @@ async fn wait_for_progress(written: &AtomicUsize) {
         }
     })
     .await;
-}
-
-#[apply(simulated)]
-async fn many_hosts_get_time_to_reconnect_after_a_restart_but_not_after_a_later_election() {
-    let mut cluster = three_nodes().start().await;
-    let client = cluster.client();
-    let at = client.at(1);
-    add_500_hosts(&client).await;
-    let seconds_until_evicted = async |node| {
-        let began = Instant::now();
-        until("the instance is evicted", Duration::from_secs(60), async || {
-            let (_, listed) = client.at(node).list("pay").await.map_err(|e| e.to_string())?;
-            if listed.is_empty() { Ok(()) } else { Err("it is listed".to_owned()) }
-        })
-        .await;
-        began.elapsed().as_secs()
-    };
-    at.register("pay", "a", "3s").await.expect("registered");
-    cluster.kill_all();
-    cluster.start_all();
-    cluster.ready().await;
-    assert!((12..=15).contains(&seconds_until_evicted(1).await));
-
-    sleep(Duration::from_secs(60)).await;
-    let (leader, followers) = cluster.leader_and_followers().await;
-    at.register("pay", "b", "3s").await.expect("registered");
-    cluster.kill(leader);
-    assert!(seconds_until_evicted(followers[0]).await < 10);
-}
-
-#[apply(simulated)]
-async fn a_host_that_dies_while_others_get_time_to_reconnect_is_not_resumed() {
-    let mut cluster = three_nodes().start().await;
-    let client = cluster.client();
-    let at = client.at(1);
-    add_500_hosts(&client).await;
-    let path = "/v1/apps/pay/instances/dead";
-    at.put(path, &json!({"hostname": "host-1", "ttl": "1h"})).await.expect("registered");
-    at.put("/v1/hosts/host-1/drain?force=true", &json!({})).await.expect("drained");
-    cluster.kill_all();
-    cluster.start_all();
-    cluster.ready().await;
-    at.send(at.request(Method::PUT, &format!("{path}/heartbeat"))).await.expect("its last one");
-    let error = at.delete("/v1/hosts/host-1/drain?wait=2s").await.expect_err("it is silent");
-    assert!(error.to_string().contains("no-heartbeat"), "{error}");
-}
-
-async fn add_500_hosts(client: &Client) {
-    for number in 0..500 {
-        let host =
-            json!({"name": format!("host-{number}"), "address": format!("host-{number}.test")});
-        let body = json!({"ttl": "1h", "host": host});
-        let key = number.to_string();
-        client.at(1).post_once("/v1/sessions", &key, &body).await.expect("a session");
-    }
 }

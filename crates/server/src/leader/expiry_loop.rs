@@ -29,12 +29,6 @@ const AWAKE_BEFORE_MS: u64 = 100;
 /// Delay between a newly elected leader's attempts to confirm its leadership with a majority.
 const OPENING_RETRY: Duration = Duration::from_millis(10);
 
-/// The number of hosts that are assumed to reconnect in a second after the nodes have started.
-const RECONNECTS_PER_SECOND: usize = 50;
-
-/// The time after a node's start by which all hosts are assumed to have reconnected.
-const RECONNECTED_WITHIN: Duration = Duration::from_secs(60);
-
 /// Runs the expiry loop whenever this node leads, until the node stops.
 pub async fn run(leader: Arc<Leader>, settings: SelfPreservationSettings) {
     leader.raft.in_each_term(|term| lead(&leader, term, settings)).await;
@@ -54,10 +48,10 @@ async fn lead(leader: &Arc<Leader>, term: u64, settings: SelfPreservationSetting
 async fn maintain_leases(leader: &Arc<Leader>, term: u64, settings: SelfPreservationSettings) {
     let leases = &leader.leases;
     let mut clock = leases.clock.ticks();
-    let extra_ms = (leader.lease + time_to_reconnect(leader)).as_millis() as u64;
+    let lease_ms = leader.lease.as_millis() as u64;
     let still_leads = || leader.raft.leading_term() == Some(term);
     observe!(Observed::OpensLeases { term });
-    let Some(table) = leases.open(term, &leader.published, extra_ms, still_leads).await else {
+    let Some(table) = leases.open(term, &leader.published, lease_ms, still_leads).await else {
         return;
     };
     let applied = leader.applied();
@@ -110,17 +104,6 @@ async fn maintain_leases(leader: &Arc<Leader>, term: u64, settings: SelfPreserva
             drop(timeout(Duration::from_millis(pause_ms), changes.next()).await);
         }
     }
-}
-
-/// Returns how much later than usual a new leader begins the TTLs of all sessions.
-///
-/// After a restart of the nodes, all agents connect at once, and their first heartbeats can wait for
-/// longer than a TTL. Evicting them would add their registrations to the load.
-fn time_to_reconnect(leader: &Leader) -> Duration {
-    let catalog = &leader.published.load().catalog;
-    let hosts: usize = catalog.host_record_counts().map(|(_, count)| count).sum();
-    let needed = Duration::from_secs((hosts / RECONNECTS_PER_SECOND) as u64);
-    needed.min(RECONNECTED_WITHIN.saturating_sub(leader.timing.uptime()))
 }
 
 /// Returns how many milliseconds the expiry loop can sleep, or `None` if a session deadline or a

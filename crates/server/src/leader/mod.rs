@@ -502,7 +502,7 @@ impl Leader {
                 ago_ms: heard.ago_ms,
                 mark: heard.heartbeat_version,
                 is_observed: heard.is_observed,
-                is_assumed: table.has_initial_time(*session)?,
+                is_assumed: !table.was_heard(*session)?,
             })
         };
         Ok(sessions.iter().map(heard).collect())

@@ -109,9 +109,9 @@ impl Leases {
     }
 
     /// Opens the lease table when this node becomes the leader. Every session gets its full TTL
-    /// plus `extra_ms`, counted from now. That must be at least the duration of the leader lease,
-    /// because the old leader can still acknowledge heartbeats until its lease ends (rule 2 in the
-    /// module documentation).
+    /// plus the leader lease duration (`lease_ms`), counted from now. The extra time is needed
+    /// because the old leader can still acknowledge heartbeats until its leader lease ends (rule 2
+    /// in the module documentation).
     ///
     /// Adding a million sessions takes up to two seconds, so heartbeats and the state machine
     /// already use the table while it is being filled. Stops early and returns `None` if the node
@@ -120,10 +120,10 @@ impl Leases {
         &self,
         term: u64,
         published: &Published,
-        extra_ms: u64,
+        lease_ms: u64,
         still_leads: impl Fn() -> bool,
     ) -> Option<Arc<LeaseTable>> {
-        let (table, version) = self.begin_table(term, published, extra_ms);
+        let (table, version) = self.begin_table(term, published, lease_ms);
         let mut sessions = version.catalog.sessions();
         while still_leads() {
             let batch = sessions.by_ref().take(limit!(SESSIONS_PER_FILL));
@@ -144,11 +144,11 @@ impl Leases {
         &self,
         term: u64,
         published: &Published,
-        extra_ms: u64,
+        lease_ms: u64,
     ) -> (Arc<LeaseTable>, Arc<Version>) {
         let _no_apply_meanwhile = self.opening.lock();
         let version = published.load();
-        let heard = self.clock.now() + extra_ms;
+        let heard = self.clock.now() + lease_ms;
         let table = Arc::new(LeaseTable::start_filling(term, heard));
         self.table.store(Some(table.clone()));
         (table, version)

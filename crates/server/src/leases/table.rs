@@ -481,14 +481,6 @@ impl LeaseTable {
         Some(lease.via() != Via::NONE || !self.is_initial_time(heard))
     }
 
-    /// Returns whether the session's TTL still counts from the time that this leader assigned at its
-    /// election. That time is in the future at first, and earlier heartbeats do not change it. Returns
-    /// `None` if the session has ended.
-    pub fn has_initial_time(&self, session: SessionId) -> Option<bool> {
-        let (heard, _) = self.part(session).read().leases.get(&session)?.last_heard();
-        Some(self.is_initial_time(heard))
-    }
-
     /// Returns whether the timestamp `heard` is only a placeholder rather than a real heartbeat
     /// time. A new leader assigns this placeholder to every session that it inherits.
     pub fn is_initial_time(&self, heard: u64) -> bool {

@@ -149,11 +149,6 @@ impl PeerTiming {
         self.failing_since_ms.store(u64::MAX, Ordering::Relaxed);
     }
 
-    /// Returns how long this node has been running.
-    pub fn uptime(&self) -> Duration {
-        self.started.elapsed()
-    }
-
     fn since(&self, time_ms: &AtomicU64) -> Duration {
         self.started
             .elapsed()
