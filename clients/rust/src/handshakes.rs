@@ -5,8 +5,8 @@
 //! handshakes that nobody waits for any more, and never recover. Three rules prevent that:
 //!
 //! - A retry continues the earlier handshake.
-//! - The client has only one handshake at a time with each node, unless a recent one was fast and no
-//!   other is overdue. An overloaded node serves the newest first, so some are fast even then.
+//! - The client has only one handshake at a time with each node, unless a recent one was fast and
+//!   none is overdue. An overloaded node serves the newest first, so some are fast even then.
 //! - If all recent handshakes were slow, with more than one node, failing over will not help, so
 //!   attempts wait longer. A prompt response ends that, because nodes that were frozen also complete
 //!   slow handshakes when they continue.
@@ -129,14 +129,18 @@ impl<S> Handshakes<S> {
         self.completed.lock().iter().filter(|it| it.ended.elapsed() < RECENT_FOR).cloned().collect()
     }
 
-    /// Returns whether a handshake is still running although its attempt has given up.
-    fn is_any_overdue(&self) -> bool {
-        self.abandoned.lock().iter().any(|it| !it.task.is_finished())
+    /// Returns whether a handshake with `node`, or with two other nodes, is still running although its
+    /// attempt has given up. A single other node may just hang.
+    fn is_overdue(&self, node: &Authority) -> bool {
+        let abandoned = self.abandoned.lock();
+        let running = abandoned.iter().filter(|it| !it.task.is_finished());
+        let nodes = Vec::from_iter(running.map(|it| &it.node));
+        nodes.iter().any(|it| *it == node || *it != nodes[0])
     }
 
     /// Waits until a handshake with `node` may begin. Returns a guard if it must be the only one.
     async fn wait_for_turn(&self, node: &Authority) -> Option<OwnedMutexGuard<()>> {
-        let is_fast = || self.recent().iter().any(|it| it.took <= SLOW) && !self.is_any_overdue();
+        let is_fast = || self.recent().iter().any(|it| it.took <= SLOW) && !self.is_overdue(node);
         if self.has_one_address || is_fast() {
             return None;
         }
@@ -205,13 +209,17 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_fast_handshake_beside_an_overdue_one_does_not_end_the_turns() {
-        let handshakes = Handshakes::new(false);
-        timeout(SECOND, connect(&handshakes, "a:1", LIFETIME)).await.expect_err("it is overdue");
-        connect(&handshakes, "b:1", FAST).await;
-        let began = Instant::now();
-        join_all([(); 4].map(|()| connect(&handshakes, "b:1", SECOND))).await;
-        assert_eq!(began.elapsed(), SECOND * 4);
+    async fn overdue_handshakes_with_two_nodes_keep_the_turns_despite_a_fast_one() {
+        for (overdue, turns) in [(&["a:1"][..], 1), (&["a:1", "b:1"][..], 4)] {
+            let handshakes = Handshakes::new(false);
+            for node in overdue {
+                timeout(SECOND, connect(&handshakes, node, LIFETIME)).await.expect_err("overdue");
+            }
+            connect(&handshakes, "c:1", FAST).await;
+            let began = Instant::now();
+            join_all([(); 4].map(|()| connect(&handshakes, "c:1", SECOND))).await;
+            assert_eq!(began.elapsed(), SECOND * turns);
+        }
     }
 
     #[tokio::test(start_paused = true)]
