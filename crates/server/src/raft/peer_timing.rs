@@ -10,6 +10,7 @@
 //!   the leader does not count the duration of the stall towards TTLs.
 
 use std::collections::BTreeMap;
+use std::mem::replace;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -53,13 +54,14 @@ const FAILURE_LASTS: Duration = Duration::from_secs(3);
 /// clients have had enough time to fail over to another node.
 const STALL_REPORTED_MAX: Duration = Duration::from_secs(60);
 
-/// An overloaded node counts as stalled for about [`STALL_REPORTED_MAX`] at once, and for one part in
-/// this many of a longer time. Anybody can overload a port, and must not be able to stop all evictions.
-const OVERLOAD_PARTS: u32 = 10;
+/// Each second for which an overloaded node counts as stalled takes this many seconds to earn again. It
+/// can save up about [`STALL_REPORTED_MAX`]. Anybody can overload a port, and must not be able to stop
+/// all evictions.
+const OVERLOAD_REFILL: u32 = 10;
 
-const OVERLOADED: &str = "clients connect faster than this node completes TLS handshakes, so TTLs \
-    pause for up to a minute; if this goes on, give the node more CPU, or find the clients that keep \
-    reconnecting";
+const OVERLOADED: &str = "clients connect faster than this node completes TLS handshakes, so some \
+    cannot send heartbeats; TTLs pause for about the first minute of this. If it goes on, give the \
+    node more CPU, or find the clients that keep reconnecting";
 
 /// Tracks election timeouts and clock readings, both for this node and for its peers. Peers report
 /// these values in their responses.
@@ -114,19 +116,21 @@ impl PeerTiming {
     /// on the runtime that serves client requests.
     ///
     /// The node also counts as stalled while `is_overloaded` says that clients cannot connect, within
-    /// the limit of [`OVERLOAD_PARTS`].
+    /// the limit of [`OVERLOAD_REFILL`].
     pub async fn pulse(self: Arc<Self>, is_overloaded: impl Fn() -> bool) {
         let mut overload = LeakyBucket::new(Instant::now());
+        let mut checked_at = Instant::now();
         let warnings = LogLimiter::default();
         loop {
             let now = Instant::now();
+            let elapsed = now - replace(&mut checked_at, now);
             let now_ms = millis(self.started.elapsed());
             let is_overloaded = is_overloaded();
             if is_overloaded {
                 warnings.warn(OVERLOADED.into());
             }
-            if is_overloaded && overload.ready_at(STALL_REPORTED_MAX * OVERLOAD_PARTS) <= now {
-                overload.charge(now, PULSE_EVERY * OVERLOAD_PARTS);
+            if is_overloaded && overload.ready_at(STALL_REPORTED_MAX * OVERLOAD_REFILL) <= now {
+                overload.charge(now, elapsed * OVERLOAD_REFILL);
             } else if now_ms >= self.failing_until_ms.load(Ordering::Relaxed) {
                 self.pulse_ms.store(now_ms, Ordering::Relaxed);
             }

@@ -1,8 +1,9 @@
-//! The queue for TLS key exchanges, which serves the newest first.
+//! The queue for TLS key exchanges, which serves the newest first while it is overloaded.
 //!
 //! After an outage, thousands of clients connect at once. In the order of arrival, each would wait
 //! for all the others, and an overloaded node would complete only handshakes whose clients are about
 //! to give up. The newest client is still waiting, so each key exchange removes one from the crowd.
+//! A short queue keeps the order of arrival, so that a small flood starves nobody.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,9 +18,9 @@ use tokio::time::Instant;
 /// thousands of clients connect at the same time.
 const RUNNING_MAX: usize = 4;
 
-/// How often a key exchange yields to other tasks while more are waiting. A new connection brings
-/// several requests, and each of them yields too. If connections were accepted faster than their requests
-/// are served, the requests would time out, and their clients would connect again.
+/// Maximum number of times that a key exchange yields to other tasks while more are waiting. A new
+/// connection brings several requests, and each of them yields too. If connections were accepted faster
+/// than their requests are served, the requests would time out, and their clients would connect again.
 const YIELDS_WHEN_BUSY: usize = 16;
 
 /// A port is overloaded while a key exchange has waited for longer than this.
@@ -66,9 +67,7 @@ impl KeyExchanges {
     }
 
     pub fn is_overloaded(&self) -> bool {
-        let queue = self.0.lock();
-        let oldest = queue.waiting.values().next();
-        oldest.is_some_and(|waiter| waiter.since.elapsed() > OVERLOADED_AFTER)
+        self.0.lock().is_overloaded()
     }
 }
 
@@ -76,14 +75,22 @@ impl Queue {
     fn push(&mut self, waiter: Waiter) -> u64 {
         self.arrivals += 1;
         self.waiting.insert(self.arrivals, waiter);
-        self.start_newest();
+        self.start_next();
         self.arrivals
     }
 
-    fn start_newest(&mut self) {
-        if self.running < RUNNING_MAX
-            && let Some((_, waiter)) = self.waiting.pop_last()
-        {
+    fn is_overloaded(&self) -> bool {
+        let oldest = self.waiting.values().next();
+        oldest.is_some_and(|waiter| waiter.since.elapsed() > OVERLOADED_AFTER)
+    }
+
+    fn start_next(&mut self) {
+        if self.running == RUNNING_MAX {
+            return;
+        }
+        let next =
+            if self.is_overloaded() { self.waiting.pop_last() } else { self.waiting.pop_first() };
+        if let Some((_, waiter)) = next {
             self.running += 1;
             // If the waiter is being cancelled, its permit starts the next one.
             let _ = waiter.start.send(());
@@ -96,7 +103,7 @@ impl Drop for Permit<'_> {
         let mut queue = self.queue.lock();
         if queue.waiting.remove(&self.number).is_none() {
             queue.running -= 1;
-            queue.start_newest();
+            queue.start_next();
         }
     }
 }
@@ -114,7 +121,7 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     #[tokio::test(start_paused = true)]
-    async fn a_port_with_twice_its_load_serves_half_of_its_clients_without_delay() {
+    async fn a_port_with_twice_its_load_serves_nearly_half_of_its_clients_without_delay() {
         let queue = KeyExchanges::default();
         let takes = SECOND / 10;
         let connect = async |number: u32| {
@@ -126,7 +133,20 @@ mod tests {
         };
         let waits = join_all((0..2_000).map(connect)).await;
         let prompt = waits.into_iter().flatten().filter(|wait| *wait <= takes * 2).count();
-        assert!(prompt >= 950, "only {prompt} clients were served without delay");
+        assert!(prompt >= 800, "only {prompt} clients were served without delay");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_short_queue_keeps_the_order_of_arrival() {
+        let queue = KeyExchanges::default();
+        let served = Mutex::new(Vec::new());
+        let connect = async |number: usize| {
+            let _permit = queue.acquire().await;
+            served.lock().push(number / RUNNING_MAX);
+            sleep(SECOND / 10).await;
+        };
+        join_all((0..3 * RUNNING_MAX).map(connect)).await;
+        assert!(served.lock().is_sorted(), "{served:?}");
     }
 
     #[tokio::test(start_paused = true)]
