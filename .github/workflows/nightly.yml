@@ -52,7 +52,7 @@ jobs:
           fetch-depth: 0
       - run: cargo xtask upgrade
 
-  other-programs:
+  slow-steps:
     runs-on: ubuntu-24.04
     timeout-minutes: 150
     # When run as root on Debian, the steps install their own tools. Some steps create networks and mounts, which

@@ -50,7 +50,7 @@ fn help() -> String {
         "Usage: cargo xtask TASK [ARGUMENT]...\n\n  \
          check         Before a commit: {}\n  \
          ci            The steps for a pull request\n  \
-         nightly       The steps that run slow programs of other projects\n\n\
+         nightly       The steps that are too slow for that\n\n\
          A step fails if a tool is missing, unless --may-skip STEP,... names it.\n\n\
          Steps:\n{}\nNightly steps:\n{}\nChores:\n{}",
         check.join(", "),

@@ -39,16 +39,18 @@ pub const CI: Plan = &[
     // These suites often wait, for example for an expiry, and leave the CPU to the compiler.
     &[&[BUILD], &[PYTHON, DEPLOY], &[SENTINEL, SCHEMATHESIS]],
     &[&[TESTS, DOCS, LONG_TESTS]],
-    &[&[CLIENTS], &[FUZZER, RUSTDOC, CRATES]],
+    &[&[CLIENTS], &[FUZZER]],
 ];
 
-/// The suites that run slow programs of other projects, as run by `cargo xtask nightly`.
+/// The checks that are too slow for every commit, as run by `cargo xtask nightly`. Most run programs
+/// of other projects.
 pub const NIGHTLY: Plan = &[
     &[&[BINARIES]],
     &[&[EUREKA, AGENT], &[CONSUL, KUBERNETES]],
     // The OpenStack and dashboard tests depend on work that the nodes do in low-priority threads,
-    // such as building long instance lists. Another suite would starve those threads.
-    &[&[OPENSTACK, DASHBOARD, SYSTEMD, FRAMEWORKS, XDS]],
+    // such as building long instance lists. Another suite would starve those threads, so only steps
+    // with an even lower priority run alongside these tests.
+    &[&[OPENSTACK, DASHBOARD, SYSTEMD, FRAMEWORKS, XDS], &[RUSTDOC, CRATES]],
 ];
 
 /// Builds the binaries for the test suites that are written in other languages.
