@@ -8,6 +8,7 @@ use roster_registry::version::Version;
 use roster_wire::app::{AppDeleted, AppLine, AppView, PolicyBody};
 use roster_wire::list::AppList;
 use roster_wire::query::{DeleteAppParams, ListAppsParams, PageParams, PollParams, ReadParams};
+use roster_wire::scalar::Millis;
 
 use crate::convert::app::policy;
 use crate::error::Invalid;
@@ -140,7 +141,10 @@ async fn read(
     let app = version.catalog.app(&name).ok_or_else(|| Rejection::UnknownApp(name.clone()))?;
     let counts = version.catalog.counts(&name);
     let revision = app.record.revision;
-    let view = AppView::new(&name, &app.record.policy, Some(counts), revision);
+    let view = AppView {
+        default_remove_when_empty_after: app.record.default_removal_ms().map(Millis),
+        ..AppView::new(&name, &app.record.policy, Some(counts), revision)
+    };
     Ok(ApiResponse::json(&view).etag(revision))
 }
 

@@ -38,6 +38,18 @@ async fn apps() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_app_shows_its_default_removal_until_it_is_configured() {
+    let server = Server::new();
+    server.registry.upgrade().await;
+    let default =
+        async || server.get("/v1/apps/pay").await.json()["default_remove_when_empty_after"].take();
+    server.call("PUT /v1/apps/pay/instances/a", "{}").await;
+    assert_eq!(default().await, "72h");
+    server.call("PUT /v1/apps/pay", "{}").await;
+    assert!(default().await.is_null());
+}
+
+#[tokio::test(start_paused = true)]
 async fn overrides() {
     let server = Server::new();
     let path = "/v1/apps/pay/instances/a/override";

@@ -198,12 +198,13 @@ function splitStat(split) {
 }
 
 function appStats(app) {
+  const removal = app.remove_when_empty_after ?? app.default_remove_when_empty_after;
   return el('dl', { class: 'stats' },
     STATES.map((each) => stat(state(each), number(app.counts[each]))),
     app.kind === 0 ? null : stat('Kind for Sentinel', app.kind),
     stat('DNS label', app.dns_label ? name(app.dns_label) : 'none', app.dns_label ? null : 'its name is not a label'),
     stat('TTL', app.ttl ?? 'default', app.ttl_min || app.ttl_max ? `${app.ttl_min ?? 'any'} to ${app.ttl_max ?? 'any'}` : null),
-    stat('Deleted when empty', app.remove_when_empty_after ? `after ${app.remove_when_empty_after}` : 'not set', app.remove_when_empty_after ? null : 'an app that nobody configured may be deleted after 72h'),
+    stat('Deleted when empty', removal ? `after ${removal}` : 'never', app.default_remove_when_empty_after ? 'since nobody has configured it' : null),
     app.self_preservation === null ? null : stat('Self-preservation', app.self_preservation ? 'on' : 'off'),
     app.min_available === undefined ? null : stat('Min available', number(app.min_available), 'healthy instances that a drain must leave'),
     app.split ? splitStat(app.split) : null,

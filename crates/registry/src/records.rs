@@ -18,7 +18,9 @@ use crate::command::{
 use crate::eviction::{EvictionMode, Scope, SelfPreservation};
 pub use crate::health::State;
 use crate::instance_profile::{PackedProfile, Shapes};
-use crate::limits::{SESSION_ATTACHMENTS_MAX, TTL_MS_MAX, TTL_MS_PERSISTENT};
+use crate::limits::{
+    IMPLICIT_APP_EMPTY_MS, SESSION_ATTACHMENTS_MAX, TTL_MS_MAX, TTL_MS_PERSISTENT,
+};
 use crate::lock::LockRequest;
 use crate::msgpack;
 use crate::names::{
@@ -110,6 +112,11 @@ pub struct RecentSize {
 }
 
 impl AppRecord {
+    /// Returns how long the app may be empty before it is deleted, if nobody has configured it.
+    pub fn default_removal_ms(&self) -> Option<u64> {
+        self.is_implicit.then_some(IMPLICIT_APP_EMPTY_MS)
+    }
+
     /// Returns all fields except `members_changed` and the optional ones, which are hashed
     /// separately. This avoids rehashing the other fields whenever a registration updates
     /// `members_changed`.

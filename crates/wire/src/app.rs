@@ -38,7 +38,7 @@ pub struct PolicyBody {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub remove_when_empty_after: Option<Millis>,
     /// Makes every node export the app's instance counts as the metric `roster_app_instances`. At
-    /// most 200 apps can enable this.
+    /// most 10,000 apps can enable this.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub metrics: Option<bool>,
     /// Whether self-preservation applies to this app, slowing down evictions when many instances
@@ -128,6 +128,10 @@ pub struct AppView {
     pub ttl_max: Option<Millis>,
     #[cfg_attr(feature = "openapi", schema(required))]
     pub remove_when_empty_after: Option<Millis>,
+    /// The value that applies instead of `remove_when_empty_after` because nobody has configured the
+    /// app. Absent for other apps, and in events.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub default_remove_when_empty_after: Option<Millis>,
     pub metrics: bool,
     #[cfg_attr(feature = "openapi", schema(required))]
     pub self_preservation: Option<bool>,

@@ -397,7 +397,7 @@ fn row(table: &mut Table, app: &AppView) {
         &or_dash(app.ttl),
         &or_dash(app.ttl_min),
         &or_dash(app.ttl_max),
-        &or_dash(app.remove_when_empty_after),
+        &or_dash(app.remove_when_empty_after.or(app.default_remove_when_empty_after)),
         &app.metrics,
         &or_dash(app.self_preservation),
         &or_dash(app.warm_up),

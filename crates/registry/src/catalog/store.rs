@@ -14,7 +14,6 @@ use crate::access::{Access, SessionKey, Token};
 use crate::command::ShardSetConfig;
 use crate::eviction::{EvictionMode, Scope, SelfPreservation};
 use crate::instance_profile::Shapes;
-use crate::limits::IMPLICIT_APP_EMPTY_MS;
 use crate::lock::{LockQueue, LockRequest};
 use crate::names::{
     AppName, DocumentName, HostName, IdempotencyKey, InstanceKey, LockKey, Revision, SessionId,
@@ -699,9 +698,8 @@ pub(super) fn empty_app_timer(app: &App) -> Option<u64> {
     if !app.documents.is_empty() || app.ring.is_some() || app.worker_sets > 0 {
         return None;
     }
-    let AppRecord { empty_since_ms, policy, is_implicit, .. } = &app.record;
-    let delay_ms =
-        policy.remove_when_empty_after_ms.or(is_implicit.then_some(IMPLICIT_APP_EMPTY_MS));
+    let AppRecord { empty_since_ms, policy, .. } = &app.record;
+    let delay_ms = policy.remove_when_empty_after_ms.or(app.record.default_removal_ms());
     Some(empty_since_ms.as_ref()?.saturating_add(delay_ms?))
 }
 

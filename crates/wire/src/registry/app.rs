@@ -23,6 +23,7 @@ impl AppView {
             ttl_min: policy.ttl_min_ms.map(Millis),
             ttl_max: policy.ttl_max_ms.map(Millis),
             remove_when_empty_after: policy.remove_when_empty_after_ms.map(Millis),
+            default_remove_when_empty_after: None,
             metrics: policy.metrics,
             self_preservation: policy.self_preservation,
             warm_up: policy.warm_up_ms.map(Millis),
