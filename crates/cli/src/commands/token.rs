@@ -53,7 +53,7 @@ enum TokenCommand {
     /// registered), `admin` (manage tokens and nodes; the pattern must be `*`).
     ///
     /// Quotas stop one token from exhausting shared resources. By default, a token can store up to
-    /// 25,000 objects (quota `objects`) with a total size of 64MiB (`bytes`), and can create 16
+    /// 100,000 objects (quota `objects`) with a total size of 64MiB (`bytes`), and can create 100
     /// shard sets (`shard_sets`). It can also use up to a quarter of each node's capacity for
     /// connections (`connections`), watches (`watches`), data in transit (`bytes_in_flight`) and
     /// expensive requests (`work_percent`). A token with `admin *` has no quotas unless you set
