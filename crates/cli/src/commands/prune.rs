@@ -1,5 +1,7 @@
 //! `roster prune`: removes the drains and maintenance of hosts and instances that are gone.
 
+use std::collections::BTreeMap;
+
 use roster_client::{Call, Client, Error, path};
 use roster_registry::duration::Span;
 use roster_wire::host::HostLine;
@@ -40,7 +42,7 @@ struct Leftover {
     set: SetOverrideView,
 }
 
-#[derive(Serialize)]
+#[derive(PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(tag = "kind", rename_all = "lowercase")]
 enum Subject {
     Host { host: String },
@@ -66,14 +68,16 @@ impl Prune {
             return Ok(());
         }
         confirm(self.yes, "put these back into service, in case they return")?;
+        // The operator may have taken a while to confirm.
+        let current = find_leftovers(&client).await?;
+        let current = BTreeMap::from_iter(current.into_iter().map(|it| (it.subject, it.set)));
         let mut removed = 0;
-        for Leftover { subject, .. } in &leftovers {
-            // The operator may have taken a while to confirm.
-            if subject.is_gone(&client).await? {
+        for Leftover { subject, set } in &leftovers {
+            if current.get(subject) == Some(set) {
                 read_optional::<Value>(&client, subject.removal()?).await?;
                 removed += 1;
             } else {
-                note(&format!("{} is back, and stays out of service", subject.name()));
+                note(&format!("{} is back or has changed, and was skipped", subject.name()));
             }
         }
         note(&format!("removed {}", counted(removed, "override")));
@@ -139,28 +143,10 @@ impl Subject {
         }
     }
 
-    fn path(&self) -> Result<String, Error> {
-        match self {
-            Self::Host { host } => path(&["v1", "hosts", host]),
-            Self::Instance { app, id } => path(&["v1", "apps", app, "instances", id]),
-        }
-    }
-
-    async fn is_gone(&self, client: &Client) -> Result<bool, Error> {
-        let read = Call::get(self.path()?);
-        Ok(match self {
-            Self::Host { .. } => {
-                read_optional::<HostLine>(client, read).await?.is_none_or(|it| it.agent_count == 0)
-            }
-            Self::Instance { .. } => read_optional::<Value>(client, read).await?.is_none(),
-        })
-    }
-
     fn removal(&self) -> Result<Call, Error> {
-        let last = match self {
-            Self::Host { .. } => "drain",
-            Self::Instance { .. } => "override",
-        };
-        Ok(Call::delete(format!("{}/{last}", self.path()?)))
+        Ok(Call::delete(match self {
+            Self::Host { host } => path(&["v1", "hosts", host, "drain"])?,
+            Self::Instance { app, id } => path(&["v1", "apps", app, "instances", id, "override"])?,
+        }))
     }
 }
