@@ -551,7 +551,8 @@ impl Subscribers {
                 };
                 scan.subscribers_of(app, visit).await;
                 all.finish(&mut report);
-                report.omitted += self.table().unlisted_for([app].into_iter());
+                let table = self.table();
+                report.omitted += table.unlisted_for(app).map(|(_, it)| it.count).sum::<usize>();
             }
             SubscriberQuery::Lagging { apps, revision, elsewhere, moved, only_routers } => {
                 moved.iter().for_each(|name| self.table().record_acknowledged(name, *revision));
@@ -564,9 +565,7 @@ impl Subscribers {
                         if *only_routers && !entry.subscriber.is_router {
                             return;
                         }
-                        let usual =
-                            entry.subscriber.id.is_none().then_some(entry.protocol.settles_in);
-                        report.settles_in = report.settles_in.max(or_own(usual));
+                        report.settles_in = report.settles_in.max(or_own(entry.settles_in()));
                         let relays_in =
                             entry.settling.get(&folded).copied().or(entry.unlisted_settling);
                         report.relays_in = report.relays_in.max(or_own(relays_in));
@@ -587,10 +586,7 @@ impl Subscribers {
                     scan.subscribers_of(app, visit).await;
                 }
                 lagging.finish(&mut report);
-                let unlisted = self.table().unlisted_for(apps.iter().map(|(app, _)| app));
-                sometimes!(unlisted > 0, "a drain waited for subscribers that were only counted");
-                report.omitted += unlisted;
-                report.has_more_to_wait_for |= unlisted > 0;
+                self.table().report_unlisted(apps, &mut report);
                 let has_acknowledged = |name: &&Name| {
                     let table = self.table();
                     let identity = Identity::Named((*name).clone());
@@ -900,6 +896,11 @@ impl Entry {
             || !self.callers_of(app).is_empty()
     }
 
+    /// Returns the usual settling time of a subscriber that does not acknowledge changes.
+    fn settles_in(&self) -> Option<Duration> {
+        self.subscriber.id.is_none().then_some(self.protocol.settles_in)
+    }
+
     /// Returns the oldest revision that a drain has waited for in vain, and since when.
     ///
     /// A subscriber with an id ends the wait by an acknowledgement, even if its callers still lag.
@@ -994,12 +995,14 @@ impl Entry {
 }
 
 /// The disconnected subscribers of one token for which there was no memory. Any of them may use any
-/// app that the token can read, so drains of these apps wait until all would have been forgotten.
+/// app that the token can read, so drains of these apps wait until all would have been forgotten, and
+/// then for the longest settling time.
 #[derive(Debug)]
 struct Unlisted {
     count: usize,
     readable: Readable,
     until: Instant,
+    settles_in: Option<Duration>,
 }
 
 /// The subscriber entries, keyed by a sequence number, and their indexes.
@@ -1105,11 +1108,14 @@ impl Table {
     /// Removes a disconnected subscriber, and counts it as [`Unlisted`] up to the time `until`.
     fn unlist(&mut self, number: u64, until: Instant) {
         if let Some(entry) = self.entries.get(&number).filter(|it| it.acknowledged != LEFT) {
-            let first = || Unlisted { count: 0, readable: entry.readable.clone(), until };
+            let readable = entry.readable.clone();
+            let first = || Unlisted { count: 0, readable, until, settles_in: None };
             let unlisted =
                 self.unlisted.entry(entry.subscriber.token.clone()).or_insert_with(first);
             unlisted.count += 1;
             unlisted.until = unlisted.until.max(until);
+            let relays_in = entry.settling.values().max().copied().max(entry.unlisted_settling);
+            unlisted.settles_in = unlisted.settles_in.max(entry.settles_in()).max(relays_in);
             if unlisted.readable != entry.readable {
                 // The token's grants have changed, so assume that it can read everything.
                 unlisted.readable = Readable::default();
@@ -1118,10 +1124,25 @@ impl Table {
         self.remove(number);
     }
 
-    /// Returns the number of [`Unlisted`] subscribers that may use one of `apps`.
-    fn unlisted_for<'a>(&self, apps: impl Iterator<Item = &'a AppName> + Clone) -> usize {
-        let may_use = |it: &&Unlisted| apps.clone().any(|app| it.readable.covers(app.as_str()));
-        self.unlisted.values().filter(may_use).map(|it| it.count).sum()
+    /// Returns the [`Unlisted`] subscribers that may use `app`, by token.
+    fn unlisted_for(&self, app: &AppName) -> impl Iterator<Item = (&Option<TokenName>, &Unlisted)> {
+        self.unlisted.iter().filter(|(_, it)| it.readable.covers(app.as_str()))
+    }
+
+    /// Makes a drain of `apps`, each with its own settling time, wait for [`Unlisted`] subscribers.
+    fn report_unlisted(&self, apps: &[(AppName, Option<Duration>)], report: &mut Report) {
+        let mut counted = BTreeSet::new();
+        for (app, settle) in apps {
+            for (token, unlisted) in self.unlisted_for(app) {
+                sometimes!("a drain waited for subscribers that were only counted");
+                report.has_more_to_wait_for = true;
+                let settles_in = unlisted.settles_in.map(|usual| settle.unwrap_or(usual));
+                report.settles_in = report.settles_in.max(settles_in);
+                if counted.insert(token) {
+                    report.omitted += unlisted.count;
+                }
+            }
+        }
     }
 
     fn remove(&mut self, number: u64) {
