@@ -14,7 +14,7 @@
 //! 4. An eviction command includes the revision of the session's last registration, as seen by the
 //!    leader. If there is a newer registration, the state machine ignores the command.
 //! 5. Time does not count towards session deadlines while the leader is stalled, or while the
-//!    threads that serve a node's API are stalled or overloaded with TLS handshakes.
+//!    threads that serve a node's API are stalled, or too many clients connect to it.
 
 pub mod clock;
 pub mod eviction_policy;

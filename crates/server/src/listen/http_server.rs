@@ -143,6 +143,8 @@ pub struct ConnectionLimit {
     /// Builds the raw HTTP/1 error response for a connection beyond the limit.
     rejection: Arc<dyn Fn() -> Vec<u8> + Send + Sync>,
     opening: Arc<Opening>,
+    /// When a new connection last found no free slot.
+    reached_at: Arc<Mutex<Option<Instant>>>,
 }
 
 impl ConnectionLimit {
@@ -152,7 +154,13 @@ impl ConnectionLimit {
         rejection: impl Fn() -> Vec<u8> + Send + Sync + 'static,
     ) -> Self {
         let opening = Arc::new(Opening::new(connections.div_ceil(2)));
-        Self { connections, open, rejection: Arc::new(rejection), opening }
+        let rejection = Arc::new(rejection);
+        Self { connections, open, rejection, opening, reached_at: Arc::default() }
+    }
+
+    /// Returns whether new connections are being rejected, or are displacing other new ones.
+    pub fn is_reached(&self) -> bool {
+        self.reached_at.lock().is_some_and(|at| at.elapsed() < UNUSED_MAX)
     }
 }
 
@@ -216,6 +224,7 @@ pub async fn serve(
             if connections.len() < limit.connections {
                 break;
             }
+            *limit.reached_at.lock() = Some(Instant::now());
             // At the connection limit: closes unused connections, then yields so that their tasks
             // can end and free their slots.
             port.opening.close_oldest();
@@ -779,11 +788,15 @@ mod tests {
         let soon = HEAD_TIMEOUT / 2;
         let mut unused = Vec::new();
         for port in [0, 0, 0, 0, 1] {
+            assert!(!limit.is_reached());
             unused.push(connect(port).await);
         }
         let ends = unused.iter_mut().map(|it| Box::pin(async { it.read(&mut [0]).await }));
         let (closed, ..) = timeout(soon, select_all(ends)).await.expect("a newer one replaces one");
         assert_eq!(closed.expect("it is closed"), 0);
+        assert!(limit.is_reached());
+        sleep(UNUSED_MAX).await;
+        assert!(!limit.is_reached());
 
         let mut used = Vec::new();
         let room = async {

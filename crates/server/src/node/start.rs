@@ -130,8 +130,11 @@ async fn run_to_end(
     );
     let local = Arc::new(LocalNode::new(config, encryption.clone(), data, identity));
     let node = Arc::new(Node::new(local.clone(), runtimes.clone()));
+    let limit = connection_limit(&node);
+    let clients = PortRole::Clients(limit.clone());
     let tls = encryption.clone();
-    runtimes.clients.spawn(local.timing.clone().pulse(move || tls.is_overloaded()));
+    let is_overloaded = move || limit.is_reached() || tls.is_overloaded();
+    runtimes.clients.spawn(local.timing.clone().pulse(is_overloaded));
     let tasks = TaskTracker::new();
     let peers_stop = CancellationToken::new();
     let service = roster_compat::service(
@@ -144,7 +147,6 @@ async fn run_to_end(
     if let Some(admin) = admin {
         tasks.spawn_on(admin.serve(service.clone(), connections, stop.clone()), &runtimes.clients);
     }
-    let clients = PortRole::Clients(connection_limit(&node));
     let nodes = PortRole::Nodes(local.rejections.clone(), peer_routes::frames(node.clone()));
     if let Some(listener) = plain_api {
         let plain =

@@ -59,9 +59,9 @@ const STALL_REPORTED_MAX: Duration = Duration::from_secs(60);
 /// all evictions.
 const OVERLOAD_REFILL: u32 = 10;
 
-const OVERLOADED: &str = "clients connect faster than this node completes TLS handshakes, so some \
-    cannot send heartbeats; TTLs pause for about the first minute of this. If it goes on, give the \
-    node more CPU, or find the clients that keep reconnecting";
+const OVERLOADED: &str = "some clients cannot connect, because their TLS handshakes wait or this node \
+    has reached --max-connections; TTLs pause for about the first minute of this. If it goes on, find \
+    the clients that keep connecting, or give the node more CPU or a higher limit";
 
 /// Tracks election timeouts and clock readings, both for this node and for its peers. Peers report
 /// these values in their responses.
