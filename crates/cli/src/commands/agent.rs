@@ -2,7 +2,7 @@
 //! and xDS.
 
 use std::future::pending;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream, ToSocketAddrs, UdpSocket};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,6 +28,9 @@ const FAR_AWAY: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2,
 
 /// Interval at which the agent checks that the host still has the address that the agent has chosen.
 const ADDRESS_CHECKED_EVERY: Duration = Duration::from_secs(5);
+
+/// Timeout for the connection that shows whether a new address of the host reaches a node.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Interval at which `--wait-for-ports` retries binding a port.
 const PORTS_TRIED_EVERY: Duration = Duration::from_millis(100);
@@ -262,12 +265,24 @@ fn own_address(connection: &Connection) -> Option<IpAddr> {
         let socket = UdpSocket::bind((any, 0)).ok()?;
         socket.connect(node).and_then(|()| socket.local_addr()).ok().map(|own| own.ip())
     };
-    let nodes = connection.nodes();
-    let nodes = nodes
-        .iter()
-        .filter_map(|node| node.trim_end_matches('/').rsplit('/').next()?.to_socket_addrs().ok());
-    let own = nodes.flatten().filter_map(towards).min_by_key(|ip| (ip.is_loopback(), ip.is_ipv6()));
-    own.or_else(|| towards(FAR_AWAY))
+    let own = node_addresses(connection).into_iter().filter_map(towards);
+    own.min_by_key(|ip| (ip.is_loopback(), ip.is_ipv6())).or_else(|| towards(FAR_AWAY))
+}
+
+/// Returns an address of this host from which a node accepts a connection, other than a loopback
+/// address. A route alone proves nothing: while one interface is down, another may have the default
+/// route.
+fn working_address(connection: &Connection) -> Option<IpAddr> {
+    let mut nodes = node_addresses(connection);
+    nodes.sort_by_key(SocketAddr::is_ipv6);
+    let from = |node| TcpStream::connect_timeout(node, PROBE_TIMEOUT).ok()?.local_addr().ok();
+    nodes.iter().filter_map(from).map(|own| own.ip()).find(|ip| !ip.is_loopback())
+}
+
+fn node_addresses(connection: &Connection) -> Vec<SocketAddr> {
+    let resolve =
+        |node: &str| node.trim_end_matches('/').rsplit('/').next()?.to_socket_addrs().ok();
+    connection.nodes().iter().filter_map(|node| resolve(node)).flatten().collect()
 }
 
 /// The protocol to serve on an address.
@@ -353,9 +368,7 @@ impl AgentCommand {
             sleep(ADDRESS_CHECKED_EVERY).await;
             if agent.has_lost_address() {
                 let connection = connection.clone();
-                // Without a network, the only route may be to a node on this host.
-                let new = spawn_blocking(move || own_address(&connection)).await.ok().flatten();
-                if let Some(new) = new.filter(|it| !it.is_loopback()) {
+                if let Ok(Some(new)) = spawn_blocking(move || working_address(&connection)).await {
                     break new;
                 }
             }
