@@ -247,6 +247,14 @@ impl Connections {
         }
     }
 
+    /// Returns clients that trust the same CAs, but share no connection or TLS session with these.
+    pub fn unshared(&self) -> Result<Self, Error> {
+        let HttpClients { cas, connector, .. } = &*self.http();
+        let handshakes = Arc::new(Handshakes::new(true));
+        let http = HttpClients::new(cas.clone(), connector.socket.as_deref(), handshakes)?;
+        Ok(Self::new(self.ca_file.as_deref(), http))
+    }
+
     pub fn http(&self) -> Arc<HttpClients> {
         self.http.load_full()
     }

@@ -9,7 +9,9 @@ use hyper_util::client::legacy;
 use roster_types::names::{Incarnation, Revision};
 pub(super) use roster_wire::error::Outcome;
 use roster_wire::error::{CheckName, Code, ProblemDocument};
-use rustls::CertificateError;
+use roster_wire::scalar::Moment;
+use rustls::pki_types::UnixTime;
+use rustls::{AlertDescription, CertificateError};
 
 use crate::admin_socket::WrongPeer;
 
@@ -251,12 +253,37 @@ pub(super) fn tls_problem(
              is needed"
                 .into()
         }
+        rustls::Error::InvalidCertificate(CertificateError::ExpiredContext { time, not_after }) => {
+            format!(
+                "the node's certificate expired at {}, and this host's clock says {}; renew the \
+                 certificate, or correct the clock",
+                moment(*not_after),
+                moment(*time)
+            )
+        }
+        rustls::Error::InvalidCertificate(CertificateError::NotValidYetContext {
+            time,
+            not_before,
+        }) => format!(
+            "the node's certificate is valid from {}, but this host's clock says {}; synchronize \
+             the clock with NTP",
+            moment(*not_before),
+            moment(*time)
+        ),
+        rustls::Error::AlertReceived(AlertDescription::CertificateRequired) => {
+            "the port requires a client certificate, as a node's peer port does; use its API port"
+                .into()
+        }
         rustls::Error::InvalidCertificate(why) => {
             format!("the node's certificate is not valid: {why}")
         }
         other => format!("the TLS handshake failed: {other}"),
     };
     Some(Error::Untrusted { endpoint: endpoint.to_string(), detail, needs_ca_file })
+}
+
+fn moment(time: UnixTime) -> Moment {
+    Moment(time.as_secs().saturating_mul(1_000))
 }
 
 /// Returns the innermost cause; the outer ones only say that a request failed.

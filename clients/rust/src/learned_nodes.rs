@@ -53,8 +53,8 @@ impl Client {
     }
 
     /// Returns each configured endpoint as a URL, with a client that calls only that node, once, for
-    /// at most `timeout`. These read the token file anew, and their failures do not affect this
-    /// client. Use them to find out which nodes work.
+    /// at most `timeout`. These read the token file anew and open their own connections, and their
+    /// failures do not affect this client. Use them to find out which nodes work.
     ///
     /// # Errors
     /// [`Error::Invalid`] if the token file cannot be used any more.
@@ -64,9 +64,11 @@ impl Client {
             retry_timeout: Duration::ZERO,
             ..Options::clone(&self.options)
         });
+        let connections = Arc::new(self.connections.unshared()?);
         let mut nodes = Vec::new();
         for endpoint in self.endpoints.configured() {
             let client = Self {
+                connections: connections.clone(),
                 endpoints: Arc::new(Endpoints::new(vec![endpoint.clone()])),
                 authorization: Arc::new(Authorization::new(options.token.clone())?),
                 options: options.clone(),

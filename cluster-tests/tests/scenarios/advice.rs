@@ -193,7 +193,7 @@ async fn an_address_that_clients_do_not_reach_is_changed() {
     // The command is given only the address of node 1, and discovers the others.
     let first = cluster.api(1).to_string();
     let advice = run(&cluster, &["roster", "cluster", "show", "--endpoint", &first]).await;
-    assert!(advice.contains("Its --advertise-api") && advice.contains("empty data"), "{advice}");
+    assert!(advice.contains("firewall") && advice.contains("empty data"), "{advice}");
     cluster.stop(3).await;
     cluster.wipe(3);
     cluster.start(3, &quoted(&advice, "--"));

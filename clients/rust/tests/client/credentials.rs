@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
-use rcgen::{CertifiedKey, KeyPair, generate_simple_self_signed};
+use rcgen::{CertificateParams, CertifiedKey, KeyPair, date_time_ymd, generate_simple_self_signed};
 use roster_client::{Call, Client, Code, Error, Item, Options, Token, WatchRequest};
 use rustls::crypto::aws_lc_rs::default_provider;
 use rustls::pki_types::PrivatePkcs8KeyDer;
@@ -140,6 +140,26 @@ async fn a_call_is_retried_if_the_ca_file_has_the_ca_of_the_node_by_now() {
     client.clone().send(call()).await.expect("the file has both CAs");
     std::fs::remove_file(&file).expect("removed");
     client.send(call()).await.expect("clones share the new CAs");
+}
+
+#[tokio::test]
+async fn a_certificate_outside_its_validity_period_points_to_the_clock() {
+    for (year, expected) in [(2001, "expired at 2002-01-01"), (3001, "valid from 3001-01-01")] {
+        let mut params = CertificateParams::new(["127.0.0.1".into()]).expect("a valid name");
+        params.not_before = date_time_ymd(year, 1, 1);
+        params.not_after = date_time_ymd(year + 1, 1, 1);
+        let signing_key = KeyPair::generate().expect("a key");
+        let cert = params.self_signed(&signing_key).expect("a certificate");
+        let dir = tempfile::tempdir().expect("a directory");
+        let file = dir.path().join("ca.crt");
+        std::fs::write(&file, cert.pem()).expect("written");
+        let address = start_tls_node(&CertifiedKey { cert, signing_key }, Duration::ZERO);
+        let options = Options { ca_file: Some(file), ..fast_options() };
+        let client = Client::with(&format!("https://{address}"), options).expect("a client");
+        let error = client.send(Call::get("/v1/apps".into())).await.expect_err("it is not valid");
+        let error = error.to_string();
+        assert!(error.contains(expected) && error.contains("this host's clock says"), "{error}");
+    }
 }
 
 #[tokio::test]

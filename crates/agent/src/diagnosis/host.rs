@@ -108,7 +108,8 @@ impl NodeResponses {
                 url,
                 format!(
                     "unreachable: {detail}. Check that the node runs, that the agent's --endpoint \
-                     is right, and that no firewall is between them"
+                     is right, that no firewall is between them, and that the node has not reached \
+                     --max-connections"
                 ),
             ),
             (Err(Error::Untrusted { detail, .. }), _) => {

@@ -14,7 +14,7 @@ use roster_wire::event::EventView;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use self::agent::LocalAgent;
+use self::agent::{LocalAgent, is_hung};
 use crate::connect::connection::ConnectionOptions;
 use crate::connect::survey::{Report, Survey, client, outage, reason};
 use crate::files::{self, PRIVATE};
@@ -70,7 +70,8 @@ impl Diagnose {
         let agent = LocalAgent::at(&self.agent)?;
         let (survey, host) = futures::join!(Survey::of(&connection), agent.check_host());
         // A host needs no settings for the command line: its agent knows the cluster.
-        let has_cluster = !connection.is_default || survey.cluster().is_ok() || host.is_err();
+        let has_agent = host.as_ref().err().is_none_or(is_hung);
+        let has_cluster = !connection.is_default || survey.cluster().is_ok() || !has_agent;
         if let Err(e @ Error::Invalid(_)) = survey.cluster() {
             return Err(e.into());
         }
@@ -100,9 +101,12 @@ impl Diagnose {
             print(&format!("{}\n", summary(&writable, outage, &causes)))?;
         }
         print(&agent.describe_host(&host, has_cluster))?;
-        let of_app = match &self.app {
-            Some(app) => agent.describe_app(app).await.and_then(|it| print(&format!("\n{it}"))),
-            None => Ok(()),
+        let of_app = match (&self.app, &host) {
+            (None, _) => Ok(()),
+            (Some(_), Err(why)) => Err(agent.cannot_explain(why)),
+            (Some(app), Ok(_)) => {
+                agent.describe_app(app).await.and_then(|it| print(&format!("\n{it}")))
+            }
         };
         files::write(&path, PRIVATE, &format!("{file:#}\n"), false)?;
         let path = escaped(&path.display().to_string());
@@ -110,7 +114,7 @@ impl Diagnose {
         of_app?;
         // Fail if no node responded, because the diagnosis file is then useless.
         match survey.cluster() {
-            Err(e) if has_cluster => Err(CommandError::AlreadyPrinted(e)),
+            Err(e) if has_cluster || host.is_err() => Err(CommandError::AlreadyPrinted(e)),
             _ => Ok(()),
         }
     }

@@ -219,11 +219,16 @@ impl Survey {
                      firewall. Otherwise, check its log, and restart it{advice}"
                 ))
             }
+            (Some(_), Some(why @ Error::NoResponse { .. })) => Some(format!(
+                "node {id} responds to the other nodes, but not to this machine: {}. Check whether \
+                 a firewall blocks {api}, and whether the node has reached --max-connections. \
+                 Clients behind a load balancer do not need that address. Only if the address \
+                 itself is wrong, start the node with the right --advertise-api, an empty data \
+                 directory and `--replace-disk`, while all other nodes are healthy",
+                reason(why)
+            )),
             (Some(_), Some(why)) => Some(format!(
-                "node {id} responds to the other nodes, but not to this machine: {}. Its \
-                 --advertise-api, currently {api}, must be reachable by clients unless they connect \
-                 through a load balancer. To change it, start the node with an empty data \
-                 directory and `--replace-disk` while all other nodes are healthy",
+                "node {id} at {api} responds to the other nodes, but this machine cannot use it: {}",
                 reason(why)
             )),
             // Not a fault: the node responds to its peers, and this command did not query it

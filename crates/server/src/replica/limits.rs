@@ -54,18 +54,20 @@ impl LimitSources {
             max,
             remedy: format!("Raise {} on all nodes", flag(setting)),
         };
-        let connections = self.connections.len() as u64;
         let watches = self.accounts.used_by_all(Quota::Watches);
         let in_flight = self.accounts.used_by_all(Quota::BytesInFlight);
         let state = catalog.usage().bytes;
         let mut uses = vec![
-            with_setting(
-                "connections",
-                "connections",
-                connections,
-                limits.connections,
-                "max_connections",
-            ),
+            LimitUse {
+                name: "connections",
+                subject: format!("connections on node {node}"),
+                used: self.connections.len() as u64,
+                max: limits.connections,
+                remedy:
+                    "Raise --max-connections on all nodes, and the limit on open files with it. \
+                         If the fleet has not grown, find out who opens them"
+                        .into(),
+            },
             with_setting("watches", "watches", watches, limits.watches, "max_watchers"),
             with_setting(
                 "bytes_in_flight",

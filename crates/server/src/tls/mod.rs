@@ -139,8 +139,9 @@ impl Certificates {
         let due = self.current.load().first_due()?;
         let since_ms = due.alarm_at().saturating_mul(1_000);
         (since_ms <= wall_ms()).then(|| {
+            let expires = if due.until < wall_ms() / 1_000 { "expired" } else { "expires" };
             let detail = format!(
-                "a certificate used by node {node} expires on {}; replace the files in {} on that \
+                "a certificate used by node {node} {expires} on {}; replace the files in {} on that \
                  node",
                 dir::date(due.until),
                 self.dir.display()

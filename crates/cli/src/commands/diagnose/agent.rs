@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use roster_agent::diagnosis::{APPS_PATH, CLUSTER, Finding, HOST_PATH, Severity};
-use roster_client::{Call, Client, Error, Options, path};
+use roster_client::{Call, Client, Error, Options, Outcome, path};
 
 use crate::connect::connection::Connection;
 use crate::show::escape::escaped;
@@ -43,18 +43,25 @@ impl LocalAgent {
 
     pub async fn describe_app(&self, app: &str) -> Result<String, CommandError> {
         let response = self.client.send(Call::get(format!("{APPS_PATH}{}", path(&[app])?))).await;
-        let findings: Vec<Finding> = response.and_then(|it| it.json()).map_err(|why| {
-            CommandError::Failed(format!("cannot explain an app: {}", self.unavailable(&why)))
-        })?;
+        let findings: Vec<Finding> =
+            response.and_then(|it| it.json()).map_err(|why| self.cannot_explain(&why))?;
         Ok(section(
             &format!("App {}, for callers on this host:", escaped(app)),
             findings.iter().collect(),
         ))
     }
 
+    pub fn cannot_explain(&self, why: &Error) -> CommandError {
+        CommandError::Failed(format!("cannot explain an app: {}", self.unavailable(why)))
+    }
+
     fn unavailable(&self, why: &Error) -> String {
         let address = &self.address;
         match why {
+            _ if is_hung(why) => format!(
+                "the agent at {address} accepts connections, but does not respond. Check whether \
+                 its process is stopped or the host is overloaded, and restart it"
+            ),
             Error::NoResponse { detail, .. } => format!(
                 "no agent responds at {address} ({detail}). If this host should run one, start it, \
                  or name its address with --agent"
@@ -65,6 +72,11 @@ impl LocalAgent {
             ),
         }
     }
+}
+
+/// Returns whether a request to the agent was sent, and has timed out.
+pub(super) fn is_hung(why: &Error) -> bool {
+    matches!(why, Error::NoResponse { outcome: Outcome::Unknown, is_closed: false, .. })
 }
 
 /// Lists findings, the most severe first.
