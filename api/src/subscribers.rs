@@ -1165,3 +1165,42 @@ impl Table {
         self.by_identity.range(range).map(|(_, number)| *number)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    #[tokio::test(start_paused = true)]
+    async fn subscribers_that_there_is_no_memory_for_keep_their_settling_time() {
+        let pay: AppName = "pay".parse().expect("a name");
+        let agent = Name { token: None, id: "agent".parse().expect("an id") };
+        let ack = Ack { settling: [(pay.clone(), SECOND * 9)].into(), ..Ack::default() };
+        let cases = [
+            (None, None, Protocol::LONG_POLL.settles_in),
+            (Some(&agent), None, SECOND * 9),
+            (Some(&agent), Some(SECOND * 15), SECOND * 15),
+        ];
+        for (name, of_policy, expected) in cases {
+            let subscribers = Subscribers::default();
+            subscribers.table().absent_bytes.insert(None, ABSENT_BYTES_MAX);
+            let subscriber = Subscriber {
+                address: None,
+                protocol: Protocol::LONG_POLL.name,
+                token: None,
+                id: name.map(|it| it.id.clone()),
+                app: None,
+                watched: Watched::Apps([pay.clone()].into()),
+                is_router: false,
+            };
+            let watch = subscribers.subscribe(subscriber, Protocol::LONG_POLL, Readable::default());
+            subscribers.acknowledge(&agent, &ack);
+            drop(watch);
+
+            let mut report = Report::default();
+            subscribers.table().report_unlisted(&[(pay.clone(), of_policy)], &mut report);
+            assert_eq!((report.omitted, report.settles_in), (1, Some(expected)));
+        }
+    }
+}

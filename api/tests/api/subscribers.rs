@@ -337,39 +337,16 @@ async fn bad_names_and_waits_are_rejected_before_anything_is_written() {
     assert_eq!(server.registry.written(), 2);
 }
 
-/// Uses up the memory for disconnected subscribers with subscribers of other apps.
-async fn fill_with_absent_subscribers(server: &Server) {
-    let others: String = (0..500).map(|it| format!("app={it:0>100}&")).collect();
+#[tokio::test(start_paused = true)]
+async fn a_drain_waits_for_a_disconnected_subscriber_that_there_was_no_memory_for() {
+    let server = with_instances("pay").await;
+    let others: String = (0..60).map(|it| format!("app={it:x<1000}&")).collect();
     for id in 0.. {
         if server.registry.subscribers.most_absent_bytes().1 >= ABSENT_BYTES_MAX {
             break;
         }
         drop(server.lines(&format!("/v1/watch?{others}subscriber={id}")).await);
     }
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_drain_gives_subscribers_that_there_was_no_memory_for_their_settling_time() {
-    let acknowledgement = json!({"revision": 2, "settling": {"pay": "1s"}}).to_string();
-    for is_agent in [false, true] {
-        let server = with_instances("pay").await;
-        server.call("PUT /v1/apps/pay", r#"{"settle":"15s"}"#).await;
-        fill_with_absent_subscribers(&server).await;
-        if is_agent {
-            let _watch = server.lines("/v1/watch?app=pay&subscriber=shop").await;
-            assert_eq!(server.call("PUT /v1/subscribers/shop", &acknowledgement).await.status, 200);
-        } else {
-            drop(server.lines("/v1/watch?app=pay").await);
-        }
-        let (drained, tenths) = drain(&server, "pay").await;
-        assert_eq!((drained, tenths / 10), (complete(), 20), "agent: {is_agent}");
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_drain_waits_for_a_disconnected_subscriber_that_there_was_no_memory_for() {
-    let server = with_instances("pay").await;
-    fill_with_absent_subscribers(&server).await;
     drop(server.lines("/v1/watch?app=pay&subscriber=shop").await);
 
     let line = "PUT /v1/apps/pay/instances/a/health?wait=1s";
