@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use roster_agent::diagnosis::{APPS_PATH, CLUSTER, Finding, HOST_PATH, Severity};
-use roster_client::{Call, Client, Error, Options, Outcome, path};
+use roster_client::{Call, Client, Error, Options, path};
 
 use crate::connect::connection::Connection;
 use crate::show::escape::escaped;
@@ -58,9 +58,9 @@ impl LocalAgent {
     fn unavailable(&self, why: &Error) -> String {
         let address = &self.address;
         match why {
-            _ if is_hung(why) => format!(
-                "the agent at {address} accepts connections, but does not respond. Check whether \
-                 its process is stopped or the host is overloaded, and restart it"
+            Error::NoResponse { detail, .. } if is_hung(why) => format!(
+                "the agent at {address} hangs ({detail}). Check whether its process is stopped or \
+                 the host is overloaded, and restart it"
             ),
             Error::NoResponse { detail, .. } => format!(
                 "no agent responds at {address} ({detail}). If this host should run one, start it, \
@@ -74,9 +74,9 @@ impl LocalAgent {
     }
 }
 
-/// Returns whether a request to the agent was sent, and has timed out.
+/// Returns whether a request to the agent has timed out. Without an agent, it is refused at once.
 pub(super) fn is_hung(why: &Error) -> bool {
-    matches!(why, Error::NoResponse { outcome: Outcome::Unknown, is_closed: false, .. })
+    matches!(why, Error::NoResponse { is_closed: false, .. })
 }
 
 /// Lists findings, the most severe first.
