@@ -138,10 +138,11 @@ def test_an_agent_has_the_address_of_its_default_route_and_responds_at_a_link_lo
 def test_an_agent_starts_again_with_the_new_address_of_its_host_once_that_reaches_a_node(processes: Processes) -> None:
     script = """
         ip link set lo up && ip address add 10.9.0.5/24 dev lo && ip route add default dev lo || exit
-        "$ROSTER" agent --endpoint=192.0.2.7:7400 --hostname=edge --data-dir=data --dns=127.0.0.1:8600 --dns-app='*' &
+        "$ROSTER" agent --endpoint=192.0.2.7:7400 --hostname=edge --data-dir=data --dns=127.0.0.1:8600 --dns-app='*' 2>&1 | tee agent.log &
         until curl -sf --noproxy '*' -X PUT -d '{"Name": "pay"}' 127.0.0.1:8500/v1/agent/service/register; do sleep 0.1; done
         ip address add 10.8.0.6/24 dev lo && ip address delete 10.9.0.5/24 dev lo && ip route replace default dev lo || exit
-        sleep 7 && dig +short @127.0.0.1 -p 8600 edge.node.roster | grep -x 10.9.0.5 || exit
+        until grep -q 'has lost the agent.*cannot connect to 192.0.2.7:7400' agent.log; do sleep 0.1; done
+        dig +short @127.0.0.1 -p 8600 edge.node.roster | grep -x 10.9.0.5 || exit
         ip route add local 192.0.2.7 dev lo src 10.8.0.6 || exit
         "$ROSTER" serve --node-id=1 --data-dir=node --cluster=1=127.0.0.1:7500 --listen=192.0.2.7:7400 --allow-unauthenticated &
         until dig +short @127.0.0.1 -p 8600 edge.node.roster | grep -x 10.8.0.6; do sleep 0.1; done

@@ -271,12 +271,20 @@ fn own_address(connection: &Connection) -> Option<IpAddr> {
 
 /// Returns an address of this host from which a node accepts a connection, other than a loopback
 /// address. A route alone proves nothing: while one interface is down, another may have the default
-/// route.
-fn working_address(connection: &Connection) -> Option<IpAddr> {
+/// route. The error describes the last attempt.
+fn working_address(connection: &Connection) -> Result<IpAddr, String> {
     let mut nodes = node_addresses(connection);
     nodes.sort_by_key(SocketAddr::is_ipv6);
-    let from = |node| TcpStream::connect_timeout(node, PROBE_TIMEOUT).ok()?.local_addr().ok();
-    nodes.iter().filter_map(from).map(|own| own.ip()).find(|ip| !ip.is_loopback())
+    let mut error = "no name of a node can be resolved".to_owned();
+    for node in nodes {
+        let connected = TcpStream::connect_timeout(&node, PROBE_TIMEOUT);
+        error = match connected.and_then(|it| it.local_addr()) {
+            Ok(own) if own.ip().is_loopback() => format!("{node} is on the loopback interface"),
+            Ok(own) => return Ok(own.ip()),
+            Err(e) => format!("cannot connect to {node}: {e}"),
+        };
+    }
+    Err(error)
 }
 
 fn node_addresses(connection: &Connection) -> Vec<SocketAddr> {
@@ -364,13 +372,25 @@ impl AgentCommand {
         let (None, Ok(connection)) = (&self.host.ip, self.host.connection.connection()) else {
             return pending().await;
         };
+        let mut has_warned = false;
         let new = loop {
             sleep(ADDRESS_CHECKED_EVERY).await;
-            if agent.has_lost_address() {
-                let connection = connection.clone();
-                if let Ok(Some(new)) = spawn_blocking(move || working_address(&connection)).await {
-                    break new;
+            if !agent.has_lost_address() {
+                has_warned = false;
+                continue;
+            }
+            let connection = connection.clone();
+            match spawn_blocking(move || working_address(&connection)).await {
+                Ok(Ok(new)) => break new,
+                Ok(Err(error)) if !has_warned => {
+                    has_warned = true;
+                    tracing::warn!(
+                        error,
+                        "this host has lost the agent's address; the agent keeps it until another \
+                         address reaches a node"
+                    );
                 }
+                _ => {}
             }
         };
         if self.data_dir.is_some() || self.no_listen {
