@@ -24,8 +24,12 @@ use tokio::time::Instant;
 
 use crate::store::{DOWNSTREAMS, Store};
 
-/// Maximum total number of subscriptions across all clients of this agent.
+/// Maximum total number of subscriptions across all connected clients of this agent.
 pub(crate) const LISTS_MAX: usize = 20_000;
+
+/// The same, including the clients that have lost their connection and are still tracked. It lets
+/// all clients crash and start again at once.
+const TRACKED_LISTS_MAX: usize = 2 * LISTS_MAX;
 
 /// A caller's self-reported identity, and its address.
 #[derive(Clone, Serialize, Deserialize)]
@@ -200,9 +204,20 @@ impl Downstreams {
         }
     }
 
-    /// Returns the number of subscriptions of all callers.
+    /// Returns the number of subscriptions of the connected callers.
     pub fn subscriptions(&self) -> usize {
-        self.all().values().map(|it| it.lists.len()).sum()
+        let all = self.all();
+        all.values().filter(|it| it.expected_until.is_none()).map(|it| it.lists.len()).sum()
+    }
+
+    /// Returns the limit that `new` further subscriptions would exceed, and what it counts.
+    pub fn exceeded_limit(&self, new: usize) -> Option<(usize, &'static str)> {
+        if self.subscriptions() + new > LISTS_MAX {
+            return Some((LISTS_MAX, "subscriptions"));
+        }
+        let tracked: usize = self.all().values().map(|it| it.lists.len()).sum();
+        let what = "subscriptions, including those of callers that have just disconnected";
+        (tracked + new > TRACKED_LISTS_MAX).then_some((TRACKED_LISTS_MAX, what))
     }
 
     /// Returns true if no caller has a subscription.
@@ -353,17 +368,14 @@ impl Presence {
         self.downstreams.all.lock().get_mut(&self.id).map(change);
     }
 
-    /// Subscribes the client to the instance list called `name`. Returns false if the agent already
-    /// has [`LISTS_MAX`] subscriptions.
+    /// Subscribes the client to the instance list called `name`. Check
+    /// [`Downstreams::exceeded_limit`] first.
     ///
     /// A client gets a new id when it reconnects. In that case, pass the old id as `former` to
     /// transfer the existing subscription to the new id.
-    pub fn subscribe(&self, name: &str, newest: Newest, former: Option<&str>) -> bool {
+    pub fn subscribe(&self, name: &str, newest: Newest, former: Option<&str>) {
         let mut all = self.downstreams.all();
         let before = Downstream::away(&mut all, former).and_then(|it| it.lists.remove(name));
-        if all.values().map(|it| it.lists.len()).sum::<usize>() >= LISTS_MAX {
-            return false;
-        }
         // The caller may have applied a list whose acknowledgement was lost.
         let unknown = |mark| Mark { stamp: EntryVersion::default(), ..mark };
         let marks = before.iter().flat_map(List::marks_in_use).map(unknown).collect();
@@ -374,7 +386,6 @@ impl Presence {
             }
         });
         self.downstreams.changed.notify_one();
-        true
     }
 
     /// Removes any subscriptions that are still stored under `former`, the id that the client had

@@ -10,7 +10,7 @@ use cluster_tests::client_in_order;
 use cluster_tests::cluster::Cluster;
 use cluster_tests::xds::{Connection, GO, List, NODE, PYTHON, Stream};
 use cluster_tests::{apply, simulated};
-use futures::future::join_all;
+use futures::future::{join_all, try_join_all};
 use prost::Message;
 use roster_agent::xds::messages::{self, ASSIGNMENT, CLUSTER, LISTENER};
 use roster_agent::xds::{self, Server};
@@ -680,6 +680,30 @@ async fn envoy_gets_the_named_clusters_and_each_other_name_an_empty_list() {
     register(&cluster, "new", 7, json!({})).await;
     assert_eq!(caller.takes().await, [7]);
     assert!(began.elapsed() < 2 * A_MOMENT);
+}
+
+#[apply(simulated)]
+async fn lost_and_rejected_streams_leave_room_for_other_subscriptions() {
+    let cluster = cluster().await;
+    let (_host, port, _first) = host_and_caller(&cluster, settings(1)).await;
+    let names = Vec::from_iter((0..500).map(|number| format!("app-{number}")));
+    let names = Vec::from_iter(names.iter().map(String::as_str));
+    let subscribe = async |count: usize| {
+        let mut caller = XdsCaller::at(port).await;
+        caller.ask(ASSIGNMENT, &names[..count]);
+        caller.response().await?;
+        Ok::<_, String>(caller)
+    };
+    // With the first caller, 499 of the 20,000 subscriptions are left.
+    let fill = async || try_join_all([500; 39].map(&subscribe)).await;
+
+    drop(fill().await.expect("there is room"));
+    sleep(A_MOMENT).await;
+    let _restarted = fill().await.expect("the lost streams do not count");
+
+    let rejection = subscribe(500).await.err().expect("that is one too many");
+    assert!(rejection.contains("at most 20000 subscriptions"), "{rejection}");
+    subscribe(499).await.expect("the rejected stream has none");
 }
 
 #[apply(simulated)]

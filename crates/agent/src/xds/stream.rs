@@ -612,7 +612,7 @@ impl Stream<'_> {
         has_changed.then(|| Resources::new(LISTENER, listeners))
     }
 
-    fn subscribe(&mut self, names: BTreeSet<String>, version: &str) -> Result<(), End> {
+    fn subscribe(&mut self, mut names: BTreeSet<String>, version: &str) -> Result<(), End> {
         let earlier = Some(version).filter(|it| !it.is_empty() && self.assignments.is_none());
         let came_with_one = earlier.is_some();
         let (former, after_id) = earlier.and_then(|it| it.rsplit_once('/')).unzip();
@@ -626,14 +626,16 @@ impl Stream<'_> {
                 self.presence.record_response(&name, None);
             }
         }
+        names.retain(|name| !all.contains_key(name));
+        // A request gets all of its names or none, so a rejected one takes no room from others.
+        if !names.is_empty()
+            && let Some((limit, what)) = self.shared.downstreams.exceeded_limit(names.len())
+        {
+            return Err(too_many(limit, what));
+        }
         for name in names {
-            if all.contains_key(&name) {
-                continue;
-            }
             let feed = self.feed(&name);
-            if !self.presence.subscribe(&name, feed.newest.clone(), former) {
-                return Err(too_many(LISTS_MAX, "subscriptions"));
-            }
+            self.presence.subscribe(&name, feed.newest.clone(), former);
             let subscription = Subscription {
                 updates: feed.updates.clone(),
                 feed,
