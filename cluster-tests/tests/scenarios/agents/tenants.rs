@@ -205,6 +205,34 @@ async fn the_services_of_a_revoked_token_do_not_return_with_a_new_one_of_its_nam
 }
 
 #[apply(simulated)]
+async fn many_revocations_do_not_delay_the_next_one() {
+    let cluster = secured().await;
+    let (_host, port) = start(&cluster).await;
+    let mut callers = Vec::new();
+    for number in 0..=100 {
+        let name = format!("team-{number}");
+        let token = put_secret(&cluster, &name, "A", json!({"grants": ["read pay"]})).await;
+        callers.push(port.with_token(Some(token)));
+        assert_eq!(services(&callers[number]).await, Ok(Vec::new()));
+    }
+    let admin = cluster.client();
+    let revoke = async |number| {
+        admin.at(1).delete(&format!("/v1/tokens/team-{number}")).await.expect("revoked")
+    };
+    let until_rejected = async |number: usize| {
+        until("the token is rejected", NOTICES_WITHIN, async || {
+            services(&callers[number]).await.err().ok_or("it is accepted")
+        })
+        .await
+    };
+
+    join_all((0..100).map(&revoke)).await;
+    assert_eq!(until_rejected(99).await, 403);
+    revoke(100).await;
+    assert_eq!(until_rejected(100).await, 403);
+}
+
+#[apply(simulated)]
 async fn the_services_of_a_token_return_to_a_cluster_that_was_empty_for_a_while() {
     let mut cluster = secured().await;
     let (_host, port) = start(&cluster).await;

@@ -15,7 +15,7 @@ use std::time::Duration;
 use axum::extract::{Request, State};
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Router};
-use futures::future::join_all;
+use futures::future::{join, join_all};
 use http::StatusCode;
 use http::header::AUTHORIZATION;
 use hyper::service::Service;
@@ -28,6 +28,7 @@ use roster_util::limit_use::LimitUse;
 use roster_util::weak_map::WeakMap;
 use roster_wire::token::PREFIX;
 use sha2::{Digest, Sha256};
+use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
 use super::rejection::{Rejection, failed, forbidden};
@@ -338,19 +339,26 @@ impl Tenants {
     /// tenants.
     async fn run(self: Arc<Self>) {
         let all = || self.active.lock().clone();
+        let verified = Notify::new();
+        let verify = async {
+            loop {
+                join_all(all().iter().map(|(name, tenant)| self.verify_all(name, tenant))).await;
+                verified.notify_one();
+                sleep(VERIFY_EVERY).await;
+            }
+        };
+        // Stopping many tenants takes long, and must not delay the next revocation.
         let tend = async {
             loop {
-                let tenants = all();
-                join_all(tenants.iter().map(|(name, tenant)| self.verify_all(name, tenant))).await;
-                for name in tenants.keys() {
+                verified.notified().await;
+                for name in all().keys() {
                     let _guard = self.changing.lock().await;
                     self.dismiss_if_over(name).await;
                 }
                 self.retry_suspended().await;
-                sleep(VERIFY_EVERY).await;
             }
         };
-        self.tasks.stop_token().run_until_cancelled(tend).await;
+        self.tasks.stop_token().run_until_cancelled(join(verify, tend)).await;
         let tenants = all();
         if self.tasks.is_leaving() {
             join_all(tenants.values().map(|tenant| tenant.agent.stop())).await;
