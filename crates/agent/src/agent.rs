@@ -17,6 +17,7 @@ use roster_wire::instance::id_on_host;
 use roster_world::wall_ms;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
+use tracing::Span;
 
 use crate::cache::{Cache, CacheDriver, Owner};
 use crate::datacenters::{Datacenter, Datacenters};
@@ -76,8 +77,8 @@ impl Agent {
         services: Vec<Service>,
     ) -> Result<Self, AgentError> {
         settings.data_dir.as_deref().map_or(Ok(()), Store::create)?;
-        let agent =
-            Self::start_for(Owner::Host, LimitMeters::default(), client, settings, services)?;
+        let (tasks, meters) = (Tasks::in_span(Span::none()), LimitMeters::default());
+        let agent = Self::start_for(Owner::Host, tasks, meters, client, settings, services)?;
         agent.tasks.spawn(agent.metrics.limits.clone().warn_when_near());
         Ok(agent)
     }
@@ -85,6 +86,7 @@ impl Agent {
     /// Starts the agent of a host or of a tenant. All of them share the `meters`.
     pub(crate) fn start_for(
         owner: Owner,
+        tasks: Tasks,
         meters: LimitMeters,
         client: Client,
         settings: Settings,
@@ -127,7 +129,6 @@ impl Agent {
             Datacenters([(None, &client)].into_iter().chain(remotes).map(datacenter).collect());
         let downstreams = Downstreams::new(&settings.name, &store);
 
-        let tasks = Tasks::default();
         let cache = datacenters.home_cache().clone();
         let registrar = Registrar::new(host, progress, cache, store.clone(), tasks.clone());
         let agent = Self {

@@ -63,6 +63,8 @@ pub(crate) enum Origin {
 /// Limits on the host resources that an agent's clients may use.
 #[derive(Clone, Copy)]
 pub(crate) struct Limits {
+    /// What the limits apply to, for error messages: `host` or `token`.
+    pub per: &'static str,
     pub services: usize,
     /// Maximum number of checks across all services. Each check may hold a file descriptor.
     pub checks: usize,
@@ -72,10 +74,11 @@ pub(crate) struct Limits {
 }
 
 impl Limits {
-    pub const OF_HOST: Self = Self { services: 10_000, checks: usize::MAX, lookups: 256 };
+    pub const OF_HOST: Self =
+        Self { per: "host", services: 10_000, checks: usize::MAX, lookups: 256 };
 
     pub fn of_tenant() -> Self {
-        Self { services: 1_024, checks: share_of_files(1_024), lookups: 16 }
+        Self { per: "token", services: 1_024, checks: share_of_files(1_024), lookups: 16 }
     }
 }
 

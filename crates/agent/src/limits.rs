@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use roster_registry::names::TokenName;
 use roster_util::limit_use::{LimitUse, NearLimits, fullest};
 use roster_world::wall_ms;
 use tokio::time::sleep;
@@ -17,9 +18,18 @@ type Meter = Box<dyn Fn() -> Option<LimitUse> + Send>;
 
 /// The meters of an agent and its tenants. Clones share them.
 #[derive(Clone, Default)]
-pub(crate) struct LimitMeters(Arc<Mutex<Vec<Meter>>>);
+pub(crate) struct LimitMeters {
+    all: Arc<Mutex<Vec<Meter>>>,
+    /// The token of the tenant that adds meters through this handle.
+    token: Option<TokenName>,
+}
 
 impl LimitMeters {
+    /// Returns a handle for a tenant. The meters that it adds name its token.
+    pub fn of_token(&self, token: &TokenName) -> Self {
+        Self { all: self.all.clone(), token: Some(token.clone()) }
+    }
+
     /// Measures a limit of `part` from now on, for as long as that exists.
     pub fn add<T: Send + Sync + 'static>(
         &self,
@@ -27,14 +37,19 @@ impl LimitMeters {
         measure: impl Fn(&T) -> LimitUse + Send + 'static,
     ) {
         let part = Arc::downgrade(part);
-        self.0.lock().push(Box::new(move || Some(measure(&*part.upgrade()?))));
+        let of_token = self.token.as_ref().map(|it| format!(" of token {it}")).unwrap_or_default();
+        self.all.lock().push(Box::new(move || {
+            let mut measured = measure(&*part.upgrade()?);
+            measured.subject += &of_token;
+            Some(measured)
+        }));
     }
 
     /// Measures all limits. Of several with one name, such as those of each port, returns the one
     /// that is closest to being reached.
     pub fn measure(&self) -> Vec<LimitUse> {
         let mut by_name = BTreeMap::<_, Vec<_>>::new();
-        self.0.lock().retain(|meter| {
+        self.all.lock().retain(|meter| {
             meter().map(|it| by_name.entry(it.name).or_default().push(it)).is_some()
         });
         let with_numbers = |it: LimitUse| (it.clone(), it.used, it.max);

@@ -462,7 +462,7 @@ async fn read_session(client: Client, id: String) -> Listing {
                 if why.is(Code::Unauthenticated) && !replace(&mut is_rejected, true) {
                     tracing::error!(
                         error = %why,
-                        "the nodes reject the token, so the services of this host will be evicted; \
+                        "the nodes reject the token, so the services that use it will be evicted; \
                          replace the token"
                     );
                 }
@@ -482,7 +482,7 @@ async fn next_listing(open: Option<&mut Open>) -> Listing {
     let mut on_status =
         |status| match (status, replace(is_unacknowledged, status == Unacknowledged)) {
             (Unacknowledged, false) => {
-                tracing::warn!("{UNACKNOWLEDGED}; the services of this host may be evicted");
+                tracing::warn!("{UNACKNOWLEDGED}; the services of this session may be evicted");
             }
             (Acknowledged, true) => tracing::info!("heartbeats are acknowledged again"),
             (Unacknowledged, true) | (Acknowledged, false) => {}

@@ -5,30 +5,39 @@ use std::time::Duration;
 use futures::FutureExt;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
+use tracing::{Instrument, Span};
 
 /// Maximum time to wait for the cluster to receive a change, for example during shutdown.
 pub(crate) const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Spawns the tasks of one agent and shuts them down together. Clones share the same tasks.
-#[derive(Clone, Default)]
+#[derive(Clone)]
 pub(crate) struct Tasks {
     stop: CancellationToken,
     /// Signals that the agent should deregister its services when it shuts down. In that case, this
     /// token is cancelled before the `stop` token.
     leave: CancellationToken,
     tracker: TaskTracker,
+    span: Span,
 }
 
 impl Tasks {
+    /// Creates an empty set of tasks, whose log lines will have the fields of `span`.
+    pub fn in_span(span: Span) -> Self {
+        let (stop, leave, tracker) = Default::default();
+        Self { stop, leave, tracker, span }
+    }
+
     /// Spawns a task that is cancelled when the agent stops.
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         // Boxing the future lets tokio's task code be compiled only once.
-        self.tracker.spawn(self.stop.clone().run_until_cancelled_owned(task.boxed()));
+        let task = task.boxed().instrument(self.span.clone());
+        self.tracker.spawn(self.stop.clone().run_until_cancelled_owned(task));
     }
 
     /// Spawns a task that shutdown waits for. The task must watch [`Self::stop_token`] itself.
     pub fn spawn_graceful(&self, task: impl Future<Output = ()> + Send + 'static) {
-        self.tracker.spawn(task);
+        self.tracker.spawn(task.instrument(self.span.clone()));
     }
 
     /// Returns the token that is cancelled when the agent stops.

@@ -96,7 +96,7 @@ fn put_service(host: &mut Host, service: Service) -> Result<(), Rejection> {
             return Err(bad_request(format!("the check {id:?} belongs to the service {owner:?}")));
         }
     }
-    let Limits { services, checks, .. } = host.limits;
+    let Limits { per, services, checks, .. } = host.limits;
     let others = || host.services.values().filter(|it| it.service.id() != service.id());
     let other_checks: usize = others().map(|it| it.monitors.len()).sum();
     for (what, count, limit) in [
@@ -104,7 +104,9 @@ fn put_service(host: &mut Host, service: Service) -> Result<(), Rejection> {
         ("checks", other_checks + service.checks.len(), checks),
     ] {
         if count > limit {
-            let why = format!("this agent accepts at most {limit} {what}; deregister some first\n");
+            let why = format!(
+                "this agent accepts at most {limit} {what} per {per}; deregister some first\n"
+            );
             return Err((StatusCode::TOO_MANY_REQUESTS, why));
         }
     }

@@ -259,7 +259,11 @@ impl Tenants {
         let tenant = match self.tenant(&name) {
             Some(tenant) => tenant,
             None if self.active.lock().len() >= TENANTS_MAX => {
-                let why = format!("an agent serves at most {TENANTS_MAX} tokens at a time\n");
+                let why = format!(
+                    "an agent serves at most {TENANTS_MAX} tokens at a time; a token counts until it \
+                     is revoked, or has no services and has not been used for {} minutes\n",
+                    IDLE_MAX.as_secs() / 60
+                );
                 return Err((StatusCode::TOO_MANY_REQUESTS, why));
             }
             None => {
@@ -302,8 +306,10 @@ impl Tenants {
         };
         let client = self.client.with_token(Token::Text(secret.into()));
         let client = client.map_err(|why| AgentError::Invalid(why.to_string()))?;
-        let agent =
-            Agent::start_for(Owner::Tenant, self.meters.clone(), client, settings, Vec::new())?;
+        // A span of the highest level is in the log whatever the log's level is.
+        let span = tracing::error_span!(parent: None, "tenant", token = name.as_str());
+        let (tasks, meters) = (Tasks::in_span(span), self.meters.of_token(&name));
+        let agent = Agent::start_for(Owner::Tenant, tasks, meters, client, settings, Vec::new())?;
         let last_rejected = String::new();
         let used_at = Instant::now();
         let access = Mutex::new(Access { secrets, last_rejected, grants: None, used_at });
