@@ -1,6 +1,6 @@
 //! Creates the parts of an agent, starts their tasks, and stops them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::net::{IpAddr, UdpSocket};
 use std::sync::{Arc, OnceLock};
@@ -200,6 +200,25 @@ impl Agent {
     /// results. Each service must have passed [`Service::validate`].
     pub fn set_services(&self, services: Vec<Service>) {
         self.registrar.host.change(|host| host.replace_all(Origin::File, services));
+    }
+
+    /// Checks that there is room for [`Self::set_services`] beside the services of Consul's clients.
+    ///
+    /// # Errors
+    /// Fails if the host would have more services than now, and more than its limit.
+    pub fn check_room_for(&self, services: &[Service]) -> Result<(), AgentError> {
+        let host = self.registrar.host.lock();
+        let of_clients = host.services.values().filter(|it| it.origin == Origin::Port);
+        let all = of_clients.map(|it| &it.service).chain(services);
+        let count = BTreeSet::from_iter(all.map(Service::id)).len();
+        let limit = host.limits.services;
+        if count > limit.max(host.services.len()) {
+            return Err(AgentError::Invalid(format!(
+                "this host would have {count} services, but an agent accepts at most {limit}; \
+                 remove some"
+            )));
+        }
+        Ok(())
     }
 
     /// Returns true if the agent's address is an IP address that this host does not have.

@@ -279,8 +279,10 @@ impl Host {
     }
 
     pub fn replace_all(&mut self, origin: Origin, services: Vec<Service>) {
-        let stays = |id: &str| services.iter().any(|service| service.id() == id);
-        let removed = self.services.extract_if(.., |id, it| it.origin == origin && !stays(id));
+        let ids = BTreeSet::from_iter(services.iter().map(Service::id));
+        let removed = self
+            .services
+            .extract_if(.., |id, it| it.origin == origin && !ids.contains(id.as_str()));
         for (service, _) in removed {
             tracing::debug!(service, "local service removed");
         }

@@ -67,6 +67,17 @@ async fn checks_stay_until_they_are_removed_and_an_id_may_have_a_slash() {
 }
 
 #[apply(simulated)]
+async fn the_services_of_clients_count_against_a_reload_of_the_files() {
+    let local = Local::start();
+    let of_file = |number: u32| service(json!({"name": "pay", "id": number.to_string()}));
+    let full = Vec::from_iter((0..10_000).map(of_file));
+    local.agent.check_room_for(&full).expect("that is the limit");
+    local.put("service/register", r#"{"Name":"db"}"#).await;
+    let error = local.agent.check_room_for(&full).expect_err("that is one more").to_string();
+    assert!(error.contains("10001 services"), "{error}");
+}
+
+#[apply(simulated)]
 async fn invalid_requests_are_rejected_with_a_reason_and_change_nothing() {
     let local = Local::start();
     local.agent.set_services(vec![service(json!({"name": "filed"}))]);

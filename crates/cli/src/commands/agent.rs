@@ -496,7 +496,7 @@ fn warn_about_ignored(details: &[String]) {
 
 /// Replaces the services of `agent`, and `current`, with those in the files.
 fn reload(agent: &Agent, paths: &[PathBuf], current: &mut Vec<Service>) {
-    match file::read(paths) {
+    match file::read(paths).and_then(|it| agent.check_room_for(&it.services).map(|()| it)) {
         Ok(file::Definitions { services, without_effect }) => {
             warn_about_ignored(&without_effect);
             tracing::info!(services = services.len(), "reloaded the service files");
