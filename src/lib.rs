@@ -5,6 +5,7 @@
 mod backup;
 mod config;
 
+use std::ffi::c_long;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -27,6 +28,11 @@ use roster_storage::volume::FileSystem;
 /// CPU time with mimalloc as with glibc's allocator (docs/reference/performance.md).
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
+/// Freed ranges of at least this size go back to the system at once, instead of after a few seconds.
+/// It is the size of mimalloc's pages for objects of 10 to 80 KiB. Otherwise such a page is reused while
+/// all of it is resident, even for a single object, and a node's memory rises for more than a year.
+const PURGE_AT_ONCE_KIB: c_long = 512;
 
 /// A replicated service registry: instances, locks, elections, hash rings and shards
 #[derive(Debug, Parser)]
@@ -92,6 +98,7 @@ impl Serve {
 /// setting or argument, 3 not found, 4 conflict, 5 no leader or timeout, 6 too few healthy instances
 /// for a drain. Commands that run a child process exit with its exit code.
 pub fn main() -> ExitCode {
+    mimalloc::option_set(mimalloc::sys::mi_option_arena_purge_immediate_size, PURGE_AT_ONCE_KIB);
     let code = run();
     roster_logging::flush();
     code
