@@ -101,10 +101,11 @@ def test_calls_that_wait_for_ready_wait_while_no_shard_has_an_owner(host: Host) 
     host.start_agent()
     host.start_counters(keys_of_callers(host, 8))
     kill_and_deregister(host, "a", only)
+    # Until now, calls may have failed on the worker's connection. Java can send a second one before it notices the end.
+    before = host.outcomes()
     start_workers(host, "b")
     host.next_calls(20)
-    # Only a call that was under way at the kill may have failed.
-    assert {name: lines for name, lines in host.failures().items() if len(lines) > 1} == {}
+    assert host.failures(since=before) == {}
 
 
 def test_calls_that_wait_for_a_shard_fail_when_a_new_set_does_not_have_it(host: Host) -> None:
