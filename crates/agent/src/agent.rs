@@ -77,7 +77,8 @@ impl Agent {
         services: Vec<Service>,
     ) -> Result<Self, AgentError> {
         settings.data_dir.as_deref().map_or(Ok(()), Store::create)?;
-        let (tasks, meters) = (Tasks::in_span(Span::none()), LimitMeters::default());
+        let tasks = Tasks::in_span(Span::none());
+        let meters = LimitMeters::default();
         let agent = Self::start_for(Owner::Host, tasks, meters, client, settings, services)?;
         agent.tasks.spawn(agent.metrics.limits.clone().warn_when_near());
         Ok(agent)

@@ -308,7 +308,8 @@ impl Tenants {
         let client = client.map_err(|why| AgentError::Invalid(why.to_string()))?;
         // A span of the highest level is in the log whatever the log's level is.
         let span = tracing::error_span!(parent: None, "tenant", token = name.as_str());
-        let (tasks, meters) = (Tasks::in_span(span), self.meters.of_token(&name));
+        let tasks = Tasks::in_span(span);
+        let meters = self.meters.of_token(&name);
         let agent = Agent::start_for(Owner::Tenant, tasks, meters, client, settings, Vec::new())?;
         let last_rejected = String::new();
         let used_at = Instant::now();
