@@ -101,8 +101,10 @@ def test_calls_that_wait_for_ready_wait_while_no_shard_has_an_owner(host: Host) 
     host.start_agent()
     host.start_counters(keys_of_callers(host, 8))
     kill_and_deregister(host, "a", only)
-    # Until now, calls may have failed on the worker's connection. Java can send a second one before it notices the end.
     before = host.outcomes()
+    # Only a call that was under way at the kill may have failed. Java can send the next one on the same connection.
+    for name, failures in host.failures().items():
+        assert failures[1:] in ([], ["failed UNKNOWN: channel closed"]), name
     start_workers(host, "b")
     host.next_calls(20)
     assert host.failures(since=before) == {}
