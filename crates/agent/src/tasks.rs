@@ -24,8 +24,12 @@ pub(crate) struct Tasks {
 impl Tasks {
     /// Creates an empty set of tasks, whose log lines will have the fields of `span`.
     pub fn in_span(span: Span) -> Self {
-        let (stop, leave, tracker) = Default::default();
-        Self { stop, leave, tracker, span }
+        Self {
+            stop: CancellationToken::new(),
+            leave: CancellationToken::new(),
+            tracker: TaskTracker::new(),
+            span,
+        }
     }
 
     /// Spawns a task that is cancelled when the agent stops.
