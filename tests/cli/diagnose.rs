@@ -58,6 +58,17 @@ async fn without_any_response_the_addresses_are_the_cause() {
 }
 
 #[tokio::test]
+async fn a_frozen_node_is_waited_for_only_once() {
+    let frozen = Scripted::on([("/", vec![Action::Always(Box::new(|| Action::Silence))])]).await;
+    let (ended, file) = diagnosed(&endpoints(&[&frozen])).await;
+    assert!(ended.out.contains("1. No node responds: "), "{ended:?}");
+    assert!(file["nodes"][0]["responses"]["/readyz?verbose"]["error"].is_string(), "{file}");
+    let requests = Vec::from_iter(frozen.received().into_iter().map(|request| request.line));
+    let is_later = |it: &String| it.contains("diagnostics") || it.contains("events");
+    assert!(!requests.iter().any(is_later), "{requests:?}");
+}
+
+#[tokio::test]
 async fn alarms_clocks_and_unstable_instances_are_causes() {
     let node = async |id: &str, time: &str| {
         let member = |id| responses::member(id, json!({"role": "follower", "version": "0.1.0"}));

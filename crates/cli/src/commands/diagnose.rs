@@ -25,13 +25,14 @@ use crate::show::output::{CommandError, print};
 const PATHS: [&str; 6] = [
     "/v1/node",
     "/v1/cluster",
-    "/v1/node/diagnostics",
-    "/readyz?verbose",
+    DIAGNOSTICS,
+    READINESS,
     "/v1/shard-sets?consistency=stale",
     "/metrics",
 ];
 
 const DIAGNOSTICS: &str = "/v1/node/diagnostics";
+const READINESS: &str = "/readyz?verbose";
 
 /// Number of recent events to collect.
 const EVENTS: usize = 1_000;
@@ -156,6 +157,14 @@ struct NodeResponses {
 impl NodeResponses {
     async fn of(report: &Report) -> Self {
         let endpoint = report.at.endpoints.clone();
+        if let (true, Err(why)) = (report.is_silent(), &report.ready) {
+            // Each further request could take the whole timeout.
+            return Self {
+                endpoint,
+                responses: [(READINESS, Err(why.clone()))].into(),
+                clock: None,
+            };
+        }
         let Ok(client) = client(&report.at) else {
             return Self { endpoint, responses: BTreeMap::new(), clock: None };
         };
@@ -202,8 +211,8 @@ fn seconds(time: SystemTime) -> f64 {
 
 /// Reads the most recent events. Tries each node in order until a request succeeds.
 async fn recent_events(survey: &Survey) -> Result<Vec<Event>, Error> {
-    let mut result = Ok(Vec::new());
-    for report in &survey.0 {
+    let mut result = survey.cluster().map(|_| Vec::new());
+    for report in survey.0.iter().filter(|report| !report.is_silent()) {
         let request = EventsRequest { limit: Some(EVENTS), ..EventsRequest::default() };
         let mut events = Vec::new();
         let mut pages = client(&report.at)?.events(request);

@@ -62,6 +62,13 @@ impl Report {
         }
     }
 
+    /// Returns whether the node has responded to none of the requests.
+    pub fn is_silent(&self) -> bool {
+        let errors =
+            [self.node.as_ref().err(), self.cluster.as_ref().err(), self.ready.as_ref().err()];
+        errors.iter().all(|error| matches!(error, Some(Error::NoResponse { .. })))
+    }
+
     fn id(&self) -> Option<&str> {
         self.node.as_ref().ok().map(|node| node.id.as_str())
     }
