@@ -149,7 +149,7 @@ async fn the_agent_explains_its_path_to_the_nodes_and_each_instance_of_an_app() 
     for expected in [
         &format!("PROBLEM  http://{dead}: unreachable"),
         &format!("ok       http://{node}: node 1 is ready"),
-        "warning  nodes: 1 of 2 are ready",
+        "warning  nodes: 1 of 2 addresses are ready",
         "warning  address: services are registered with 192.0.2.9, which is not an address of",
         "warning  DNS: the app has no DNS records. Add --dns-app pay",
         "ok       good: gets 100% of the calls at 192.0.2.1 port 80",

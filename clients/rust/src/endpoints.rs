@@ -147,6 +147,11 @@ impl Endpoints {
         &self.configured
     }
 
+    /// Returns the configured endpoints, followed by the learned ones.
+    pub fn known(&self) -> Vec<Endpoint> {
+        self.configured.iter().chain(&**self.learned.load()).cloned().collect()
+    }
+
     pub fn count(&self) -> usize {
         self.active.load().len()
     }
@@ -197,9 +202,8 @@ impl Endpoints {
     /// may belong to a load balancer, so it is returned once for each other node assumed behind it.
     pub fn others(&self, index: usize) -> Vec<Endpoint> {
         let this = self.get(index);
-        let learned = self.learned.load();
-        let all = self.configured.iter().chain(learned.iter());
-        let others = Vec::from_iter(all.filter(|other| **other != this).cloned());
+        let mut others = self.known();
+        others.retain(|other| *other != this);
         if others.is_empty() { vec![this; self.node_count() - 1] } else { others }
     }
 
@@ -245,8 +249,7 @@ impl Endpoints {
     }
 
     fn activate_learned(&self) {
-        let active = self.configured.iter().chain(&**self.learned.load()).cloned().collect();
-        self.active.store(Arc::new(active));
+        self.active.store(Arc::new(self.known()));
     }
 
     /// Returns whether the client has fallen back to addresses learned from the cluster, because no

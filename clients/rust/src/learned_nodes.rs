@@ -26,6 +26,16 @@ pub(super) const REFRESH_INTERVAL: Range<Duration> = Duration::from_mins(5)..Dur
 /// Timeout of each request that reads the member list or checks an address.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// A client for one node, from [`Client::each_node`].
+#[derive(Clone, Debug)]
+pub struct SingleNode {
+    pub url: String,
+    /// Whether the cluster has reported the address, which is not a configured endpoint. It may
+    /// still lead to the same node as one of those.
+    pub is_learned: bool,
+    pub client: Client,
+}
+
 impl Client {
     /// Converts `api`, an address from the cluster's member list, to an endpoint. Use it to query
     /// individual nodes with the credentials of this client.
@@ -52,13 +62,14 @@ impl Client {
         }
     }
 
-    /// Returns each configured endpoint as a URL, with a client that calls only that node, once, for
-    /// at most `timeout`. These read the token file anew and open their own connections, and their
-    /// failures do not affect this client. Use them to find out which nodes work.
+    /// Returns a client for each configured endpoint, and then for each one learned from the cluster.
+    /// Each calls only its node, once, for at most `timeout`. They read the token file anew and open
+    /// their own connections, and their failures do not affect this client. Use them to find out
+    /// which nodes work.
     ///
     /// # Errors
     /// [`Error::Invalid`] if the token file cannot be used any more.
-    pub fn each_node(&self, timeout: Duration) -> Result<Vec<(String, Self)>, Error> {
+    pub fn each_node(&self, timeout: Duration) -> Result<Vec<SingleNode>, Error> {
         let options = Arc::new(Options {
             call_timeout: timeout,
             retry_timeout: Duration::ZERO,
@@ -66,7 +77,7 @@ impl Client {
         });
         let connections = Arc::new(self.connections.unshared()?);
         let mut nodes = Vec::new();
-        for endpoint in self.endpoints.configured() {
+        for endpoint in self.endpoints.known() {
             let client = Self {
                 connections: connections.clone(),
                 endpoints: Arc::new(Endpoints::new(vec![endpoint.clone()])),
@@ -77,9 +88,10 @@ impl Client {
                 liveness_checks: Arc::default(),
                 ..self.clone()
             };
-            nodes.push((endpoint.url(""), client));
+            let is_learned = !self.endpoints.configured().contains(&endpoint);
+            nodes.push(SingleNode { url: endpoint.url(""), is_learned, client });
         }
-        nodes.sort_by(|(a, _), (b, _)| a.cmp(b));
+        nodes.sort_by_cached_key(|node| (node.is_learned, node.url.clone()));
         Ok(nodes)
     }
 

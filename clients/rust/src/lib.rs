@@ -108,6 +108,7 @@ pub use instance_cache::{Chosen, InstanceCache};
 pub use key_guard::{AdmitError, KeyGuard, Permit};
 pub use key_router::{AttemptError, CallError, KeyRouter, RouteTimeout, TimeoutCause};
 pub use key_table::Owner;
+pub use learned_nodes::SingleNode;
 pub use lease::Lease;
 pub use name_watch::{NameItem, NameWatch};
 pub use registration::{Ended, KeepAlive, Status};

@@ -242,7 +242,7 @@ async fn the_client_for_a_single_node_does_not_reuse_an_open_connection() {
     let node = Scripted::start([(); 2].map(|()| Action::ApiResponse(200, json!({})))).await;
     let client = Client::with(&node.address.to_string(), fast_options()).expect("a client");
     client.send(Call::get("/v1/apps".into())).await.expect("a response");
-    let (_, single) = client.each_node(Duration::from_secs(1)).expect("clients").remove(0);
+    let single = client.each_node(Duration::from_secs(1)).expect("clients").remove(0).client;
     single.send(Call::get("/v1/apps".into())).await.expect("a response");
     let received = node.received();
     assert_ne!(received[0].from, received[1].from);

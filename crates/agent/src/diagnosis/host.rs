@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 
 use futures::future::join_all;
 use http::header::DATE;
-use roster_client::{ApiResponse, Call, Client, Error, HealthStatus, path};
+use roster_client::{ApiResponse, Call, Client, Error, HealthStatus, SingleNode, path};
 use roster_util::limit_use::LimitUse;
 use roster_wire::cluster::{ClusterView, NodeView};
 use roster_wire::host::HostLine;
@@ -72,7 +72,9 @@ async fn get<T: DeserializeOwned>(client: &Client, path: &str) -> Result<T, Erro
 
 /// What one node has responded to the agent's credentials.
 struct NodeResponses {
-    url: String,
+    /// The node's URL, with a remark if it is not in the agent's `--endpoint`.
+    subject: String,
+    is_learned: bool,
     client: Client,
     ready: Result<(), Error>,
     /// How many seconds this host's clock is ahead of the node's, if that is too much either way.
@@ -82,7 +84,7 @@ struct NodeResponses {
 }
 
 impl NodeResponses {
-    async fn of((url, client): (String, Client)) -> Self {
+    async fn of(SingleNode { url, is_learned, client }: SingleNode) -> Self {
         let readiness = async {
             let sent_at = wall_time();
             let response = client.send(Call::get("/readyz".into())).await;
@@ -94,18 +96,24 @@ impl NodeResponses {
             get(&client, "/v1/node"),
             get(&client, "/v1/whoami?consistency=stale")
         );
-        Self { url, client, ready, clock_skew, node, caller }
+        let subject = if is_learned { format!("{url} (learned)") } else { url };
+        Self { subject, is_learned, client, ready, clock_skew, node, caller }
+    }
+
+    /// Returns the ids of the node's cluster and of the node, if it has responded.
+    fn identity(&self) -> Option<(Option<String>, String)> {
+        self.node.as_ref().ok().map(|node| (node.cluster_id.clone(), node.id.clone()))
     }
 
     fn findings(&self) -> Vec<Finding> {
-        let url = &self.url;
+        let subject = &self.subject;
         let mut findings = vec![match (&self.ready, &self.node) {
             (Ok(()), Ok(node)) => {
-                Finding::ok(url, format!("node {} is ready; version {}", node.id, node.version))
+                Finding::ok(subject, format!("node {} is ready; version {}", node.id, node.version))
             }
-            (Ok(()), Err(_)) => Finding::ok(url, "the node is ready"),
+            (Ok(()), Err(_)) => Finding::ok(subject, "the node is ready"),
             (Err(Error::NoResponse { detail, .. }), _) => Finding::problem(
-                url,
+                subject,
                 format!(
                     "unreachable: {detail}. Check that the node runs, that the agent's --endpoint \
                      is right, that no firewall is between them, and that the node has not reached \
@@ -113,14 +121,14 @@ impl NodeResponses {
                 ),
             ),
             (Err(Error::Untrusted { detail, .. }), _) => {
-                Finding::problem(url, format!("TLS fails: {detail}"))
+                Finding::problem(subject, format!("TLS fails: {detail}"))
             }
-            (Err(why), _) => Finding::problem(url, format!("the node is not ready: {why}")),
+            (Err(why), _) => Finding::problem(subject, format!("the node is not ready: {why}")),
         }];
         let Ok(node) = &self.node else { return findings };
         if let Some(expiry) = node.certificate_expires_at.filter(|it| is_soon(*it)) {
             let detail = format!("its certificate expires at {expiry}. Renew it before then");
-            findings.push(Finding::warning(url, detail));
+            findings.push(Finding::warning(subject, detail));
         }
         if node.version != VERSION {
             let detail = format!(
@@ -128,7 +136,7 @@ impl NodeResponses {
                  then the agents",
                 node.version
             );
-            findings.push(Finding::warning(url, detail));
+            findings.push(Finding::warning(subject, detail));
         }
         findings
     }
@@ -146,14 +154,17 @@ fn is_soon(expiry: Moment) -> bool {
     expiry.time() < wall_time() + EXPIRY_NOTICE
 }
 
-async fn check_cluster(nodes: Vec<(String, Client)>, host: &str) -> Vec<Finding> {
-    let nodes = join_all(nodes.into_iter().map(NodeResponses::of)).await;
+async fn check_cluster(nodes: Vec<SingleNode>, host: &str) -> Vec<Finding> {
+    let mut nodes = join_all(nodes.into_iter().map(NodeResponses::of)).await;
+    // The cluster may advertise a node of `--endpoint` under another name.
+    let mut seen = BTreeSet::new();
+    nodes.retain(|it| it.identity().is_none_or(|id| seen.insert(id)) || !it.is_learned);
     let mut findings = Vec::from_iter(nodes.iter().flat_map(NodeResponses::findings));
     let ready = nodes.iter().filter(|it| it.ready.is_ok()).count();
     if ready < nodes.len() {
         let detail = format!(
-            "{ready} of {} are ready for this host. Writes need a majority of the cluster's voters; \
-             `roster cluster show` says whether other hosts are affected too",
+            "{ready} of {} addresses are ready for this host. Writes need a majority of the \
+             cluster's voters; `roster cluster show` says whether other hosts are affected too",
             nodes.len()
         );
         findings.push(Finding::warning("nodes", detail));
@@ -183,7 +194,7 @@ async fn check_cluster(nodes: Vec<(String, Client)>, host: &str) -> Vec<Finding>
 }
 
 fn check_clock(nodes: &[NodeResponses]) -> Option<Finding> {
-    let skewed = Vec::from_iter(nodes.iter().filter_map(|it| Some((&*it.url, it.clock_skew?))));
+    let skewed = Vec::from_iter(nodes.iter().filter_map(|it| Some((&*it.subject, it.clock_skew?))));
     let (_, seconds) = skewed.first()?;
     let relation = if *seconds > 0.0 { "ahead of" } else { "behind" };
     let urls = Vec::from_iter(skewed.iter().map(|(url, _)| *url)).join(", ");
