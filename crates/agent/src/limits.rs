@@ -45,8 +45,8 @@ impl LimitMeters {
         }));
     }
 
-    /// Measures all limits. Of several with one name, such as those of each port, returns the one
-    /// that is closest to being reached.
+    /// Measures all limits. Of several with one name, such as those of each port, returns the
+    /// [`fullest`].
     pub fn measure(&self) -> Vec<LimitUse> {
         let mut by_name = BTreeMap::<_, Vec<_>>::new();
         self.all.lock().retain(|meter| {
@@ -54,7 +54,7 @@ impl LimitMeters {
         });
         let with_numbers = |it: LimitUse| (it.clone(), it.used, it.max);
         let closest =
-            by_name.into_values().filter_map(|all| fullest(all.into_iter().map(with_numbers)));
+            by_name.into_values().flat_map(|all| fullest(all.into_iter().map(with_numbers)));
         closest.map(|(it, ..)| it).collect()
     }
 

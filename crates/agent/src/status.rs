@@ -17,7 +17,7 @@ use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::Registry;
 use roster_client::{Code, HealthStatus};
-use roster_util::limit_use::LimitUse;
+use roster_util::limit_use::{LimitUse, one_per_limit};
 
 use crate::agent::{Agent, TenantAgents};
 use crate::cache::{Stats, Unknown};
@@ -220,7 +220,7 @@ async fn metrics(State(status): State<Arc<Status>>) -> impl IntoResponse {
     );
     let help = "Instances in service that xDS cannot represent";
     registry.register("xds_instances_omitted", help, counters.xds_omitted.clone());
-    register_limits(&mut registry, &counters.limits.measure());
+    register_limits(&mut registry, &one_per_limit(counters.limits.measure()));
     let mut body = String::new();
     // Writing to a string cannot fail.
     let _ = encode(&mut body, &registry);

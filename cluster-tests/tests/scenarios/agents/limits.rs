@@ -10,11 +10,12 @@ use cluster_tests::metrics::Metrics;
 use cluster_tests::wait::{holds_throughout, until};
 use cluster_tests::{apply, simulated};
 use reqwest::Method;
+use roster_agent::diagnosis::HOST_PATH;
 use roster_agent::{Agent, consul, dns, status, xds};
 use serde_json::json;
 use tokio::time::sleep;
 
-use super::{Host, node_with_tokens, put_token, service, settings};
+use super::{Host, node_with_tokens, put_secret, put_token, service, settings};
 use crate::three_nodes;
 
 /// How long a node may take to measure its limits again.
@@ -94,6 +95,49 @@ async fn an_alarm_names_the_setting_while_80_percent_of_a_quota_are_in_use() {
 
     put_token(&cluster, json!({"grants": ["join *"], "quotas": {"objects": 11}})).await;
     until("the alarm ends", MEASURES_WITHIN, async || alarm().await.map_or(Ok(()), Err)).await;
+}
+
+#[apply(simulated)]
+async fn a_token_that_is_always_full_does_not_hide_the_next_one() {
+    let cluster = node_with_tokens().await;
+    let client = cluster.client();
+    let endpoint = format!("http://{}", cluster.api(1));
+    let mut hosts = Vec::new();
+    // The session, the app and six instances are eight objects.
+    for (number, name, quota) in [(1, "full", 8), (2, "growing", 10), (3, "small", 100)] {
+        let body = json!({"grants": ["join *"], "quotas": {"objects": quota}});
+        let token = put_secret(&cluster, name, "A", body).await;
+        let services = (1..=6).map(|id| service(json!({"name": name, "id": id.to_string()})));
+        hosts.push(Host::with(&endpoint, Some(token), settings(number), services.collect()));
+    }
+    sleep(MEASURES_WITHIN).await;
+
+    let view = client.at(1).get("/v1/cluster").await.expect("a response").json();
+    let alarms = view["alarms"].to_string();
+    assert!(alarms.contains("8 of 8 objects of token full"), "{alarms}");
+    assert!(alarms.contains("8 of 10 objects of token growing"), "{alarms}");
+    assert!(!alarms.contains("token small"), "{alarms}");
+    let metrics = Metrics::of(&client.at(1)).await.expect("metrics");
+    assert_eq!(metrics.value("roster_limit_max", &[("limit", "token_objects")]), 8.0);
+}
+
+#[apply(simulated)]
+async fn an_agent_diagnoses_the_nodes_that_it_has_learned_from_the_cluster() {
+    let mut cluster = three_nodes().start().await;
+    let host = Host::with(&cluster.api(1).to_string(), None, settings(1), Vec::new());
+    sleep(Duration::from_secs(10)).await;
+    cluster.kill(1);
+    sleep(Duration::from_secs(10)).await;
+
+    let findings = host.port.at(0).get(HOST_PATH).await.expect("findings").text;
+    for expected in [
+        format!(r#"{}","detail":"unreachable"#, cluster.api(1)),
+        format!(r#"{} (learned)","detail":"node 2 is ready"#, cluster.api(2)),
+        format!(r#"{} (learned)","detail":"node 3 is ready"#, cluster.api(3)),
+        "2 of 3 addresses are ready".into(),
+    ] {
+        assert!(findings.contains(&expected), "{expected} is not in {findings}");
+    }
 }
 
 #[apply(simulated)]

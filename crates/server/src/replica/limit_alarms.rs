@@ -2,7 +2,7 @@
 
 use parking_lot::Mutex;
 use roster_api::registry::Alarm;
-use roster_util::limit_use::{LimitUse, NearLimits};
+use roster_util::limit_use::{LimitUse, NearLimits, one_per_limit};
 use roster_world::wall_ms;
 
 /// The limits of one scope: the replicated state, or one node.
@@ -15,7 +15,7 @@ pub struct LimitAlarms {
 impl LimitAlarms {
     pub fn record(&self, uses: Vec<LimitUse>) {
         self.near.update(&uses, wall_ms());
-        *self.uses.lock() = uses;
+        *self.uses.lock() = one_per_limit(uses);
     }
 
     pub fn uses(&self) -> Vec<LimitUse> {

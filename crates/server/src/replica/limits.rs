@@ -95,9 +95,8 @@ impl LimitSources {
             let tokens = budgets.iter().filter_map(|(token, budget)| {
                 Some((token, budget.use_of(quota), budget.quota(quota)?))
             });
-            let of_token = of_fullest_token(name, quota, tokens);
             uses.extend(
-                of_token
+                of_fullest_tokens(name, quota, tokens)
                     .map(|it| LimitUse { subject: format!("{} on node {node}", it.subject), ..it }),
             );
         }
@@ -152,7 +151,6 @@ fn of_state(catalog: &Catalog) -> Vec<LimitUse> {
         remedy: if is_outdated { "`roster cluster upgrade` raises the limit" } else { remedy }
             .into(),
     };
-    let (owner, hosts) = catalog.host_record_counts().max_by_key(|(_, it)| *it).unwrap_or_default();
     // A token's own responses count twice against the limit, which leaves room for the others.
     let most_response_bytes = catalog.usage_by_token().map(|(_, it)| it.response_bytes).max();
     let mut uses = vec![
@@ -178,15 +176,6 @@ fn of_state(catalog: &Catalog) -> Vec<LimitUse> {
             "Switch off the metrics of some apps",
         ),
         LimitUse {
-            name: "token_hosts",
-            subject: format!("remembered hosts of {}", describe(owner)),
-            used: hosts as u64,
-            max: HOST_RECORDS_PER_TOKEN_MAX as u64,
-            remedy: "Beyond it, hosts that are down lose their owner sooner. Give agents names \
-                     that survive a restart (--hostname), or divide the hosts among several tokens"
-                .into(),
-        },
-        LimitUse {
             name: "idempotency_bytes",
             subject: "bytes of responses that are kept for idempotency keys".into(),
             used: catalog.usage().response_bytes + most_response_bytes.unwrap_or(0),
@@ -195,6 +184,7 @@ fn of_state(catalog: &Catalog) -> Vec<LimitUse> {
                 .into(),
         },
     ];
+    uses.extend(of_hosts(catalog));
     uses.extend(of_largest_objects(catalog));
     for (name, quota) in [
         ("token_objects", Quota::Objects),
@@ -204,27 +194,46 @@ fn of_state(catalog: &Catalog) -> Vec<LimitUse> {
         let tokens = catalog.usage_by_token().filter_map(|(token, usage)| {
             Some((token, usage.of(quota)?, catalog.storage_quota(token, quota)?))
         });
-        uses.extend(of_fullest_token(name, quota, tokens));
+        uses.extend(of_fullest_tokens(name, quota, tokens));
     }
     uses
 }
 
-/// Measures the limits of single apps and locks, each for the one that is closest to it.
+fn of_hosts(catalog: &Catalog) -> impl Iterator<Item = LimitUse> {
+    // The metric has a value even before the first host.
+    let counts = catalog.host_record_counts().chain([(None, 0)]);
+    let max = HOST_RECORDS_PER_TOKEN_MAX as u64;
+    let owners = counts.map(move |(owner, hosts)| (owner, hosts as u64, max));
+    fullest(owners).map(|(owner, used, max)| LimitUse {
+        name: "token_hosts",
+        subject: format!("remembered hosts of {}", describe(owner)),
+        used,
+        max,
+        remedy: "Beyond it, hosts that are down lose their owner sooner. Give agents names that \
+                 survive a restart (--hostname), or divide the hosts among several tokens"
+            .into(),
+    })
+}
+
+/// Measures the limits of single apps and locks, each for those that are closest to it.
 fn of_largest_objects(catalog: &Catalog) -> impl Iterator<Item = LimitUse> {
     let apps = || catalog.apps_after(None);
-    let documents = apps().max_by_key(|(_, app)| app.document_bytes).map(|(name, app)| LimitUse {
+    let documents = apps().map(|(name, app)| (name, app.document_bytes, DOCUMENTS_BYTES_MAX));
+    let documents = fullest(documents).map(|(name, used, max)| LimitUse {
         name: "app_document_bytes",
         subject: format!("bytes of documents in app {name:?}"),
-        used: app.document_bytes,
-        max: DOCUMENTS_BYTES_MAX,
+        used,
+        max,
         remedy: "Delete some, or move them to another app".into(),
     });
-    let rings = apps().filter_map(|(name, app)| Some((name, app.ring.as_ref()?.slots())));
-    let ring = rings.max_by_key(|(_, slots)| *slots).map(|(name, slots)| LimitUse {
+    let rings = apps().filter_map(|(name, app)| {
+        Some((name, app.ring.as_ref()?.slots() as u64, RING_SLOTS_MAX as u64))
+    });
+    let rings = fullest(rings).map(|(name, used, max)| LimitUse {
         name: "ring_slots",
         subject: format!("slots in the ring of app {name:?}"),
-        used: slots as u64,
-        max: RING_SLOTS_MAX as u64,
+        used,
+        max,
         remedy:
             "Beyond it, further workers get no keys. Lower their weights, then run `roster ring \
              compact`"
@@ -232,24 +241,24 @@ fn of_largest_objects(catalog: &Catalog) -> impl Iterator<Item = LimitUse> {
     });
     let queues = [LockKind::Lock, LockKind::Election].map(|kind| catalog.locks_after(kind, None));
     let queues = queues.into_iter().flatten();
-    let lock = queues.max_by_key(|(_, queue)| queue.len()).map(|(name, queue)| LimitUse {
+    let locks = queues.map(|(name, queue)| (name, queue.len() as u64, LOCK_REQUESTS_MAX as u64));
+    let locks = fullest(locks).map(|(name, used, max)| LimitUse {
         name: "lock_requests",
         subject: format!("holders and waiters of the lock or election {name:?}"),
-        used: queue.len() as u64,
-        max: LOCK_REQUESTS_MAX as u64,
+        used,
+        max,
         remedy: "Let fewer processes wait for it".into(),
     });
-    [documents, ring, lock].into_iter().flatten()
+    documents.chain(rings).chain(locks)
 }
 
-/// Returns the use of the token that is closest to its `quota`, or `None` if no token has one.
-fn of_fullest_token<'a>(
+/// Returns the use of the tokens that are closest to their `quota`.
+fn of_fullest_tokens<'a>(
     name: &'static str,
     quota: Quota,
     tokens: impl Iterator<Item = (&'a TokenName, u64, u64)>,
-) -> Option<LimitUse> {
-    let (token, used, max) = fullest(tokens)?;
-    Some(LimitUse {
+) -> impl Iterator<Item = LimitUse> {
+    fullest(tokens).map(move |(token, used, max)| LimitUse {
         name,
         subject: format!("{quota} of token {token}"),
         used,
