@@ -83,7 +83,8 @@ pub const BUILD: Task = task(
 pub const LINT: Task = task(
     "lint",
     "Build all tests without optimizations, and check all code with Clippy",
-    "cargo build --locked --workspace --tests $long_suites",
+    // Cargo ignores `--test NAME` beside `--tests`.
+    "cargo build --locked --workspace --tests && cargo build --locked --workspace $long_suites",
 );
 const RUSTDOC: Task = task(
     "rustdoc",
