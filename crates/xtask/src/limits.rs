@@ -13,14 +13,17 @@ use crate::run::root;
 const PAGE: &str = "docs/reference/limits.md";
 const RECORD: &str = "crates/xtask/limits.txt";
 
-/// The source of nodes and agents.
-const SOURCES: [&str; 8] = [
+/// The source of nodes and agents. Agents call the nodes with the Rust client.
+const SOURCES: [&str; 11] = [
     "api/src",
+    "clients/rust/src",
     "crates/agent/src",
     "crates/compat/src",
+    "crates/logging/src",
     "crates/registry/src",
     "crates/server/src",
     "crates/types/src",
+    "crates/util/src",
     "crates/wire/src",
     "storage/src",
 ];
