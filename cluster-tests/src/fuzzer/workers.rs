@@ -125,7 +125,13 @@ impl Fuzzer {
         }
 
         self.create_set(&workers, POISONED_LATER).await;
-        self.until("L11: all workers have to get shards", async |_| workers.are_all_busy()).await;
+        self.until("L11: all workers have to get shards", async |it: &Self| {
+            workers.are_all_busy()?;
+            // With `overlap`, a worker is busy before it holds its first shard.
+            let view = it.shard_set(POISONED_LATER).await?;
+            if view.counts.pending == 0 { Ok(()) } else { Err(format!("{view:?}")) }
+        })
+        .await;
         self.check_poison(&workers, POISONED_LATER, POISON_CRASHES_MAX).await;
 
         self.create_set(&workers, POISONED_FROM_START).await;
