@@ -12,6 +12,7 @@ use axum::response::{IntoResponse, Response};
 use http::StatusCode;
 use roster_registry::catalog::{Catalog, Instance};
 use roster_registry::command::{Outcome, Rejection, Reply};
+use roster_registry::kv::Holder;
 use roster_registry::names::{
     Incarnation, InstanceKey, InvalidName, LockKey, LockKind, NodeId, Revision, SessionId,
     ShardSetName,
@@ -453,6 +454,11 @@ impl ApiError {
         [StatusCode::TOO_MANY_REQUESTS, StatusCode::SERVICE_UNAVAILABLE].contains(&self.0.status)
     }
 
+    /// Returns true if the same request may succeed later.
+    pub fn is_retryable(&self) -> bool {
+        self.is_temporary() || self.0.status == StatusCode::GATEWAY_TIMEOUT
+    }
+
     /// Renders the problem document. `revision` is the revision of the response.
     pub fn body(&self, request_id: &str, leader: Option<NodeId>, revision: Revision) -> Vec<u8> {
         let p = &*self.0;
@@ -463,7 +469,7 @@ impl ApiError {
             detail: p.detail.clone(),
             code: p.code.clone(),
             outcome: self.outcome(),
-            retryable: self.is_temporary() || p.status == StatusCode::GATEWAY_TIMEOUT,
+            retryable: self.is_retryable(),
             leader: leader.map(|id| id.to_string()),
             revision,
             request_id: request_id.to_owned(),
@@ -542,6 +548,17 @@ impl From<Rejection> for ApiError {
             Self::new(Code::invalid(field), why.to_string()).field(field.into(), why.to_string())
         };
         let code = match &why {
+            Rejection::OperationFailed { why, .. } => return Self::from(Rejection::clone(why)),
+            Rejection::UnknownKey(_) => Code::UnknownKey,
+            Rejection::KeyExists(_) => Code::KeyExists,
+            Rejection::KeyHeld { .. }
+            | Rejection::KeyInLockDelay { .. }
+            | Rejection::KeyInGracePeriod { .. } => Code::KeyHeld,
+            Rejection::KeyNotHeld(_) => Code::NotHolder,
+            Rejection::ResultTooLarge { .. } => Code::TooLarge,
+            Rejection::DependencyFailed(_) => Code::UnknownHost,
+            Rejection::HostOfOtherToken { .. } => Code::Forbidden,
+            Rejection::HostHasAgent(_) => Code::HostHasAgent,
             Rejection::UnknownApp(_) => Code::UnknownApp,
             Rejection::UnknownInstance { .. } => Code::UnknownInstance,
             Rejection::UnknownSession(_) => Code::UnknownSession,
@@ -601,6 +618,7 @@ impl From<Rejection> for ApiError {
                 error.with(|p| p.incarnation = Some(current))
             }
             Rejection::StaleLockToken { current, .. }
+            | Rejection::KeyHeld { holder: Holder { fencing_token: current, .. }, .. }
             | Rejection::LockHeld { fencing_token: current, .. } => {
                 let fencing_token = Some(current).filter(|current| *current > Revision(0));
                 error.with(|p| p.fencing_token = fencing_token)

@@ -13,7 +13,7 @@
 mod finish;
 pub mod parameters;
 pub mod rejections;
-pub(crate) mod shapes;
+pub mod shapes;
 
 use roster_wire::schemas;
 use utoipa::OpenApi;
@@ -39,6 +39,7 @@ use shapes::WatchLine;
         (name = "hosts", description = "The machines on which agents run."),
         (name = "sessions", description = "Leases that own instances, locks and candidacies, and are renewed by heartbeats."),
         (name = "documents", description = "Small JSON documents that belong to an app."),
+        (name = "keys", description = "A linearizable key-value store for coordination and configuration."),
         (name = "rings", description = "Consistent hashing: which instances of an app own a key."),
         (name = "shard sets", description = "Assignment of shards to workers."),
         (name = "locks", description = "Exclusive and shared locks, with fencing tokens."),

@@ -1039,6 +1039,7 @@ fn marks(interest: &EventFilter) -> Option<Vec<Mark>> {
         session: _,
         lock_request: _,
         readable: _,
+        keys,
     } = interest;
     let of_apps = kinds.has_app_scoped();
     let of_locks = kinds.intersects(Kinds::locks());
@@ -1049,6 +1050,7 @@ fn marks(interest: &EventFilter) -> Option<Vec<Mark>> {
     if of_locks {
         marks.extend(locks.as_ref()?.iter().map(Mark::of_lock));
     }
+    marks.extend(keys.as_ref().map(|_| Mark::UNNAMED));
     Some(marks)
 }
 

@@ -93,6 +93,7 @@ pub fn instance(fields: Value) -> Value {
         state: "up".into(),
         overridden: None,
         health: None,
+        checks: None,
         persistent: false,
         ttl: Millis(30_000),
         session: Text(SessionId(4)),

@@ -114,6 +114,7 @@ fn into_item(body: ItemBody, session_ids: SessionIds) -> Result<BatchItem, ApiEr
                 ttl: body.ttl,
                 session: body.session,
                 health: body.health,
+                checks: body.checks,
                 persistent: body.persistent,
             };
             register(record, key, how, session_ids).map(BatchItem::Register)

@@ -1,15 +1,19 @@
 //! Converts instance registrations, patches and overrides into commands.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use roster_registry::catalog::Catalog;
 use roster_registry::command::{
     Condition, MetadataPatch, Patch, PutOverride, Register, Registered,
 };
-use roster_registry::health::Health;
+use roster_registry::health::{CheckResult, CheckStatus, Health, HealthStatus};
 use roster_registry::instance_profile::{Fields, PackedProfile};
-use roster_registry::limits::{HEALTH_DETAIL_BYTES_MAX, PAYLOAD_BYTES_MAX, TTL_MS_PERSISTENT};
-use roster_registry::names::{Incarnation, InstanceKey, Revision};
+use roster_registry::limits::{
+    CHECK_RESULTS_MAX, CHECK_TEXT_BYTES_MAX, HEALTH_DETAIL_BYTES_MAX, PAYLOAD_BYTES_MAX,
+    TTL_MS_PERSISTENT,
+};
+use roster_registry::names::{Incarnation, InstanceId, InstanceKey, Revision};
+use roster_wire::check::{CheckBody, results};
 use roster_wire::instance::{
     HealthBody, InstanceBody, InstanceView, OverrideBody, PatchBody, RegisteredView, check_tags,
     heartbeat_interval,
@@ -70,6 +74,17 @@ fn packed(body: &InstanceBody) -> Result<PackedProfile, Invalid> {
     metadata_within(metadata.iter())?;
     let tags = body.tags.as_deref().unwrap_or_default();
     tags_within(tags)?;
+    let checks = body.checks.clone().map(checks).transpose()?;
+    let critical = checks.iter().flatten().find(|check| check.status == CheckStatus::Critical);
+    let health = match (body.health.clone().map(health).transpose()?, critical) {
+        (Some(health), Some(check)) if health.status == HealthStatus::Healthy => {
+            let why = format!("has the critical check {:?}, but health is healthy", check.id);
+            return Err(Invalid::new("checks", why));
+        }
+        (Some(health), _) => health,
+        (None, Some(check)) => Health::new(HealthStatus::Unhealthy, check.output.clone()),
+        (None, None) => Health::default(),
+    };
     Ok(PackedProfile::from(Fields {
         ip: address(or_empty(&body.ip))?,
         port: body.port.unwrap_or_default().0.into(),
@@ -81,8 +96,33 @@ fn packed(body: &InstanceBody) -> Result<PackedProfile, Invalid> {
         aliases: &[],
         tags,
         payload: &payload(body.payload.as_deref().unwrap_or_default())?,
-        health: body.health.clone().map(health).transpose()?.unwrap_or_default(),
+        health,
+        checks,
     }))
+}
+
+/// Validates the checks of an instance or a host.
+pub(crate) fn checks(checks: Vec<CheckBody>) -> Result<Vec<CheckResult>, Invalid> {
+    let invalid = |why: String| Err(Invalid::new("checks", why));
+    if checks.len() > CHECK_RESULTS_MAX {
+        return invalid(format!("has {} items; the limit is {CHECK_RESULTS_MAX}", checks.len()));
+    }
+    let mut ids = BTreeSet::new();
+    for CheckBody { id, name, kind, notes, output, .. } in &checks {
+        if let Err(why) = InstanceId::check(id) {
+            return invalid(format!("has an id that {why}"));
+        }
+        if !ids.insert(id) {
+            return invalid(format!("has the id {id:?} twice"));
+        }
+        if [name, kind, notes, output].iter().any(|text| text.len() > CHECK_TEXT_BYTES_MAX) {
+            return invalid(format!(
+                "has the check {id:?}, whose name, kind, notes or output exceeds the limit of \
+                 {CHECK_TEXT_BYTES_MAX} bytes"
+            ));
+        }
+    }
+    Ok(results(checks))
 }
 
 pub(crate) fn health(body: HealthBody) -> Result<Health, Invalid> {
@@ -104,7 +144,10 @@ fn tags_within(tags: &[SmolStr]) -> Result<(), Invalid> {
 }
 
 fn payload(text: &str) -> Result<Vec<u8>, Invalid> {
-    let bytes = from_base64("payload", text)?;
+    payload_within(from_base64("payload", text)?)
+}
+
+pub(crate) fn payload_within(bytes: Vec<u8>) -> Result<Vec<u8>, Invalid> {
     if bytes.len() > PAYLOAD_BYTES_MAX {
         let why = format!("is {} bytes; the limit is {PAYLOAD_BYTES_MAX}", bytes.len());
         return Err(Invalid::new("payload", why));

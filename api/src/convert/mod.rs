@@ -10,6 +10,7 @@ pub(crate) mod cluster;
 pub(crate) mod document;
 pub(crate) mod event;
 pub(crate) mod instance;
+pub mod kv;
 pub(crate) mod lock;
 pub(crate) mod ring;
 pub mod scalar;

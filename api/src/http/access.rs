@@ -21,6 +21,7 @@ use roster_registry::access::{
 };
 use roster_registry::command::{Command, LeaveQueue, Operation, Outcome, QueueExit, Rejection};
 use roster_registry::events::{EventFilter, Kinds};
+use roster_registry::kv::{KeyFilter, KeyRange};
 use roster_registry::names::{
     AppName, InstanceKey, LockKey, NodeId, Revision, SessionId, ShardId, ShardSetName, TokenName,
 };
@@ -325,6 +326,8 @@ pub enum Subject<'a> {
     Node,
     /// The events that match a filter.
     Events(&'a EventFilter),
+    /// The keys that the caller may read in a range. See [`GuardedRegistry::readable_keys`].
+    Keys(&'a KeyFilter),
     /// The cluster's tokens. Reading them needs the grant `admin *`.
     Tokens,
     /// The whole state. It includes the tokens, so reading it needs the grant `admin *`.
@@ -363,6 +366,7 @@ impl Subject<'_> {
             Self::Readable(names) => grants.require_readable(names),
             Self::Node => Ok(()),
             Self::Events(filter) => authorize_events(filter, grants),
+            Self::Keys(keys) => grants.require_readable_keys(keys),
             Self::Tokens | Self::Backup => grants.require_for_all(Level::Admin),
         }
     }
@@ -372,6 +376,9 @@ impl Subject<'_> {
 /// session needs no grant, because [`SessionIds`] has already checked that the caller may use the
 /// session.
 fn authorize_events(filter: &EventFilter, grants: &Grants) -> Result<(), Missing> {
+    if let Some(keys) = &filter.keys {
+        grants.require_readable_keys(keys)?;
+    }
     if filter.session.is_some() {
         return Ok(());
     }
@@ -474,9 +481,16 @@ impl GuardedRegistry {
         self.check_grants(Grants::readable)
     }
 
-    /// Restricts an event filter to the apps and locks that the caller may read. Only a filter that
-    /// matches all apps or all locks is changed.
-    pub fn narrowed(&self, filter: EventFilter) -> Result<EventFilter, ApiError> {
+    /// Returns the filter for the keys in a range that the caller may read. Fails if it may read
+    /// none of them.
+    pub fn readable_keys(&self, range: KeyRange) -> Result<KeyFilter, ApiError> {
+        self.check_grants(|grants| grants.readable_keys(range))
+    }
+
+    /// Restricts an event filter to the apps, locks and keys that the caller may read. Only a filter
+    /// that matches all apps, all locks or a prefix of keys is changed.
+    pub fn narrowed(&self, mut filter: EventFilter) -> Result<EventFilter, ApiError> {
+        filter.keys = filter.keys.map(|keys| self.readable_keys(keys.range)).transpose()?;
         let is_for_all = (filter.kinds.has_app_scoped() && filter.apps.is_none())
             || (filter.kinds.intersects(Kinds::locks()) && filter.locks.is_none());
         Ok(if is_for_all { EventFilter { readable: self.readable()?, ..filter } } else { filter })

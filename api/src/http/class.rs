@@ -32,6 +32,9 @@ pub struct Class {
     /// because they look up the server's IP address in reverse DNS and send the resulting name as
     /// `Host`.
     pub takes_any_host: bool,
+    /// Sends status 500 for every temporary failure, because the route's clients retry no other
+    /// status. The problem document is unchanged.
+    pub fails_with_500: bool,
     /// Extracts the token for clients that cannot send it as `Authorization: Bearer`.
     pub token: Option<TokenReader>,
 }

@@ -228,6 +228,9 @@ fn finish(
     }
     let body = error.body(id(), conventions.registry.leader(), revision);
     *response.body_mut() = Body::from(body);
+    if class.fails_with_500 && error.is_retryable() {
+        *response.status_mut() = StatusCode::INTERNAL_SERVER_ERROR;
+    }
 }
 
 /// Counts and logs a request that was denied because of a missing token or grant. The middleware

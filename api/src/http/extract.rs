@@ -18,8 +18,8 @@ use http_body::Body as _;
 use http_body_util::BodyExt;
 use roster_registry::command::{Condition, Request as Once};
 use roster_registry::names::{
-    AppName, DocumentName, HostName, IdempotencyKey, InstanceId, InstanceKey, LockName, NodeId,
-    ShardSetName, TokenName,
+    AppName, DocumentName, HostName, IdempotencyKey, InstanceId, InstanceKey, KeyName, LockName,
+    NodeId, ShardSetName, TokenName,
 };
 use roster_wire::query::ReadParams;
 use serde::Deserialize;
@@ -49,8 +49,11 @@ pub(crate) struct DocumentKey {
     pub name: DocumentName,
 }
 
+/// Extracts the `{key}` path parameter, a key of the key-value store.
+pub(crate) struct StoreKey(pub KeyName);
+
 /// Extracts the raw `{session}` path parameter. Use `SessionIds` to parse and verify it.
-pub(crate) struct Session(pub SmolStr);
+pub struct Session(pub SmolStr);
 
 /// Extracts the `{host}` path parameter.
 pub struct Host(pub HostName);
@@ -98,6 +101,7 @@ from_path! {
         app: AppName::new(app).map_err(Invalid::name("app"))?,
         name: DocumentName::new(name).map_err(Invalid::name("name"))?,
     };
+    StoreKey(key) = Self(KeyName::new(key).map_err(Invalid::name("key"))?);
     Session(session) = Self(session);
     Host(host) = Self(HostName::new(host).map_err(Invalid::name("host"))?);
     Set(set) = Self(ShardSetName::new(set).map_err(Invalid::name("set"))?);

@@ -13,7 +13,8 @@ use utoipa::openapi::schema::{ArrayBuilder, ObjectBuilder, Type};
 use utoipa::openapi::{Ref, RefOr, Required, Schema};
 
 use crate::http::extract::{
-    App, DocumentKey, Host, Id, Key, Lock, NodeNumber, Precondition, Session, Set, SetWorker, Token,
+    App, DocumentKey, Host, Id, Key, Lock, NodeNumber, Precondition, Session, Set, SetWorker,
+    StoreKey, Token,
 };
 
 /// Defines marker types that implement `IntoParams` with the given parameters.
@@ -44,6 +45,7 @@ params_of! {
     Key [path::<Name>("app", "The app."), path::<Name>("id", "The instance.")]
     Id [path::<Name>("id", "The id of the instance or subscriber, depending on the route.")]
     DocumentKey [path::<Name>("app", "The app."), path::<Name>("name", "The document.")]
+    StoreKey [path::<Name>("key", "The key. Its slashes need not be escaped.")]
     Session [path::<SessionText>("session", "The session.")]
     Host [path::<Name>("host", "The host.")]
     Set [path::<Name>("set", "The shard set.")]

@@ -14,6 +14,11 @@ use utoipa::ToSchema;
 #[schema(value_type = Value)]
 pub(crate) struct AnyDocument(Value);
 
+/// The value of a key: any bytes, at most 512 KiB.
+#[derive(ToSchema)]
+#[schema(value_type = String, format = Binary)]
+pub struct AnyBytes(Vec<u8>);
+
 /// A line of a watch: an event, or a marker such as a bookmark.
 #[derive(Serialize, ToSchema)]
 #[serde(untagged)]

@@ -4,11 +4,13 @@
 use std::collections::BTreeSet;
 
 use roster_registry::events::{Event, EventFilter, InstanceState, Kind, Kinds, Notification};
-use roster_registry::names::{AppName, InstanceKey, LockKey, LockKind, LockName};
+use roster_registry::kv::{KeyFilter, KeyRange};
+use roster_registry::names::{AppName, InstanceKey, KeyName, LockKey, LockKind, LockName};
 use roster_wire::query::EventFilterParams;
 use smol_str::SmolStr;
 
 use crate::convert::event::{MatchedEvent, Matching};
+use crate::convert::kv::key_prefix;
 use crate::error::Invalid;
 use crate::reads::filter::InstanceFilter;
 
@@ -17,7 +19,7 @@ use crate::reads::filter::InstanceFilter;
 ///
 /// With `lock=` or `election=` alone, the filter selects only the events of those locks and
 /// elections. With `app=x` alone, it selects the events of the app `x`, and also those of the lock
-/// `x` and the election `x`.
+/// `x` and the election `x`. Events of keys are selected only by `key=`, `prefix=` or `kind=key`.
 pub(crate) fn event_filter(params: EventFilterParams) -> Result<EventFilter, Invalid> {
     let apps = BTreeSet::from_iter(params.app);
     let mut locks = BTreeSet::new();
@@ -26,12 +28,18 @@ pub(crate) fn event_filter(params: EventFilterParams) -> Result<EventFilter, Inv
     }
     let words = params.kind.iter().flat_map(|words| words.split(','));
     let kinds = words.map(kind).collect::<Result<Kinds, _>>()?;
-    let only_locks = apps.is_empty() && !locks.is_empty();
-    let kinds = match (kinds.is_empty(), only_locks) {
-        (false, _) => kinds,
-        (true, true) => locks.iter().map(|lock| Kind::from(lock.kind)).collect(),
-        (true, false) => Kinds::by_default(),
+    let range = key_range(params.key, params.prefix)?;
+    let kinds = if kinds.is_empty() {
+        let of_locks = locks.iter().map(|lock| Kind::from(lock.kind));
+        let named: Kinds = of_locks.chain(range.as_ref().map(|_| Kind::Key)).collect();
+        if apps.is_empty() && !named.is_empty() { named } else { named | Kinds::by_default() }
+    } else {
+        kinds
     };
+    if range.is_some() && !kinds.has(Kind::Key) {
+        return Err(Invalid::new("kind", "must include \"key\" when the request filters by key"));
+    }
+    let range = range.unwrap_or(KeyRange::Prefix(SmolStr::default()));
     if let Some(lock) = locks.iter().find(|lock| !kinds.has(lock.kind.into())) {
         let word = lock.kind.as_str();
         let why = format!("must include \"{word}\" when the request filters by {word} name");
@@ -44,8 +52,17 @@ pub(crate) fn event_filter(params: EventFilterParams) -> Result<EventFilter, Inv
         apps: (!apps.is_empty()).then_some(apps),
         kinds,
         locks: (!locks.is_empty()).then_some(locks),
+        keys: kinds.has(Kind::Key).then(|| KeyFilter::all(range)),
         ..EventFilter::default()
     })
+}
+
+fn key_range(key: Option<KeyName>, prefix: Option<SmolStr>) -> Result<Option<KeyRange>, Invalid> {
+    match (key, prefix) {
+        (Some(_), Some(_)) => Err(Invalid::new("prefix", "cannot be combined with key")),
+        (Some(key), None) => Ok(Some(KeyRange::Key(key))),
+        (None, prefix) => prefix.map(|prefix| key_prefix("prefix", &prefix)).transpose(),
+    }
 }
 
 /// Returns the lock and the election with the same name as an app.

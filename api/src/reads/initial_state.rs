@@ -10,8 +10,8 @@ use roster_registry::catalog::{App, Catalog, Instance, ShardSet};
 use roster_registry::events::{Address, Event, InstanceState, Kind, Kinds};
 use roster_registry::eviction::Scope;
 use roster_registry::names::{
-    AppName, DocumentName, InstanceId, InstanceKey, LockKey, Revision, ShardId, ShardSetName,
-    TokenName,
+    AppName, DocumentName, InstanceId, InstanceKey, KeyName, LockKey, Revision, ShardId,
+    ShardSetName, TokenName,
 };
 use roster_registry::shards::Incoming;
 use roster_registry::version::Version;
@@ -170,6 +170,7 @@ struct Position {
     /// locks before alarms, and alarms before tokens.
     alarm: Option<Scope>,
     token: Option<TokenName>,
+    key: Option<KeyName>,
 }
 
 /// A watch's progress in sending the locks and elections of the initial state.
@@ -225,7 +226,8 @@ impl<'a> Writer<'a> {
                 || self.write_next_app()
                 || self.write_next_lock_request()
                 || self.write_next_alarm()
-                || self.write_next_token();
+                || self.write_next_token()
+                || self.write_next_key();
             if !written {
                 return true;
             }
@@ -408,8 +410,21 @@ impl<'a> Writer<'a> {
         }
     }
 
-    /// Writes the next access token; returns false if there is none. Tokens are the last part of
-    /// the initial state.
+    /// Writes the next key; returns false if there is none. Keys are the last part of the initial
+    /// state.
+    fn write_next_key(&mut self) -> bool {
+        let Some(keys) = &self.options.interest.keys else { return false };
+        let after = self.position.key.clone();
+        let Some((key, entry)) = self.catalog.keys_after(keys, after.as_ref()).next() else {
+            return false;
+        };
+        let put = Event::KeyPut { key: key.clone(), entry: entry.clone() };
+        self.frames.initial_event(entry.revision, Kind::Key, &put);
+        self.position.key = Some(key.clone());
+        true
+    }
+
+    /// Writes the next access token; returns false if there is none.
     fn write_next_token(&mut self) -> bool {
         if !self.wants(Kind::Token) {
             return false;

@@ -15,6 +15,7 @@ use parking_lot::{Mutex, RwLock};
 use roster_probes::{limit, sometimes};
 use roster_registry::access::Readable;
 use roster_registry::catalog::{App, Catalog, Instance};
+use roster_registry::kv::KeyFilter;
 use roster_registry::names::{
     AppName, InstanceId, InstanceKey, InvalidName, NodeId, Revision, ShardId, ShardSetName,
     TokenName,
@@ -86,6 +87,8 @@ pub(crate) struct ListId {
     pub deleted: bool,
     /// Restricts the list to the shards in this state.
     pub shard_state: Option<ShardState>,
+    /// The keys to list.
+    pub keys: Option<KeyFilter>,
 }
 
 impl ListId {
@@ -93,12 +96,13 @@ impl ListId {
         Self { kind, app, ..Self::default() }
     }
 
-    /// Returns the app or shard set whose contents are listed. The caller needs a grant to read it.
+    /// Returns the app, shard set or keys that are listed. The caller needs a grant to read them.
     pub fn subject(&self) -> Subject<'_> {
-        match (&self.set, &self.app) {
-            (Some(set), _) => set.into(),
-            (None, Some(app)) => app.into(),
-            (None, None) => Subject::Readable(&self.readable),
+        match (&self.set, &self.app, &self.keys) {
+            (Some(set), ..) => set.into(),
+            (None, Some(app), _) => app.into(),
+            (None, None, Some(keys)) => Subject::Keys(keys),
+            (None, None, None) => Subject::Readable(&self.readable),
         }
     }
 }
@@ -603,7 +607,7 @@ impl Api {
         paging: Paging,
     ) -> Result<Page, ApiError> {
         let mut listed = ListId { caller: self.registry.caller_name(), ..listed };
-        if listed.app.is_none() && listed.set.is_none() {
+        if listed.app.is_none() && listed.set.is_none() && listed.keys.is_none() {
             listed.readable = self.registry.readable()?;
         }
         if let Some(cursor) = paging.cursor() {

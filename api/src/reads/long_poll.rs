@@ -44,6 +44,15 @@ impl Poll {
         Self { index, wait, consistency, progress: None }
     }
 
+    pub(crate) fn index(&self) -> Revision {
+        self.index
+    }
+
+    /// Returns the poll for a client whose result is known to be unchanged up to `revision`.
+    pub(crate) fn after(self, revision: Revision) -> Self {
+        Self { index: self.index.max(revision), ..self }
+    }
+
     /// Registers the client as a subscriber of the apps that `interest` selects. The client is
     /// assumed to have all changes up to the revision in the request's `index` parameter.
     pub fn subscribe(
@@ -333,7 +342,7 @@ pub(crate) fn changes_worker(event: &Event, set: &ShardSetName) -> bool {
 
 /// Returns a filter for a session's events. It matches the end of the session, and changes to the
 /// session's instances, locks and election candidacies.
-pub(crate) fn of_session(session: SessionId) -> EventFilter {
+pub fn of_session(session: SessionId) -> EventFilter {
     let kinds = Kinds::locks() | [Kind::Instance, Kind::Session].into_iter().collect();
     EventFilter { kinds, session: Some(session), ..EventFilter::default() }
 }

@@ -6,6 +6,7 @@ pub(crate) mod drain;
 pub(crate) mod event_filter;
 pub mod filter;
 pub(crate) mod initial_state;
+pub mod keys;
 pub mod lists;
 pub mod long_poll;
 pub(crate) mod name_watch;

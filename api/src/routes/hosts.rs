@@ -4,10 +4,14 @@
 use std::time::Duration;
 
 use roster_registry::access::{Level, Missing};
-use roster_registry::command::{DrainHost, ResumeHost, TransferHost};
+use roster_registry::catalog::ExternalHost;
+use roster_registry::command::{
+    DrainHost, ForgetHost, Put, RegisterHost, ResumeHost, TransferHost,
+};
 use roster_registry::names::{HostName, Revision};
 use roster_wire::host::{
-    ExternalServices, HostChanged, HostDrainBody, HostLine, HostOwnerBody, HostView,
+    ExternalHostBody, ExternalServices, HostChanged, HostDrainBody, HostLine, HostOwnerBody,
+    HostView,
 };
 use roster_wire::instance::InstanceView;
 use roster_wire::list::HostList;
@@ -15,7 +19,9 @@ use roster_wire::query::{
     DrainWaitParams, DryRunParams, ForceParams, PageParams, ReadParams, ResumeWaitParams,
 };
 
-use crate::convert::scalar::reason;
+use crate::convert::instance::payload_within;
+use crate::convert::scalar::{reason, short_text};
+use crate::convert::session::host_checks;
 use crate::error::Invalid;
 use crate::http::access::Subject;
 use crate::http::extract::{Content, Host, Unconditional};
@@ -29,14 +35,16 @@ use crate::state::Api;
 
 #[cfg(feature = "openapi")]
 use crate::openapi::rejections::{
-    BODY, DISRUPTION, LIST, NEEDS_UPGRADE, NO_HEARTBEAT, OVERRIDE_CHANGED, READ, Rejected,
-    UNKNOWN_HOST, UNKNOWN_TOKEN, WRITE,
+    BODY, DISRUPTION, HOST_HAS_AGENT, LIST, NEEDS_UPGRADE, NO_HEARTBEAT, OVERRIDE_CHANGED, READ,
+    Rejected, UNKNOWN_HOST, UNKNOWN_TOKEN, WRITE,
 };
 
 pub(super) fn routes() -> Routes {
     routes! {
         GET "/v1/hosts" => list;
         GET "/v1/hosts/{host}" => read;
+        PUT "/v1/hosts/{host}" => register;
+        DELETE "/v1/hosts/{host}" => forget;
         GET "/v1/hosts/{host}/external-services" => external_services;
         PUT "/v1/hosts/{host}/drain" => drain [has_reserve];
         DELETE "/v1/hosts/{host}/drain" => resume [has_reserve];
@@ -101,6 +109,61 @@ async fn read(api: Api, Host(host): Host, Query(reading): Query<ReadParams>) -> 
     api.run_in_background(response).await
 }
 
+/// Registers a host that runs no agent, or replaces its details.
+///
+/// The caller's token becomes the host's owner. The host stays until it is forgotten, or until an
+/// agent of that token starts on it.
+#[cfg_attr(feature = "openapi", utoipa::path(
+    put,
+    path = "/v1/hosts/{host}",
+    operation_id = "registerHost",
+    tag = "hosts",
+    params(Host),
+    request_body = ExternalHostBody,
+    responses(
+        (status = 200, description = "The host's details were replaced.", body = HostChanged),
+        (status = 201, description = "The host was registered.", body = HostChanged),
+        Rejected::<{ WRITE | BODY | NEEDS_UPGRADE | HOST_HAS_AGENT }>,
+    ),
+))]
+async fn register(
+    api: Api,
+    Host(host): Host,
+    _: Unconditional,
+    _: Query<()>,
+    content: Content,
+) -> HandlerResult {
+    let body: ExternalHostBody = content.json()?;
+    let payload = payload_within(body.payload.0)?.into();
+    let external = ExternalHost { payload, checks: host_checks(body.checks)? };
+    let address = short_text("address", body.address)?;
+    let command = RegisterHost { host: host.clone(), address, external };
+    let (revision, Put { created }) = api.propose(command).await?;
+    Ok(ApiResponse::json(&changed(&host, revision)).created(created).at(revision))
+}
+
+/// Forgets a host that was registered without an agent, or whose agent has failed.
+///
+/// The caller must own the host, or have the grant `operate *`. The host's external services and its
+/// drain stay, and its name stays reserved for its owner for up to 3 days.
+#[cfg_attr(feature = "openapi", utoipa::path(
+    delete,
+    path = "/v1/hosts/{host}",
+    operation_id = "forgetHost",
+    tag = "hosts",
+    params(Host),
+    responses(
+        (status = 200, description = "The host was forgotten.", body = HostChanged),
+        Rejected::<{ WRITE | NEEDS_UPGRADE | UNKNOWN_HOST | HOST_HAS_AGENT }>,
+    ),
+))]
+async fn forget(api: Api, Host(host): Host, _: Unconditional, _: Query<()>) -> HandlerResult {
+    let by_operator =
+        api.registry.check_grants(|it| Ok(it.require_for_all(Level::Operate).is_ok()))?;
+    let (revision, ()) = api.propose(ForgetHost { host: host.clone(), by_operator }).await?;
+    Ok(ApiResponse::json(&changed(&host, revision)).at(revision))
+}
+
 /// Lists the external services of a host, whose name may be in any case. The list is empty for an
 /// unknown host.
 #[cfg_attr(feature = "openapi", utoipa::path(
@@ -123,7 +186,11 @@ async fn external_services(
     let version = api.read(Subject::Node, reading).await?;
     let response = async move {
         let catalog = &version.catalog;
-        let mut view = ExternalServices { instances: Vec::new(), has_agent: false };
+        let mut view = ExternalServices {
+            host: ExternalHostBody::of(catalog, &host),
+            owner: catalog.host_owner(&host).map(ToString::to_string),
+            ..ExternalServices::default()
+        };
         let mut timer = YieldTimer::within(Duration::MAX);
         for (id, session) in catalog.users_of_host(&host) {
             drop(timer.maybe_yield().await);

@@ -11,6 +11,7 @@ mod events;
 mod heartbeats;
 mod hosts;
 mod instances;
+mod keys;
 mod lock_queue;
 mod locks;
 mod metrics;
@@ -37,6 +38,7 @@ pub fn routes() -> Routes {
         heartbeats::routes(),
         overrides::routes(),
         documents::routes(),
+        keys::routes(),
         rings::routes(),
         batch::routes(),
         sessions::routes(),

@@ -200,6 +200,7 @@ fn options(
         // The ids of all kinds of objects have the same rules, so `InstanceId` checks any of them.
         interest.id = Some(id.into());
         interest.kinds = kinds_with_ids(interest.kinds)?;
+        interest.keys = None;
     }
     Ok(WatchOptions {
         interest: api.registry.narrowed(interest)?,

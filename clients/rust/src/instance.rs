@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use roster_types::health::Health;
+use roster_types::health::{CheckResult, Health};
 use roster_types::names::{Incarnation, Revision};
+use roster_wire::check::{CheckBody, results};
 use roster_wire::error::Code;
 use roster_wire::heartbeat::RenewedView;
 use roster_wire::instance::{HealthBody, InstanceBody};
@@ -37,12 +38,15 @@ pub struct Registration {
     pub weight: Option<u16>,
     /// Key-value labels. The total size of all keys and values is limited to 16 KiB.
     pub metadata: BTreeMap<String, String>,
-    /// Labels without a value: at most 256 tags and 16 KiB in total. Their order is preserved.
+    /// Labels without a value: at most 256 tags and 64 KiB in total. Their order is preserved.
     pub tags: Vec<String>,
     /// Opaque data for clients, at most 64 KiB.
     pub payload: Vec<u8>,
     /// The initial health; healthy by default. Use [`Client::set_health`] to change it later.
     pub health: Health,
+    /// The results of the instance's named checks, at most 64. `None` does not report any. If one is
+    /// critical, `health` must not be healthy.
+    pub checks: Option<Vec<CheckResult>>,
     /// If true, the instance needs no heartbeats, and stays registered until it is deregistered.
     /// Cannot be combined with `ttl`, `session` or [`Client::keep_alive`].
     pub persistent: bool,
@@ -110,6 +114,7 @@ impl Registration {
             ttl: self.ttl.map(Millis::from),
             session: self.session.as_deref().map(Into::into),
             health: (self.health != Health::default()).then(|| HealthBody::from(&self.health)),
+            checks: self.checks.as_deref().map(CheckBody::all),
             persistent: self.persistent.then_some(true),
         }
     }
@@ -129,6 +134,7 @@ impl Registration {
             tags: record.tags.into_iter().map(Into::into).collect(),
             payload: record.payload.0,
             health: record.health.map(Health::from).unwrap_or_default(),
+            checks: record.checks.map(results),
             ..std::mem::take(self)
         };
     }

@@ -114,7 +114,7 @@ pub use name_watch::{NameItem, NameWatch};
 pub use registration::{Ended, KeepAlive, Status};
 pub use request::{ApiResponse, Call, path};
 pub use ring::RingWatcher;
-pub use roster_types::health::{Health, HealthStatus};
+pub use roster_types::health::{CheckResult, CheckStatus, Health, HealthStatus};
 pub use roster_types::names::{Incarnation, Revision};
 pub use roster_types::ring::{Description as RingDescription, View as RingView};
 pub use roster_wire as wire;

@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use roster_types::names::{InvalidName, Revision};
 use roster_wire::error::Code;
-use roster_wire::headers::{IDEMPOTENCY_KEY, REVISION};
+use roster_wire::headers::{IDEMPOTENCY_KEY, NODE, REVISION};
 use roster_wire::query::{Consistency, EventFilterParams, ReadParams};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -38,6 +38,7 @@ const RESPONSE_BYTES_MAX: usize = 256 * 1024 * 1024;
 const PROBLEM_BYTES_MAX: usize = 64 * 1024;
 
 pub(super) const MSGPACK: &str = "application/msgpack";
+const PROBLEM: &str = "application/problem+json";
 
 /// Minimum wait time to send when a lock request is retried. A wait time of 0 would remove the
 /// session from the lock's queue.
@@ -104,6 +105,7 @@ pub(super) fn event_filter(
         kind: joined(kinds),
         lock: locks.iter().map(|lock| name("lock", lock)).collect::<Result<_, _>>()?,
         election: elections.iter().map(|one| name("election", one)).collect::<Result<_, _>>()?,
+        ..EventFilterParams::default()
     })
 }
 
@@ -128,6 +130,9 @@ pub struct Call {
     timeouts: Option<Timeouts>,
     /// An error code that is never retried, even if the node marks it as retryable.
     no_retry_code: Option<Code>,
+    is_retried: bool,
+    /// True if only problem documents count as errors.
+    is_relayed: bool,
 }
 
 impl Call {
@@ -144,6 +149,8 @@ impl Call {
             subscribes: false,
             timeouts: None,
             no_retry_code: None,
+            is_retried: true,
+            is_relayed: false,
         }
     }
 
@@ -203,6 +210,14 @@ impl Call {
         Ok(self)
     }
 
+    /// Sets a body of arbitrary bytes, such as the value of a key.
+    #[must_use]
+    pub fn bytes(mut self, body: Bytes) -> Self {
+        self.headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
+        self.body = Some(body);
+        self
+    }
+
     /// Adds the precondition that the object was last changed at this revision (`If-Match`). The
     /// call is not retried if an attempt may have taken effect, because that attempt may have
     /// changed the object's revision.
@@ -255,6 +270,28 @@ impl Call {
         self
     }
 
+    /// Disables all retries. If the call fails, the client's next call still goes to another node.
+    #[must_use]
+    pub fn without_retries(mut self) -> Self {
+        self.is_retried = false;
+        self
+    }
+
+    /// Returns a node's response whatever its status, unless it is a problem document. This is for
+    /// relaying other registries' protocols, in which a 404 or a 409 can be a regular response.
+    #[must_use]
+    pub fn relayed(mut self) -> Self {
+        self.is_relayed = true;
+        self
+    }
+
+    fn accepts(&self, response: &Response) -> bool {
+        let headers = response.headers();
+        let is_problem = headers.get(CONTENT_TYPE).is_some_and(|kind| kind == PROBLEM);
+        response.status().is_success()
+            || (self.is_relayed && headers.contains_key(NODE) && !is_problem)
+    }
+
     /// Makes this a stale read, which the node serves from its own memory.
     pub(super) fn stale(self) -> Result<Self, Error> {
         self.params(&ReadParams { consistency: Consistency::Stale, min_revision: None })
@@ -298,6 +335,7 @@ impl Call {
 
     fn may_retry_after(&self, error: &Error) -> bool {
         match error.outcome() {
+            _ if !self.is_retried => false,
             _ if self.no_retry_code.is_some() && error.code() == self.no_retry_code.as_ref() => {
                 false
             }
@@ -310,7 +348,7 @@ impl Call {
 /// A successful response.
 #[derive(Clone, Debug)]
 pub struct ApiResponse {
-    /// The HTTP status, 2xx.
+    /// The HTTP status: 2xx, unless the call is [relayed](Call::relayed).
     pub status: u16,
     /// The revision in the `Roster-Revision` header, if any.
     pub revision: Option<Revision>,
@@ -634,7 +672,7 @@ impl Client {
         {
             response = self.send_trusted(endpoint, call, self.authorization.header()).await?;
         }
-        if response.status().is_success() {
+        if call.accepts(&response) {
             return Ok(response);
         }
         Err(rejection(endpoint, response).await)

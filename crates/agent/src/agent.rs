@@ -20,6 +20,7 @@ use tokio::time::{Instant, timeout_at};
 use tracing::Span;
 
 use crate::cache::{Cache, CacheDriver, Owner};
+use crate::checks::Check;
 use crate::datacenters::{Datacenter, Datacenters};
 use crate::downstreams::Downstreams;
 use crate::error::AgentError;
@@ -79,14 +80,14 @@ impl Agent {
         settings.data_dir.as_deref().map_or(Ok(()), Store::create)?;
         let tasks = Tasks::in_span(Span::none());
         let meters = LimitMeters::default();
-        let agent = Self::start_for(Owner::Host, tasks, meters, client, settings, services)?;
+        let agent = Self::start_for(None, tasks, meters, client, settings, services)?;
         agent.tasks.spawn(agent.metrics.limits.clone().warn_when_near());
         Ok(agent)
     }
 
-    /// Starts the agent of a host or of a tenant. All of them share the `meters`.
+    /// Starts the agent of a host, or of a tenant on the host `parent`. All of them share the `meters`.
     pub(crate) fn start_for(
-        owner: Owner,
+        parent: Option<&SharedHost>,
         tasks: Tasks,
         meters: LimitMeters,
         client: Client,
@@ -96,6 +97,7 @@ impl Agent {
         validate_host(&settings).map_err(AgentError::Invalid)?;
         let store = Arc::new(Store::open(settings.data_dir.as_deref())?);
         let (stored, has_lost_services) = store.services()?;
+        let owner = if parent.is_some() { Owner::Tenant } else { Owner::Host };
         let limits = match owner {
             Owner::Host => Limits::OF_HOST,
             Owner::Tenant => Limits::of_tenant(),
@@ -108,6 +110,9 @@ impl Agent {
         let recovery_time =
             has_lost_services.then_some(RECOVERY_TIME).or(left).filter(|_| results.is_some());
         let host = Arc::new(SharedHost::new(settings.clone(), limits, stored, services, results));
+        if let Some(parent) = parent {
+            tasks.spawn(host.clone().inherit_checks(parent));
+        }
         if let Some(time) = recovery_time {
             host.begin_recovery(time);
         }
@@ -201,6 +206,11 @@ impl Agent {
     /// results. Each service must have passed [`Service::validate`].
     pub fn set_services(&self, services: Vec<Service>) {
         self.registrar.host.change(|host| host.replace_all(Origin::File, services));
+    }
+
+    /// Replaces the checks of the host that came from [`Settings::checks`] or from an earlier call.
+    pub fn set_host_checks(&self, checks: &[Check]) {
+        self.registrar.host.change(|host| host.replace_host_checks(checks));
     }
 
     /// Checks that there is room for [`Self::set_services`] beside the services of Consul's clients.

@@ -15,9 +15,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use roster_client::{Health, HealthStatus};
+use roster_client::{CheckResult, CheckStatus, Health, HealthStatus};
 use roster_registry::duration::Span;
 use roster_registry::limits::HEALTH_DETAIL_BYTES_MAX;
+use roster_registry::names::InstanceId;
 use roster_world::wall_ms;
 use serde::de::value::MapAccessDeserializer;
 use serde::de::{Error, MapAccess, Visitor};
@@ -27,7 +28,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
 
 pub use definition::Check;
-use definition::{Outcome, TIMEOUT};
+use definition::{Outcome, Pass, TIMEOUT};
 pub(crate) use resolver::Resolver;
 use transport::Address;
 
@@ -105,7 +106,7 @@ enum Probe {
     Http(Box<http::Probe>),
     Tcp(Address),
     Grpc(grpc::Probe),
-    Command(Vec<String>),
+    Command { command: Vec<String>, warnings: bool },
 }
 
 impl Check {
@@ -122,6 +123,9 @@ impl Check {
             times.iter().find(|(_, it)| it.is_some_and(|it| !TIMES.contains(&it.0)))
         {
             return Err(format!("the {field} of a check must be from 10ms to a year").into());
+        }
+        if let Some(Err(why)) = self.id.as_deref().map(InstanceId::check) {
+            return Err(format!("the id of a check {why}").into());
         }
         if [self.healthy_after, self.unhealthy_after].contains(&Some(0)) {
             return Err("healthy_after and unhealthy_after must be at least 1".into());
@@ -149,6 +153,17 @@ impl Check {
         !self.command.is_empty() || self.names_files()
     }
 
+    /// Returns how the check is run, in the words that Consul uses.
+    fn kind_name(&self) -> &'static str {
+        match self {
+            Self { http: Some(_), .. } => "http",
+            Self { tcp: Some(_), .. } => "tcp",
+            Self { grpc: Some(_), .. } => "grpc",
+            Self { ttl: Some(_), .. } => "ttl",
+            _ => "script",
+        }
+    }
+
     fn names_files(&self) -> bool {
         self.ca_file.is_some() || self.cert_file.is_some() || self.key_file.is_some()
     }
@@ -160,7 +175,9 @@ impl Check {
             }
             (None, Some(address), None, [], None) => Probe::Tcp(Address::parse(address, self)?),
             (None, None, Some(target), [], None) => Probe::Grpc(grpc::Probe::new(target, self)?),
-            (None, None, None, [_, ..], None) => Probe::Command(self.command.clone()),
+            (None, None, None, [_, ..], None) => {
+                Probe::Command { command: self.command.clone(), warnings: self.warnings }
+            }
             (None, None, None, [], Some(Span(ttl))) => return Ok(Kind::Ttl(ttl)),
             _ => return Err("a check needs exactly one of http, tcp, grpc, command and ttl".into()),
         };
@@ -176,10 +193,10 @@ impl Probe {
             match self {
                 Self::Http(probe) => probe.run(resolver, &mut if_late).await,
                 Self::Tcp(address) => {
-                    address.connect(resolver, &[]).await.map(|_| "connected".into())
+                    address.connect(resolver, &[]).await.map(|_| "connected".to_owned().into())
                 }
                 Self::Grpc(probe) => probe.run(resolver).await,
-                Self::Command(command) => command::run(command).await,
+                Self::Command { command, warnings } => command::run(command, *warnings).await,
             }
         };
         let outcome = timeout(limit, run).await.unwrap_or(if_late);
@@ -187,9 +204,9 @@ impl Probe {
             Self::Http(probe) => format!("{probe}: {message}"),
             Self::Tcp(address) => format!("TCP {address}: {message}"),
             Self::Grpc(probe) => format!("gRPC {probe}: {message}"),
-            Self::Command(command) => format!("{}: {message}", command[0]),
+            Self::Command { command, .. } => format!("{}: {message}", command[0]),
         };
-        outcome.map(label).map_err(label)
+        outcome.map(|pass| pass.map(label)).map_err(label)
     }
 }
 
@@ -229,6 +246,8 @@ struct Verdict {
 #[derive(Clone)]
 struct CheckState {
     health: Health,
+    /// Whether the last pass was a warning. Only set while `health` is healthy.
+    is_warning: bool,
     /// When the check last switched between healthy and not healthy.
     since: Instant,
     /// Number of consecutive results that contradict `health`.
@@ -246,20 +265,42 @@ struct CheckState {
 #[derive(Serialize, Deserialize)]
 pub(crate) struct LastResult {
     health: Health,
+    #[serde(default)]
+    is_warning: bool,
     at_ms: u64,
 }
 
 impl CheckState {
-    fn new(health: Health, at_ms: u64) -> Self {
+    fn new(LastResult { health, is_warning, at_ms }: LastResult) -> Self {
         let now = Instant::now();
-        Self { health, since: now, streak: 0, at_ms, is_unconfirmed: false, backlog_until: now }
+        Self {
+            health,
+            is_warning,
+            since: now,
+            streak: 0,
+            at_ms,
+            is_unconfirmed: false,
+            backlog_until: now,
+        }
     }
 }
 
-/// Returns the health of a check that has no result yet.
-fn initial_health(check: &Check) -> Health {
-    let status = if check.starts_healthy { HealthStatus::Healthy } else { HealthStatus::Starting };
-    Health::new(status, "")
+impl LastResult {
+    /// Returns the result of a check that has not run yet.
+    fn initial(check: &Check) -> Self {
+        if !check.starts_healthy {
+            return Self::starting();
+        }
+        Self { health: Health::default(), is_warning: check.starts_with_warning, at_ms: wall_ms() }
+    }
+
+    fn starting() -> Self {
+        Self {
+            health: Health::new(HealthStatus::Starting, ""),
+            is_warning: false,
+            at_ms: wall_ms(),
+        }
+    }
 }
 
 impl Monitor {
@@ -280,14 +321,14 @@ impl Monitor {
                 return before;
             }
             Some(before) => before.verdict.state.lock().clone(),
-            None => CheckState::new(initial_health(check), wall_ms()),
+            None => CheckState::new(LastResult::initial(check)),
         };
         Self::start(id, check, state, Duration::MAX, context)
     }
 
     /// Starts a check with no previous result, and runs it immediately.
     pub fn probing_now(id: &str, check: &Check, context: &Arc<Context>) -> Self {
-        let state = CheckState::new(Health::new(HealthStatus::Starting, ""), wall_ms());
+        let state = CheckState::new(LastResult::starting());
         Self::start(id, check, state, Duration::ZERO, context)
     }
 
@@ -302,19 +343,18 @@ impl Monitor {
         check: &Check,
         context: &Arc<Context>,
     ) -> Self {
-        let LastResult { mut health, at_ms } =
-            last.unwrap_or_else(|| LastResult { health: initial_health(check), at_ms: wall_ms() });
+        let mut last = last.unwrap_or_else(|| LastResult::initial(check));
         let counts_for =
             check.ttl.or(check.interval).map_or(INTERVAL, |Span(it)| it) + RESTART_GRACE;
         let mut left =
-            counts_for.saturating_sub(Duration::from_millis(wall_ms().saturating_sub(at_ms)));
-        if health.status == HealthStatus::Healthy && left.is_zero() {
-            health = Health::new(HealthStatus::Starting, "");
+            counts_for.saturating_sub(Duration::from_millis(wall_ms().saturating_sub(last.at_ms)));
+        if last.health.status == HealthStatus::Healthy && left.is_zero() {
+            last = LastResult { at_ms: last.at_ms, ..LastResult::starting() };
             // The wall clock may have jumped, so the service gets time for another report.
             left = check.ttl.map_or(left, |Span(ttl)| ttl);
         }
-        let is_unconfirmed = check.ttl.is_none() || health.status == HealthStatus::Starting;
-        let state = CheckState { is_unconfirmed, ..CheckState::new(health, at_ms) };
+        let is_unconfirmed = check.ttl.is_none() || last.health.status == HealthStatus::Starting;
+        let state = CheckState { is_unconfirmed, ..CheckState::new(last) };
         Self::start(id, check, state, left, context)
     }
 
@@ -347,11 +387,35 @@ impl Monitor {
 
     pub fn last_result(&self) -> LastResult {
         let state = self.verdict.state.lock();
-        LastResult { health: state.health.clone(), at_ms: state.at_ms }
+        LastResult {
+            health: state.health.clone(),
+            is_warning: state.is_warning,
+            at_ms: state.at_ms,
+        }
     }
 
-    pub fn health(&self) -> Health {
-        self.verdict.state.lock().health.clone()
+    /// Returns the check's current result. `service` is the name of its service, or `None` for a
+    /// check of the host.
+    pub fn reading(&self, id: &str, service: Option<&str>) -> Reading {
+        let state = self.verdict.state.lock();
+        let status = match state.health.status {
+            HealthStatus::Healthy if state.is_warning => CheckStatus::Warning,
+            HealthStatus::Healthy => CheckStatus::Passing,
+            _ => CheckStatus::Critical,
+        };
+        let default_name =
+            || service.map_or_else(|| id.into(), |name| format!("Service '{name}' check"));
+        let result = CheckResult {
+            id: id.into(),
+            name: short(&self.check.name.clone().unwrap_or_else(default_name)).into(),
+            kind: self.check.kind_name().into(),
+            status,
+            notes: short(&self.check.notes).into(),
+            output: state.health.detail.clone(),
+            is_of_host: service.is_none(),
+        };
+        let label = self.check.name.as_deref().unwrap_or(id).into();
+        Reading { result, label, is_starting: state.health.status == HealthStatus::Starting }
     }
 
     pub fn is_unconfirmed(&self) -> bool {
@@ -375,12 +439,39 @@ impl Monitor {
         (state.health.status != HealthStatus::Healthy).then_some(state.since)
     }
 
-    /// Records the status that a service reported for its TTL check.
-    pub fn report(&self, passes: bool, detail: &str) {
-        self.verdict
-            .set(if passes { HealthStatus::Healthy } else { HealthStatus::Unhealthy }, detail);
+    /// Records the status that a service reported for its TTL check. Returns whether that status is
+    /// new.
+    pub fn report(&self, status: CheckStatus, detail: &str) -> bool {
+        let health = if status == CheckStatus::Critical {
+            HealthStatus::Unhealthy
+        } else {
+            HealthStatus::Healthy
+        };
+        let is_warning = status == CheckStatus::Warning;
+        let before = self.last_result();
+        self.verdict.set(health, is_warning, detail);
         self.verdict.reported.notify_one();
+        before.health.status != health || before.is_warning != is_warning
     }
+
+    /// Restarts the TTL of a check that is not critical, as if its last report had come again.
+    pub fn renew(&self) {
+        let LastResult { health, is_warning, .. } = self.last_result();
+        if !self.is_probe() && health.status == HealthStatus::Healthy {
+            self.verdict.set(health.status, is_warning, &health.detail);
+            self.verdict.reported.notify_one();
+        }
+    }
+}
+
+/// The result of a check at one moment.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct Reading {
+    pub result: CheckResult,
+    /// The name under which the check appears in an instance's health detail.
+    pub label: String,
+    /// True if the check is critical because it has never passed.
+    pub is_starting: bool,
 }
 
 impl Verdict {
@@ -391,11 +482,11 @@ impl Verdict {
                 let limit = ttl.min(std::mem::replace(&mut within, ttl));
                 if !self.wait_for_report(limit, ttl).await {
                     let detail = format!("no report within {}", String::from(Span(ttl)));
-                    self.set(HealthStatus::Unhealthy, &detail);
+                    self.set(HealthStatus::Unhealthy, false, &detail);
                     self.reported.notified().await;
                 }
             },
-            Err(why) => self.set(HealthStatus::Unhealthy, &why.message),
+            Err(why) => self.set(HealthStatus::Unhealthy, false, &why.message),
         }
     }
 
@@ -467,11 +558,13 @@ impl Verdict {
             Ok(_) => (HealthStatus::Healthy, check.healthy_after.unwrap_or(1)),
             Err(_) => (HealthStatus::Unhealthy, check.unhealthy_after.unwrap_or(UNHEALTHY_AFTER)),
         };
+        let has_passed = outcome.is_ok();
+        let Pass { message, is_warning } = outcome.unwrap_or_else(Pass::from);
         let status = {
             let mut state = self.state.lock();
             let status = state.health.status;
             state.streak += 1;
-            if outcome.is_ok() == (status == HealthStatus::Healthy) {
+            if has_passed == (status == HealthStatus::Healthy) {
                 status
             } else if state.streak >= needed {
                 next
@@ -479,8 +572,8 @@ impl Verdict {
                 tracing::debug!(
                     check = self.id,
                     status = status.as_str(),
-                    passed = outcome.is_ok(),
-                    detail = short(outcome.as_ref().unwrap_or_else(|why| why)),
+                    passed = has_passed,
+                    detail = short(&message),
                     streak = state.streak,
                     threshold = needed,
                     "the check keeps its status until enough consecutive runs give the new result"
@@ -488,12 +581,11 @@ impl Verdict {
                 return status;
             }
         };
-        let (Ok(detail) | Err(detail)) = outcome;
-        self.set(status, &detail);
+        self.set(status, is_warning, &message);
         status
     }
 
-    fn set(&self, status: HealthStatus, detail: &str) {
+    fn set(&self, status: HealthStatus, is_warning: bool, detail: &str) {
         let mut state = self.state.lock();
         let health = Health::new(status, short(detail));
         let [was_healthy, is_healthy] =
@@ -501,11 +593,14 @@ impl Verdict {
         if was_healthy != is_healthy {
             state.since = Instant::now();
         }
-        if state.health != health && !(was_healthy && is_healthy) {
+        // The output of a check that keeps passing is not published.
+        let keeps_passing = was_healthy && is_healthy && !is_warning;
+        if state.is_warning != is_warning || (state.health != health && !keeps_passing) {
             tracing::debug!(
                 check = self.id,
                 previous = state.health.status.as_str(),
                 status = status.as_str(),
+                is_warning,
                 detail = health.detail.as_str(),
                 "check result changed"
             );
@@ -516,6 +611,7 @@ impl Verdict {
             self.context.changed.notify_one();
         }
         state.health = health;
+        state.is_warning = is_warning;
         state.streak = 0;
         state.at_ms = wall_ms();
     }

@@ -1,5 +1,5 @@
 //! Consul's agent API, for applications on this host. The agent handles registrations, checks and
-//! maintenance itself, and serves reads from its cache or from the nodes.
+//! maintenance itself, serves reads from its cache or from the nodes, and forwards keys and sessions.
 //! docs/guides/from-consul.md lists the differences from Consul.
 //!
 //! Requests to a loopback address use the agent's token. To keep web pages from using that token,
@@ -9,12 +9,14 @@
 
 mod catalog;
 mod grace;
+mod keys;
 mod reads;
 mod rejection;
 mod relay;
 mod request;
 mod routes;
 mod services;
+mod shared_reads;
 mod tenants;
 mod views;
 

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use roster_client::CheckStatus;
 use roster_registry::duration::Span;
 use roster_wire::consul::{Extras, TaggedAddress, Weights};
 use serde::de::DeserializeOwned;
@@ -159,7 +160,9 @@ fn weights(mut fields: Fields) -> Result<Weights, ValidationError> {
     let passing = fields.take("Passing")?;
     let warning = fields.take("Warning")?;
     fields.end(&[])?;
-    Ok(Weights { passing: passing.unwrap_or(1), warning: warning.unwrap_or(0) })
+    // Terraform sends two zeros for no weights.
+    let default_warning = u16::from(passing.is_none());
+    Ok(Weights { passing: passing.unwrap_or(1), warning: warning.unwrap_or(default_warning) })
 }
 
 fn tagged_address(mut fields: Fields) -> Result<TaggedAddress, ValidationError> {
@@ -170,11 +173,11 @@ fn tagged_address(mut fields: Fields) -> Result<TaggedAddress, ValidationError> 
 }
 
 /// Parses the body of `agent/check/register`. Returns the id of the service that the check belongs
-/// to, and the check itself.
-pub(crate) fn check_of_service(mut fields: Fields) -> Result<(String, Check), ValidationError> {
-    let service = fields
-        .take("ServiceID")?
-        .ok_or("ServiceID is missing: Roster does not support host-level checks")?;
+/// to, or `None` for a check of the host, and the check itself.
+pub(crate) fn standalone_check(
+    mut fields: Fields,
+) -> Result<(Option<String>, Check), ValidationError> {
+    let service = fields.take("ServiceID")?;
     let check = check(fields)?;
     let id = check.id.clone().or_else(|| check.name.clone()).ok_or("Name is missing")?;
     Ok((service, Check { id: Some(id), ..check }))
@@ -197,6 +200,8 @@ pub(crate) fn check_running(
         "Roster supports only HTTP, TCP, GRPC and TTL checks",
     )?;
     let headers: BTreeMap<String, Vec<String>> = fields.take("Header")?.unwrap_or_default();
+    let initial =
+        fields.take::<String>("Status")?.as_deref().map(status).transpose()?.unwrap_or_default();
     let check = Check {
         id: fields.take("CheckID")?.or(fields.take("ID")?),
         name: fields.take("Name")?,
@@ -217,9 +222,9 @@ pub(crate) fn check_running(
         timeout: Some(fields.duration("Timeout")?.unwrap_or(Span(TIMEOUT))),
         healthy_after: fields.take("SuccessBeforePassing")?,
         unhealthy_after: Some(fields.take("FailuresBeforeCritical")?.unwrap_or(1)),
-        starts_healthy: fields
-            .take::<String>("Status")?
-            .map_or(Ok(false), |status| passes(&status))?,
+        starts_healthy: initial != CheckStatus::Critical,
+        starts_with_warning: initial == CheckStatus::Warning,
+        warnings: true,
         deregister_after: fields.duration("DeregisterCriticalServiceAfter")?,
         ..Check::default()
     };
@@ -228,15 +233,12 @@ pub(crate) fn check_running(
     Ok(check)
 }
 
-/// Returns whether a Consul status counts as healthy. `warning` does, because Consul keeps such
-/// services in DNS.
-pub(crate) fn passes(status: &str) -> Result<bool, ValidationError> {
-    match status {
-        "passing" | "warning" => Ok(true),
-        "critical" => Ok(false),
-        _ => Err(ValidationError::in_field(
+/// Parses the field `Status` of a check.
+pub(crate) fn status(word: &str) -> Result<CheckStatus, ValidationError> {
+    CheckStatus::ALL.into_iter().find(|status| status.as_str() == word).ok_or_else(|| {
+        ValidationError::in_field(
             "Status",
-            format!("Status {status:?} is not passing, warning or critical"),
-        )),
-    }
+            format!("Status {word:?} is not passing, warning or critical"),
+        )
+    })
 }

@@ -16,7 +16,7 @@ use rustix::process::geteuid;
 
 use crate::checks::Check;
 use crate::error::AgentError;
-use crate::service::Service;
+use crate::service::{HOST_CHECKS_MAX, Service};
 
 /// Maximum size of a service file.
 const FILE_BYTES_MAX: usize = 4 * 1024 * 1024;
@@ -24,9 +24,11 @@ const FILE_BYTES_MAX: usize = 4 * 1024 * 1024;
 const FILES_MAX: usize = 10_000;
 
 /// The definitions read from a set of service files.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct Definitions {
     pub services: Vec<Service>,
+    /// The checks of the host itself, each with an id.
+    pub host_checks: Vec<Check>,
     /// Warnings about ignored settings, each formatted as `FILE:LINE: MESSAGE`. They never include
     /// a setting's value, which may be secret.
     pub without_effect: Vec<String>,
@@ -135,7 +137,7 @@ fn is_trusted(metadata: &Metadata) -> bool {
 struct MergedDefinitions<'a> {
     /// The services, keyed by id.
     services: BTreeMap<String, (Location<'a>, Format, Service)>,
-    checks: Vec<(Location<'a>, (String, Check))>,
+    checks: Vec<(Location<'a>, (Option<String>, Check))>,
     without_effect: Vec<(Location<'a>, String)>,
 }
 
@@ -212,7 +214,18 @@ impl<'a> MergedDefinitions<'a> {
         for (location, _, service) in in_order {
             service.named_checks().try_for_each(|(id, _)| claim(*location, id))?;
         }
+        let mut host_checks = Vec::new();
         for (location, (id, check)) in self.checks {
+            let Some(id) = id else {
+                claim(location, check.id.clone().unwrap_or_default())?;
+                if host_checks.len() == HOST_CHECKS_MAX {
+                    return Err(
+                        location.error(format!("a host may have at most {HOST_CHECKS_MAX} checks"))
+                    );
+                }
+                host_checks.push(check);
+                continue;
+            };
             let unknown = || location.error(format!("no file has a service with the id {id:?}"));
             let (.., service) = self.services.get_mut(&id).ok_or_else(unknown)?;
             claim(location, check.id.clone().unwrap_or_default())?;
@@ -226,6 +239,7 @@ impl<'a> MergedDefinitions<'a> {
         let line = |(location, text)| format!("{location}: {text}");
         Ok(Definitions {
             services: self.services.into_values().map(|(.., service)| service).collect(),
+            host_checks,
             without_effect: self.without_effect.into_iter().map(line).collect(),
         })
     }

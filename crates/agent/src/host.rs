@@ -5,33 +5,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
-use roster_client::{Health, HealthStatus, Registration};
-use roster_registry::limits::HEALTH_DETAIL_BYTES_MAX;
-use roster_util::leaky_bucket::LeakyBucket;
+use roster_client::{Health, Registration};
 use roster_wire::app::dns_label;
 use roster_wire::instance::{id_on_host, service_id};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
-use crate::checks::{Context, LastResult, Monitor, Resolver, short};
+use crate::checks::{Check, Context, LastResult, Monitor, Reading, Resolver, short};
 use crate::connections::share_of_files;
 use crate::recovery::Recovery;
+use crate::report::{Published, Report};
 use crate::service::Service;
 use crate::settings::Settings;
-use crate::store::Stored;
-
-/// Burst size of the rate limit on an instance's health changes. After the burst, one change is
-/// allowed per [`CHANGE_EVERY`]. Becoming unhealthy is never delayed, so a flapping instance stays
-/// out of service.
-const CHANGES_AT_ONCE: u32 = 8;
-const CHANGE_EVERY: Duration = Duration::from_secs(30);
-
-/// Minimum interval between updates to the message that explains why an instance is unhealthy. This
-/// interval applies when the set of failing checks has changed.
-const NAMES_EVERY: Duration = Duration::from_secs(1);
-/// Minimum interval between updates to the message that explains why an instance is unhealthy. It
-/// applies while the set of failing checks stays the same.
-const DETAIL_EVERY: Duration = Duration::from_secs(60);
+use crate::store::{Stored, StoredServices};
 
 /// Minimum time that a check must fail before its service is deregistered, as in Consul.
 const DEREGISTER_AFTER_MIN: Duration = Duration::from_secs(60);
@@ -40,7 +26,7 @@ const DEREGISTER_AFTER_MIN: Duration = Duration::from_secs(60);
 pub(crate) type Key = (String, String);
 
 /// The desired state: the instances that should be registered for this host.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, PartialEq)]
 pub(crate) struct DesiredState {
     /// A version number that is incremented on every change.
     pub number: u64,
@@ -50,6 +36,21 @@ pub(crate) struct DesiredState {
     pub unconfirmed: BTreeSet<Key>,
     /// True while services may be missing from `instances`, because their file was lost.
     pub is_incomplete: bool,
+    pub host_checks: HostChecks,
+}
+
+/// The published results of the checks of the host itself.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct HostChecks {
+    pub readings: Vec<Reading>,
+    /// Whether a result may be outdated; see [`DesiredState::unconfirmed`].
+    pub is_unconfirmed: bool,
+}
+
+/// A running check of the host itself.
+pub(crate) struct HostCheck {
+    pub origin: Origin,
+    pub monitor: Monitor,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -87,6 +88,11 @@ pub(crate) struct Host {
     checks: Arc<Context>,
     pub limits: Limits,
     pub services: BTreeMap<String, Entry>,
+    /// The checks of the host itself, by their ids. They affect all services.
+    pub host_checks: BTreeMap<String, HostCheck>,
+    published: Published,
+    /// For a tenant, the checks of the host's own agent, which affect its services too.
+    inherited: HostChecks,
     /// The check results of the previous agent process, keyed by check id. Set only during
     /// startup, and only if that process ran since the last reboot.
     results: Option<BTreeMap<String, LastResult>>,
@@ -101,16 +107,10 @@ pub(crate) struct Entry {
     pub monitors: BTreeMap<String, Monitor>,
     /// A health status that overrides the check results, such as maintenance.
     pub forced: Option<Health>,
-    /// The instance's registration. Health changes are rate-limited, so the health stored here may
-    /// lag behind the check results.
+    /// The instance's registration, with the health and the checks of `published`.
     record: Arc<Registration>,
-    changed_at: Instant,
-    /// The ids of the checks that were failing at `changed_at`, and whether each had any output.
-    failing: Vec<(String, bool)>,
-    /// Limits how often the health may change; see [`CHANGES_AT_ONCE`].
-    rate_limit: LeakyBucket,
-    /// Whether a health update is waiting for the rate limit. Used to log each delay only once.
-    is_delayed: bool,
+    /// `None` until the first report.
+    published: Option<Published>,
 }
 
 /// The [`Host`] as shared between tasks, with a channel that carries the instances to publish.
@@ -127,20 +127,14 @@ impl SharedHost {
     pub fn new(
         settings: Settings,
         limits: Limits,
-        stored: Vec<Stored>,
+        stored: StoredServices,
         of_file: Vec<Service>,
         results: Option<BTreeMap<String, LastResult>>,
     ) -> Self {
         let changed = Arc::new(Notify::new());
         let mut host = Host::new(settings, changed.clone(), limits);
         host.restore(stored, of_file, results);
-        let unconfirmed = host.unconfirmed();
-        let wanted = DesiredState {
-            number: 1,
-            instances: host.instances(),
-            unconfirmed,
-            is_incomplete: false,
-        };
+        let wanted = DesiredState { number: 1, ..host.desired_state() };
         Self { host: Mutex::new(host), changed, wanted: watch::Sender::new(Arc::new(wanted)) }
     }
 
@@ -162,20 +156,33 @@ impl SharedHost {
     /// Recomputes which instances should be registered for `host`, and notifies the watch channel's
     /// receivers if the result has changed. The caller must already hold the lock on `host`.
     pub fn update_wanted(&self, host: &mut Host) {
-        // In this order, a check that ends in between cannot confirm its previous result.
-        let unconfirmed = host.unconfirmed();
-        let instances = host.instances();
-        let is_incomplete = host.recovery.is_some();
+        let mut desired = host.desired_state();
         self.wanted.send_if_modified(|wanted| {
-            let is_new = wanted.instances != instances
-                || wanted.unconfirmed != unconfirmed
-                || wanted.is_incomplete != is_incomplete;
+            desired.number = wanted.number;
+            let is_new = **wanted != desired;
             if is_new {
-                let number = wanted.number + 1;
-                *wanted = Arc::new(DesiredState { number, instances, unconfirmed, is_incomplete });
+                *wanted = Arc::new(DesiredState { number: wanted.number + 1, ..desired });
             }
             is_new
         });
+    }
+
+    /// Applies the checks of the host's own agent to the services of this tenant: at once, and then
+    /// for as long as the returned future runs.
+    pub fn inherit_checks(self: Arc<Self>, parent: &Self) -> impl Future<Output = ()> + use<> {
+        let mut changes = parent.subscribe();
+        let inherit = move |desired: &DesiredState| {
+            if self.lock().inherited != desired.host_checks {
+                self.change(|host| host.inherited = desired.host_checks.clone());
+            }
+        };
+        inherit(&parent.wanted());
+        async move {
+            while changes.changed().await.is_ok() {
+                let desired = changes.borrow_and_update().clone();
+                inherit(&desired);
+            }
+        }
     }
 
     /// Gives the instances that the session has, but the host does not, `time` to register again.
@@ -219,7 +226,17 @@ impl Host {
     /// Creates a host without services. `changed` is notified whenever a check result changes.
     fn new(settings: Settings, changed: Arc<Notify>, limits: Limits) -> Self {
         let checks = Arc::new(Context { changed, resolver: Resolver::new(limits.lookups) });
-        Self { settings, checks, limits, services: BTreeMap::new(), results: None, recovery: None }
+        Self {
+            settings,
+            checks,
+            limits,
+            services: BTreeMap::new(),
+            host_checks: BTreeMap::new(),
+            published: Published::new(Report::default()),
+            inherited: HostChecks::default(),
+            results: None,
+            recovery: None,
+        }
     }
 
     /// Adds a service, or replaces the one with its id.
@@ -252,30 +269,29 @@ impl Host {
             (id, monitor)
         });
         let monitors = monitors.collect();
-        let forced = old.as_ref().and_then(|old| old.forced.clone());
-        let is_delayed = old.as_ref().is_some_and(|old| old.is_delayed);
-        let (health, changed_at, failing, rate_limit) = match old {
-            Some(old) => (old.record.health.clone(), old.changed_at, old.failing, old.rate_limit),
-            None => (
-                health_of(&monitors),
-                Instant::now(),
-                failing(&monitors),
-                LeakyBucket::new(Instant::now()),
-            ),
-        };
-        let record = Arc::new(Registration { health, ..service.registration(&self.settings) });
-        let entry = Entry {
-            service,
-            origin,
-            monitors,
-            forced,
-            record,
-            changed_at,
-            failing,
-            rate_limit,
-            is_delayed,
-        };
+        let (forced, published) = old.map(|old| (old.forced, old.published)).unwrap_or_default();
+        let record = Arc::new(service.registration(&self.settings));
+        let mut entry = Entry { service, origin, monitors, forced, record, published };
+        entry.copy_report();
         self.services.insert(id, entry);
+    }
+
+    /// Adds a check of the host, or replaces the one with its id.
+    pub fn put_host_check(&mut self, origin: Origin, check: &Check) {
+        let id = check.id.clone().unwrap_or_default();
+        let before = self.host_checks.remove(&id).map(|old| old.monitor);
+        let monitor = match &mut self.results {
+            Some(results) => Monitor::resuming(results.remove(&id), &id, check, &self.checks),
+            None => Monitor::replacing(before, &id, check, &self.checks),
+        };
+        self.host_checks.insert(id, HostCheck { origin, monitor });
+    }
+
+    /// Replaces the checks of the host that come from files.
+    pub fn replace_host_checks(&mut self, checks: &[Check]) {
+        let is_listed = |id: &String| checks.iter().any(|check| check.id.as_ref() == Some(id));
+        self.host_checks.retain(|id, it| it.origin != Origin::File || is_listed(id));
+        checks.iter().for_each(|check| self.put_host_check(Origin::File, check));
     }
 
     pub fn replace_all(&mut self, origin: Origin, services: Vec<Service>) {
@@ -305,7 +321,12 @@ impl Host {
     /// Sets or clears a service's health override. Returns false if the service is unknown.
     pub fn force(&mut self, id: &str, health: Option<Health>) -> bool {
         let health = health.map(|health| Health::new(health.status, short(&health.detail)));
-        self.services.get_mut(id).map(|entry| entry.forced = health).is_some()
+        let Some(entry) = self.services.get_mut(id) else { return false };
+        if let Some(published) = entry.published.as_mut().filter(|_| entry.forced != health) {
+            published.skip_rate_limit();
+        }
+        entry.forced = health;
+        true
     }
 
     /// Returns whether the service with this instance id has a check that the agent runs itself, as
@@ -327,13 +348,18 @@ impl Host {
 
     /// Requires a new result of each check whose pass is old, as after a freeze or a restart.
     pub fn confirm_old_passes(&self) {
-        let monitors = self.services.values().flat_map(|entry| entry.monitors.values());
-        monitors.for_each(Monitor::confirm_if_old);
+        self.monitors().for_each(|(_, monitor)| monitor.confirm_if_old());
+    }
+
+    /// Returns the running checks of the host and of all services, with their ids.
+    pub fn monitors(&self) -> impl Iterator<Item = (&String, &Monitor)> {
+        let of_host = self.host_checks.iter().map(|(id, check)| (id, &check.monitor));
+        of_host.chain(self.services.values().flat_map(|entry| &entry.monitors))
     }
 
     /// See [`DesiredState::unconfirmed`].
-    fn unconfirmed(&self) -> BTreeSet<Key> {
-        let entries = self.services.iter().filter(|(_, entry)| entry.is_unconfirmed());
+    fn unconfirmed(&self, is_host_unconfirmed: bool) -> BTreeSet<Key> {
+        let entries = self.services.iter().filter(|(_, it)| it.is_unconfirmed(is_host_unconfirmed));
         let key = |(id, entry): (&String, &Entry)| {
             (entry.service.name.clone(), id_on_host(id, &self.settings.name))
         };
@@ -355,6 +381,12 @@ impl Host {
         }
     }
 
+    /// Returns the check with this id, of the host or of a service.
+    pub fn monitor(&self, check: &str) -> Option<&Monitor> {
+        let of_host = self.host_checks.get(check).map(|it| &it.monitor);
+        of_host.or_else(|| self.owner_of(check)?.monitors.get(check))
+    }
+
     /// Returns the service that has the check with this id.
     pub fn owner_of(&self, check: &str) -> Option<&Entry> {
         self.services.values().find(|entry| entry.monitors.contains_key(check))
@@ -364,13 +396,20 @@ impl Host {
     /// Their checks resume from `results`, which were persisted before the restart.
     pub fn restore(
         &mut self,
-        stored: Vec<Stored>,
+        stored: StoredServices,
         of_file: Vec<Service>,
         results: Option<BTreeMap<String, LastResult>>,
     ) {
         self.results = results;
         self.replace_all(Origin::File, of_file);
-        for Stored { service, forced, is_in_file } in stored {
+        self.replace_host_checks(&self.settings.checks.clone());
+        for check in stored.host_checks {
+            if check.id.as_ref().is_some_and(|id| !self.host_checks.contains_key(id)) {
+                self.put_host_check(Origin::Port, &Check { warnings: true, ..check });
+            }
+        }
+        for Stored { mut service, forced, is_in_file } in stored.services {
+            service.checks.iter_mut().for_each(|check| check.warnings = true);
             let id = service.id().to_owned();
             if !is_in_file && !self.services.contains_key(&id) {
                 self.put(Origin::Port, service);
@@ -380,7 +419,7 @@ impl Host {
         self.results = None;
     }
 
-    pub fn to_store(&self) -> Vec<Stored> {
+    pub fn to_store(&self) -> StoredServices {
         let stored = |Entry { service, origin, forced, .. }: &Entry| {
             let is_in_file = *origin == Origin::File;
             let checks = if is_in_file { Vec::new() } else { service.checks.clone() };
@@ -391,7 +430,12 @@ impl Host {
             }
         };
         let entries = self.services.values();
-        entries.filter(|it| it.origin == Origin::Port || it.forced.is_some()).map(stored).collect()
+        let entries = entries.filter(|it| it.origin == Origin::Port || it.forced.is_some());
+        let host_checks = self.host_checks.values().filter(|it| it.origin == Origin::Port);
+        StoredServices {
+            services: entries.map(stored).collect(),
+            host_checks: host_checks.map(|it| it.monitor.check.clone()).collect(),
+        }
     }
 
     /// Returns the last result of each check, keyed by check id.
@@ -400,8 +444,7 @@ impl Host {
     /// to stop, which would make the results outdated. In that case, only the results of TTL checks
     /// are returned, so that the agent reruns all other checks when it next starts.
     pub fn results(&self, is_leaving: bool) -> BTreeMap<String, LastResult> {
-        let monitors = self.services.values().flat_map(|entry| &entry.monitors);
-        let monitors = monitors.filter(|(_, it)| !(is_leaving && it.is_probe()));
+        let monitors = self.monitors().filter(|(_, it)| !(is_leaving && it.is_probe()));
         monitors.map(|(id, monitor)| (id.clone(), monitor.last_result())).collect()
     }
 
@@ -417,117 +460,96 @@ impl Host {
         !failed.is_empty()
     }
 
-    /// Returns the instances to register for this host's services. First updates each service's
-    /// health status, unless the update has to wait because health updates are rate-limited.
-    pub fn instances(&mut self) -> BTreeMap<Key, Arc<Registration>> {
+    /// Returns what to register for this host, without a number. First updates the reports about the
+    /// host and each service, unless an update has to wait for its rate limit.
+    fn desired_state(&mut self) -> DesiredState {
         let now = Instant::now();
+        // In this order, a check that ends in between cannot confirm its previous result.
+        let is_unconfirmed = self.host_checks.values().any(|it| it.monitor.is_unconfirmed());
+        let unconfirmed = self.unconfirmed(is_unconfirmed || self.inherited.is_unconfirmed);
+        self.published.update(now, self.report(), None);
+        let of_host = self.readings_for_services();
         let name = &self.settings.name;
         let instance = |(id, entry): (&String, &mut Entry)| {
-            entry.take_health(now);
+            entry.update_report(now, &of_host);
             ((entry.service.name.clone(), id_on_host(id, name)), entry.record.clone())
         };
         let mut instances = BTreeMap::from_iter(self.services.iter_mut().map(instance));
         instances.extend(self.orphans());
-        instances
+        let host_checks =
+            HostChecks { readings: self.published.report.checks.clone(), is_unconfirmed };
+        DesiredState {
+            number: 0,
+            instances,
+            unconfirmed,
+            is_incomplete: self.recovery.is_some(),
+            host_checks,
+        }
+    }
+
+    /// Returns the current results of the host's own checks.
+    pub fn report(&self) -> Report {
+        Report::new(
+            self.host_checks.iter().map(|(id, it)| it.monitor.reading(id, None)).collect(),
+            None,
+        )
+    }
+
+    /// Returns the published results of the host's checks, including the inherited ones.
+    pub fn readings_for_services(&self) -> Vec<Reading> {
+        let inherited = self.inherited.readings.iter();
+        let inherited =
+            inherited.filter(|it| !self.host_checks.contains_key(it.result.id.as_str()));
+        self.published.report.checks.iter().chain(inherited).cloned().collect()
     }
 
     /// Returns the time of the next scheduled action, which is either a delayed health change or an
     /// automatic deregistration.
     pub fn next_due(&self) -> Option<Instant> {
-        let times = |entry: &Entry| [entry.change_due(&entry.health()), entry.removal_due()];
+        let of_host = self.readings_for_services();
+        let change_due = |entry: &Entry| entry.published.as_ref()?.due(&entry.report(&of_host));
+        let of_services = self.services.values().flat_map(|it| [change_due(it), it.removal_due()]);
         let recovery_ends = self.recovery.as_ref().map(|recovery| recovery.until);
-        self.services.values().flat_map(times).flatten().chain(recovery_ends).min()
+        of_services.chain([self.published.due(&self.report()), recovery_ends]).flatten().min()
     }
-}
-
-fn failing(monitors: &BTreeMap<String, Monitor>) -> Vec<(String, bool)> {
-    let failing = monitors.iter().filter(|(_, it)| it.failing_since().is_some());
-    failing.map(|(id, it)| (id.clone(), !it.health().detail.is_empty())).collect()
-}
-
-/// Combines a service's check results into one health value with the worst status. The detail lists
-/// each failing check as `NAME: OUTPUT`, separated by `; `. The name is omitted if the service has
-/// a single unnamed check.
-fn health_of(monitors: &BTreeMap<String, Monitor>) -> Health {
-    let all = monitors.iter().map(|(id, it)| (it.check.name.as_ref().unwrap_or(id), it.health()));
-    let (passing, failing): (Vec<_>, Vec<_>) =
-        all.partition(|(_, health)| health.status == HealthStatus::Healthy);
-    let is_unhealthy = failing.iter().any(|(_, health)| health.status != HealthStatus::Starting);
-    let status = if is_unhealthy { HealthStatus::Unhealthy } else { HealthStatus::Starting };
-    match &failing[..] {
-        [] => passing.into_iter().next().map(|(_, health)| health).unwrap_or_default(),
-        [(name, only)] if passing.is_empty() && name.starts_with("service:") => only.clone(),
-        _ => Health::new(status, named(&failing)),
-    }
-}
-
-/// Formats the names and outputs of failing checks as one string of limited length. Each output is
-/// truncated to an equal share of the space that remains after the names.
-fn named(checks: &[(&String, Health)]) -> String {
-    let names: usize = checks.iter().map(|(name, _)| name.len() + ": ; ".len()).sum();
-    let each = HEALTH_DETAIL_BYTES_MAX.saturating_sub(names) / checks.len();
-    let part = |(name, Health { detail, .. }): &(&String, Health)| {
-        let output = &detail[..detail.floor_char_boundary(each)];
-        let part = if output.is_empty() { name.to_string() } else { format!("{name}: {output}") };
-        part.replace("; ", ", ")
-    };
-    short(&Vec::from_iter(checks.iter().map(part)).join("; "))
 }
 
 impl Entry {
-    fn health(&self) -> Health {
-        self.forced.clone().unwrap_or_else(|| health_of(&self.monitors))
+    /// Returns the current results of the service's checks, followed by `of_host`.
+    pub fn report(&self, of_host: &[Reading]) -> Report {
+        let own = self.monitors.iter().map(|(id, it)| it.reading(id, Some(&self.service.name)));
+        let of_host =
+            of_host.iter().filter(|it| !self.monitors.contains_key(it.result.id.as_str()));
+        Report::new(own.chain(of_host.cloned()).collect(), self.forced.clone())
     }
 
     /// Returns whether the health depends on a check with an unconfirmed result.
-    fn is_unconfirmed(&self) -> bool {
+    fn is_unconfirmed(&self, is_host_unconfirmed: bool) -> bool {
         let has_failed = |it: &Monitor| it.failing_since().is_some() && !it.is_unconfirmed();
         self.forced.is_none()
-            && self.monitors.values().any(Monitor::is_unconfirmed)
+            && (is_host_unconfirmed || self.monitors.values().any(Monitor::is_unconfirmed))
             && !self.monitors.values().any(has_failed)
     }
 
-    /// Returns the earliest time at which `health` may be published, or `None` if no update is
-    /// needed.
-    fn change_due(&self, health: &Health) -> Option<Instant> {
-        let known = &self.record.health;
-        let with_left =
-            |changes: u32| self.rate_limit.ready_at(CHANGE_EVERY * (CHANGES_AT_ONCE - changes));
-        let within_limit = with_left(1);
-        match (known.status, health.status) {
-            (HealthStatus::Healthy, HealthStatus::Healthy) => None,
-            _ if known == health => None,
-            (HealthStatus::Healthy, _) => Some(self.changed_at),
-            (was, is) if was != is || known.detail.is_empty() || self.forced.is_some() => {
-                Some(within_limit)
-            }
-            // Detail-only updates must leave enough rate limit budget for the service to become
-            // healthy again.
-            _ if self.failing != failing(&self.monitors) => {
-                Some(with_left(CHANGES_AT_ONCE / 2).max(self.changed_at + NAMES_EVERY))
-            }
-            _ => Some(within_limit.max(self.changed_at + DETAIL_EVERY)),
+    fn update_report(&mut self, now: Instant, of_host: &[Reading]) {
+        let current = self.report(of_host);
+        let has_changed = match &mut self.published {
+            Some(published) => published.update(now, current, Some(self.service.id())),
+            None => self.published.replace(Published::new(current)).is_none(),
+        };
+        if has_changed {
+            self.copy_report();
         }
     }
 
-    fn take_health(&mut self, now: Instant) {
-        let health = self.health();
-        let was_delayed = std::mem::take(&mut self.is_delayed);
-        let Some(due) = self.change_due(&health) else { return };
-        let service = self.service.id();
-        let status = health.status.as_str();
-        if now < due {
-            if !was_delayed {
-                tracing::debug!(service, status, delay = ?(due - now), "health update delayed by the rate limit");
-            }
-            self.is_delayed = true;
-            return;
-        }
-        tracing::info!(service, status, detail = health.detail.as_str(), "health changed");
-        self.changed_at = now;
-        self.rate_limit.charge(now, CHANGE_EVERY);
-        self.failing = failing(&self.monitors);
-        Arc::make_mut(&mut self.record).health = health;
+    /// Copies the published report into the record.
+    fn copy_report(&mut self) {
+        let Some(Published { report, .. }) = &self.published else { return };
+        let record = Arc::make_mut(&mut self.record);
+        record.health = report.health.clone();
+        // A Consul client expects to find exactly the checks that it has registered, even none.
+        let has_checks = self.origin == Origin::Port || !report.checks.is_empty();
+        record.checks = has_checks.then(|| report.results());
     }
 
     fn removal_due(&self) -> Option<Instant> {

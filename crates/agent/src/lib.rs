@@ -15,6 +15,7 @@
 //! datacenters, cache, downstreams      cache each cluster's apps and track xDS acknowledgements
 //! publish, host, store                 publish, track and store local services and their health
 //! recovery                             retains the instances of lost services for a while
+//! report                               combines check results, and limits how often they change
 //! consul_schema, service, checks       define services and run health checks
 //! connections, metrics, tasks, …       provide shared utilities
 //! ```
@@ -40,6 +41,7 @@ mod metrics;
 mod publish;
 mod recovery;
 mod registrar;
+mod report;
 mod service;
 mod settings;
 pub mod status;

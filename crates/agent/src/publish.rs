@@ -21,6 +21,7 @@ use roster_client::{
 };
 use roster_registry::limits::TTL_MS_DEFAULT;
 use roster_registry::names::SessionId;
+use roster_wire::check::CheckBody;
 use roster_wire::heartbeat::checksum;
 use roster_wire::host::HostBody;
 use roster_wire::instance::service_id;
@@ -34,6 +35,7 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::host::{DesiredState, Key, SharedHost};
 use crate::settings::Settings;
 use crate::tasks::Tasks;
+pub(crate) use slot::lacks_checks;
 use slot::{Slot, Writer};
 
 /// Minimum and maximum interval between audits if heartbeats do not show when one is needed, in
@@ -51,6 +53,10 @@ const AUDIT_RETRY_AFTER: Duration = Duration::from_secs(5);
 /// Range of the random delay before a failed attempt to publish is retried, in milliseconds. The
 /// API client has already retried for several seconds before it reports a failure.
 const RETRY_AFTER_MS: Range<u64> = 500..2_500;
+
+/// How long the agent leaves out the named checks after a cluster that is not upgraded yet has
+/// rejected them.
+const WITHOUT_CHECKS_TIME: Duration = Duration::from_secs(60);
 
 /// Number of heartbeats per TTL for a session that is being resumed. They are more frequent than
 /// usual, because the restart has used up part of the TTL.
@@ -139,6 +145,8 @@ pub(crate) struct Publisher {
     /// The task that keeps the previous process's session alive until it is resumed.
     resuming: Option<AbortOnDropHandle<()>>,
     slots: BTreeMap<Key, Slot>,
+    /// Set while the named checks are left out; see [`WITHOUT_CHECKS_TIME`].
+    without_checks_until: Option<Instant>,
     progress: watch::Sender<Progress>,
 }
 
@@ -153,6 +161,8 @@ struct Open {
     expected: watch::Sender<Hex>,
     /// Whether heartbeats are currently unacknowledged. Used to log only the transitions.
     is_unacknowledged: bool,
+    /// The checks of the host that the cluster has stored in the session.
+    host_checks: Vec<CheckBody>,
 }
 
 impl Publisher {
@@ -172,6 +182,7 @@ impl Publisher {
                 address: Some(settings.ip.as_str().into()),
                 version: Some(env!("CARGO_PKG_VERSION").into()),
                 zone: Some(settings.zone.as_str().into()),
+                checks: Vec::new(),
             }),
             resumes: progress.borrow().session.clone(),
         };
@@ -184,6 +195,7 @@ impl Publisher {
             open: None,
             resuming: None,
             slots: BTreeMap::new(),
+            without_checks_until: None,
             progress,
         }
     }
@@ -211,7 +223,18 @@ impl Publisher {
             // Opening a session takes time and changes the desired state, so it comes first.
             let session = self.session().await;
             let wanted = changes.borrow_and_update().clone();
+            self.without_checks_until.take_if(|until| *until <= Instant::now());
             let failure = self.publish(&wanted, session).await.err();
+            if self.open.is_some()
+                && self.without_checks_until.is_none()
+                && failure.as_ref().is_some_and(lacks_checks)
+            {
+                tracing::info!(
+                    "leaving out the named checks until `roster cluster upgrade` has been run"
+                );
+                self.without_checks_until = Some(Instant::now() + WITHOUT_CHECKS_TIME);
+                continue;
+            }
             // A host without services may use a read-only token, which cannot open a session.
             let is_unlisted = wanted.instances.is_empty()
                 && failure.as_ref().is_some_and(|why| why.is(Code::Forbidden));
@@ -238,7 +261,8 @@ impl Publisher {
             }
             let retry_after =
                 any_ms(if is_unlisted { UNLISTED_RETRY_AFTER_MS } else { RETRY_AFTER_MS });
-            let rejected_until = self.slots.values().filter_map(Slot::retry_at).min();
+            let rejected_until = self.slots.values().filter_map(Slot::retry_at);
+            let rejected_until = rejected_until.chain(self.without_checks_until).min();
             let retry_at = was_failing.then(|| Instant::now() + retry_after).or(rejected_until);
             if let Some(open) = &self.open {
                 let revisions = self.slots.values().filter_map(Slot::own_revision);
@@ -296,12 +320,11 @@ impl Publisher {
         }
         for (key, slot) in &mut self.slots {
             let is_probed = self.host.lock().is_probed(&key.1);
-            slot.want(
-                wanted.instances.get(key),
-                wanted.unconfirmed.contains(key),
-                is_probed,
-                probation,
-            );
+            let mut record = wanted.instances.get(key).cloned();
+            if let Some(record) = record.as_mut().filter(|_| self.without_checks_until.is_some()) {
+                Arc::make_mut(record).checks = None;
+            }
+            slot.want(record.as_ref(), wanted.unconfirmed.contains(key), is_probed, probation);
         }
         let session = session?;
         let writer = Writer { client: &self.client, host: &self.host, session: &session };
@@ -322,6 +345,21 @@ impl Publisher {
             }
         }
         self.slots.retain(|_, slot| slot.is_wanted());
+        self.publish_host_checks(wanted).await
+    }
+
+    /// Stores the checks of the host in the session, by resuming it with them.
+    async fn publish_host_checks(&mut self, wanted: &DesiredState) -> Result<(), Error> {
+        let checks = CheckBody::all(wanted.host_checks.readings.iter().map(|it| &it.result));
+        let is_due =
+            |open: &&mut Open| open.host_checks != checks && self.without_checks_until.is_none();
+        let Some(open) = self.open.as_mut().filter(is_due) else { return Ok(()) };
+        let resumed = self.client.open_session(&with_host_checks(&self.settings, &checks)).await?;
+        if resumed.session != open.session.id() {
+            // The session has just ended, as its next heartbeat will show.
+            return self.client.close_session(&resumed.session).await.map(drop);
+        }
+        open.host_checks = checks;
         Ok(())
     }
 
@@ -330,7 +368,16 @@ impl Publisher {
         if let Some(open) = &self.open {
             return Ok(open.session.id().into());
         }
-        let session = self.client.keep_session(&self.settings).await;
+        // Sessions may depend on the host's checks, so resuming must not remove them for a moment.
+        let readings = self.host.wanted().host_checks.readings.clone();
+        let mut host_checks = CheckBody::all(readings.iter().map(|it| &it.result));
+        let mut session =
+            self.client.keep_session(&with_host_checks(&self.settings, &host_checks)).await;
+        let is_about_checks = |why: &Error| lacks_checks(why) || why.is(Code::RateLimited);
+        if !host_checks.is_empty() && session.as_ref().is_err_and(is_about_checks) {
+            host_checks.clear();
+            session = self.client.keep_session(&self.settings).await;
+        }
         // If the cluster rejects this agent, nobody would keep the session's instances up to date.
         if !session.as_ref().is_err_and(Error::is_retryable) {
             self.resuming = None;
@@ -350,6 +397,7 @@ impl Publisher {
             expected,
             session,
             is_unacknowledged: false,
+            host_checks,
         });
         Ok(id)
     }
@@ -394,6 +442,11 @@ impl Publisher {
             slot.audit(revision, listed.get(key).copied().flatten());
         }
     }
+}
+
+fn with_host_checks(settings: &SessionSettings, checks: &[CheckBody]) -> SessionSettings {
+    let host = settings.host.clone().map(|host| HostBody { checks: checks.into(), ..host });
+    SessionSettings { host, ..settings.clone() }
 }
 
 /// Sends heartbeats for the session `id` until it has ended. Resuming a session is a write, which

@@ -65,13 +65,18 @@ impl Registrar {
     /// Waits up to [`FLUSH_TIMEOUT`] until the cluster has received all changes made so far.
     /// Returns the error if the cluster rejected the service `id`.
     pub async fn flush(&self, id: &str) -> Option<Error> {
+        let is_flushed = self.flush_all().await;
+        self.cache.invalidate();
+        self.progress.borrow().rejections.get(id).filter(|_| is_flushed).cloned()
+    }
+
+    /// Waits up to [`FLUSH_TIMEOUT`] for an attempt to publish all changes made so far. Returns
+    /// whether there was one.
+    pub async fn flush_all(&self) -> bool {
         let number = self.host.wanted().number;
         let mut progress = self.progress.clone();
         let reached = progress.wait_for(|progress| progress.number >= number);
-        let reached = timeout(FLUSH_TIMEOUT, reached).await.ok().and_then(Result::ok);
-        let rejection = reached.and_then(|progress| progress.rejections.get(id).cloned());
-        self.cache.invalidate();
-        rejection
+        timeout(FLUSH_TIMEOUT, reached).await.is_ok_and(|reached| reached.is_ok())
     }
 
     /// Returns whether `error` rejects the host's own token. That is an outage, and no verdict on a

@@ -5,8 +5,8 @@ use std::net::IpAddr;
 
 use roster_client::Registration;
 use roster_registry::limits::{
-    METADATA_BYTES_MAX, METADATA_ENTRIES_MAX, PAYLOAD_BYTES_MAX, TEXT_BYTES_MAX, TTL_MS_MAX,
-    TTL_MS_MIN, WEIGHT_MAX,
+    CHECK_RESULTS_MAX, METADATA_BYTES_MAX, METADATA_ENTRIES_MAX, PAYLOAD_BYTES_MAX, TEXT_BYTES_MAX,
+    TTL_MS_MAX, TTL_MS_MIN, WEIGHT_MAX,
 };
 use roster_registry::names::{AppName, InstanceId};
 use roster_wire::app::dns_label;
@@ -26,6 +26,12 @@ const ID_BYTES_MAX: usize = 512;
 
 /// Maximum number of checks of one service.
 const CHECKS_MAX: usize = 32;
+
+/// Maximum number of checks of the host itself. An instance of a tenant lists its own checks, the
+/// tenant's and the host's, which must not exceed [`CHECK_RESULTS_MAX`] together.
+pub(crate) const HOST_CHECKS_MAX: usize = 16;
+
+const _: () = assert!(CHECKS_MAX + 2 * HOST_CHECKS_MAX <= CHECK_RESULTS_MAX);
 
 /// Maximum size of a service's [`Extras`]. They are stored in the instance's `payload` field, which
 /// must also have space for the host's address.

@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use roster_client::Client;
 
+use crate::checks::Check;
+
 /// The settings of an agent, which mostly describe its host.
 #[derive(Clone, Debug)]
 pub struct Settings {
@@ -26,6 +28,8 @@ pub struct Settings {
     pub data_dir: Option<PathBuf>,
     /// The clusters in other datacenters, in failover order. Their names must be unique.
     pub remotes: Vec<Remote>,
+    /// The checks of the host itself, each with an id. They count for every service of the agent.
+    pub checks: Vec<Check>,
 }
 
 impl Settings {
@@ -34,7 +38,16 @@ impl Settings {
         let name = name.into();
         let ip = ip.into();
         let role = "agent".into();
-        Self { name, ip, zone: String::new(), role, ttl: None, data_dir: None, remotes: Vec::new() }
+        Self {
+            name,
+            ip,
+            zone: String::new(),
+            role,
+            ttl: None,
+            data_dir: None,
+            remotes: Vec::new(),
+            checks: Vec::new(),
+        }
     }
 }
 

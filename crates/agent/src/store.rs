@@ -23,15 +23,19 @@ use tokio::sync::{Mutex, Notify};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
+use crate::checks::Check;
 use crate::error::AgentError;
 use crate::service::Service;
 use crate::tasks::Tasks;
 
 const SERVICES: &str = "services.json";
 
-/// The format of [`SERVICES`]. Raise it with every addition to [`Stored`], or an older version will
-/// take a file that uses the addition for a damaged one.
-const SERVICES_FORMAT: u32 = 1;
+/// The newest format of [`SERVICES`]. Raise it with every addition to [`StoredServices`], or an older
+/// version will take a file that uses the addition for a damaged one.
+const SERVICES_FORMAT: u32 = 2;
+
+/// The format of a [`SERVICES`] file without checks of the host, which Roster 0.1 can read.
+const SERVICES_FORMAT_WITHOUT_HOST_CHECKS: u32 = 1;
 
 /// Suffix that is appended to the name of a file that is set aside.
 const DAMAGED_SUFFIX: &str = ".damaged";
@@ -81,12 +85,21 @@ pub(crate) struct Stored {
     pub is_in_file: bool,
 }
 
+/// What Consul's clients have registered.
+#[derive(Debug, Default)]
+pub(crate) struct StoredServices {
+    pub services: Vec<Stored>,
+    pub host_checks: Vec<Check>,
+}
+
 /// The contents of [`SERVICES`].
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct ServicesFile {
     format: u32,
     services: Vec<Stored>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    host_checks: Vec<Check>,
 }
 
 /// The part of [`SERVICES`] that every version can read.
@@ -270,7 +283,7 @@ impl Store {
     ///
     /// # Errors
     /// Fails if the file is from a newer version.
-    pub fn services(&self) -> Result<(Vec<Stored>, bool), AgentError> {
+    pub fn services(&self) -> Result<(StoredServices, bool), AgentError> {
         let (stored, is_damaged) = self.read_services()?;
         let path = self.0.as_ref().map(|dir| dir.path.join(SERVICES));
         let outdated = path.filter(|path| temporary_path(path).exists());
@@ -284,7 +297,7 @@ impl Store {
         Ok((stored, is_damaged || outdated.is_some()))
     }
 
-    fn read_services(&self) -> Result<(Vec<Stored>, bool), AgentError> {
+    fn read_services(&self) -> Result<(StoredServices, bool), AgentError> {
         let damaged = |path: &Path, error: &dyn std::error::Error| {
             tracing::error!(
                 file = %path.display(),
@@ -295,11 +308,11 @@ impl Store {
             if let Err(error) = set_aside(path) {
                 tracing::warn!(%error, "the damaged file stays until it is overwritten");
             }
-            Ok((Vec::new(), true))
+            Ok((StoredServices::default(), true))
         };
         let (path, json) = match self.read(SERVICES) {
             Ok(Some(file)) => file,
-            Ok(None) => return Ok((Vec::new(), false)),
+            Ok(None) => return Ok((StoredServices::default(), false)),
             Err(AgentError::Io { path, source, .. }) => return damaged(&path, &source),
             Err(why) => return Err(why),
         };
@@ -308,10 +321,11 @@ impl Store {
         {
             return Err(AgentError::Newer { path, format });
         }
-        let mut stored = match serde_json::from_slice(&json) {
-            Ok(ServicesFile { services, .. }) => services,
-            Err(source) => return damaged(&path, &source),
-        };
+        let ServicesFile { services: mut stored, mut host_checks, .. } =
+            match serde_json::from_slice(&json) {
+                Ok(file) => file,
+                Err(source) => return damaged(&path, &source),
+            };
         let count = stored.len();
         stored.retain(|Stored { service, .. }| {
             let rejection = service
@@ -327,13 +341,28 @@ impl Store {
             false
         });
         let has_lost = stored.len() < count;
-        Ok((stored, has_lost))
+        host_checks.retain(|check| {
+            let is_valid = !check.is_privileged() && check.validate().is_ok();
+            if !is_valid {
+                tracing::error!(check = check.id, file = %path.display(), "ignoring an invalid persisted check");
+            }
+            is_valid
+        });
+        Ok((StoredServices { services: stored, host_checks }, has_lost))
     }
 
     /// Waits for earlier writes to finish, then replaces the persisted registrations with the
     /// result of `services`.
-    pub async fn save(&self, services: impl FnOnce() -> Vec<Stored>) {
-        let file = || ServicesFile { format: SERVICES_FORMAT, services: services() };
+    pub async fn save(&self, services: impl FnOnce() -> StoredServices) {
+        let file = || {
+            let StoredServices { services, host_checks } = services();
+            let format = if host_checks.is_empty() {
+                SERVICES_FORMAT_WITHOUT_HOST_CHECKS
+            } else {
+                SERVICES_FORMAT
+            };
+            ServicesFile { format, services, host_checks }
+        };
         self.write(SERVICES, Durability::Fsync, file, |it| Ok(serde_json::to_vec(it)?)).await;
     }
 

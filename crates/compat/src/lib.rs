@@ -62,7 +62,7 @@ pub fn openapi_document() -> serde_json::Value {
     #[derive(utoipa::OpenApi)]
     #[openapi(tags(
         (name = "prometheus", description = "Targets for Prometheus."),
-        (name = "consul", description = "Read-only access to Consul's catalogue and health checks."),
+        (name = "consul", description = "Consul's keys and sessions, and read-only access to its catalogue and health checks."),
         (name = "eureka", description = "Eureka's REST API. Only served by nodes started with `--eureka`."),
         (name = "sentinel", description = "The API of Sentinel's dashboard, as used by Sentinel clients (transports)."),
     ))]

@@ -1,7 +1,8 @@
 //! Access control: tokens with their grants, and the grants that each command needs.
 //!
 //! Grants do not distinguish between apps, shard sets, locks and elections: a grant for `pay`
-//! applies to every object named `pay`.
+//! applies to every object named `pay`. The keys of the key-value store have grants of their own,
+//! and no other grant but `admin *` covers them (invariant S33).
 
 use std::fmt;
 use std::hash::Hasher;
@@ -16,6 +17,7 @@ use siphasher::sip::SipHasher24;
 use smol_str::SmolStr;
 
 use crate::command::{BatchItem, Command, CoveredApps, Rejection, ReleasedBy};
+use crate::kv::{KeyFilter, KeyRange};
 use crate::names::{AppName, Revision, SessionId, TokenName};
 use crate::quota::{Quota, Quotas};
 
@@ -47,13 +49,52 @@ impl Level {
     }
 }
 
-/// A permission to access apps, shard sets, locks and elections. It consists of an access level and
+/// The access that a grant gives to keys. `Write` includes `Read`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum KeyAccess {
+    Read,
+    /// Write, delete and hold keys, and open sessions.
+    Write,
+}
+
+impl KeyAccess {
+    /// Returns the access as it is written in a grant.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Read => "read-keys",
+            Self::Write => "write-keys",
+        }
+    }
+}
+
+/// What a grant permits: the first word of the grant.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Permission {
+    Names(Level),
+    Keys(KeyAccess),
+}
+
+impl Permission {
+    fn parse(word: &str) -> Option<Self> {
+        let keys = [KeyAccess::Read, KeyAccess::Write].map(Self::Keys);
+        Level::ALL.map(Self::Names).into_iter().chain(keys).find(|it| it.as_str() == word)
+    }
+
+    fn as_str(self) -> &'static str {
+        match self {
+            Self::Names(level) => level.as_str(),
+            Self::Keys(access) => access.as_str(),
+        }
+    }
+}
+
+/// A permission to access apps, shard sets, locks and elections, or else keys. It consists of an access level and
 /// either a name or a name prefix. For example, `join pay` grants the access level `join` for the
 /// name `pay`, and `join pay-*` grants it for all names that start with `pay-`.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "SmolStr", into = "SmolStr")]
 pub struct Grant {
-    level: Level,
+    permission: Permission,
     /// A full name, or a prefix if `is_prefix` is set.
     name: SmolStr,
     /// True if the grant applies to all names that begin with `name`. Such a grant is written with
@@ -64,7 +105,26 @@ pub struct Grant {
 impl Grant {
     /// Returns the grant that permits everything: `admin *`.
     pub fn of_everything() -> Self {
-        Self { level: Level::Admin, name: SmolStr::default(), is_prefix: true }
+        Self {
+            permission: Permission::Names(Level::Admin),
+            name: SmolStr::default(),
+            is_prefix: true,
+        }
+    }
+
+    fn has_level(&self, level: Level) -> bool {
+        matches!(self.permission, Permission::Names(own) if own >= level)
+    }
+
+    fn has_key_access(&self, access: KeyAccess) -> bool {
+        match self.permission {
+            Permission::Names(level) => level == Level::Admin,
+            Permission::Keys(own) => own >= access,
+        }
+    }
+
+    fn covers_range(&self, range: &KeyRange) -> bool {
+        self.covers(range.start()) && (self.is_prefix || matches!(range, KeyRange::Key(_)))
     }
 
     fn covers(&self, name: &str) -> bool {
@@ -86,7 +146,7 @@ impl Grant {
 pub enum InvalidGrant {
     #[error("{0:?} is not a grant; expected an access level and a name, such as \"join pay-*\"")]
     NoPattern(SmolStr),
-    #[error("{0:?} does not begin with read, join, operate or admin")]
+    #[error("{0:?} does not begin with read, join, operate, admin, read-keys or write-keys")]
     UnknownLevel(SmolStr),
     #[error("{0:?} has a * that is not at the end")]
     InnerStar(SmolStr),
@@ -102,8 +162,8 @@ impl FromStr for Grant {
     fn from_str(text: &str) -> Result<Self, InvalidGrant> {
         let (level_name, pattern) =
             text.split_once(' ').ok_or_else(|| InvalidGrant::NoPattern(text.into()))?;
-        let level = Level::ALL.into_iter().find(|level| level.as_str() == level_name);
-        let level = level.ok_or_else(|| InvalidGrant::UnknownLevel(text.into()))?;
+        let permission = Permission::parse(level_name);
+        let permission = permission.ok_or_else(|| InvalidGrant::UnknownLevel(text.into()))?;
         let (name, is_prefix) = match pattern.strip_suffix('*') {
             Some(prefix) => (prefix, true),
             None => (pattern, false),
@@ -113,11 +173,11 @@ impl FromStr for Grant {
         }
         if !(is_prefix && name.is_empty()) {
             AppName::check(name).map_err(|why| InvalidGrant::InvalidName(text.into(), why))?;
-            if level == Level::Admin {
+            if permission == Permission::Names(Level::Admin) {
                 return Err(InvalidGrant::AdminOfSome(text.into()));
             }
         }
-        Ok(Self { level, name: name.into(), is_prefix })
+        Ok(Self { permission, name: name.into(), is_prefix })
     }
 }
 
@@ -137,7 +197,13 @@ impl From<Grant> for SmolStr {
 
 impl fmt::Display for Grant {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} {}{}", self.level.as_str(), self.name, if self.is_prefix { "*" } else { "" })
+        write!(
+            f,
+            "{} {}{}",
+            self.permission.as_str(),
+            self.name,
+            if self.is_prefix { "*" } else { "" }
+        )
     }
 }
 
@@ -158,6 +224,13 @@ pub struct Grants(pub Vec<Grant>);
 pub struct Readable(Option<Arc<[Grant]>>);
 
 impl Readable {
+    /// Returns the names that `grants` cover. Their permissions are dropped, so that raising or
+    /// lowering one does not count as a change.
+    fn of<'a>(grants: impl Iterator<Item = &'a Grant>) -> Self {
+        let permission = Permission::Names(Level::Read);
+        Self(Some(grants.map(|grant| Grant { permission, ..grant.clone() }).collect()))
+    }
+
     pub fn is_all(&self) -> bool {
         self.0.is_none()
     }
@@ -183,6 +256,8 @@ pub enum Missing {
     /// which names the grant covers.
     #[error("it needs a grant with the access level \"{}\"", .0.as_str())]
     ForSome(Level),
+    #[error("it needs the grant {:?}", format!("{} {range}", .access.as_str()))]
+    ForKeys { access: KeyAccess, range: KeyRange },
     #[error("its grants changed while the request was in progress; retry the request")]
     Changed,
     #[error("only the leader may propose this command")]
@@ -198,7 +273,7 @@ impl Grants {
     /// Checks that the caller has at least `level` access to the app, shard set, lock or election
     /// `name`.
     pub fn require(&self, level: Level, name: &str) -> Result<(), Missing> {
-        if self.0.iter().any(|grant| grant.level >= level && grant.covers(name)) {
+        if self.0.iter().any(|grant| grant.has_level(level) && grant.covers(name)) {
             Ok(())
         } else {
             Err(Missing::ForName { level, name: name.into() })
@@ -214,7 +289,7 @@ impl Grants {
 
     /// Checks that the caller has at least `level` access to all names, i.e. a grant for `*`.
     pub fn require_for_all(&self, level: Level) -> Result<(), Missing> {
-        if self.0.iter().any(|grant| grant.level >= level && grant.covers_all()) {
+        if self.0.iter().any(|grant| grant.has_level(level) && grant.covers_all()) {
             Ok(())
         } else {
             Err(Missing::ForAll(level))
@@ -226,8 +301,50 @@ impl Grants {
     pub fn readable(&self) -> Result<Readable, Missing> {
         self.require_for_some(Level::Read)?;
         let is_all = self.require_for_all(Level::Read).is_ok();
-        let read = |grant: &Grant| Grant { level: Level::Read, ..grant.clone() };
-        Ok(Readable((!is_all).then(|| self.0.iter().map(read).collect())))
+        let grants = self.0.iter().filter(|grant| grant.has_level(Level::Read));
+        Ok(if is_all { Readable::default() } else { Readable::of(grants) })
+    }
+
+    /// Returns whether any grant is specifically for keys.
+    pub(crate) fn has_key_grants(&self) -> bool {
+        self.0.iter().any(|grant| matches!(grant.permission, Permission::Keys(_)))
+    }
+
+    /// Checks that the caller has `access` to all keys in a range.
+    pub fn require_for_keys(&self, access: KeyAccess, range: &KeyRange) -> Result<(), Missing> {
+        if self.0.iter().any(|grant| grant.has_key_access(access) && grant.covers_range(range)) {
+            Ok(())
+        } else {
+            Err(Missing::ForKeys { access, range: range.clone() })
+        }
+    }
+
+    /// Returns the filter for the keys in a range that the caller may read. Fails if it may read
+    /// none, so that a missing grant does not look like an empty range.
+    pub fn readable_keys(&self, range: KeyRange) -> Result<KeyFilter, Missing> {
+        let Err(missing) = self.require_for_keys(KeyAccess::Read, &range) else {
+            return Ok(KeyFilter::all(range));
+        };
+        let is_within =
+            |grant: &&Grant| grant.has_key_access(KeyAccess::Read) && range.contains(&grant.name);
+        let mut within = self.0.iter().filter(is_within).peekable();
+        within.peek().ok_or(missing)?;
+        Ok(KeyFilter { readable: Readable::of(within), range })
+    }
+
+    /// Like [`Self::require_readable`], for keys.
+    pub fn require_readable_keys(&self, keys: &KeyFilter) -> Result<(), Missing> {
+        if self.readable_keys(keys.range.clone())? == *keys {
+            Ok(())
+        } else {
+            Err(Missing::Changed)
+        }
+    }
+
+    /// Checks that the caller may attach something to a session: an instance, a lock or a key.
+    pub fn require_for_sessions(&self) -> Result<(), Missing> {
+        let writes_keys = self.0.iter().any(|grant| grant.has_key_access(KeyAccess::Write));
+        if writes_keys { Ok(()) } else { self.require_for_some(Level::Join) }
     }
 
     /// Checks that these grants still give read access to exactly the names in `names`.
@@ -242,7 +359,7 @@ impl Grants {
     /// Checks that the caller has at least one grant (permission) with access level `level` or
     /// higher, regardless of what the grant applies to.
     pub fn require_for_some(&self, level: Level) -> Result<(), Missing> {
-        if self.0.iter().any(|grant| grant.level >= level) {
+        if self.0.iter().any(|grant| grant.has_level(level)) {
             Ok(())
         } else {
             Err(Missing::ForSome(level))
@@ -294,7 +411,14 @@ impl Command {
             Self::ReadyShards(c) => grants.require(Join, c.set.as_str()),
             Self::MoveShards(c) => grants.require(Operate, c.set.as_str()),
             Self::RetryShards(c) => grants.require(Operate, c.set.as_str()),
-            Self::OpenSession(_) => grants.require_for_some(Join),
+            Self::OpenSession(_) => grants.require_for_sessions(),
+            Self::Transact(c) => c.operations.iter().try_for_each(|operation| {
+                let access = if operation.is_write() { KeyAccess::Write } else { KeyAccess::Read };
+                grants.require_for_keys(access, &operation.range())
+            }),
+            Self::ForgetHost(c) if c.by_operator => grants.require_for_all(Operate),
+            // The state machine checks that the host is the token's own.
+            Self::RegisterHost(_) | Self::ForgetHost(_) => grants.require_for_some(Join),
             Self::CloseSession(_) => Ok(()),
             Self::AcquireLock(c) => grants.require(Join, c.lock.name.as_str()),
             Self::LeaveQueue(c) => grants.require(Join, c.lock.name.as_str()),

@@ -10,11 +10,13 @@ mod apps;
 mod audit;
 mod availability;
 mod builder;
+mod dependencies;
 mod documents;
 mod evictions;
 mod host_owners;
 mod hosts;
 mod instances;
+mod keys;
 mod locks;
 mod requests;
 mod restore;
@@ -51,13 +53,14 @@ use crate::limits::{
 };
 use crate::lock::{LockOwner, LockQueue};
 use crate::names::{
-    AppName, HostName, IdempotencyKey, InstanceId, InstanceKey, LockKey, Revision, SessionId,
-    ShardSetName, TokenName,
+    AppName, HostName, IdempotencyKey, InstanceId, InstanceKey, KeyName, LockKey, Revision,
+    SessionId, ShardSetName, TokenName,
 };
 use crate::quota::StateLimits;
 pub use crate::records::{
-    App, AppRecord, At, CachedResponse, Clock, Counts, Document, Host, HostRecord, Instance,
-    Override, Record, Session, ShardSet, ShardSetRecord, State, StateHash, recomputed_hash,
+    App, AppRecord, At, CachedResponse, Clock, Counts, Document, ExternalHost, Host, HostRecord,
+    Instance, Override, Record, Session, ShardSet, ShardSetRecord, State, StateHash,
+    recomputed_hash,
 };
 
 /// The replicated state. Cloning is cheap and gives an independent version.
@@ -74,6 +77,7 @@ pub struct Catalog {
     eviction_overrides: OrdMap<Scope, Override<EvictionMode>>,
     host_drains: OrdMap<HostName, Override>,
     host_records: host_owners::HostRecords,
+    keys: keys::Keys,
     /// The clients' tokens, and the key that signs session ids. Every change replaces the whole
     /// value, so readers notice a change by comparing pointers.
     access: Arc<Access>,
@@ -94,6 +98,8 @@ pub struct Catalog {
     agents: OrdSet<(HostName, SessionId)>,
     /// The sessions of agents and of external services, indexed by [`HostName::folded`] name.
     host_users: OrdSet<(HostName, SessionId)>,
+    /// The sessions that have options, indexed by their token and host.
+    sessions_with_options: OrdSet<(dependencies::Place, SessionId)>,
     /// Sessions that are suspect: their TTL has passed without a heartbeat, but they are not
     /// evicted yet.
     suspects: OrdSet<SessionId>,
@@ -142,6 +148,8 @@ struct PendingChanges {
     /// The shard sets that this log entry switched to workers from a different app. Each value is
     /// the app that provided the workers before the switch.
     previous_workers: BTreeMap<ShardSetName, AppName>,
+    /// The hosts whose agents or instances have changed, so that sessions there may have to end.
+    places: BTreeSet<dependencies::Place>,
 }
 
 /// The action that a timer triggers.
@@ -156,6 +164,7 @@ enum Timer {
     Token(TokenName),
     /// Removes or extends the record of a host, given by its [`HostName::folded`] name.
     Host(HostName),
+    LockDelay(KeyName),
 }
 
 impl Timer {
@@ -208,19 +217,20 @@ impl Catalog {
         let mut events = Vec::new();
         self.advance(at, author.is_none(), &mut events);
         let release_reason = shard_events::release_reason(&command);
-        let request = command.request().cloned();
+        let request = command.request().map(|it| (it.clone(), requests::cached_for_ms(&command)));
         let audited = author.and_then(|_| self.audit_event(&command));
         self.touched.author = author.map(|by| by.name.clone()).filter(|by| by.as_str() != LOCAL);
         // Check the token before the idempotency key. Otherwise a rejection of the token would be
         // stored for the key, and a retry with a valid token would get it again.
         let outcome = match author.map_or(Ok(()), |author| self.access.confirm(author)) {
-            Ok(()) => self.at_most_once(at, request.as_ref(), |catalog| {
-                catalog.decide(at, command, &mut events)
-            }),
+            Ok(()) => {
+                self.at_most_once(at, request, |catalog| catalog.decide(at, command, &mut events))
+            }
             Err(rejection) => Outcome { revision: at.revision, result: Err(rejection) },
         };
         self.touched.author = None;
         events.extend(audited.filter(|_| outcome.result.is_ok()));
+        self.end_failed_dependents(at, &mut events);
         self.grant_freed_locks(at, &mut events);
         self.finish_ring_changes(at, &mut events);
         self.finish_shard_set_changes(at, &release_reason, &mut events);
@@ -259,7 +269,7 @@ impl Catalog {
                 self.set_costs(&c);
                 Ok(Reply::SetCosts(()))
             }
-            Command::OpenSession(c) => Ok(Reply::OpenSession(self.open_session(at, &c, events))),
+            Command::OpenSession(c) => self.open_session(at, &c, events).map(Reply::OpenSession),
             Command::CloseSession(c) => self.close_session(at, &c, events).map(Reply::CloseSession),
             Command::AcquireLock(c) => self.acquire_lock(at, &c, events).map(Reply::AcquireLock),
             Command::LeaveQueue(c) => self.leave_queue(at, &c, events).map(Reply::LeaveQueue),
@@ -286,6 +296,9 @@ impl Catalog {
             Command::DrainHost(c) => self.drain_host(at, &c, events).map(Reply::DrainHost),
             Command::ResumeHost(c) => self.resume_host(at, &c, events).map(Reply::ResumeHost),
             Command::TransferHost(c) => self.transfer_host(c).map(Reply::TransferHost),
+            Command::RegisterHost(c) => self.register_host(c).map(Reply::RegisterHost),
+            Command::ForgetHost(c) => self.forget_host(&c).map(Reply::ForgetHost),
+            Command::Transact(c) => self.transact(at, c, events).map(Reply::Transact),
             Command::SetVoters(c) => {
                 self.set_voters(c.count);
                 Ok(Reply::SetVoters(()))
@@ -332,6 +345,7 @@ impl Catalog {
                 Timer::EvictionOverride(scope) => drop(self.remove_eviction_override(&scope)),
                 Timer::Token(name) => self.end_secrets(&name),
                 Timer::Host(name) => self.expire_host(&name),
+                Timer::LockDelay(key) => drop(self.set_lock_delay(&key, None)),
             }
         }
     }

@@ -23,15 +23,16 @@ use crate::eviction::{EvictionMode, Scope};
 use crate::health::Health;
 use crate::instance_profile::PackedProfile;
 pub use crate::instance_profile::Profile;
-use crate::limits::{COMMAND_BYTES_MAX, DOCUMENT_BYTES_COUNTED_MIN};
+use crate::kv::{Holder, KeyOperation, Transacted};
+use crate::limits::{COMMAND_BYTES_MAX, DOCUMENT_BYTES_COUNTED_MIN, TRANSACTION_BYTES_MAX};
 use crate::lock::{LockOwner, LockRequest, Mode};
 use crate::msgpack;
 use crate::names::{
-    AppName, DocumentName, HostName, IdempotencyKey, Incarnation, InstanceId, InstanceKey, LockKey,
-    Revision, SessionId, ShardId, ShardSetName, TokenName,
+    AppName, DocumentName, HostName, IdempotencyKey, Incarnation, InstanceId, InstanceKey, KeyName,
+    LockKey, Revision, SessionId, ShardId, ShardSetName, TokenName,
 };
 use crate::quota::{Quota, Quotas};
-use crate::records::Host;
+use crate::records::{ExternalHost, Host};
 use crate::shards::scaling::ScalingPolicy;
 use crate::shards::{Cost, Settings};
 
@@ -61,6 +62,14 @@ pub const TRAFFIC_POLICY_SINCE: u32 = 2;
 /// The cluster version from which the [limits](crate::quota::StateLimits) fit a large fleet, a shard
 /// set can shrink at its token's quota, and empty apps that nobody has configured are deleted.
 pub const FLEET_LIMITS_SINCE: u32 = 2;
+
+/// The cluster version from which there is a key-value store, with its grants and
+/// [`SessionOptions`].
+pub const KEYS_SINCE: u32 = 2;
+
+/// The cluster version from which instances and hosts have named checks, and hosts can be registered
+/// without an agent.
+pub const CHECKS_SINCE: u32 = 2;
 
 /// A command together with the type of its reply.
 pub trait Operation: Into<Command> {
@@ -198,6 +207,12 @@ commands! {
     RetryShards -> Retried,
     /// Stores the smoothed costs that workers have reported. Proposed by the leader.
     SetCosts -> (),
+    /// Reads and writes keys of the key-value store atomically.
+    Transact -> Transacted,
+    /// Registers a host that runs no agent, or replaces its details.
+    RegisterHost -> Put,
+    /// Undoes [`RegisterHost`], and forgets that a host's agent has failed.
+    ForgetHost -> (),
 }
 
 /// Lets callers that choose their command at run time receive an untyped [`Reply`].
@@ -224,6 +239,14 @@ impl Command {
             Self::Release(c) if !c.errors.is_empty() => SHARD_SETTINGS_SINCE,
             Self::ReadyShards(_) | Self::MoveShards(_) | Self::RetryShards(_) | Self::SetCosts(_) => {
                 SHARD_SETTINGS_SINCE
+            }
+            Self::Transact(_) | Self::OpenSession(OpenSession { options: Some(_), .. }) => KEYS_SINCE,
+            Self::PutToken(c) if c.grants.has_key_grants() => KEYS_SINCE,
+            Self::RegisterHost(_) | Self::ForgetHost(_) => CHECKS_SINCE,
+            Self::Register(c) if c.profile.checks().is_some() => CHECKS_SINCE,
+            Self::Batch(c) if c.items.iter().any(BatchItem::has_checks) => CHECKS_SINCE,
+            Self::OpenSession(c) if c.host.as_ref().is_some_and(|it| !it.checks.is_empty()) => {
+                CHECKS_SINCE
             }
             Self::PutApp(_)
             | Self::DeleteApp(_)
@@ -275,8 +298,14 @@ impl Command {
             Self::Batch(c) => c.request.as_ref(),
             Self::LeaveQueue(c) => c.request.as_ref(),
             Self::ReleaseLock(c) => c.request.as_ref(),
+            Self::Transact(c) => c.request.as_ref(),
             _ => None,
         }
+    }
+
+    /// Returns the maximum size of the encoded command, in bytes.
+    pub fn bytes_max(&self) -> usize {
+        if matches!(self, Self::Transact(_)) { TRANSACTION_BYTES_MAX } else { COMMAND_BYTES_MAX }
     }
 }
 
@@ -777,6 +806,63 @@ pub struct OpenSession {
     /// [`crate::catalog::Catalog::resumed_by`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub resumes: Option<SessionId>,
+    /// Ignored if the session belongs to an agent.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub options: Option<Box<SessionOptions>>,
+}
+
+/// The options of a session that exists to hold keys.
+///
+/// Such a session is used by its number, which readers of its keys see. Only the token that opened
+/// it may use it. It is exempt from self-preservation, and with the TTL `TTL_MS_PERSISTENT` it needs
+/// no heartbeats.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct SessionOptions {
+    /// If true, the session's keys are released when it ends, instead of being deleted.
+    pub keeps_keys: bool,
+    /// For how many milliseconds after the session's end its keys cannot be acquired, at most
+    /// `LOCK_DELAY_MS_MAX`. This gives the holder time to notice the end.
+    pub lock_delay_ms: u64,
+    /// The host that the session's client runs on. The next two fields need it.
+    pub host: Option<HostName>,
+    /// If true, the session ends when the host has no live agent with the session's token.
+    pub requires_agent: bool,
+    /// The session ends when one of these checks is critical or removed.
+    pub checks: Vec<RequiredCheck>,
+}
+
+/// A check on which a session depends.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct RequiredCheck {
+    /// The instance that has the check, or `None` for a check of the host.
+    pub instance: Option<InstanceKey>,
+    pub id: SmolStr,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Transact {
+    /// At most `TRANSACTION_OPERATIONS_MAX`. Each sees the effects of those before it.
+    pub operations: Vec<KeyOperation>,
+    pub request: Option<Request>,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct RegisterHost {
+    pub host: HostName,
+    pub address: SmolStr,
+    pub external: ExternalHost,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ForgetHost {
+    pub host: HostName,
+    /// If false, the command is rejected unless its token owns the host.
+    pub by_operator: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -891,6 +977,10 @@ pub struct Displace {
 }
 
 impl BatchItem {
+    fn has_checks(&self) -> bool {
+        matches!(self, Self::Register(c) if c.profile.checks().is_some())
+    }
+
     /// Returns an upper bound on the item's size in an encoded [`Batch`]. The bound is tight enough
     /// for splitting batches without encoding each item first.
     pub fn encoded_bytes_max(&self) -> usize {
@@ -1228,7 +1318,7 @@ pub enum Rejection {
     #[error("the metadata would have {entries} entries; the limit is {limit}")]
     TooMuchMetadata { entries: u64, limit: u64 },
     #[error(
-        "session {session} has {limit} instances and lock requests, which is the limit; open \
+        "session {session} has {limit} instances, lock requests and keys, which is the limit; open \
          another session"
     )]
     SessionFull { session: SessionId, limit: u64 },
@@ -1339,6 +1429,42 @@ pub enum Rejection {
     SessionOfOtherToken { session: SessionId, token: TokenName },
     #[error("{0}")]
     BelowMinAvailable(Shortfall),
+    /// An operation of a transaction failed. `index` counts from 0.
+    #[error("{why}")]
+    OperationFailed { index: u32, why: Box<Rejection> },
+    #[error("there is no key {0:?}")]
+    UnknownKey(KeyName),
+    #[error("key {0:?} already exists")]
+    KeyExists(KeyName),
+    #[error("key {key:?} is held by session {}", holder.session)]
+    KeyHeld { key: KeyName, holder: Holder },
+    #[error("key {0:?} is not held by this session")]
+    KeyNotHeld(KeyName),
+    #[error(
+        "key {key:?} cannot be acquired for the next {} s: the session of its last holder has \
+         ended, and has a lock delay. Retry later",
+        left_ms.div_ceil(1_000)
+    )]
+    KeyInLockDelay { key: KeyName, left_ms: u64 },
+    #[error(
+        "key {key:?} cannot be acquired for the next {} s: the cluster was restored from a backup, \
+         and a holder from before the restore may still be active. Retry later",
+        left_ms.div_ceil(1_000)
+    )]
+    KeyInGracePeriod { key: KeyName, left_ms: u64 },
+    #[error(
+        "the result is too large: a transaction returns at most {limit} bytes; read fewer keys"
+    )]
+    ResultTooLarge { limit: u64 },
+    #[error("the session would end at once: {0}")]
+    DependencyFailed(SmolStr),
+    #[error(
+        "host {host:?} belongs to token {owner:?}; use that token or another name, or have an \
+         operator run `roster host transfer`"
+    )]
+    HostOfOtherToken { host: HostName, owner: TokenName },
+    #[error("host {0:?} runs an agent; stop the agent first, or use another name")]
+    HostHasAgent(HostName),
 }
 
 fn failed_precondition(current: Revision) -> String {
@@ -1384,8 +1510,11 @@ fn stale_lock_token(lock: &LockKey, current: Revision) -> String {
 
 /// The error for a command that is too large for one log entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the request is too large: its log entry has {0} bytes; the limit is {COMMAND_BYTES_MAX}")]
-pub struct TooLarge(pub usize);
+#[error("the request is too large: its log entry has {bytes} bytes; the limit is {limit}")]
+pub struct TooLarge {
+    pub bytes: usize,
+    pub limit: usize,
+}
 
 /// An encoded [`Command`]. The node that proposes a command encodes it, and each node decodes it
 /// once, when it applies the log entry. In between, the same bytes are sent and stored.
@@ -1426,8 +1555,8 @@ impl EncodedCommand {
         bytes.extend_from_slice(head);
         msgpack::write_named(&mut bytes, command)
             .expect("encoding a command to memory cannot fail");
-        if bytes.len() > COMMAND_BYTES_MAX {
-            return Err(TooLarge(bytes.len()));
+        if bytes.len() > command.bytes_max() {
+            return Err(TooLarge { bytes: bytes.len(), limit: command.bytes_max() });
         }
         Ok(Self(bytes.into()))
     }

@@ -18,10 +18,11 @@ use crate::access::{Grants, Readable};
 use crate::command::AppPolicy;
 use crate::eviction::{Scope, SelfPreservation};
 use crate::instance_profile::PackedProfile;
+use crate::kv::{Entry, KeyFilter};
 use crate::lock::{LockOwner, LockRequest};
 use crate::names::{
-    AppName, DocumentName, Incarnation, InstanceId, InstanceKey, LockKey, LockKind, Revision,
-    SessionId, ShardId, ShardSetName, TokenName,
+    AppName, DocumentName, Incarnation, InstanceId, InstanceKey, KeyName, LockKey, LockKind,
+    Revision, SessionId, ShardId, ShardSetName, TokenName,
 };
 use crate::records::{At, Document, Instance, State};
 use crate::ring::Ring;
@@ -81,15 +82,19 @@ pub enum Reason {
     HandedOver,
     /// The shard stays with its holder, goes to a different worker, or was deleted.
     HandoverCancelled,
+    /// A client deleted the key.
+    Deleted,
+    /// The session depended on a host's agent or on a check, which has failed.
+    DependencyFailed {
+        why: SmolStr,
+    },
 }
 
 impl Reason {
-    /// The reason code for a change in an instance's health. It has no variant in this enum,
-    /// because the variants only describe why something ended or was deleted.
+    /// The reason code for a change in an instance's health, and for what ends because of one.
     pub const HEALTH: &'static str = "health";
 
-    /// All reason codes. The list contains every value that [`Self::code`] can return, plus
-    /// [`Self::HEALTH`].
+    /// All reason codes. The list contains every value that [`Self::code`] can return.
     pub const CODES: [&'static str; 13] = [
         "deregistered",
         "expired",
@@ -118,7 +123,8 @@ impl Reason {
             Self::Deregistered | Self::SessionClosed => "deregistered",
             Self::Expired { .. } | Self::Empty => "expired",
             Self::Replaced { .. } | Self::Displaced { .. } => "replaced",
-            Self::Operator | Self::OperatorBecause { .. } => "operator",
+            Self::Operator | Self::OperatorBecause { .. } | Self::Deleted => "operator",
+            Self::DependencyFailed { .. } => Self::HEALTH,
             Self::Revoked { .. } => "revoked",
             Self::Released | Self::LockReleased | Self::LeftQueue => "released",
             Self::WorkerLeft => "worker-left",
@@ -149,6 +155,8 @@ impl Reason {
             Self::Failed { error } => error.clone(),
             Self::HandedOver => "the worker holds the shard now".into(),
             Self::HandoverCancelled => "the shard no longer moves to this worker".into(),
+            Self::Deleted => "deleted by a client".into(),
+            Self::DependencyFailed { why } => smol_str::format_smolstr!("its session ended: {why}"),
             Self::Operator => "removed by an operator".into(),
             Self::OperatorBecause { why } => {
                 smol_str::format_smolstr!("removed by an operator: {why}")
@@ -371,6 +379,15 @@ pub enum Event {
         fencing_token: Revision,
         reason: Reason,
     },
+    /// A key of the key-value store was written, or its holder changed.
+    KeyPut {
+        key: KeyName,
+        entry: Arc<Entry>,
+    },
+    KeyDeleted {
+        key: KeyName,
+        reason: Reason,
+    },
 }
 
 /// The address of an instance.
@@ -424,11 +441,14 @@ pub enum Kind {
     Audit,
     /// The shards that a worker has to prepare or start while another worker still holds them.
     Handover,
+    /// Changes to the key-value store. Only sent to clients that explicitly ask for them, since keys
+    /// have their own grants.
+    Key,
 }
 
 impl Kind {
     /// The kinds that are visible to clients.
-    pub const VISIBLE: [Self; 12] = [
+    pub const VISIBLE: [Self; 13] = [
         Self::App,
         Self::Instance,
         Self::Shard,
@@ -441,6 +461,7 @@ impl Kind {
         Self::Alarm,
         Self::Token,
         Self::Audit,
+        Self::Key,
     ];
 
     /// Returns the name that the API uses for this event kind.
@@ -459,6 +480,7 @@ impl Kind {
             Self::Alarm => "alarm",
             Self::Token => "token",
             Self::Audit => "audit",
+            Self::Key => "key",
         }
     }
 
@@ -481,9 +503,10 @@ impl From<LockKind> for Kind {
 pub struct Kinds(u16);
 
 impl Kinds {
-    /// The event kinds that a client gets by default: all but the administrative ones.
+    /// The event kinds that a client gets by default: all but keys and the administrative ones.
     pub fn by_default() -> Self {
-        Kind::VISIBLE.into_iter().filter(|kind| !Self::administrative().has(*kind)).collect()
+        let on_request = Self::administrative() | Kind::Key.into();
+        Kind::VISIBLE.into_iter().filter(|kind| !on_request.has(*kind)).collect()
     }
 
     /// The event kinds that need the grant `admin *`.
@@ -508,9 +531,9 @@ impl Kinds {
     }
 
     /// Returns whether the set contains an event kind that can be filtered by app. All kinds can be
-    /// filtered by app, except lock, election and session events.
+    /// filtered by app, except lock, election, session and key events.
     pub fn has_app_scoped(self) -> bool {
-        self.0 & !(Self::locks() | Kind::Session.into()).0 != 0
+        self.0 & !(Self::locks() | Kind::Session.into() | Kind::Key.into()).0 != 0
     }
 
     pub fn intersects(self, other: Self) -> bool {
@@ -564,6 +587,7 @@ impl Event {
             Self::AlarmPut { .. } | Self::AlarmEnded { .. } => Kind::Alarm,
             Self::TokenPut { .. } | Self::TokenDeleted { .. } => Kind::Token,
             Self::Audited { .. } => Kind::Audit,
+            Self::KeyPut { .. } | Self::KeyDeleted { .. } => Kind::Key,
         }
     }
 
@@ -648,7 +672,17 @@ impl Event {
             | Self::LockRequestEnded { .. }
             | Self::TokenPut { .. }
             | Self::TokenDeleted { .. }
-            | Self::Audited { .. } => None,
+            | Self::Audited { .. }
+            | Self::KeyPut { .. }
+            | Self::KeyDeleted { .. } => None,
+        }
+    }
+
+    /// Returns the key if the event is about the key-value store.
+    pub fn key(&self) -> Option<&KeyName> {
+        match self {
+            Self::KeyPut { key, .. } | Self::KeyDeleted { key, .. } => Some(key),
+            _ => None,
         }
     }
 
@@ -722,6 +756,7 @@ impl Event {
             Self::AlarmPut { .. } | Self::AlarmEnded { .. } => Some(SELF_PRESERVATION),
             Self::TokenPut { name, .. } | Self::TokenDeleted { name, .. } => Some(name.as_str()),
             Self::Audited { name, .. } => Some(name),
+            Self::KeyPut { key, .. } | Self::KeyDeleted { key, .. } => Some(key.as_str()),
             _ => None,
         }
     }
@@ -751,6 +786,8 @@ impl Event {
             }
             Self::InstanceDeleted { last, .. } => seen(last),
             Self::DocumentPut { document, .. } => COPIES * document.value.len(),
+            Self::KeyPut { key, entry } => COPIES * entry.response_bytes(key),
+            Self::KeyDeleted { key, .. } => COPIES * key.as_str().len(),
             Self::AppPut { policy, .. } => policy.heap_bytes(),
             Self::RingPut { ring, .. } => ring.memory_bytes(),
             Self::AssignmentPut { .. }
@@ -930,6 +967,9 @@ pub struct EventFilter {
     pub session: Option<SessionId>,
     /// Restricts the filter to events about the apps, locks and elections with these names.
     pub readable: Readable,
+    /// The keys to include. Unlike with the other fields, `None` includes none, so that no filter
+    /// reveals a key by accident (invariant S33).
+    pub keys: Option<KeyFilter>,
 }
 
 impl EventFilter {
@@ -950,6 +990,10 @@ impl EventFilter {
 
     /// Returns whether the event meets all conditions of the filter other than `kinds`.
     fn covers(&self, event: &Event) -> bool {
+        if let Some(key) = event.key() {
+            return self.keys.as_ref().is_some_and(|keys| keys.matches(key))
+                && self.id.as_ref().is_none_or(|id| id == key.as_str());
+        }
         let of_apps = |apps: &BTreeSet<_>| event.app().is_some_and(|app| apps.contains(app));
         let of_names =
             |names: &BTreeSet<_>| event.watched_name().is_some_and(|it| names.contains(&it));
@@ -977,6 +1021,7 @@ impl EventFilter {
             || self.names.is_some()
             || self.session.is_some()
             || self.locks.is_some()
+            || self.kinds.has(Kind::Key)
             || !self.readable.is_all()
     }
 

@@ -19,7 +19,7 @@ use std::sync::Arc;
 use serde::{Serialize, Serializer};
 use smol_str::SmolStr;
 
-use crate::health::{Health, HealthStatus};
+use crate::health::{CheckResult, Health, HealthStatus};
 
 /// Maximum number of [`Shape`]s that an app caches so that its instances can share them. An app
 /// needs one shape per combination of version, zone and metadata keys, so a small cache is enough.
@@ -57,6 +57,9 @@ pub struct Profile {
     pub aliases: Vec<SmolStr>,
     /// Labels without a value. Their order and any duplicates are preserved.
     pub tags: Vec<SmolStr>,
+    /// The results of the instance's named checks. `None` if it does not report them, which differs
+    /// from reporting that it has none.
+    pub checks: Option<Vec<CheckResult>>,
 }
 
 /// A [`Profile`] that takes little memory. Immutable.
@@ -81,6 +84,7 @@ struct Rare {
     health: Health,
     aliases: Box<[SmolStr]>,
     tags: Box<[SmolStr]>,
+    checks: Option<Box<[CheckResult]>>,
 }
 
 impl PackedProfile {
@@ -140,6 +144,11 @@ impl PackedProfile {
         self.rare.as_ref().map_or(&[], |rare| &rare.tags)
     }
 
+    /// See [`Profile::checks`].
+    pub fn checks(&self) -> Option<&[CheckResult]> {
+        self.rare.as_ref()?.checks.as_deref()
+    }
+
     pub fn health(&self) -> &Health {
         static HEALTHY: Health =
             Health { status: HealthStatus::Healthy, detail: SmolStr::new_static("") };
@@ -172,6 +181,7 @@ impl PackedProfile {
             health: self.health().clone(),
             aliases: self.aliases().into(),
             tags: self.tags().into(),
+            checks: self.checks().map(Vec::from),
         }
     }
 
@@ -179,8 +189,16 @@ impl PackedProfile {
     pub fn memory_bytes(&self) -> usize {
         let items = self.aliases().iter().chain(self.tags());
         let items: usize = items.map(|item| ITEM_BYTES + item.len()).sum();
-        let rare = self.payload().len() + self.health().detail.len() + items;
+        let checks = self.checks().unwrap_or_default().iter().map(CheckResult::fixed_bytes);
+        let rare = self.payload().len() + self.message_bytes() + items + checks.sum::<usize>();
         self.shape.0.len() + self.own.len() + rare
+    }
+
+    /// Returns the size of the health's detail and of the checks' outputs, which change with the
+    /// instance's health.
+    pub(crate) fn message_bytes(&self) -> usize {
+        let outputs = self.checks().unwrap_or_default().iter().map(|check| check.output.len());
+        self.health().detail.len() + outputs.sum::<usize>()
     }
 
     fn of(shape: Arc<Shape>, own: impl Into<Box<str>>, rare: Rare) -> Self {
@@ -210,6 +228,7 @@ pub struct Fields<'a, M> {
     pub health: Health,
     pub aliases: &'a [SmolStr],
     pub tags: &'a [SmolStr],
+    pub checks: Option<Vec<CheckResult>>,
 }
 
 impl<'a, M: Iterator<Item = (&'a str, &'a str)> + Clone> From<Fields<'a, M>> for PackedProfile {
@@ -226,6 +245,7 @@ impl<'a, M: Iterator<Item = (&'a str, &'a str)> + Clone> From<Fields<'a, M>> for
             health,
             aliases,
             tags,
+            checks,
         } = fields;
         let mut entries = 0;
         let mut keys = 0;
@@ -250,8 +270,13 @@ impl<'a, M: Iterator<Item = (&'a str, &'a str)> + Clone> From<Fields<'a, M>> for
             shape.string(key);
             own.string(value);
         }
-        let rare =
-            Rare { payload: payload.into(), health, aliases: aliases.into(), tags: tags.into() };
+        let rare = Rare {
+            payload: payload.into(),
+            health,
+            aliases: aliases.into(),
+            tags: tags.into(),
+            checks: checks.map(Box::from),
+        };
         Self::of(Arc::new(Shape(shape.0.into())), own.0, rare)
     }
 }
@@ -270,6 +295,7 @@ impl From<&Profile> for PackedProfile {
             health: profile.health.clone(),
             aliases: &profile.aliases,
             tags: &profile.tags,
+            checks: profile.checks.clone(),
         })
     }
 }
@@ -472,6 +498,11 @@ mod tests {
                     payload,
                     aliases: lists.0,
                     tags: lists.1,
+                    checks: health.as_ref().filter(|_| weight % 2 == 0).map(|it| {
+                        let check =
+                            CheckResult { output: it.detail.clone(), ..CheckResult::default() };
+                        vec![check; usize::from(weight % 3)]
+                    }),
                     health: health.unwrap_or_default(),
                 }
             },

@@ -15,6 +15,7 @@ pub mod events;
 pub mod eviction;
 pub mod histogram;
 pub mod instance_profile;
+pub mod kv;
 pub mod lock;
 pub mod msgpack;
 pub mod quota;

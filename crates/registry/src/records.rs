@@ -13,19 +13,21 @@ use twox_hash::XxHash64;
 
 use crate::access::{SessionKey, Token};
 use crate::command::{
-    AppPolicy, FIRST_CLUSTER_VERSION, Outcome, OverrideState, ShardSetConfig, Stamp,
+    AppPolicy, FIRST_CLUSTER_VERSION, Outcome, OverrideState, SessionOptions, ShardSetConfig, Stamp,
 };
 use crate::eviction::{EvictionMode, Scope, SelfPreservation};
+use crate::health::CheckResult;
 pub use crate::health::State;
 use crate::instance_profile::{PackedProfile, Shapes};
+use crate::kv::Entry;
 use crate::limits::{
-    IMPLICIT_APP_EMPTY_MS, SESSION_ATTACHMENTS_MAX, TTL_MS_MAX, TTL_MS_PERSISTENT,
+    FOREIGN_TTL_MS_MAX, IMPLICIT_APP_EMPTY_MS, SESSION_ATTACHMENTS_MAX, TTL_MS_PERSISTENT,
 };
 use crate::lock::LockRequest;
 use crate::msgpack;
 use crate::names::{
-    AppName, DocumentName, HostName, IdempotencyKey, Incarnation, InstanceId, InstanceKey, LockKey,
-    Revision, SessionId, ShardId, ShardSetName, TokenName,
+    AppName, DocumentName, HostName, IdempotencyKey, Incarnation, InstanceId, InstanceKey, KeyName,
+    LockKey, Revision, SessionId, ShardId, ShardSetName, TokenName,
 };
 use crate::quota::Usage;
 use crate::ring::Ring;
@@ -167,7 +169,7 @@ impl Instance {
 #[serde(from = "StoredSession")]
 pub struct Session {
     ttl_ms: u32,
-    /// Number of instances and lock requests attached to this session, at most
+    /// Number of instances, lock requests and held keys attached to this session, at most
     /// `SESSION_ATTACHMENTS_MAX`.
     pub attachments: u16,
     /// True if the session has expired but is not evicted yet, because self-preservation is slowing
@@ -184,7 +186,7 @@ pub struct Session {
 }
 
 const _: () =
-    assert!(TTL_MS_MAX <= u32::MAX as u64 && SESSION_ATTACHMENTS_MAX <= u16::MAX as usize);
+    assert!(FOREIGN_TTL_MS_MAX <= u32::MAX as u64 && SESSION_ATTACHMENTS_MAX <= u16::MAX as usize);
 
 /// The machine that an agent runs on, stored in the agent's session. Sessions with the same host
 /// name belong to the same host.
@@ -196,6 +198,9 @@ pub struct Host {
     /// The version of the agent.
     pub version: SmolStr,
     pub zone: SmolStr,
+    /// The checks of the host itself. The agent also lists them in each of its instances.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub checks: Vec<CheckResult>,
 }
 
 /// The owner and the last known address of a host. Unlike the agents' sessions, this record outlasts
@@ -211,14 +216,49 @@ pub struct HostRecord {
     /// The time at which the record is removed unless the host is in use or drained, in cluster
     /// time ([`Clock::cluster_ms`]).
     pub expires_at_ms: u64,
+    /// True if the owner's last agent was evicted, and none has started since.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_failed: bool,
+    /// Set if the host was registered without an agent. The record then does not expire.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub external: Option<Arc<ExternalHost>>,
+}
+
+impl HostRecord {
+    /// Returns the token whose quotas the record counts against. Only an external host has one: a
+    /// token cannot delete the other records to make room.
+    pub(crate) fn payer(&self) -> Option<&TokenName> {
+        self.external.as_ref().and(self.owner.as_ref())
+    }
+
+    pub(crate) fn forget_status(&mut self) {
+        self.has_failed = false;
+        self.external = None;
+    }
+}
+
+/// The details of a host that runs no agent.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ExternalHost {
+    /// Opaque bytes.
+    pub payload: serde_bytes::ByteBuf,
+    pub checks: Vec<CheckResult>,
+}
+
+impl ExternalHost {
+    /// Returns the approximate memory in bytes.
+    pub(crate) fn bytes(&self) -> usize {
+        self.payload.len() + self.checks.iter().map(CheckResult::bytes).sum::<usize>()
+    }
 }
 
 /// The two kinds of session.
 #[derive(Clone, Debug)]
 enum Owner {
-    /// Shared: opened explicitly by a client, and usable by several instances and locks. Has a
-    /// display name.
-    Named(SessionName),
+    /// Shared: opened explicitly by a client, and usable by several instances and locks. Most
+    /// sessions are private, so the details are behind a pointer to keep [`Session`] small.
+    Named(Option<Arc<Details>>),
     /// Private: created for an instance that registered without a session. It ends when that
     /// instance ends. The instance's app and id are not stored in the session's snapshot record, so
     /// they are `None` until the loader fills them in.
@@ -227,12 +267,12 @@ enum Owner {
 
 impl Default for Owner {
     fn default() -> Self {
-        Self::Named(SessionName::default())
+        Self::Named(None)
     }
 }
 
 impl Session {
-    /// Creates a session with this TTL. The caller must keep the TTL within `TTL_MS_MAX`.
+    /// Creates a session with this TTL. The caller must keep the TTL within `FOREIGN_TTL_MS_MAX`.
     pub fn of_ttl(ttl_ms: u64) -> Self {
         let mut session = Self::default();
         session.set_ttl_ms(ttl_ms);
@@ -246,15 +286,32 @@ impl Session {
 
     /// Sets the session's display name and host. Only an agent's session has a host.
     pub fn named(self, name: SmolStr, host: Option<Host>) -> Self {
-        Self { owner: Owner::Named(SessionName::new(name, host)), ..self }
+        Self { owner: Details { name, host, options: None }.into(), ..self }
+    }
+
+    /// Sets the options of a shared session. Has no effect on a private one.
+    pub(crate) fn with_options(self, options: Option<SessionOptions>) -> Self {
+        if self.is_private() || self.options() == options.as_ref() {
+            return self;
+        }
+        let details = Details { options, ..self.details().cloned().unwrap_or_default() };
+        Self { owner: details.into(), ..self }
+    }
+
+    fn details(&self) -> Option<&Details> {
+        match &self.owner {
+            Owner::Named(details) => details.as_deref(),
+            Owner::Instance(_) => None,
+        }
+    }
+
+    pub fn options(&self) -> Option<&SessionOptions> {
+        self.details()?.options.as_ref()
     }
 
     /// Returns the session's host, or `None` if the session does not belong to an agent.
     pub fn host(&self) -> Option<&Host> {
-        match &self.owner {
-            Owner::Named(SessionName(name)) => name.as_ref()?.1.as_ref(),
-            Owner::Instance(_) => None,
-        }
+        self.details()?.host.as_ref()
     }
 
     pub fn ttl_ms(&self) -> u64 {
@@ -265,17 +322,14 @@ impl Session {
         self.ttl_ms = u32::try_from(ttl_ms).unwrap_or(u32::MAX);
     }
 
-    /// Returns true if the session belongs to a persistent instance, and so never expires.
+    /// Returns true if the session never expires, like that of a persistent instance.
     pub fn is_persistent(&self) -> bool {
         self.ttl_ms() == TTL_MS_PERSISTENT
     }
 
     /// Returns the session's display name, which may be empty.
     pub fn name(&self) -> &str {
-        match &self.owner {
-            Owner::Named(name) => name.as_str(),
-            Owner::Instance(_) => "",
-        }
+        self.details().map_or("", |details| &details.name)
     }
 
     /// Returns true if the session was created for a single instance and ends with it.
@@ -320,15 +374,16 @@ impl PartialEq for Session {
         let Self { ttl_ms, attachments, suspect, touched, token, owner: _ } = other;
         (self.ttl_ms, self.attachments, self.suspect, self.touched)
             == (*ttl_ms, *attachments, *suspect, *touched)
-            && (self.is_private(), self.name()) == (other.is_private(), other.name())
-            && (&self.token, self.host()) == (token, other.host())
+            && (self.is_private(), &self.token) == (other.is_private(), token)
+            && self.details() == other.details()
     }
 }
 
 impl Serialize for Session {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         // Fields are stored by position, so only the last ones can be left out.
-        let are_set = [self.suspect, self.token.is_some(), self.host().is_some()];
+        let are_set =
+            [self.suspect, self.token.is_some(), self.host().is_some(), self.options().is_some()];
         let optional = are_set.iter().rposition(|is_set| *is_set).map_or(0, |last| last + 1);
         let mut fields = serializer.serialize_struct("Session", 5 + optional)?;
         fields.serialize_field("ttl_ms", &self.ttl_ms)?;
@@ -344,6 +399,9 @@ impl Serialize for Session {
         }
         if optional > 2 {
             fields.serialize_field("host", &self.host())?;
+        }
+        if optional > 3 {
+            fields.serialize_field("options", &self.options())?;
         }
         fields.end()
     }
@@ -363,33 +421,41 @@ struct StoredSession {
     token: Option<TokenName>,
     #[serde(default)]
     host: Option<Host>,
+    #[serde(default)]
+    options: Option<SessionOptions>,
 }
 
 impl From<StoredSession> for Session {
     fn from(stored: StoredSession) -> Self {
-        let StoredSession { ttl_ms, name, private, touched, attachments, suspect, token, host } =
-            stored;
-        let owner = if private {
-            Owner::Instance(None)
-        } else {
-            Owner::Named(SessionName::new(name, host))
-        };
+        let StoredSession {
+            ttl_ms,
+            name,
+            private,
+            touched,
+            attachments,
+            suspect,
+            token,
+            host,
+            options,
+        } = stored;
+        let owner =
+            if private { Owner::Instance(None) } else { Details { name, host, options }.into() };
         Self { ttl_ms, attachments, suspect, touched, token, owner }
     }
 }
 
-/// The display name of a session, and its host. Most sessions have neither, so they are behind a
-/// pointer to keep [`Session`] small.
-#[derive(Clone, Debug, Default)]
-struct SessionName(Option<Arc<(SmolStr, Option<Host>)>>);
+/// The fields that only a shared session has.
+#[derive(Clone, Debug, Default, PartialEq)]
+struct Details {
+    /// The display name.
+    name: SmolStr,
+    host: Option<Host>,
+    options: Option<SessionOptions>,
+}
 
-impl SessionName {
-    fn new(name: SmolStr, host: Option<Host>) -> Self {
-        Self((!name.is_empty() || host.is_some()).then(|| Arc::new((name, host))))
-    }
-
-    fn as_str(&self) -> &str {
-        self.0.as_ref().map_or("", |name| name.0.as_str())
+impl From<Details> for Owner {
+    fn from(details: Details) -> Self {
+        Self::Named((details != Details::default()).then(|| Arc::new(details)))
     }
 }
 
@@ -616,6 +682,23 @@ pub enum Record {
     },
     /// The owner and the address of a host.
     Host(HostRecord),
+    /// A key of the key-value store.
+    Key {
+        key: KeyName,
+        value: Arc<Entry>,
+    },
+    /// A key that was deleted at `revision`.
+    Tombstone {
+        key: KeyName,
+        revision: Revision,
+    },
+    /// The revision at which the tombstones were last dropped.
+    KeysCompacted(Revision),
+    /// A key that cannot be acquired until this cluster time.
+    LockDelay {
+        key: KeyName,
+        until_ms: u64,
+    },
 }
 
 /// The replicated record of the current time, along with cluster-wide counters and settings. Every
@@ -799,12 +882,18 @@ pub(crate) mod kind {
     pub const RECENT_SIZE: u8 = 22;
     pub const FAILING_WORKERS: u8 = 23;
     pub const IMPLICIT_APP: u8 = 24;
+    pub const KEY: u8 = 25;
+    pub const TOMBSTONE: u8 = 26;
+    pub const KEYS_COMPACTED: u8 = 27;
+    pub const LOCK_DELAY: u8 = 28;
 }
 
 fn hash_of<K: Serialize, V: Serialize>(kind: u8, key: &K, value: &V) -> u64 {
-    hash_of_bytes(kind, |bytes| {
-        msgpack::write(bytes, &(key, value)).expect("encoding a record to memory cannot fail");
-    })
+    hash_of_bytes(kind, |bytes| write_encoded(bytes, &(key, value)))
+}
+
+fn write_encoded(bytes: &mut Vec<u8>, value: &impl Serialize) {
+    msgpack::write(bytes, value).expect("encoding a record to memory cannot fail");
 }
 
 // Instances and sessions are hashed at every registration, so they use a simple encoding that is
@@ -832,6 +921,9 @@ fn hash_of_instance(key: &InstanceKey, value: &Instance) -> u64 {
             write_string(bytes, "");
             write_string(bytes, tag);
         }
+        if let Some(checks) = profile.checks() {
+            write_encoded(bytes, &checks);
+        }
     })
 }
 
@@ -849,10 +941,14 @@ fn hash_of_session(id: SessionId, value: &Session) -> u64 {
         if let Some(token) = token {
             write_string(bytes, token.as_str());
         }
-        if let Some(Host { name, address, version, zone }) = value.host() {
+        if let Some(Host { name, address, version, zone, checks }) = value.host() {
             [name.as_str(), address, version, zone]
                 .into_iter()
                 .for_each(|it| write_string(bytes, it));
+            checks.iter().for_each(|check| write_encoded(bytes, check));
+        }
+        if let Some(options) = value.options() {
+            write_encoded(bytes, options);
         }
     })
 }
@@ -917,6 +1013,10 @@ impl StateHash {
             }
             Record::HostDrain { host, value } => self.add(kind::HOST_DRAIN, host, value),
             Record::Host(value) => self.add(kind::HOST, &(), value),
+            Record::Key { key, value } => self.add(kind::KEY, key, value),
+            Record::Tombstone { key, revision } => self.add(kind::TOMBSTONE, key, revision),
+            Record::KeysCompacted(revision) => self.add(kind::KEYS_COMPACTED, &(), revision),
+            Record::LockDelay { key, until_ms } => self.add(kind::LOCK_DELAY, key, until_ms),
             Record::CachedResponse { key, part, value } => {
                 self.add(kind::CACHED_RESPONSE, &(key, part), value);
             }

@@ -63,6 +63,64 @@ impl HealthStatus {
     }
 }
 
+/// The latest result of one named health check.
+///
+/// Checks explain an instance's [`Health`]. They do not take the instance out of service themselves.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct CheckResult {
+    /// Unique among the checks of an instance.
+    pub id: SmolStr,
+    pub name: SmolStr,
+    /// How the check is run, such as `http` or `ttl`. May be empty.
+    pub kind: SmolStr,
+    pub status: CheckStatus,
+    /// A fixed description for operators.
+    pub notes: SmolStr,
+    /// The message of the run that produced `status`, or of a later one.
+    pub output: SmolStr,
+    /// True if the check is about the instance's host, and so affects all of the host's services.
+    pub is_of_host: bool,
+}
+
+impl CheckResult {
+    /// Returns the approximate memory of the check in bytes, excluding its output.
+    pub fn fixed_bytes(&self) -> usize {
+        const STRUCT_BYTES: usize = 128;
+        STRUCT_BYTES + self.id.len() + self.name.len() + self.kind.len() + self.notes.len()
+    }
+
+    /// Returns the approximate memory of the check in bytes.
+    pub fn bytes(&self) -> usize {
+        self.fixed_bytes() + self.output.len()
+    }
+}
+
+/// The status of a health check, ordered from best to worst.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum CheckStatus {
+    Passing,
+    /// The service works, but is degraded. It stays in service.
+    Warning,
+    /// The check fails, or has not passed yet.
+    #[default]
+    Critical,
+}
+
+impl CheckStatus {
+    pub const ALL: [Self; 3] = [Self::Passing, Self::Warning, Self::Critical];
+
+    /// Returns the status as it is written in JSON.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Passing => "passing",
+            Self::Warning => "warning",
+            Self::Critical => "critical",
+        }
+    }
+}
+
 /// The state of an instance as clients see it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum State {

@@ -24,8 +24,8 @@ pub const METADATA_ENTRIES_MAX: usize = 256;
 pub const TAGS_MAX: usize = 256;
 
 /// Maximum total size of an instance's tags. It keeps lists of instances small enough for a client
-/// to read.
-pub const TAGS_BYTES_MAX: usize = 16 * 1024;
+/// to read, and leaves room for frameworks that describe their endpoints in tags.
+pub const TAGS_BYTES_MAX: usize = 64 * 1024;
 
 /// Maximum size of an instance's payload after base64 decoding.
 pub const PAYLOAD_BYTES_MAX: usize = 64 * 1024;
@@ -56,6 +56,13 @@ pub const REASON_BYTES_MAX: usize = 1024;
 /// Maximum length of the `detail` string of an instance's health.
 pub const HEALTH_DETAIL_BYTES_MAX: usize = 256;
 
+/// Maximum number of checks of an instance, including those of its host. Error if exceeded:
+/// `invalid-checks`.
+pub const CHECK_RESULTS_MAX: usize = 64;
+
+/// Maximum length of a check's name, kind, notes and output. Error if exceeded: `invalid-checks`.
+pub const CHECK_TEXT_BYTES_MAX: usize = 256;
+
 /// The TTL of a persistent instance, which needs no heartbeats and never expires.
 pub const TTL_MS_PERSISTENT: u64 = 0;
 
@@ -82,9 +89,9 @@ pub const HEARTBEATS_PER_TTL: u64 = 3;
 /// The largest weight of an instance; the smallest is 1.
 pub const WEIGHT_MAX: u16 = 1024;
 
-/// Maximum number of instances and lock requests attached to one session. Ending the session
-/// removes all of them in one log entry, whose work must stay bounded. Error if exceeded: 429
-/// `rate-limited`.
+/// Maximum number of instances, lock requests and held keys attached to one session. Ending the
+/// session removes all of them in one log entry, whose work must stay bounded. Error if exceeded:
+/// 429 `rate-limited`.
 pub const SESSION_ATTACHMENTS_MAX: usize = 10_000;
 
 /// Maximum number of sessions that one `Evict` command ends; the rest go into the next command.
@@ -273,6 +280,38 @@ pub const CAMPAIGN_VALUE_BYTES_MAX: usize = 4 * 1024;
 /// Maximum number of holders and waiters of one lock or election. Error if exceeded: 429
 /// `rate-limited`.
 pub const LOCK_REQUESTS_MAX: usize = 10_000;
+
+// Limits of the key-value store.
+
+/// Maximum size of a key's value. Error if exceeded: `too-large`.
+pub const VALUE_BYTES_MAX: usize = 512 * 1024;
+
+/// Maximum number of operations in a transaction. Error if exceeded: `too-large`.
+pub const TRANSACTION_OPERATIONS_MAX: usize = 128;
+
+/// Maximum size of an encoded transaction. It replaces `COMMAND_BYTES_MAX`, which is too small for
+/// the largest value. Error if exceeded: `too-large`.
+pub const TRANSACTION_BYTES_MAX: usize = 640 * 1024;
+
+/// Maximum size of the keys and values that a transaction returns. They are sent between nodes, and
+/// cached for retries. Error if exceeded: `too-large`.
+pub const TRANSACTION_RESULT_BYTES_MAX: usize = 1024 * 1024;
+
+/// How long the response to a transaction with an idempotency key is cached. It is shorter than
+/// `IDEMPOTENCY_MS`, so that the cache has room for thousands of writes a second.
+pub const TRANSACTION_IDEMPOTENCY_MS: u64 = 30 * 1000;
+
+/// Maximum number of deleted keys that are remembered. Beyond it they are all forgotten, and every
+/// prefix counts as changed once.
+pub const TOMBSTONES_MAX: usize = 4_096;
+
+/// Maximum time for which the keys of an ended session cannot be acquired.
+pub const LOCK_DELAY_MS_MAX: u64 = 60 * 1000;
+
+/// The longest TTL of a session that was opened through another registry's protocol.
+pub const FOREIGN_TTL_MS_MAX: u64 = 2 * TTL_MS_MAX;
+
+// Limits of tokens.
 
 /// Maximum length of a token's name.
 pub const TOKEN_NAME_BYTES_MAX: usize = 40;

@@ -224,6 +224,11 @@ name! {
 }
 
 name! {
+    /// The name of a key in the key-value store. By convention, `/` separates its parts.
+    KeyName
+}
+
+name! {
     /// The value of an `Idempotency-Key` header. A POST that is retried with the same key takes
     /// effect only once.
     IdempotencyKey

@@ -4,6 +4,7 @@ use roster_types::names::{AppName, InstanceId, Revision};
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
+use crate::check::CheckBody;
 use crate::error::{Code, Outcome};
 use crate::instance::{ChangedView, HealthBody, RegisteredView};
 use crate::metadata::Metadata;
@@ -92,6 +93,10 @@ pub struct ItemBody {
     /// The instance's initial health. Defaults to healthy.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub health: Option<HealthBody>,
+    /// The results of the instance's named checks, at most 64.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(max_items = 64))]
+    pub checks: Option<Vec<CheckBody>>,
     /// If true, the instance needs no heartbeats and stays registered until it is deregistered.
     /// Cannot be combined with `ttl` or `session`.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -120,6 +125,7 @@ impl ItemBody {
             ttl: None,
             session: None,
             health: None,
+            checks: None,
             persistent: None,
         }
     }

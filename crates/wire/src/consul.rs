@@ -1,19 +1,23 @@
 //! Consul-compatible catalogue and health queries, which both nodes and agents serve.
 
+mod checks;
 mod extras;
 mod members;
 mod messages;
 
 use std::time::Duration;
 
+pub use checks::{AGENT_CHECK, CheckEntry, MAINTENANCE, status};
 pub use extras::{Extras, OutsideNode, TaggedAddress, Weights};
 use http::HeaderName;
 pub use members::{AgentSelf, MemberEntry};
 pub use messages::*;
+use roster_registry::catalog::State;
+use roster_registry::health::CheckStatus;
 
 use crate::app::dns_label;
 use crate::discovery::{Member, push_item};
-use crate::scalar::{Millis, parse_millis};
+use crate::scalar::{InvalidMillis, Millis, parse_millis};
 
 pub const INDEX: HeaderName = HeaderName::from_static("x-consul-index");
 pub const KNOWN_LEADER: HeaderName = HeaderName::from_static("x-consul-knownleader");
@@ -113,7 +117,8 @@ impl Query {
                     index = value.parse().map_err(|_| ("index", "is not a number".into()))?;
                 }
                 ("wait", value) => {
-                    wait = parse_millis(value).map_err(|why| ("wait", why.to_string()))?;
+                    let asked = parse_duration(value).map_err(|why| ("wait", why.to_string()))?;
+                    wait = if asked.0 == 0 { WAIT } else { asked };
                 }
                 ("tag", _) if selection.tags.len() == TAGS_MAX => {
                     return Err(("tag", format!("must not be given more than {TAGS_MAX} times")));
@@ -139,6 +144,18 @@ impl Query {
     }
 }
 
+/// Parses a duration as Go does, to the millisecond. Python clients send `9.9876543210987654s`.
+///
+/// # Errors
+/// Fails if the string is not a duration.
+pub fn parse_duration(text: &str) -> Result<Millis, InvalidMillis> {
+    const DECIMALS: usize = 3;
+    let Some((whole, rest)) = text.split_once('.') else { return parse_millis(text) };
+    let unit = rest.trim_start_matches(|c: char| c.is_ascii_digit());
+    let decimals = &rest[..DECIMALS.min(rest.len() - unit.len())];
+    parse_millis(&format!("{whole}.{decimals}{unit}"))
+}
+
 /// Parses a flag as Go does. A flag without a value, such as `?passing`, counts as true.
 fn flag(name: &'static str, value: &str) -> Result<bool, Invalid> {
     match value {
@@ -154,6 +171,9 @@ pub struct Selection {
     /// An instance must have all of these tags, which are in lower case.
     tags: Vec<String>,
     passing: bool,
+    /// True if draining instances are listed. Consul has no such state, and some of its clients call
+    /// every listed instance whatever its checks say, so a drain could not stop them (invariant S20).
+    includes_draining: bool,
 }
 
 impl Selection {
@@ -165,7 +185,7 @@ impl Selection {
         match form {
             Form::Health => self,
             Form::Catalog => Self { passing: false, ..self },
-            Form::Checks => Self::default(),
+            Form::Checks => Self { includes_draining: true, ..Self::default() },
         }
     }
 
@@ -180,7 +200,8 @@ impl Selection {
     pub fn matches(&self, member: &Member<'_>, is_whole: bool) -> bool {
         let profile = &member.instance.profile;
         let has = |wanted: &String| profile.tags().iter().any(|own| own.to_lowercase() == *wanted);
-        (!self.passing || status(member) == "passing")
+        (!self.passing || status(member) == CheckStatus::Passing)
+            && (self.includes_draining || member.state != State::Draining)
             && (is_whole || profile.metadata().get(SENTINEL_TRANSPORT_KEY).is_none())
             && self.tags.iter().all(has)
     }
@@ -200,7 +221,7 @@ impl Form {
         match self {
             Self::Health => push_item(list, &ServiceEntry::from(service)),
             Self::Catalog => push_item(list, &CatalogEntry::from(service)),
-            Self::Checks => push_item(list, &CheckEntry::from(service)),
+            Self::Checks => service.own_checks().iter().for_each(|check| push_item(list, check)),
         }
     }
 }

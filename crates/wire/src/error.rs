@@ -112,6 +112,8 @@ codes! {
     UnknownOverride UNKNOWN_OVERRIDE = "unknown-override", NOT_FOUND;
     /// The app has no such document.
     UnknownDocument UNKNOWN_DOCUMENT = "unknown-document", NOT_FOUND;
+    /// The key does not exist.
+    UnknownKey UNKNOWN_KEY = "unknown-key", NOT_FOUND;
     /// The app has no ring.
     NoRing NO_RING = "no-ring", NOT_FOUND;
     /// The shard set does not exist.
@@ -156,12 +158,16 @@ codes! {
     StaleToken STALE_TOKEN = "stale-fencing-token", CONFLICT;
     /// The worker cannot take the shards: it is not up, or it would exceed `max_per_worker`.
     WorkerUnavailable WORKER_UNAVAILABLE = "worker-unavailable", CONFLICT;
-    /// The worker does not hold the shard named in `detail`, so its report was ignored.
+    /// The worker does not hold the shard named in `detail`, or the session does not hold the key.
     NotHolder NOT_HOLDER = "not-holder", CONFLICT;
     /// The request needs a setting that the shard set does not have; `detail` names it.
     SettingRequired SETTING_REQUIRED = "setting-required", CONFLICT;
     /// The lock was not acquired: another owner holds it, or the request was withdrawn.
     LockHeld LOCK_HELD = "lock-held", CONFLICT;
+    /// The key was not acquired: another session holds it, or it cannot be acquired yet; see `detail`.
+    KeyHeld KEY_HELD = "key-held", CONFLICT;
+    /// The host runs an agent, so it cannot be registered or forgotten.
+    HostHasAgent HOST_HAS_AGENT = "host-has-agent", CONFLICT;
     /// The cluster would lose quorum after this change, or after one more node fails; see `detail`.
     QuorumAtRisk QUORUM_AT_RISK = "quorum-at-risk", CONFLICT;
     /// The node cannot lead: it is a non-voter, drained, stopping or lagging, or its disk is full.
@@ -178,6 +184,8 @@ codes! {
     InstanceExists INSTANCE_EXISTS = "instance-exists", PRECONDITION_FAILED;
     /// The document already exists.
     DocumentExists DOCUMENT_EXISTS = "document-exists", PRECONDITION_FAILED;
+    /// The key already exists.
+    KeyExists KEY_EXISTS = "key-exists", PRECONDITION_FAILED;
     /// The app already has a ring.
     RingExists RING_EXISTS = "ring-exists", PRECONDITION_FAILED;
     /// The shard set already exists.

@@ -16,6 +16,7 @@ use smol_str::SmolStr;
 use crate::app::AppView;
 use crate::document::DocumentView;
 use crate::instance::InstanceView;
+use crate::kv::KeyView;
 use crate::lock::LockRequestView;
 use crate::name_watch::NamesView;
 use crate::scalar::Moment;
@@ -43,8 +44,8 @@ pub struct EventView {
     /// The leader's wall-clock time of the change; absent in the initial state.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub time: Option<Moment>,
-    /// The app that the object belongs to. Absent for locks and elections, which do not belong to
-    /// an app.
+    /// The app that the object belongs to. Absent for locks, elections and keys, which do not
+    /// belong to an app.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub app: Option<String>,
     /// The id or name of the object within its app.
@@ -141,6 +142,7 @@ pub enum EventValue {
     LockRequest(LockRequestView),
     Alarm(AlarmView),
     Token(GrantedView),
+    Key(KeyView),
 }
 
 /// A token's grants after a change.
@@ -327,8 +329,8 @@ pub struct ChangesView {
 pub struct Changed {
     #[cfg_attr(feature = "openapi", schema(value_type = EventKind))]
     pub kind: String,
-    /// The app that the object belongs to. Absent for locks and elections, which do not belong to
-    /// an app.
+    /// The app that the object belongs to. Absent for locks, elections and keys, which do not
+    /// belong to an app.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub app: Option<String>,
     pub id: String,

@@ -5,12 +5,13 @@ use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
 use crate::app::{CountsView, DisruptionView};
+use crate::check::CheckBody;
 use crate::instance::{InstanceView, SetOverrideView};
-use crate::scalar::{Millis, Text};
+use crate::scalar::{Base64, Millis, Text};
 use crate::subscriber::DrainView;
 
 #[cfg(feature = "openapi")]
-use crate::schemas::{Name, ReasonText, SessionText, ShortText, TokenText};
+use crate::schemas::{Address, Name, Payload, ReasonText, SessionText, ShortText, TokenText};
 
 /// Maximum number of agents, and of instances, that a [`HostView`] lists.
 pub const SHOWN_MAX: usize = 1_000;
@@ -32,6 +33,26 @@ pub struct HostBody {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<ShortText>))]
     pub zone: Option<SmolStr>,
+    /// The results of the host's own checks, at most 64.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[cfg_attr(feature = "openapi", schema(max_items = 64))]
+    pub checks: Vec<CheckBody>,
+}
+
+/// The details of a host that runs no agent.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct ExternalHostBody {
+    #[cfg_attr(feature = "openapi", schema(value_type = Address))]
+    pub address: SmolStr,
+    #[serde(default)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Payload))]
+    pub payload: Base64,
+    /// The results of the host's checks, at most 64.
+    #[serde(default)]
+    #[cfg_attr(feature = "openapi", schema(max_items = 64))]
+    pub checks: Vec<CheckBody>,
 }
 
 /// The summary of a host. The address, version and zone are those reported by the oldest agent of
@@ -58,6 +79,12 @@ pub struct HostLine {
     /// Details of the drain, if an operator has drained the host.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub drained: Option<SetOverrideView>,
+    /// The results of the host's own checks, as its owner reports them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub checks: Vec<CheckBody>,
+    /// True if the owner's last agent was evicted instead of being stopped.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_failed: bool,
 }
 
 /// A host with its agents and instances.
@@ -95,7 +122,7 @@ pub struct AgentView {
 
 /// The external services of a host: persistent instances with the id `SERVICE@HOST`, as Consul's
 /// `catalog/register` creates them.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ExternalServices {
     /// The services that the caller may read, oldest first.
@@ -103,6 +130,12 @@ pub struct ExternalServices {
     /// True if an agent uses the host's name, too. Without the grant `read *`, only agents with an
     /// instance that the caller may read count.
     pub has_agent: bool,
+    /// The host itself, if it was registered with `PUT /v1/hosts/{host}`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub host: Option<ExternalHostBody>,
+    /// The token that owns the host's name.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub owner: Option<String>,
 }
 
 /// A request to drain a host.

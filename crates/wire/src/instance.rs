@@ -11,6 +11,7 @@ pub use roster_types::names::{id_on_host, service_id};
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
+use crate::check::CheckBody;
 use crate::host::DrainPreview;
 use crate::metadata::Metadata;
 use crate::scalar::{Base64, Integer, Millis, Moment, Text, present};
@@ -68,9 +69,14 @@ pub struct InstanceBody {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<SessionText>))]
     pub session: Option<SmolStr>,
-    /// The instance's initial health. Defaults to healthy.
+    /// The instance's initial health. Defaults to healthy, or to unhealthy if a check is critical.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub health: Option<HealthBody>,
+    /// The results of the instance's named checks, at most 64. A healthy instance cannot have a
+    /// critical one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(max_items = 64))]
+    pub checks: Option<Vec<CheckBody>>,
     /// If true, the instance needs no heartbeats and stays registered until it is deregistered.
     /// Cannot be combined with `ttl` or `session`.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -241,6 +247,10 @@ pub struct InstanceView {
     /// The instance's self-reported health. Absent if it is healthy and has no detail message.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub health: Option<HealthBody>,
+    /// The results of the instance's named checks, including those of its host. Absent if the
+    /// instance does not report them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub checks: Option<Vec<CheckBody>>,
     /// True if the instance needs no heartbeats, in which case its `ttl` is 0. Absent otherwise.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub persistent: bool,

@@ -15,6 +15,7 @@ pub mod app;
 pub mod assignment;
 pub mod balancing;
 pub mod batch;
+pub mod check;
 pub mod cluster;
 #[cfg(feature = "registry")]
 pub mod consul;
@@ -28,6 +29,7 @@ pub mod heartbeat;
 pub mod host;
 pub mod instance;
 pub mod keys;
+pub mod kv;
 pub mod list;
 pub mod lock;
 pub mod metadata;

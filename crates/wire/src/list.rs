@@ -12,6 +12,7 @@ use crate::assignment::{SetShardView, WorkerLine};
 use crate::document::DocumentView;
 use crate::host::HostLine;
 use crate::instance::{InstanceView, OverrideView};
+use crate::kv::KeyView;
 use crate::lock::{ElectionView, LockView};
 use crate::session::SessionView;
 use crate::shard_set::ShardSetView;
@@ -73,6 +74,8 @@ lists! {
     OverrideList { overrides: OverrideView }
     /// A page of documents.
     DocumentList { documents: DocumentView }
+    /// A page of keys.
+    KeyList { keys: KeyView }
     /// A page of shard sets.
     ShardSetList { shard_sets: ShardSetView }
     /// A page of the shards of one shard set, with their holders.

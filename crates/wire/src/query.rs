@@ -6,7 +6,7 @@
 //! given several times.
 
 use roster_types::names::{
-    AppName, Incarnation, InstanceId, LockName, Revision, ShardId, ShardSetName, TokenName,
+    AppName, Incarnation, InstanceId, KeyName, LockName, Revision, ShardId, ShardSetName, TokenName,
 };
 use serde::{Deserialize, Deserializer, Serialize};
 use smol_str::SmolStr;
@@ -18,7 +18,7 @@ use crate::self_preservation::ScopeKind;
 #[cfg(feature = "openapi")]
 use crate::schemas::{
     AuthorText, KindList, Limit, LongLimit, Name, Number, ReasonList, ReasonText, Replicas,
-    SessionText, ShardText, StateList,
+    SessionText, ShardText, ShortText, StateList,
 };
 
 /// Default page size.
@@ -362,6 +362,57 @@ pub struct AuthorParams {
     pub by: Option<SmolStr>,
 }
 
+/// The keys to list.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
+#[serde(default)]
+#[cfg_attr(feature = "openapi", into_params(parameter_in = Query))]
+pub struct KeyListParams {
+    /// Only the keys that begin with this string [default: all].
+    #[cfg_attr(feature = "openapi", param(value_type = ShortText))]
+    pub prefix: Option<SmolStr>,
+    /// Whether to include the values [default: true].
+    pub values: Option<bool>,
+}
+
+/// The keys to delete.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
+#[serde(default)]
+#[cfg_attr(feature = "openapi", into_params(parameter_in = Query))]
+pub struct KeyPrefixParams {
+    /// Deletes the keys that begin with this string, which must not be empty.
+    #[cfg_attr(feature = "openapi", param(value_type = Name, required))]
+    pub prefix: Option<KeyName>,
+}
+
+/// The form in which to return a key.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
+#[serde(default)]
+#[cfg_attr(feature = "openapi", into_params(parameter_in = Query))]
+pub struct RawParams {
+    /// If true, the body of the response is the value itself.
+    pub raw: Option<bool>,
+}
+
+/// The options for writing a key.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
+#[serde(default)]
+#[cfg_attr(feature = "openapi", into_params(parameter_in = Query))]
+pub struct PutKeyParams {
+    /// A number to store with the value [default: 0].
+    #[cfg_attr(feature = "openapi", param(value_type = Number))]
+    pub flags: Option<u64>,
+    /// Makes this session the key's holder. The write fails if another session holds the key.
+    #[cfg_attr(feature = "openapi", param(value_type = SessionText))]
+    pub acquire: Option<SmolStr>,
+    /// Ends this session's hold on the key. The write fails unless the session holds the key.
+    #[cfg_attr(feature = "openapi", param(value_type = SessionText))]
+    pub release: Option<SmolStr>,
+}
+
 /// The parameters for looking up the owners of a key on a ring.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
@@ -466,7 +517,7 @@ pub struct EventFilterParams {
     /// Only events of these apps, at most 1,000 [default: all].
     #[cfg_attr(feature = "openapi", param(value_type = Vec<Name>, max_items = 1000))]
     pub app: Vec<AppName>,
-    /// Only events of these kinds [default: all]. Give the parameter several times, or separate the
+    /// Only events of these kinds [default: all but `key`, `token` and `audit`]. Give the parameter several times, or separate the
     /// values with commas.
     #[cfg_attr(feature = "openapi", param(value_type = Vec<KindList>, max_items = 1000, inline))]
     pub kind: Vec<String>,
@@ -476,6 +527,12 @@ pub struct EventFilterParams {
     /// Only events about these elections. At most 1,000 elections can be given.
     #[cfg_attr(feature = "openapi", param(value_type = Vec<Name>, max_items = 1000))]
     pub election: Vec<LockName>,
+    /// Only events about this key.
+    #[cfg_attr(feature = "openapi", param(value_type = Name))]
+    pub key: Option<KeyName>,
+    /// Only events about the keys with this prefix.
+    #[cfg_attr(feature = "openapi", param(value_type = ShortText))]
+    pub prefix: Option<SmolStr>,
 }
 
 /// The options of a watch.

@@ -5,6 +5,7 @@ pub mod assignment;
 mod document;
 mod host;
 mod instance;
+mod kv;
 mod lock;
 mod ring;
 mod self_preservation;

@@ -2,12 +2,13 @@
 
 use roster_registry::catalog::State;
 use roster_registry::events::{Kind, Reason};
-use roster_registry::health::HealthStatus;
+use roster_registry::health::{CheckStatus, HealthStatus};
 use roster_registry::limits::{
-    CAMPAIGN_VALUE_BYTES_MAX, HEALTH_DETAIL_BYTES_MAX, ID_BYTES_MAX, OWNER_BYTES_MAX,
-    PAYLOAD_BYTES_MAX, REASON_BYTES_MAX, RETRIES_MAX, RING_KEY_BYTES_MAX, RING_KEYS_MAX,
-    RING_REPLICAS_MAX, RING_SEED_MAX, SHARD_COPIES_MAX, SHARD_COST_MAX, SHARD_ID_BYTES_MAX,
-    SPLIT_VERSIONS_MAX, TAGS_MAX, TEXT_BYTES_MAX, TOKEN_NAME_BYTES_MAX, WEIGHT_MAX,
+    CAMPAIGN_VALUE_BYTES_MAX, CHECK_TEXT_BYTES_MAX, HEALTH_DETAIL_BYTES_MAX, ID_BYTES_MAX,
+    OWNER_BYTES_MAX, PAYLOAD_BYTES_MAX, REASON_BYTES_MAX, RETRIES_MAX, RING_KEY_BYTES_MAX,
+    RING_KEYS_MAX, RING_REPLICAS_MAX, RING_SEED_MAX, SHARD_COPIES_MAX, SHARD_COST_MAX,
+    SHARD_ID_BYTES_MAX, SPLIT_VERSIONS_MAX, TAGS_MAX, TEXT_BYTES_MAX, TOKEN_NAME_BYTES_MAX,
+    WEIGHT_MAX,
 };
 use roster_types::shard::{CostSource, HandoverMode};
 use utoipa::openapi::schema::{ArrayBuilder, ObjectBuilder, Type};
@@ -118,7 +119,7 @@ described! {
     Weight = integer(1, WEIGHT_MAX.into()).examples([1]);
     /// A map of string keys to string values, at most 16 KiB in total.
     MetadataText = ObjectBuilder::new().additional_properties(Some(Schema::from(text().build())));
-    /// A list of tags (labels without a value), at most 16 KiB in total. Order and duplicates are
+    /// A list of tags (labels without a value), at most 64 KiB in total. Order and duplicates are
     /// preserved.
     Tags = ArrayBuilder::new().items(text()).max_items(Some(TAGS_MAX));
     /// Up to 64 KiB of arbitrary bytes, as base64 with padding.
@@ -164,6 +165,10 @@ described! {
     HealthWord = words(HealthStatus::ALL.map(HealthStatus::as_str));
     /// The result of a health check, at most 256 bytes.
     HealthDetail = text_up_to(HEALTH_DETAIL_BYTES_MAX).examples(["GET /health: 200 OK"]);
+    /// The status of a check. With `warning`, the instance stays in service.
+    CheckWord = words(CheckStatus::ALL.map(CheckStatus::as_str));
+    /// A string of at most 256 bytes.
+    CheckText = text_up_to(CHECK_TEXT_BYTES_MAX);
     /// The kind of object that an event is about.
     EventKind = words(Kind::VISIBLE.map(Kind::as_str));
     /// The scope of self-preservation, which slows down mass evictions. A scope covers all

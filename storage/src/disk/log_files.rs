@@ -24,7 +24,7 @@ use super::synced::Synced;
 use super::{DiskError, Log, LogMarks, ensure_dir};
 use crate::raft_types::{Entry, LogId, Vote};
 use roster_registry::binary::OtherVersion;
-use roster_registry::limits::COMMAND_BYTES_MAX;
+use roster_registry::limits::TRANSACTION_BYTES_MAX;
 
 /// The size of the buffer for reading the log's files at startup.
 const READ_BUFFER_BYTES: usize = 1024 * 1024;
@@ -59,7 +59,7 @@ pub struct LogOptions {
 impl Default for LogOptions {
     fn default() -> Self {
         let chunk_bytes = 4 * 1024 * 1024;
-        Self { chunk_bytes, cache_bytes: chunk_bytes + 2 * COMMAND_BYTES_MAX }
+        Self { chunk_bytes, cache_bytes: chunk_bytes + 2 * TRANSACTION_BYTES_MAX }
     }
 }
 

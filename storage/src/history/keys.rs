@@ -103,6 +103,9 @@ const LOCK_MARKS: u32 = 512;
 pub(super) struct Mark(pub u32);
 
 impl Mark {
+    /// The mark of all events that belong to neither an app nor a lock, such as those of keys.
+    pub const UNNAMED: Self = Self(LOCK_MARKS);
+
     pub fn of(app: &AppName) -> Self {
         Self(XxHash64::oneshot(0, app.as_str().as_bytes()) as u32)
     }
@@ -124,7 +127,7 @@ impl Mark {
     /// block with no hashes is treated as having no events.
     pub fn of_event(event: &Event) -> Self {
         let named = event.lock().map(Self::of_lock).or_else(|| event.app().map(Self::of));
-        named.unwrap_or(Self(LOCK_MARKS))
+        named.unwrap_or(Self::UNNAMED)
     }
 }
 

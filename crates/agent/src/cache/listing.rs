@@ -14,6 +14,7 @@ use roster_registry::instance_profile::Profile;
 use roster_registry::names::{AppName, InstanceId, SessionId};
 use roster_wire::app::AppView;
 use roster_wire::balancing::Rules;
+use roster_wire::check::results;
 use roster_wire::consul::Extras;
 use roster_wire::instance::{InstanceView, service_id};
 use serde::{Deserialize, Serialize};
@@ -86,6 +87,7 @@ impl From<InstanceView> for Listed {
             tags: view.tags,
             payload: Some(view.payload.0).filter(|it| Extras::are_in(it)).unwrap_or_default(),
             health: view.health.map(Health::from).unwrap_or_default(),
+            checks: view.checks.map(results),
             ..Profile::default()
         };
         let instance = Instance {
@@ -155,6 +157,7 @@ fn profile_of(record: &Registration) -> Profile {
         tags: record.tags.iter().map(Into::into).collect(),
         payload: record.payload.clone(),
         health: record.health.clone(),
+        checks: record.checks.clone(),
         ..Profile::default()
     }
 }
@@ -249,7 +252,12 @@ impl<'a> LocalServices<'a> {
                     None if may_precede(id, record) => accepted.with(profile_of(record)),
                     Some(listed) if record.health.status != HealthStatus::Healthy => {
                         let health = record.health.clone();
-                        listed.with(Profile { health, ..listed.instance.profile.unpacked() })
+                        let checks = record.checks.clone();
+                        listed.with(Profile {
+                            health,
+                            checks,
+                            ..listed.instance.profile.unpacked()
+                        })
                     }
                     Some(_) | None => continue,
                 };

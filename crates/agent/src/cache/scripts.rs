@@ -452,6 +452,7 @@ fn describe(found: Found<'_>) -> String {
         number: 0,
         instances: BTreeMap::new(),
         unconfirmed: BTreeSet::new(),
+        host_checks: Default::default(),
         is_incomplete: false,
     };
     let progress = Progress::default();

@@ -7,7 +7,7 @@ use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::io::{AsyncRead, AsyncReadExt, copy, sink};
 use tokio::process::Command;
 
-use super::definition::Outcome;
+use super::definition::{Outcome, Pass};
 
 /// A guard that kills the check's process group when the check finishes or times out.
 struct Group(Option<Pid>);
@@ -20,8 +20,8 @@ impl Drop for Group {
 }
 
 /// Runs a command, which passes if it exits with status 0. The resulting message includes the start
-/// of the command's output.
-pub(super) async fn run(command: &[String]) -> Outcome {
+/// of the command's output. With `warnings`, the status 1 is a warning.
+pub(super) async fn run(command: &[String], warnings: bool) -> Outcome {
     let mut child = Command::new(&command[0])
         .args(&command[1..])
         .stdin(Stdio::null())
@@ -44,7 +44,11 @@ pub(super) async fn run(command: &[String]) -> Outcome {
     let status = status.map_err(|e| e.to_string())?;
     let output = [out, err].into_iter().find(|text| !text.trim().is_empty());
     let text = output.map_or_else(|| status.to_string(), |output| format!("{status}: {output}"));
-    if status.success() { Ok(text) } else { Err(text) }
+    match status.code() {
+        Some(0) => Ok(text.into()),
+        Some(1) if warnings => Ok(Pass::warning(text)),
+        Some(_) | None => Err(text),
+    }
 }
 
 /// Reads a pipe to the end, and returns the prefix that fits into an instance's health detail.

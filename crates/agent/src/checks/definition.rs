@@ -67,6 +67,14 @@ pub struct Check {
     pub unhealthy_after: Option<u32>,
     /// Whether the check counts as passing until its first result.
     pub starts_healthy: bool,
+    /// Whether that first status is `warning`. A restart resumes from the last result instead, so this
+    /// is not stored.
+    #[serde(skip)]
+    pub starts_with_warning: bool,
+    /// Whether the exit status 1 and the HTTP status 429 count as a warning, as in Nagios and Consul.
+    /// It is not stored, because only the checks of Consul's clients are, and all of them have it.
+    #[serde(skip_serializing)]
+    pub warnings: bool,
     /// Deregisters the service once the check has been failing for this long. Values below one
     /// minute are treated as one minute.
     pub deregister_after: Option<Span>,
@@ -75,5 +83,27 @@ pub struct Check {
     pub avoids_loopback: bool,
 }
 
-/// The result of one run of a check: a human-readable message for a pass or a failure.
-pub(super) type Outcome = Result<String, String>;
+/// The result of one run of a check. A failure has a human-readable message.
+pub(super) type Outcome = Result<Pass, String>;
+
+/// A run that keeps the service in service.
+pub(super) struct Pass {
+    pub message: String,
+    pub is_warning: bool,
+}
+
+impl Pass {
+    pub fn warning(message: String) -> Self {
+        Self { message, is_warning: true }
+    }
+
+    pub fn map(self, change: impl FnOnce(String) -> String) -> Self {
+        Self { message: change(self.message), ..self }
+    }
+}
+
+impl From<String> for Pass {
+    fn from(message: String) -> Self {
+        Self { message, is_warning: false }
+    }
+}

@@ -86,7 +86,7 @@ impl Probe {
             let body = body.to_bytes();
             let response = first_message(&body).and_then(|it| HealthCheckResponse::decode(it).ok());
             match response.unwrap_or_default().status() {
-                ServingStatus::Serving => Ok("SERVING".into()),
+                ServingStatus::Serving => Ok("SERVING".to_owned().into()),
                 ServingStatus::NotServing => Err("NOT_SERVING".into()),
                 ServingStatus::Unknown => Err("UNKNOWN".into()),
             }

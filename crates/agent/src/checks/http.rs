@@ -19,7 +19,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, duplex, join, split};
 use tokio_util::io::InspectWriter;
 use url::{ParseError, Position, Url};
 
-use super::definition::{Check, Outcome};
+use super::definition::{Check, Outcome, Pass};
 use super::resolver::Resolver;
 use super::transport::{Address, over, redact};
 use crate::error::ValidationError;
@@ -45,7 +45,7 @@ pub(super) struct Probe {
 }
 
 enum Step {
-    Passed(String),
+    Passed(Pass),
     Redirect(Box<Probe>),
 }
 
@@ -100,7 +100,7 @@ impl Probe {
                 .await
                 .map_err(label)?
             {
-                Step::Passed(message) => return Ok(label(message)),
+                Step::Passed(pass) => return Ok(pass.map(label)),
                 Step::Redirect(next) => redirected = Some(next),
             }
         }
@@ -142,6 +142,9 @@ impl Probe {
                     let next = self.redirected(status, location);
                     Ok(Step::Redirect(next.map_err(|why| format!("{status}, but {why}"))?.into()))
                 }
+                (429, _) if self.check.warnings => {
+                    Ok(Step::Passed(Pass::warning(status.to_string())))
+                }
                 _ => Err(status.to_string()),
             };
         }
@@ -158,10 +161,10 @@ impl Probe {
                 });
             }
         }
-        *if_late = Ok(status.to_string());
+        *if_late = Ok(status.to_string().into());
         // Read the rest of the body, because servers log an error if the client disconnects early.
         while body.next().await.is_some() {}
-        Ok(Step::Passed(status.to_string()))
+        Ok(Step::Passed(status.to_string().into()))
     }
 
     /// Builds the request that follows a redirect. Credentials are removed if the redirect leads to

@@ -6,18 +6,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use roster_wire::consul::{CheckEntry, Indexes, Service};
+use roster_wire::consul::{AGENT_CHECK, Indexes, Service};
 use serde_json::Value;
 
 use crate::cache::{Cache, Freshness, Listing};
 
 /// Returns the response body for `path`, with the instances that may be in a grace period added.
 pub(super) async fn complete(cache: &Cache, path: &str, is_consistent: bool, body: Bytes) -> Bytes {
-    let add = match path {
-        "/v1/catalog/services" => add_services,
-        "/v1/health/state/any" | "/v1/health/state/passing" => add_checks,
-        _ => return body,
-    };
+    let wanted_status = path.strip_prefix("/v1/health/state/");
+    if path != "/v1/catalog/services" && !matches!(wanted_status, Some("any" | "passing")) {
+        return body;
+    }
     let mut listings = Vec::new();
     for name in cache.names_in_grace() {
         // A name that the cache cannot serve has nothing to add.
@@ -29,7 +28,11 @@ pub(super) async fn complete(cache: &Cache, path: &str, is_consistent: bool, bod
     if services.is_empty() {
         return body;
     }
-    add(&body, &services).map_or_else(
+    let completed = match wanted_status {
+        Some(wanted) => add_checks(&body, &services, wanted),
+        None => add_services(&body, &services),
+    };
+    completed.map_or_else(
         |error| {
             tracing::warn!(
                 path,
@@ -62,13 +65,31 @@ fn add_services(body: &[u8], services: &[Service<'_>]) -> serde_json::Result<Vec
     serde_json::to_vec(&tags)
 }
 
-fn add_checks(body: &[u8], services: &[Service<'_>]) -> serde_json::Result<Vec<u8>> {
+fn add_checks(
+    body: &[u8],
+    services: &[Service<'_>],
+    wanted_status: &str,
+) -> serde_json::Result<Vec<u8>> {
     let mut checks: Vec<Value> = serde_json::from_slice(body)?;
     let key = |check: &Value| ["ServiceName", "Node", "ServiceID"].map(|it| check[it].to_string());
     let listed = BTreeSet::from_iter(checks.iter().map(key));
+    let mut nodes = BTreeSet::new();
     for service in services {
-        let check = serde_json::to_value(CheckEntry::from(*service))?;
-        checks.extend(Some(check).filter(|check| !listed.contains(&key(check))));
+        let own = service.own_checks().into_iter();
+        let own = own.filter(|check| ["any", check.status.as_str()].contains(&wanted_status));
+        let own = own.map(serde_json::to_value).collect::<Result<Vec<_>, _>>()?;
+        for check in own.into_iter().filter(|check| !listed.contains(&key(check))) {
+            nodes.insert(service.node);
+            checks.push(check);
+        }
+    }
+    // The cluster has evicted the agent of such a node, and Fabio would drop its routes for that.
+    for check in checks.iter_mut().filter(|check| check["CheckID"] == AGENT_CHECK) {
+        if check["Status"] == "critical"
+            && check["Node"].as_str().is_some_and(|it| nodes.contains(it))
+        {
+            check["Status"] = "warning".into();
+        }
     }
     serde_json::to_vec(&checks)
 }

@@ -16,7 +16,7 @@ use roster_wire::consul::{
 };
 use tokio::time::Instant;
 
-use super::rejection::{Rejection, bad_request};
+use super::rejection::{Rejection, bad_request, outbox_is_full};
 use crate::cache::{Cache, Freshness, Listing, Unknown, View};
 use crate::connections::Outbox;
 use crate::datacenters::{Datacenters, HOME};
@@ -107,9 +107,7 @@ pub(super) fn respond(
     index: Option<u64>,
     stale_for: Option<Duration>,
 ) -> Result<Response, Rejection> {
-    let full = "too many large responses are waiting for clients to read them; try again in a few \
-                seconds\n";
-    let body = outbox.admit(body).ok_or_else(|| (StatusCode::TOO_MANY_REQUESTS, full.into()))?;
+    let body = outbox.admit(body).ok_or_else(outbox_is_full)?;
     let known_leader = if stale_for.is_none() { "true" } else { "false" };
     let age_ms =
         stale_for.map_or(0, |age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX).max(1));

@@ -14,6 +14,16 @@ pub(super) fn forbidden(why: impl std::fmt::Display) -> Rejection {
     (StatusCode::FORBIDDEN, format!("{why}\n"))
 }
 
+pub(super) fn outbox_is_full() -> Rejection {
+    let why = "too many large responses are waiting for clients to read them; try again in a few \
+               seconds\n";
+    (StatusCode::TOO_MANY_REQUESTS, why.into())
+}
+
+pub(super) fn shutting_down() -> Rejection {
+    (StatusCode::SERVICE_UNAVAILABLE, "the agent is shutting down\n".into())
+}
+
 /// Converts an error from the Roster client into a Consul error. Consul clients expect 403 for
 /// every token problem.
 pub(super) fn failed(why: Error) -> Rejection {

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use axum::extract::{Path, State};
@@ -19,7 +19,6 @@ use parking_lot::Mutex;
 use roster_client::{Call, Client, Code, Error, Problem, path};
 use roster_util::limit_use::LimitUse;
 use roster_util::single_flight::{Flight, SingleFlight};
-use roster_util::weak_map::WeakMap;
 use roster_wire::consul::{INDEX, KNOWN_LEADER, LAST_CONTACT, Query};
 use roster_world::wall_ms;
 use serde::{Deserialize, Serialize};
@@ -29,6 +28,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use super::grace;
 use super::reads::{self, query};
 use super::rejection::{Rejection, bad_request, failed};
+use super::shared_reads::SharedReads;
 use crate::cache::{Cache, Owner};
 use crate::connections::Outbox;
 use crate::datacenters::{Datacenter, Datacenters};
@@ -45,12 +45,13 @@ const PATHS: [&str; 5] = [
 ];
 
 /// The routes that list health checks by status. A request for any other status is treated as a
-/// request for `warning`, which always returns an empty list.
-const STATE_PATHS: [&str; 4] = [
+/// request for `unknown`, which always returns an empty list.
+const STATE_PATHS: [&str; 5] = [
     "/v1/health/state/any",
     "/v1/health/state/passing",
     "/v1/health/state/critical",
     "/v1/health/state/warning",
+    "/v1/health/state/unknown",
 ];
 
 /// How long to retry the nodes before falling back to a cached response.
@@ -95,15 +96,7 @@ struct Relay {
     /// True while blocking queries have to wait for a slot. Used to log only the transition.
     is_crowded: AtomicBool,
     /// The non-blocking requests, keyed by path and `consistent` flag.
-    requests: WeakMap<(String, bool), Requests>,
-}
-
-/// A group of identical requests, which are sent to the nodes one at a time.
-#[derive(Default)]
-struct Requests {
-    begun: AtomicU64,
-    /// The sequence number and response of the last completed request.
-    last: tokio::sync::Mutex<Option<(u64, Result<Relayed, Error>)>>,
+    requests: SharedReads<(String, bool), Result<Relayed, Error>>,
 }
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -132,7 +125,7 @@ pub(super) fn router(
             polls: SingleFlight::default(),
             poll_slots: Semaphore::new(POLLS_MAX),
             is_crowded: AtomicBool::new(false),
-            requests: WeakMap::default(),
+            requests: SharedReads::default(),
         });
         meters.add(&relay, Relay::use_of_polls);
         let persisted = relay.clone();
@@ -268,19 +261,10 @@ impl Relay {
         self.poll_slots.acquire().await.ok()
     }
 
-    /// Fetches `path` from the nodes. If a request for `path` is already in flight, the caller
-    /// waits for that request to finish. All waiting callers then share one new request. The
-    /// response therefore reflects all writes made before the call.
+    /// Fetches `path` from the nodes. The response reflects all writes made before the call.
     async fn request(self: &Arc<Self>, path: &str, is_consistent: bool) -> Result<Relayed, Error> {
-        let key = (path.to_owned(), is_consistent);
-        let requests = self.requests.get_or_insert_with(key, Requests::default);
-        let next = requests.begun.load(Ordering::Relaxed);
-        let mut last = requests.last.lock().await;
-        if let Some((_, response)) = last.as_ref().filter(|(number, _)| *number >= next) {
-            return response.clone();
-        }
-        let number = requests.begun.fetch_add(1, Ordering::Relaxed);
-        last.insert((number, self.clone().fetch(path.into(), None, is_consistent).await)).1.clone()
+        let fetch = || self.clone().fetch(path.into(), None, is_consistent);
+        self.requests.get((path.to_owned(), is_consistent), fetch).await
     }
 
     /// Sends one request to the nodes and caches the response.

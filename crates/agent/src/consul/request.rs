@@ -1,12 +1,12 @@
 //! Helpers shared by the request handlers.
 
-use http::{StatusCode, Uri};
+use http::Uri;
 use roster_client::{Call, Client, Error};
 use roster_registry::access::Grants;
 use roster_wire::token::WhoamiView;
 use tokio::sync::oneshot;
 
-use super::rejection::Rejection;
+use super::rejection::{Rejection, shutting_down};
 use crate::tasks::Tasks;
 
 /// Returns the name and grants of a client's token. The name is `None` if the nodes do not check
@@ -24,9 +24,7 @@ pub(super) async fn detached<T: Send + 'static>(
 ) -> Result<T, Rejection> {
     let (sender, receiver) = oneshot::channel();
     tasks.spawn(async move { drop(sender.send(change.await)) });
-    receiver
-        .await
-        .map_err(|_| (StatusCode::SERVICE_UNAVAILABLE, "the agent is shutting down\n".into()))?
+    receiver.await.map_err(|_| shutting_down())?
 }
 
 /// Returns the last value of the query parameter `name`.

@@ -9,7 +9,7 @@ use axum::middleware::{Next, from_fn};
 use http::{Method, StatusCode, Uri};
 
 use super::rejection::Rejection;
-use super::{catalog, reads, relay, services, views};
+use super::{catalog, keys, reads, relay, services, views};
 use crate::agent::Agent;
 use crate::connections::Outbox;
 use crate::status;
@@ -45,7 +45,8 @@ pub(super) fn router(agent: &Agent, Resources { queue, outbox }: &Resources) -> 
             next.run(request).await
         }
     });
-    // Reports for TTL checks are added after the layer, so they never wait behind other requests.
+    // Reports for TTL checks, and the requests that keep a lock, are added after the layer. So they
+    // never wait behind other requests.
     services::router(registrar.clone(), tasks.clone())
         .merge(views::router(agent.settings().clone(), registrar.host.clone(), datacenters.clone()))
         .merge(reads)
@@ -65,6 +66,7 @@ pub(super) fn router(agent: &Agent, Resources { queue, outbox }: &Resources) -> 
         .fallback(not_served)
         .layer(wait_in_queue)
         .merge(services::reports(registrar.clone()))
+        .merge(keys::router(agent, outbox.clone()))
         .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
 }
 
@@ -72,8 +74,6 @@ pub(super) fn router(agent: &Agent, Resources { queue, outbox }: &Resources) -> 
 /// only for that status, and would read a 404 as a missing key or session.
 async fn not_served(method: Method, uri: Uri) -> Rejection {
     let instead = match Vec::from_iter(uri.path().split('/').skip(2).take(2))[..] {
-        ["kv" | "txn", ..] => "has no key-value store; consider Roster's JSON documents instead",
-        ["session", ..] => "has no Consul sessions; use Roster's own locks and elections",
         ["agent", "reload"] => "reads its files again on SIGHUP",
         ["agent", "leave"] => "has no leave endpoint; send SIGINT to deregister and stop",
         ["agent", "maintenance"] => "has no node maintenance mode; use `roster host drain`",

@@ -8,20 +8,21 @@ use axum::routing::put;
 use axum::{Extension, Router};
 use bytes::Bytes;
 use http::{StatusCode, Uri};
-use roster_client::{Error, Health, HealthStatus};
+use roster_client::{CheckStatus, Error, Health, HealthStatus};
 use roster_registry::access::{Grants, Level};
 use roster_util::weak_map::WeakMap;
+use roster_wire::consul::AGENT_CHECK;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
 use super::rejection::{Rejection, bad_request, forbidden, unknown};
 use super::request::{detached, parameter};
 use crate::checks::{Check, short};
 use crate::connections::ClientAddr;
-use crate::consul_schema::{self, Fields, passes};
+use crate::consul_schema::{self, Fields};
 use crate::error::ValidationError;
 use crate::host::{Host, Limits, Origin};
 use crate::registrar::Registrar;
-use crate::service::Service;
+use crate::service::{HOST_CHECKS_MAX, Service};
 use crate::tasks::Tasks;
 
 /// Shared state for the HTTP handlers that modify services.
@@ -51,18 +52,18 @@ pub(super) fn router(registrar: Arc<Registrar>, tasks: Tasks) -> Router {
 
 /// Returns the routes through which services report the status of their TTL checks.
 pub(super) fn reports(registrar: Arc<Registrar>) -> Router {
-    let report = |passes| {
+    let report = |status| {
         put(
             move |State(registrar): State<Arc<Registrar>>, Path(id): Path<String>, uri: Uri| async move {
-                report(&registrar, &id, passes, &parameter(&uri, "note").unwrap_or_default()).await
+                report(&registrar, &id, status, &parameter(&uri, "note").unwrap_or_default()).await
             },
         )
     };
     Router::new()
         .route("/v1/agent/check/update/{*id}", put(update))
-        .route("/v1/agent/check/pass/{*id}", report(true))
-        .route("/v1/agent/check/warn/{*id}", report(true))
-        .route("/v1/agent/check/fail/{*id}", report(false))
+        .route("/v1/agent/check/pass/{*id}", report(CheckStatus::Passing))
+        .route("/v1/agent/check/warn/{*id}", report(CheckStatus::Warning))
+        .route("/v1/agent/check/fail/{*id}", report(CheckStatus::Critical))
         .with_state(registrar)
 }
 
@@ -90,6 +91,9 @@ fn with_check_ids(service: Service) -> Service {
 fn put_service(host: &mut Host, service: Service) -> Result<(), Rejection> {
     service.validate().map_err(bad_request)?;
     for (id, _) in service.named_checks() {
+        if host.host_checks.contains_key(&id) {
+            return Err(bad_request(format!("the check {id:?} belongs to the host")));
+        }
         if let Some(owner) =
             host.owner_of(&id).map(|it| it.service.id()).filter(|it| *it != service.id())
         {
@@ -111,6 +115,39 @@ fn put_service(host: &mut Host, service: Service) -> Result<(), Rejection> {
         }
     }
     host.put(Origin::Port, service);
+    Ok(())
+}
+
+/// Restarts the TTL of a service's check. As in Consul, registering a check again counts as a report.
+fn renew(host: &Host, service: &str, check: &str) {
+    host.services.get(service).and_then(|it| it.monitors.get(check)).inspect(|it| it.renew());
+}
+
+fn put_host_check(host: &mut Host, id: &str, check: &Check) -> Result<(), Rejection> {
+    if let Some(owner) = host.owner_of(id).map(|it| it.service.id()) {
+        return Err(bad_request(format!("the check {id:?} belongs to the service {owner:?}")));
+    }
+    require_changeable_host_check(host, id)?;
+    if !host.host_checks.contains_key(id) && host.host_checks.len() >= HOST_CHECKS_MAX {
+        let why =
+            format!("a host may have at most {HOST_CHECKS_MAX} checks; deregister some first\n");
+        return Err((StatusCode::TOO_MANY_REQUESTS, why));
+    }
+    host.put_host_check(Origin::Port, check);
+    host.host_checks[id].monitor.renew();
+    Ok(())
+}
+
+fn require_changeable_host_check(host: &Host, id: &str) -> Result<(), Rejection> {
+    if id == AGENT_CHECK {
+        return Err(bad_request(format!("the check id {id:?} is reserved; use another one")));
+    }
+    if host.host_checks.get(id).is_some_and(|check| check.origin == Origin::File) {
+        return Err(forbidden(format!(
+            "the check {id:?} is defined in one of the agent's service files; edit that file, or use \
+             a different id"
+        )));
+    }
     Ok(())
 }
 
@@ -171,8 +208,11 @@ async fn try_register(
         let old = before.iter().flat_map(|before| &before.checks).filter(|_| !replaces_checks);
         let retained: Vec<_> =
             old.filter(|old| service.checks.iter().all(|new| new.id != old.id)).cloned().collect();
+        let registered = Vec::from_iter(service.checks.iter().filter_map(|check| check.id.clone()));
         service.checks.extend(retained);
-        put_service(host, service).map(|()| before)
+        put_service(host, service)?;
+        registered.iter().for_each(|check| renew(host, &id, check));
+        Ok::<_, Rejection>(before)
     })?;
     let registrar = writes.registrar.clone();
     detached(&writes.tasks, async move {
@@ -230,16 +270,29 @@ async fn maintenance(
 async fn register_check(
     State(writes): State<Arc<Writes>>,
     Extension(client): Extension<ClientAddr>,
+    grants: Option<Extension<Grants>>,
     body: Bytes,
 ) -> Result<(), Rejection> {
-    let (id, check) =
-        Fields::parse(&body).and_then(consul_schema::check_of_service).map_err(bad_request)?;
+    let (service, check) =
+        Fields::parse(&body).and_then(consul_schema::standalone_check).map_err(bad_request)?;
+    let check = Check { avoids_loopback: !client.0.is_loopback(), ..check };
+    let check_id = check.id.clone().unwrap_or_default();
+    let Some(id) = service else {
+        // Otherwise a token that can only read could make the agent connect to any address.
+        if let Some(Extension(grants)) = grants {
+            let rejected = |why| forbidden(format!("the token may not register a check: {why}"));
+            grants.require_for_some(Level::Join).map_err(rejected)?;
+        }
+        writes.registrar.host.change(|host| put_host_check(host, &check_id, &check))?;
+        settle(&writes.registrar, "").await;
+        return Ok(());
+    };
     let _guard = writes.lock(&id).await;
     writes.registrar.host.change(|host| {
         let mut service = changeable(host, &id)?.ok_or_else(|| unknown("service", &id))?;
         service.checks.retain(|old| old.id != check.id);
-        service.checks.push(Check { avoids_loopback: !client.0.is_loopback(), ..check });
-        put_service(host, service)
+        service.checks.push(check);
+        put_service(host, service).map(|()| renew(host, &id, &check_id))
     })?;
     settle(&writes.registrar, &id).await;
     Ok(())
@@ -250,6 +303,10 @@ async fn deregister_check(
     Path(check): Path<String>,
 ) -> Result<(), Rejection> {
     let id = writes.registrar.host.change(|host| {
+        require_changeable_host_check(host, &check)?;
+        if host.host_checks.remove(&check).is_some() {
+            return Ok(String::new());
+        }
         let id =
             host.owner_of(&check).ok_or_else(|| unknown("check", &check))?.service.id().to_owned();
         let mut service = changeable(host, &id)?.ok_or_else(|| unknown("service", &id))?;
@@ -267,11 +324,11 @@ async fn update(
 ) -> Result<(), Rejection> {
     let parse = || {
         let mut fields = Fields::parse(&body)?;
-        let is_passing = passes(&fields.take::<String>("Status")?.unwrap_or_default())?;
-        Ok::<_, ValidationError>((is_passing, fields.take::<String>("Output")?.unwrap_or_default()))
+        let status = consul_schema::status(&fields.take::<String>("Status")?.unwrap_or_default())?;
+        Ok::<_, ValidationError>((status, fields.take::<String>("Output")?.unwrap_or_default()))
     };
-    let (is_passing, output) = parse().map_err(bad_request)?;
-    report(&registrar, &id, is_passing, &output).await
+    let (status, output) = parse().map_err(bad_request)?;
+    report(&registrar, &id, status, &output).await
 }
 
 /// Records a status report for a TTL check. If the status changes, waits briefly for the cluster to
@@ -279,25 +336,25 @@ async fn update(
 async fn report(
     registrar: &Registrar,
     check: &str,
-    passes: bool,
+    status: CheckStatus,
     output: &str,
 ) -> Result<(), Rejection> {
-    let changed = {
+    let has_changed = {
         let mut host = registrar.host.lock();
-        let entry = host.owner_of(check).ok_or_else(|| unknown("check", check))?;
-        let monitor = &entry.monitors[check];
-        if monitor.check.ttl.is_none() {
+        let monitor = host.monitor(check).ok_or_else(|| unknown("check", check))?;
+        if monitor.is_probe() {
             return Err(bad_request(format!(
                 "the check {check:?} is not a TTL check, so it accepts no reports"
             )));
         }
-        let before = monitor.health().status;
-        monitor.report(passes, output);
-        let changed = (monitor.health().status != before).then(|| entry.service.id().to_owned());
-        changed.inspect(|_| registrar.host.update_wanted(&mut host))
+        let has_changed = monitor.report(status, output);
+        if has_changed {
+            registrar.host.update_wanted(&mut host);
+        }
+        has_changed
     };
-    if let Some(id) = changed {
-        drop(tokio::join!(registrar.save_restart_state(), registrar.flush(&id)));
+    if has_changed {
+        drop(tokio::join!(registrar.save_restart_state(), registrar.flush("")));
     }
     Ok(())
 }

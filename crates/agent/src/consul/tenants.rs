@@ -31,18 +31,19 @@ use sha2::{Digest, Sha256};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
-use super::rejection::{Rejection, failed, forbidden};
+use super::keys;
+use super::rejection::{Rejection, failed, forbidden, shutting_down};
 use super::request::{detached, identify, parameter};
 use super::routes::{self, Resources};
 use crate::agent::{Agent, TenantAgents};
-use crate::cache::Owner;
 use crate::checks::LastResult;
 use crate::connections::ClientAddr;
 use crate::error::AgentError;
+use crate::host::SharedHost;
 use crate::limits::LimitMeters;
 use crate::recovery::RECOVERY_TIME;
 use crate::settings::Settings;
-use crate::store::{Stored, is_absent, secrets_in, set_tenant_aside};
+use crate::store::{StoredServices, is_absent, secrets_in, set_tenant_aside};
 use crate::tasks::Tasks;
 
 /// The subdirectory of the data directory that contains one directory per tenant.
@@ -73,6 +74,8 @@ struct Tenants {
     /// The Roster API client of the host's agent.
     client: Client,
     settings: Arc<Settings>,
+    /// The services and checks of the host's agent.
+    host: Arc<SharedHost>,
     tasks: Tasks,
     active: Mutex<BTreeMap<TokenName, Arc<Tenant>>>,
     /// The agents of the active tenants. The host's `/metrics` endpoint also reads this map.
@@ -94,7 +97,7 @@ struct Tenants {
 /// restored only if the last rejected secret becomes valid again.
 struct Suspended {
     secret: String,
-    services: Vec<Stored>,
+    services: StoredServices,
     results: BTreeMap<String, LastResult>,
     since: Instant,
 }
@@ -122,6 +125,7 @@ pub(super) fn router(host: &Agent, resources: Resources) -> Router {
     let tenants = Arc::new(Tenants {
         client: host.client().clone(),
         settings: host.settings().clone(),
+        host: host.registrar().host.clone(),
         tasks: host.tasks().clone(),
         active: Mutex::default(),
         agents: host.tenants().clone(),
@@ -147,6 +151,16 @@ pub(super) fn router(host: &Agent, resources: Resources) -> Router {
 async fn serve(
     State(tenants): State<Arc<Tenants>>,
     Extension(ClientAddr(from)): Extension<ClientAddr>,
+    request: Request,
+) -> Result<Response, Rejection> {
+    let is_about_keys = keys::serves(request.uri());
+    let response = serve_as_tenant(tenants, from, request).await;
+    if is_about_keys { response.map_err(keys::temporary_as_500) } else { response }
+}
+
+async fn serve_as_tenant(
+    tenants: Arc<Tenants>,
+    from: IpAddr,
     mut request: Request,
 ) -> Result<Response, Rejection> {
     let (name, secret) = token(&request).ok_or_else(|| forbidden(NO_TOKEN))?;
@@ -159,8 +173,10 @@ async fn serve(
     }
     let response = TowerToHyperService::new(tenant.router.clone()).call(request);
     let response = tenant.agent.tasks().stop_token().run_until_cancelled(response).await;
-    let response = response.filter(|_| tenant.accepts(&secret));
-    Ok(response.ok_or_else(|| forbidden("the token is no longer valid"))?.into_response())
+    if !tenant.accepts(&secret) {
+        return Err(forbidden("the token is no longer valid"));
+    }
+    Ok(response.ok_or_else(shutting_down)?.into_response())
 }
 
 /// Extracts the access token from a request, and returns the token's name and the token itself.
@@ -302,6 +318,7 @@ impl Tenants {
             data_dir: self.dir().map(|it| it.join(name.as_str())),
             // Tenants get no remotes, because those use the host agent's own tokens.
             remotes: Vec::new(),
+            checks: Vec::new(),
             ..Settings::clone(&self.settings)
         };
         let client = self.client.with_token(Token::Text(secret.into()));
@@ -310,7 +327,8 @@ impl Tenants {
         let span = tracing::error_span!(parent: None, "tenant", token = name.as_str());
         let tasks = Tasks::in_span(span);
         let meters = self.meters.of_token(&name);
-        let agent = Agent::start_for(Owner::Tenant, tasks, meters, client, settings, Vec::new())?;
+        let parent = Some(&*self.host);
+        let agent = Agent::start_for(parent, tasks, meters, client, settings, Vec::new())?;
         let last_rejected = String::new();
         let used_at = Instant::now();
         let access = Mutex::new(Access { secrets, last_rejected, grants: None, used_at });
@@ -404,7 +422,7 @@ impl Tenants {
         self.active.lock().remove(name);
         self.agents.lock().remove(name);
         let services = tenant.agent.registrar().host.lock().to_store();
-        if !services.is_empty() {
+        if !services.services.is_empty() {
             let secret = tenant.access.lock().last_rejected.clone();
             let results = tenant.agent.registrar().host.lock().results(false);
             let suspended = Suspended { secret, services, results, since: Instant::now() };

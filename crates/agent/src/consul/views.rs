@@ -9,7 +9,7 @@ use axum::routing::get;
 use axum::{Json, Router};
 use http::header::ACCEPT;
 use http::{HeaderMap, StatusCode, Uri};
-use roster_client::HealthStatus;
+use roster_client::{CheckResult, CheckStatus};
 use roster_wire::consul::{AgentSelf, MAINTENANCE};
 use serde_json::{Map, Value, json};
 use tokio::time::{Instant, timeout_at};
@@ -17,9 +17,9 @@ use tokio::time::{Instant, timeout_at};
 use super::reads::{datacenter, query};
 use super::rejection::{Rejection, bad_request, unknown};
 use super::request::parameter;
-use crate::checks::Check;
+use crate::checks::Reading;
 use crate::datacenters::Datacenters;
-use crate::host::{Entry, SharedHost};
+use crate::host::{Entry, Host, SharedHost};
 use crate::service::Service;
 use crate::settings::Settings;
 
@@ -102,7 +102,11 @@ async fn checks(
 ) -> Result<Json<Map<String, Value>>, Rejection> {
     reject_filter(&uri)?;
     let host = views.host.lock();
-    Ok(Json(host.services.values().flat_map(|it| check_views(it, &views.settings.name)).collect()))
+    let node = &views.settings.name;
+    let of_host = host.report().results();
+    let of_host = of_host.iter().map(|check| check_view(check, None, node));
+    let of_services = host.services.values().flat_map(|entry| check_views(entry, &[], node));
+    Ok(Json(of_host.chain(of_services).collect()))
 }
 
 /// The aggregated status of a service's checks. Variants are ordered from best to worst, and a
@@ -110,22 +114,26 @@ async fn checks(
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Status {
     Passing,
+    Warning,
     Maintenance,
     Critical,
 }
 
 impl Status {
-    fn of(entry: &Entry) -> Self {
-        match (&entry.forced, entry.monitors.values().any(|it| it.failing_since().is_some())) {
-            (Some(_), _) => Self::Maintenance,
-            (None, true) => Self::Critical,
-            (None, false) => Self::Passing,
+    fn of(host: &Host, entry: &Entry) -> Self {
+        let checks = entry.report(&host.readings_for_services()).checks;
+        match checks.iter().map(|check| check.result.status).max() {
+            _ if entry.forced.is_some() => Self::Maintenance,
+            Some(CheckStatus::Critical) => Self::Critical,
+            Some(CheckStatus::Warning) => Self::Warning,
+            Some(CheckStatus::Passing) | None => Self::Passing,
         }
     }
 
     fn as_str(self) -> &'static str {
         match self {
             Self::Passing => "passing",
+            Self::Warning => "warning",
             Self::Critical => "critical",
             Self::Maintenance => "maintenance",
         }
@@ -141,8 +149,8 @@ async fn health_by_id(
     let host = views.host.lock();
     let entry = host.services.get(&id);
     let missing = || json!({"AggregatedStatus": "critical", "Service": null, "Checks": null});
-    let view = entry.map_or_else(missing, |it| health_view(it, &views.settings.name));
-    health(entry.map(Status::of), view, &uri, &headers)
+    let view = entry.map_or_else(missing, |it| health_view(&host, it, &views.settings.name));
+    health(entry.map(|it| Status::of(&host, it)), view, &uri, &headers)
 }
 
 async fn health_by_name(
@@ -153,8 +161,8 @@ async fn health_by_name(
 ) -> Response {
     let host = views.host.lock();
     let entries = host.services.values().filter(|it| it.service.name == name);
-    let list = entries.clone().map(|it| health_view(it, &views.settings.name)).collect();
-    health(entries.map(Status::of).max(), list, &uri, &headers)
+    let list = entries.clone().map(|it| health_view(&host, it, &views.settings.name)).collect();
+    health(entries.map(|it| Status::of(&host, it)).max(), list, &uri, &headers)
 }
 
 /// Builds a health response whose HTTP status reflects `worst`, because load balancers read only
@@ -162,6 +170,7 @@ async fn health_by_name(
 fn health(worst: Option<Status>, view: Value, uri: &Uri, headers: &HeaderMap) -> Response {
     let code = match worst {
         Some(Status::Passing) => StatusCode::OK,
+        Some(Status::Warning) => StatusCode::TOO_MANY_REQUESTS,
         Some(Status::Critical | Status::Maintenance) => StatusCode::SERVICE_UNAVAILABLE,
         None => StatusCode::NOT_FOUND,
     };
@@ -174,11 +183,12 @@ fn health(worst: Option<Status>, view: Value, uri: &Uri, headers: &HeaderMap) ->
     }
 }
 
-fn health_view(entry: &Entry, node: &str) -> Value {
+fn health_view(host: &Host, entry: &Entry, node: &str) -> Value {
+    let checks = check_views(entry, &host.readings_for_services(), node);
     json!({
-        "AggregatedStatus": Status::of(entry).as_str(),
+        "AggregatedStatus": Status::of(host, entry).as_str(),
         "Service": service_view(&entry.service),
-        "Checks": Vec::from_iter(check_views(entry, node).map(|(_, view)| view)),
+        "Checks": Vec::from_iter(checks.into_iter().map(|(_, view)| view)),
     })
 }
 
@@ -199,47 +209,35 @@ fn service_view(service: &Service) -> Value {
     view
 }
 
-/// Returns the checks of a service with their ids.
-fn check_views(entry: &Entry, node: &str) -> impl Iterator<Item = (String, Value)> {
-    let Entry { service, monitors, forced, .. } = entry;
-    let view = move |id: String, [name, kind, status, notes, output]: [&str; 5]| {
-        let view = json!({
-            "Node": node,
-            "CheckID": id,
-            "Name": name,
-            "Status": status,
-            "Notes": notes,
-            "Output": output,
-            "ServiceID": service.id(),
-            "ServiceName": service.name,
-            "ServiceTags": service.tags,
-            "Type": kind,
-            "Definition": {},
-            "CreateIndex": 0,
-            "ModifyIndex": 0,
-        });
-        (id, view)
-    };
-    let checks = monitors.iter().map(move |(id, monitor)| {
-        let check = &monitor.check;
-        let health = monitor.health();
-        let name =
-            check.name.clone().unwrap_or_else(|| format!("Service '{}' check", service.name));
-        let status = if health.status == HealthStatus::Healthy { "passing" } else { "critical" };
-        view(id.clone(), [&name, kind(check), status, &check.notes, &health.detail])
+/// Returns the checks of a service, and those in `of_host`, with their ids.
+fn check_views(entry: &Entry, of_host: &[Reading], node: &str) -> Vec<(String, Value)> {
+    let maintenance = entry.forced.as_ref().map(|forced| CheckResult {
+        id: format!("_service_maintenance:{}", entry.service.id()).into(),
+        name: MAINTENANCE.into(),
+        kind: "maintenance".into(),
+        status: CheckStatus::Critical,
+        notes: forced.detail.clone(),
+        ..CheckResult::default()
     });
-    checks.chain(forced.iter().map(move |forced| {
-        let id = format!("_service_maintenance:{}", service.id());
-        view(id, [MAINTENANCE, "maintenance", "critical", &forced.detail, ""])
-    }))
+    let checks = entry.report(of_host).results().into_iter().chain(maintenance);
+    checks.map(|it| check_view(&it, (!it.is_of_host).then_some(&entry.service), node)).collect()
 }
 
-fn kind(check: &Check) -> &'static str {
-    match check {
-        Check { http: Some(_), .. } => "http",
-        Check { tcp: Some(_), .. } => "tcp",
-        Check { grpc: Some(_), .. } => "grpc",
-        Check { ttl: Some(_), .. } => "ttl",
-        _ => "script",
-    }
+fn check_view(check: &CheckResult, service: Option<&Service>, node: &str) -> (String, Value) {
+    let view = json!({
+        "Node": node,
+        "CheckID": check.id,
+        "Name": check.name,
+        "Status": check.status,
+        "Notes": check.notes,
+        "Output": check.output,
+        "ServiceID": service.map_or("", Service::id),
+        "ServiceName": service.map_or("", |it| &it.name),
+        "ServiceTags": service.map_or(&[][..], |it| &it.tags),
+        "Type": check.kind,
+        "Definition": {},
+        "CreateIndex": 0,
+        "ModifyIndex": 0,
+    });
+    (check.id.to_string(), view)
 }

@@ -109,13 +109,6 @@ impl Content {
         }
         self.ignore_fields(&mut object, &["connect", "proxy"], NO_MESH);
         self.ignore_fields(&mut object, &IGNORED_OF_SERVICE, "Roster has no equivalent");
-        let warning = object.find("weights").and_then(|weights| match &weights.kind {
-            NodeKind::Object(fields) => fields.iter().find(|(key, _)| is_named(key, "warning")),
-            NodeKind::Plain(_) | NodeKind::List(_) => None,
-        });
-        if let Some((_, node)) = warning {
-            self.ignore(node.at, "the weight `warning`", "Roster has no warning status");
-        }
         if let Some(Node { at, kind: NodeKind::Plain(Value::Bool(true)) }) =
             object.find("enable_tag_override")
         {
@@ -148,14 +141,10 @@ impl Content {
         Ok(())
     }
 
-    /// Adds a top-level check, which refers to its service by `service_id`.
+    /// Adds a top-level check, which refers to its service by `service_id`, or is a check of the host.
     fn add_check(&mut self, mut object: Object) -> Result<(), At<String>> {
         let at = object.at;
-        let Some(service) = object.take_value(&["service_id"])? else {
-            let why = "Roster has no node-level checks; give each service its own check";
-            self.ignore(at, "a check without `service_id`", why);
-            return Ok(());
-        };
+        let service = object.take_value(&["service_id"])?;
         let check = self.check(object)?;
         let id = check.id.clone().or_else(|| check.name.clone());
         let id = id.ok_or((at, "a check outside a service needs an `id` or a `name`".into()))?;

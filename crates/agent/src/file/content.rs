@@ -10,9 +10,9 @@ pub(super) type At<T> = (usize, T);
 #[derive(Default)]
 pub(super) struct Content {
     pub services: Vec<At<Service>>,
-    /// The standalone checks, each paired with the id of its service. The service may be defined in
-    /// another file.
-    pub checks: Vec<At<(String, Check)>>,
+    /// The standalone checks, each paired with the id of its service, or with `None` if it is a check
+    /// of the host. The service may be defined in another file.
+    pub checks: Vec<At<(Option<String>, Check)>>,
     pub without_effect: Vec<At<String>>,
 }
 

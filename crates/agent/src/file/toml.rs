@@ -5,6 +5,7 @@ use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
 use super::content::{At, Content};
+use crate::checks::Check;
 use crate::service::Service;
 
 #[derive(Deserialize)]
@@ -12,6 +13,8 @@ use crate::service::Service;
 struct File {
     #[serde(default)]
     service: Vec<Spanned<Service>>,
+    #[serde(default)]
+    host_check: Vec<Spanned<Check>>,
 }
 
 /// The kinds of tables in a file.
@@ -31,7 +34,16 @@ pub(super) fn parse(text: &str) -> Result<Content, At<String>> {
     let top = DeTable::parse(text).ok();
     top.and_then(|top| first_mistake(Table::Top, top.get_ref())).map_or(Ok(()), Err)?;
     let services = file.service.into_iter().map(|it| (it.span().start, it.into_inner()));
-    Ok(Content { services: services.collect(), ..Content::default() })
+    let checks = file.host_check.into_iter().map(|check| {
+        let at = check.span().start;
+        let check = check.into_inner();
+        check.validate().map_err(|why| (at, why.message))?;
+        let id = check.id.clone().or_else(|| check.name.clone());
+        let id = id.ok_or((at, "a check of the host needs an `id` or a `name`".to_owned()))?;
+        Ok((at, (None, Check { id: Some(id), ..check })))
+    });
+    let checks = checks.collect::<Result<_, At<String>>>()?;
+    Ok(Content { services: services.collect(), checks, ..Content::default() })
 }
 
 fn explain(text: &str, error: &toml::de::Error) -> At<String> {
@@ -58,7 +70,7 @@ fn first_mistake(table: Table, entries: &DeTable<'_>) -> Option<At<String>> {
         let value = value.get_ref();
         let inner = match (table, key) {
             (Table::Top, "service") => Some(Table::Service),
-            (Table::Service, "check") => Some(Table::Check),
+            (Table::Service, "check") | (Table::Top, "host_check") => Some(Table::Check),
             (Table::Service, "metadata") | (Table::Check, "headers") => Some(Table::Strings),
             _ => None,
         };
@@ -83,7 +95,8 @@ fn suggest_fix(table: Table, key: &str, value: &DeValue<'_>) -> Option<String> {
         (Table::Service, "check") if value.is_array() => return None,
         (Table::Top | Table::Service, "check" | "checks") => {
             "begin each check with `[[service.check]]` (double brackets) below its service; \
-             alternatively, write `check = [{ … }]` in the service"
+             alternatively, write `check = [{ … }]` in the service. A check of the host begins with \
+             `[[host_check]]`"
                 .into()
         }
         (Table::Top, "name" | "id" | "ip" | "port") => {

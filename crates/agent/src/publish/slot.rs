@@ -16,8 +16,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use roster_client::{
-    Call, Client, Code, Error, Health, HealthStatus, Incarnation, Instance, Registered,
-    Registration, Revision, path, session_number,
+    Call, CheckResult, Client, Code, Error, Health, HealthStatus, Incarnation, Instance,
+    Registered, Registration, Revision, path, session_number,
 };
 use tokio::time::Instant;
 
@@ -392,6 +392,7 @@ impl Slot {
                 self.has_unconfirmed_write = false;
                 Ok(ObservedState::Unknown)
             }
+            Err(why) if record.checks.is_some() && lacks_checks(&why) => Err(why),
             Err(why) if is_general_failure(&why) || why.is(Code::UnknownSession) || !is_whole => {
                 Err(why)
             }
@@ -445,9 +446,10 @@ impl Slot {
     }
 }
 
-/// Returns whether two records are equal apart from their health.
+/// Returns whether two records are equal apart from their health and checks.
 fn are_alike(one: &Registration, other: &Registration) -> bool {
-    Registration { health: other.health.clone(), ..one.clone() } == *other
+    Registration { health: other.health.clone(), checks: other.checks.clone(), ..one.clone() }
+        == *other
 }
 
 fn have_same_address(one: &Registration, other: &Registration) -> bool {
@@ -467,7 +469,16 @@ fn with_health_of(wanted: &Registration, accepted: &Registration) -> Registratio
             "its address changed, but the cluster rejected the update",
         )
     };
-    Registration { health, ..accepted.clone() }
+    let was_accepted =
+        |check: &&CheckResult| accepted.checks.iter().flatten().any(|it| it.id == check.id);
+    let checks = wanted.checks.iter().flatten().filter(was_accepted).cloned();
+    let checks = accepted.checks.as_ref().map(|_| checks.collect());
+    Registration { health, checks, ..accepted.clone() }
+}
+
+/// Returns whether the cluster rejects named checks, because it has not been upgraded yet.
+pub(crate) fn lacks_checks(error: &Error) -> bool {
+    error.is(Code::NeedsUpgrade) || error.is(Code::UnknownField)
 }
 
 pub(super) fn get(app: &str, id: &str) -> Result<Call, Error> {

@@ -127,7 +127,7 @@ async fn the_files_of_a_directory_are_merged() {
         ("web.hcl.old", "not read"),
     ]);
     fs::create_dir(dir.path().join("directory.json")).expect("a directory");
-    let Definitions { services, without_effect } = read_dir(&dir).expect("it is valid");
+    let Definitions { services, without_effect, .. } = read_dir(&dir).expect("it is valid");
     let replaced = "10-web.hcl:1: this definition of the service \"web\" is ignored, because the \
                     definition at 9-web.json:1 has the same id";
     assert_eq!(without_effect, [replaced]);

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::try_join_all;
-use roster_agent::{Agent, AgentError, Remote, Service, Settings, consul, dns, file, status, xds};
+use roster_agent::{Agent, AgentError, Remote, Settings, consul, dns, file, status, xds};
 use roster_client::Token;
 use roster_logging::LogFormat;
 use roster_registry::duration::Span;
@@ -207,13 +207,13 @@ impl HostOptions {
         }
     }
 
-    /// Starts an agent. [`Settings`] explains the arguments.
+    /// Starts an agent with the services and checks in `definitions`. [`Settings`] explains the other arguments.
     pub fn start(
         &self,
         role: String,
         data_dir: Option<PathBuf>,
         remotes: Vec<Remote>,
-        services: Vec<Service>,
+        definitions: file::Definitions,
     ) -> Result<Agent, CommandError> {
         let connection = self.connection.connection()?;
         let name = self.name()?;
@@ -226,8 +226,17 @@ impl HostOptions {
         })?;
         let zone = self.zone.clone();
         let ttl = self.ttl.map(|Span(ttl)| ttl);
-        let settings =
-            Settings { name: name.clone(), ip: ip.clone(), zone, role, ttl, data_dir, remotes };
+        let file::Definitions { services, host_checks: checks, .. } = definitions;
+        let settings = Settings {
+            name: name.clone(),
+            ip: ip.clone(),
+            zone,
+            role,
+            ttl,
+            data_dir,
+            remotes,
+            checks,
+        };
         let agent =
             Agent::start(connection.long_lived_client()?, settings, services).map_err(|why| {
                 match why {
@@ -318,25 +327,27 @@ impl AgentCommand {
             return Err(CommandError::Usage(why));
         }
         let remotes = self.remotes.remotes().map_err(CommandError::Usage)?;
-        let file::Definitions { mut services, without_effect } =
-            file::read(&self.file).map_err(CommandError::usage)?;
+        let mut definitions = file::read(&self.file).map_err(CommandError::usage)?;
         if self.validate {
-            without_effect.iter().try_for_each(|line| print(line))?;
-            return print(&format!("the files are valid; services: {}", services.len()));
+            definitions.without_effect.iter().try_for_each(|line| print(line))?;
+            return print(&format!(
+                "the files are valid; services: {}",
+                definitions.services.len()
+            ));
         }
         let mut signals = Signals::to_stop_or_reload()?;
-        warn_about_ignored(&without_effect);
+        warn_about_ignored(&definitions.without_effect);
         // DHCP may change the name together with the address. Under a new name, a drained host would
         // get calls again.
         self.host.hostname = Some(self.host.name()?);
         loop {
             let data_dir = self.data_dir.clone();
             let agent =
-                self.host.start("agent".into(), data_dir, remotes.clone(), services.clone())?;
+                self.host.start("agent".into(), data_dir, remotes.clone(), definitions.clone())?;
             let ended = tokio::select! {
                 biased;
                 Err(why) = self.listen(&agent) => Err(why),
-                signal = self.until_stopped(&agent, &mut signals, &mut services) => Ok(Some(signal)),
+                signal = self.until_stopped(&agent, &mut signals, &mut definitions) => Ok(Some(signal)),
                 () = self.until_address_changes(&agent) => Ok(None),
             };
             if matches!(ended, Ok(Some(Signal::INT))) {
@@ -350,17 +361,17 @@ impl AgentCommand {
         }
     }
 
-    /// Waits for a signal that stops the agent. Until then, reloads `services` at each SIGHUP.
+    /// Waits for a signal that stops the agent. Until then, reloads `definitions` at each SIGHUP.
     async fn until_stopped(
         &self,
         agent: &Agent,
         signals: &mut Signals,
-        services: &mut Vec<Service>,
+        definitions: &mut file::Definitions,
     ) -> Signal {
         loop {
             match reaping(signals.next()).await {
                 Signal::HUP if self.file.is_empty() => {}
-                Signal::HUP => reload(agent, &self.file, services),
+                Signal::HUP => reload(agent, &self.file, definitions),
                 signal => return signal,
             }
         }
@@ -494,14 +505,15 @@ fn warn_about_ignored(details: &[String]) {
     }
 }
 
-/// Replaces the services of `agent`, and `current`, with those in the files.
-fn reload(agent: &Agent, paths: &[PathBuf], current: &mut Vec<Service>) {
+/// Replaces the services and host checks of `agent`, and `current`, with those in the files.
+fn reload(agent: &Agent, paths: &[PathBuf], current: &mut file::Definitions) {
     match file::read(paths).and_then(|it| agent.check_room_for(&it.services).map(|()| it)) {
-        Ok(file::Definitions { services, without_effect }) => {
-            warn_about_ignored(&without_effect);
-            tracing::info!(services = services.len(), "reloaded the service files");
-            current.clone_from(&services);
-            agent.set_services(services);
+        Ok(definitions) => {
+            warn_about_ignored(&definitions.without_effect);
+            tracing::info!(services = definitions.services.len(), "reloaded the service files");
+            current.clone_from(&definitions);
+            agent.set_host_checks(&definitions.host_checks);
+            agent.set_services(definitions.services);
         }
         Err(why) => {
             tracing::error!(error = %why, "cannot reload the service files; keeping the current services");

@@ -8,6 +8,7 @@ use std::path::PathBuf;
 use std::pin::pin;
 use std::process::ExitStatus;
 
+use roster_agent::file::Definitions;
 use roster_agent::{Agent, Check, Service};
 use roster_client::{Health, HealthStatus};
 use roster_registry::duration::Span;
@@ -191,7 +192,8 @@ impl RunService {
         check_command(&self.command)?;
         let mut signals =
             if self.command.is_empty() { Signals::to_pass_on() } else { Signals::all() }?;
-        let agent = self.host.start(format!("run {id}"), None, Vec::new(), Vec::new())?;
+        let agent =
+            self.host.start(format!("run {id}"), None, Vec::new(), Definitions::default())?;
         let ended = match &self.shards.shard_set {
             Some(set) => self.supervise_shards(set, &agent, service, &mut signals).await,
             None => self.supervise(&agent, service, &mut signals).await,

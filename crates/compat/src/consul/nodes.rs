@@ -11,7 +11,8 @@ use bytes::Bytes;
 use roster_api::reads::background::YieldTimer;
 use roster_registry::catalog::Catalog;
 use roster_registry::events::Event;
-use roster_registry::names::{HostName, InstanceKey};
+use roster_registry::health::CheckStatus;
+use roster_registry::names::{HostName, InstanceKey, Revision};
 use roster_wire::consul::{CheckEntry, Indexes, MemberEntry, NodeEntry, NodeServices, Service};
 use roster_wire::host::HostLine;
 
@@ -21,13 +22,28 @@ use crate::discovery::{Apps, push_item};
 /// A host, and the Consul index of the last change to its agents.
 type Host = (HostLine, u64);
 
-/// Returns a host, unless it has no agent or its name is that of an external node.
+fn is_shown(catalog: &Catalog, apps: &Apps, name: &HostName) -> bool {
+    let sessions = catalog.users_of_host(name).map(|(session, _)| session);
+    matches!(apps, Apps::Readable(names) if names.is_all())
+        || sessions.flat_map(|it| catalog.instances_of_session(it)).any(|key| apps.covers(&key.app))
+}
+
+/// Returns the names of all hosts that run an agent, are drained or are remembered.
+fn host_names(catalog: &Catalog) -> BTreeSet<&HostName> {
+    catalog.hosts_after(None).chain(catalog.host_records().map(|record| &record.name)).collect()
+}
+
+/// Returns a host that runs an agent, or whose agent has failed, unless its name is that of an
+/// external node.
 fn host(catalog: &Catalog, apps: &Apps, name: &HostName) -> Option<Host> {
-    let is_shown = matches!(apps, Apps::Readable(names) if names.is_all())
-        || catalog.instances_on(name).any(|key| apps.covers(&key.app));
-    let changed = catalog.agents_on(name).map(|(_, session)| session.touched).max()?;
-    (is_shown && external_service_of_owner(catalog, name).is_none())
-        .then(|| (HostLine::new(catalog, name), Indexes::of(catalog).index(changed)))
+    let record = catalog.host_record(name).filter(|record| record.name == *name);
+    let changed = catalog.agents_on(name).map(|(_, session)| session.touched).max();
+    let changed = changed.or(record.filter(|it| it.has_failed).map(|_| Revision::default()))?;
+    let is_registered = record.is_some_and(|record| record.external.is_some());
+    (is_shown(catalog, apps, name)
+        && !is_registered
+        && external_service_of_owner(catalog, name).is_none())
+    .then(|| (HostLine::new(catalog, name), Indexes::of(catalog).index(changed)))
 }
 
 /// Returns the service that has the details of an external node: the oldest one of the token that
@@ -50,20 +66,44 @@ fn node_of<'a>(cluster: Cluster<'a>, any: Service<'a>) -> NodeEntry<'a> {
     let Some(name) = HostName::new(any.node).ok().filter(|it| catalog.is_name_in_use(it)) else {
         return any.into();
     };
-    match external_service_of_owner(catalog, &name).and_then(|key| service(cluster, &key)) {
-        Some(of_owner) => of_owner.into(),
-        None => NodeEntry::without_details(any, catalog.host_address(&name)),
-    }
+    let of_owner =
+        || service(cluster, &external_service_of_owner(catalog, &name)?).map(NodeEntry::from);
+    let node = registered_node(cluster, &name).or_else(of_owner);
+    node.unwrap_or_else(|| NodeEntry::without_details(any, catalog.host_address(&name)))
 }
 
 async fn hosts(catalog: &Catalog, apps: &Apps) -> Vec<Host> {
     let mut timer = YieldTimer::within(Duration::MAX);
     let mut hosts = Vec::new();
-    for name in catalog.hosts_after(None) {
+    for name in host_names(catalog) {
         let _ = timer.maybe_yield().await;
         hosts.extend(host(catalog, apps, name));
     }
     hosts
+}
+
+/// Encodes the checks of all hosts, as far as `is_wanted` accepts their status.
+pub(super) async fn encode_host_checks(
+    catalog: &Catalog,
+    apps: &Apps,
+    is_wanted: impl Fn(CheckStatus) -> bool,
+) -> Bytes {
+    let mut timer = YieldTimer::within(Duration::MAX);
+    let mut list = Vec::new();
+    for name in host_names(catalog) {
+        let _ = timer.maybe_yield().await;
+        if is_shown(catalog, apps, name) {
+            let checks = CheckEntry::of_host(catalog, name).into_iter();
+            checks.filter(|it| is_wanted(it.status)).for_each(|check| push_item(&mut list, &check));
+        }
+    }
+    list.into()
+}
+
+/// Returns the entry of a host that was registered without an agent.
+fn registered_node<'a>(cluster: Cluster<'a>, name: &HostName) -> Option<NodeEntry<'a>> {
+    let index = Indexes::of(cluster.catalog).index(Revision::default());
+    NodeEntry::of_external_host(cluster.catalog.host_record(name)?, index, cluster.datacenter)
 }
 
 pub(super) async fn encode_members(cluster: Cluster<'_>, apps: &Apps) -> Bytes {
@@ -85,9 +125,17 @@ pub(super) async fn encode_nodes(cluster: Cluster<'_>, apps: &Apps) -> Vec<Bytes
         push_item(&mut of_hosts, &NodeEntry::of_host(host, *index, datacenter));
     }
     let mut timer = YieldTimer::within(Duration::MAX);
-    let mut lists = vec![of_hosts.into()];
     let mut seen =
         BTreeSet::from_iter(hosts.iter().map(|(host, _)| host.host.to_ascii_lowercase()));
+    for name in catalog.host_records().filter(|it| it.external.is_some()).map(|it| &it.name) {
+        let _ = timer.maybe_yield().await;
+        if let Some(node) = registered_node(cluster, name).filter(|_| is_shown(catalog, apps, name))
+        {
+            seen.insert(name.as_str().to_ascii_lowercase());
+            push_item(&mut of_hosts, &node);
+        }
+    }
+    let mut lists = vec![of_hosts.into()];
     for (name, app) in apps.of(catalog) {
         let _ = timer.maybe_yield().await;
         let new =
@@ -114,6 +162,8 @@ pub(super) fn may_be_on(event: &Event, node: &HostName) -> bool {
 /// The result of looking up a Consul node: the node's host and services. Both are empty if no such
 /// node was found.
 pub(super) struct Node<'a> {
+    /// The name, in the case in which it is stored.
+    name: HostName,
     host: Option<Host>,
     services: Vec<Service<'a>>,
     cluster: Cluster<'a>,
@@ -134,8 +184,9 @@ impl<'a> Node<'a> {
             let services = Vec::from_iter(services);
             let first_agent = || users().find_map(|(_, session)| session.host());
             let agent = catalog.host_details(name).or_else(first_agent);
-            let host = agent.and_then(|agent| host(catalog, apps, &agent.name));
-            return Self { host, services, cluster };
+            let name = agent.map_or_else(|| catalog.stored_host_name(name), |it| it.name.clone());
+            let host = host(catalog, apps, &name);
+            return Self { name, host, services, cluster };
         }
         let mut timer = YieldTimer::within(Duration::MAX);
         let mut services = Vec::new();
@@ -146,7 +197,7 @@ impl<'a> Node<'a> {
         // The oldest instance determines the address, so a new instance cannot take over a DNS
         // name.
         services.sort_by_key(|it| it.member.instance.incarnation);
-        Self { host: None, services, cluster }
+        Self { name: name.clone(), host: None, services, cluster }
     }
 
     pub fn encode(&self) -> Bytes {
@@ -154,16 +205,21 @@ impl<'a> Node<'a> {
             .host
             .as_ref()
             .map(|(host, index)| NodeEntry::of_host(host, *index, self.cluster.datacenter));
-        let node = of_host.or_else(|| Some(node_of(self.cluster, *self.services.first()?)));
+        let node = of_host.or_else(|| registered_node(self.cluster, &self.name));
+        let node = node.or_else(|| Some(node_of(self.cluster, *self.services.first()?)));
         let mut json = Vec::new();
         push_item(&mut json, &node.map(|node| NodeServices::new(node, &self.services)));
         json.into()
     }
 
     pub fn encode_checks(&self) -> Bytes {
-        let of_host = self.host.iter().flat_map(|(host, index)| CheckEntry::of_host(host, *index));
+        let exists = self.host.is_some()
+            || !self.services.is_empty()
+            || registered_node(self.cluster, &self.name).is_some();
+        let of_host = exists.then(|| CheckEntry::of_host(self.cluster.catalog, &self.name));
+        let of_services = self.services.iter().flat_map(|service| service.own_checks());
         let mut list = Vec::new();
-        for check in of_host.chain(self.services.iter().map(|it| (*it).into())) {
+        for check in of_host.into_iter().flatten().chain(of_services) {
             push_item(&mut list, &check);
         }
         list.into()

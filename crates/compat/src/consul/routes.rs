@@ -10,47 +10,41 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::body::Body;
-use axum::extract::FromRequestParts;
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use http::header::{AUTHORIZATION, HeaderName};
-use http::request::Parts;
-use http::{HeaderMap, HeaderValue, StatusCode, Uri};
-use roster_api::error::{ApiError, Invalid};
+use http::{HeaderMap, StatusCode, Uri};
 use roster_api::http::access::Subject;
-use roster_api::http::extract::{App, Host, LINEARIZABLE_READ, STALE_READ};
-use roster_api::http::query::{counted_query, form_pairs};
+use roster_api::http::extract::{App, Host};
 use roster_api::http::response::{ApiResponse, HandlerResult};
 use roster_api::reads::background::YieldTimer;
 use roster_api::reads::lists::ListCache;
-use roster_api::reads::long_poll::Poll;
-use roster_api::reads::shared_responses::{Compression, ListRequest};
+use roster_api::reads::shared_responses::ListRequest;
 use roster_api::route::{Routes, routes};
-use roster_api::state::{Api, ApiState};
+use roster_api::state::Api;
 use roster_api::subscribers::Protocol;
 use roster_registry::catalog::{App as AppEntry, Catalog, Instance};
 use roster_registry::events::{Event, EventFilter, Kind};
+use roster_registry::health::CheckStatus;
 use roster_registry::names::{AppName, HostName, InstanceId, InstanceKey, Revision};
 use roster_registry::version::Version;
-use roster_wire::consul::{
-    AgentSelf, CheckEntry, Form, INDEX, Indexes, KNOWN_LEADER, LAST_CONTACT, Query, SETTLES_IN,
-    Selection, Service, ServiceEntry, check_datacenter, status,
-};
-use roster_world::wall_ms;
-use serde::Serialize;
+use roster_wire::consul::{AgentSelf, Form, Indexes, SETTLES_IN, Selection, Service};
 use tokio::time::{Instant, sleep_until};
 
-use super::nodes::{Node, encode_members, encode_nodes, may_be_on};
+use super::nodes::{Node, encode_host_checks, encode_members, encode_nodes, may_be_on};
+use super::query::{ConsulQuery, indexed, with_staleness_headers};
+use super::{keys, sessions, transactions};
 use crate::discovery::{Apps, array, cached_lists, instance_count, object, push_item};
 
 #[cfg(feature = "openapi")]
 use {
-    crate::consul::parameters::{CheckStatus, ConsulPoll, Passing, WhichServices},
+    crate::consul::parameters::{ConsulPoll, Passing, WhichChecks, WhichServices},
     roster_api::openapi::rejections::{
         FORBIDDEN, INVALID, NOT_READY, OVERLOADED, READ, Rejected, UNAUTHENTICATED,
     },
-    roster_wire::consul::{CatalogEntry, MemberEntry, NodeEntry, NodeServices},
+    roster_wire::consul::{
+        CatalogEntry, CheckEntry, MemberEntry, NodeEntry, NodeServices, ServiceEntry,
+    },
 };
 
 /// The header in which Consul's clients send a token.
@@ -100,6 +94,8 @@ pub(crate) fn routes() -> Routes {
         GET "/v1/status/leader" => leader;
         GET "/v1/status/peers" => peers;
     };
+    let routes =
+        Routes::from_iter([routes, keys::routes(), sessions::routes(), transactions::routes()]);
     routes.or_else(is_consul_path, rejection).reading_tokens(token)
 }
 
@@ -119,8 +115,8 @@ impl ConsulLists {
             })
         };
         api.cache_with(|| Self {
-            services: cache(|services| list::<ServiceEntry<'_>>(services)),
-            checks: cache(|services| list::<CheckEntry<'_>>(services)),
+            services: cache(|services| list(services, Form::Health)),
+            checks: cache(|services| list(services, Form::Checks)),
             tags: cache(encode_tags),
         })
     }
@@ -158,11 +154,12 @@ impl<'a> Cluster<'a> {
 
 /// Encodes instances as a fragment of a JSON array. Use the [`array()`] function to join the
 /// fragments into a response body.
-pub(super) fn list<'a, T: Serialize + From<Service<'a>>>(
-    services: impl Iterator<Item = Service<'a>>,
-) -> Bytes {
+fn list<'a>(services: impl Iterator<Item = Service<'a>>, form: Form) -> Bytes {
+    let selection = Selection::default().of(form);
     let mut list = Vec::new();
-    services.for_each(|service| push_item(&mut list, &T::from(service)));
+    for service in services.filter(|service| selection.matches(&service.member, true)) {
+        form.push(&mut list, service);
+    }
     list.into()
 }
 
@@ -178,74 +175,6 @@ fn encode_tags(services: &mut dyn Iterator<Item = Service<'_>>) -> Bytes {
     list.push(b':');
     let _ = serde_json::to_writer(&mut list, &tags);
     list.into()
-}
-
-/// The [`Query`] parameters of a Consul request, and the response compression that the client
-/// accepts.
-pub(crate) struct ConsulQuery {
-    params: Query,
-    compression: Compression,
-}
-
-impl FromRequestParts<Arc<ApiState>> for ConsulQuery {
-    type Rejection = ApiError;
-
-    async fn from_request_parts(
-        parts: &mut Parts,
-        state: &Arc<ApiState>,
-    ) -> Result<Self, ApiError> {
-        let Ok(compression) = Compression::from_request_parts(parts, state).await;
-        let invalid = |(name, why)| Invalid::new(name, why);
-        let params = Query::parse(form_pairs(counted_query(parts)?.as_bytes())).map_err(invalid)?;
-        check_datacenter(params.datacenter.as_deref(), &state.options.datacenter)
-            .map_err(invalid)?;
-        Ok(Self { params, compression })
-    }
-}
-
-impl ConsulQuery {
-    async fn read(&self, api: &Api, subject: Subject<'_>) -> Result<Arc<Version>, ApiError> {
-        match (self.params.is_consistent, self.params.is_stale) {
-            (true, _) => api.read(subject, LINEARIZABLE_READ).await,
-            (false, true) => api.read(subject, STALE_READ).await,
-            (false, false) => api.read_even_without_leader(subject).await,
-        }
-    }
-
-    /// Returns the long poll for a blocking query, or `None` if the request should get an immediate
-    /// response. That is the case if the query is not blocking, or if its index was issued by
-    /// another cluster, which means that the client does not have this cluster's data yet.
-    async fn poll(&self, api: &Api, subject: Subject<'_>) -> Result<Option<Poll>, ApiError> {
-        if self.params.index == 0 {
-            return Ok(None);
-        }
-        let reached = |version: &Version| {
-            let revision = Indexes::of(&version.catalog).revision(self.params.index);
-            revision.filter(|revision| *revision <= version.revision())
-        };
-        let revision = match reached(&api.registry.newest()) {
-            Some(revision) => Some(revision),
-            // The index may come from a node that is ahead of this one.
-            None => reached(&*api.read_even_without_leader(subject).await?),
-        };
-        let reading = if self.params.is_stale { STALE_READ } else { LINEARIZABLE_READ };
-        Ok(revision.map(|revision| Poll::new(revision, self.params.wait, reading.consistency)))
-    }
-}
-
-/// Builds a JSON response whose `X-Consul-Index` corresponds to the revision `changed`.
-fn indexed(version: &Version, changed: Revision, body: Body) -> ApiResponse {
-    ApiResponse::json_body(body).header(INDEX, Indexes::of(&version.catalog).index(changed).into())
-}
-
-/// Adds the Consul headers that tell the client how stale the response may be. If the cluster has
-/// no leader, `X-Consul-LastContact` is the time since the last change that this node has applied.
-fn with_staleness_headers(api: &Api, response: ApiResponse) -> ApiResponse {
-    let has_leader = api.registry.leader().is_some();
-    let known_leader = HeaderValue::from_static(if has_leader { "true" } else { "false" });
-    let age_ms = || wall_ms().saturating_sub(api.registry.newest().catalog.clock().wall_ms).max(1);
-    let last_contact_ms = if has_leader { 0 } else { age_ms() };
-    response.header(KNOWN_LEADER, known_leader).header(LAST_CONTACT, last_contact_ms.into())
 }
 
 /// Returns the apps that make up the Consul service `name`. Apps that the caller may not read are
@@ -450,7 +379,11 @@ async fn of_all(api: Api, query: ConsulQuery, global_list: GlobalList) -> Handle
         let cluster = Cluster::new(&api, catalog);
         let body = match global_list {
             GlobalList::Services => object(cached_lists(&cache.tags, catalog, &apps).await),
-            GlobalList::AllChecks => array(cached_lists(&cache.checks, catalog, &apps).await),
+            GlobalList::AllChecks => {
+                let mut lists = vec![encode_host_checks(catalog, &apps, |_| true).await];
+                lists.extend(cached_lists(&cache.checks, catalog, &apps).await);
+                array(lists)
+            }
             GlobalList::Checks(wanted) => array(encode_checks(cluster, &apps, &wanted).await),
             GlobalList::Nodes => array(encode_nodes(cluster, &apps).await),
             GlobalList::Members => array(vec![encode_members(cluster, &apps).await]),
@@ -469,11 +402,14 @@ async fn of_all(api: Api, query: ConsulQuery, global_list: GlobalList) -> Handle
 
 async fn encode_checks(cluster: Cluster<'_>, apps: &Apps, wanted: &str) -> Vec<Bytes> {
     let mut timer = YieldTimer::within(Duration::MAX);
-    let mut lists = Vec::new();
+    let is_wanted = |status: CheckStatus| status.as_str() == wanted;
+    let mut lists = vec![encode_host_checks(cluster.catalog, apps, is_wanted).await];
     for (name, app) in apps.of(cluster.catalog) {
         let _ = timer.maybe_yield().await;
-        let found = cluster.services_of(name, app).filter(|one| status(&one.member) == wanted);
-        lists.push(list::<CheckEntry<'_>>(found));
+        let mut list = Vec::new();
+        let checks = cluster.services_of(name, app).flat_map(Service::own_checks);
+        checks.filter(|it| is_wanted(it.status)).for_each(|check| push_item(&mut list, &check));
+        lists.push(list.into());
     }
     lists
 }
@@ -517,7 +453,7 @@ fn changes_tags(event: &Event) -> bool {
     path = "/v1/health/state/{state}",
     operation_id = "consulChecks",
     tag = "consul",
-    params(CheckStatus, ConsulPoll),
+    params(WhichChecks, ConsulPoll),
     responses(
         (status = 200, description = "The checks.", body = Vec<CheckEntry>),
         Rejected::<{ READ }>,
@@ -678,8 +614,8 @@ fn is_consul_path(path: &str) -> bool {
 /// retry a 404 in a tight loop.
 async fn rejection(_: Api, uri: Uri) -> Response {
     let message = format!(
-        "This is Roster, not Consul, and it does not serve {}. It supports reads of Consul's \
-         catalogue and health checks, and `roster agent` accepts registrations: see \
+        "This is Roster, not Consul, and it does not serve {}. It supports keys, sessions, and reads \
+         of Consul's catalogue and health checks, and `roster agent` accepts registrations: see \
          /usr/share/doc/roster/docs/guides/from-consul.md.\n",
         uri.path()
     );

@@ -56,6 +56,9 @@ impl Catalog {
             Command::TransferHost(c) => {
                 (c.host.to_smolstr(), format_smolstr!("transferred this host to token {}", c.owner))
             }
+            Command::ForgetHost(c) if c.by_operator => {
+                (c.host.to_smolstr(), "forgot this host".into())
+            }
             Command::SetVoters(c) => {
                 ("cluster".into(), format_smolstr!("set the number of voters to {}", c.count))
             }

@@ -147,6 +147,14 @@ impl CatalogBuilder {
                 catalog.set_host_drain(&host, Some(value)).is_none()
             }
             Record::Host(value) => catalog.insert_host_record(value).is_none(),
+            Record::Key { key, value } => catalog.set_key(&key, Some(value)).is_none(),
+            Record::Tombstone { key, revision } => {
+                catalog.set_tombstone(&key, Some(revision)).is_none()
+            }
+            Record::KeysCompacted(revision) => catalog.set_keys_compacted(revision).is_none(),
+            Record::LockDelay { key, until_ms } => {
+                catalog.set_lock_delay(&key, Some(until_ms)).is_none()
+            }
             Record::CachedResponse { key, part, value } => {
                 catalog.insert_cached_response(key, part, value).is_none()
             }
@@ -240,6 +248,7 @@ impl CatalogBuilder {
         catalog.remove_persistent_workers();
         catalog.agents = catalog.recomputed_agents();
         catalog.host_users = catalog.recomputed_host_users();
+        catalog.sessions_with_options = catalog.recomputed_sessions_with_options();
         catalog.ledger = catalog.recomputed_ledger();
         catalog
     }

@@ -71,8 +71,8 @@ impl Catalog {
     /// of them enables self-preservation.
     ///
     /// If no policy is set, the result is true except for shard set workers and for sessions that
-    /// hold or wait for a lock or an election. Such clients stop working when their heartbeats
-    /// fail, so delaying their eviction would only prevent other clients from taking over.
+    /// hold a key, or hold or wait for a lock or an election. Such clients stop working when their
+    /// heartbeats fail, so delaying their eviction would only prevent other clients from taking over.
     pub fn may_preserve(&self, session: SessionId) -> bool {
         let mut is_on = false;
         let mut is_worker = false;
@@ -83,7 +83,12 @@ impl Catalog {
                 None => is_worker |= app.worker_sets > 0,
             }
         }
-        is_on || (!is_worker && self.lock_requests_of(session).next().is_none())
+        let is_for_locks = || {
+            self.lock_requests_of(session).next().is_some()
+                || self.keys_held_by(session).next().is_some()
+                || self.session(session).is_some_and(|it| it.options().is_some())
+        };
+        is_on || !(is_worker || is_for_locks())
     }
 
     /// Starts, updates or ends self-preservation for a scope: all instances, one app, or the

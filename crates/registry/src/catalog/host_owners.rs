@@ -8,15 +8,20 @@
 //! [`HostRecord`] keeps the owner and the address, so that no other token can take the name during a
 //! reboot. A name that has been in use since before cluster version 2 may have no record yet; it
 //! belongs to the token of its oldest session.
+//!
+//! The record also says whether the host's agent has failed, and has the details of a host that was
+//! registered without an agent.
 
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use imbl::{OrdMap, OrdSet};
 use smol_str::SmolStr;
 
 use super::hosts::machine_address;
 use super::{ApplyResult, Catalog, Host, HostRecord, Instance, Session};
-use crate::command::{Register, Rejection, TransferHost};
+use crate::command::{ForgetHost, Put, Register, RegisterHost, Rejection, TransferHost};
+use crate::health::CheckResult;
 use crate::limits::{HOST_OWNED_MS, HOST_RECORDS_PER_TOKEN_MAX, TTL_MS_PERSISTENT};
 use crate::names::{HostName, InstanceId, SessionId, TokenName, service_id};
 
@@ -186,11 +191,107 @@ impl Catalog {
     /// Remembers the host of a session that is about to end, if the session belongs to an agent of
     /// the host's owner.
     pub(super) fn remember_host_of(&mut self, session: SessionId) {
-        if let Some(session) = self.session(session)
-            && let Some(host) = session.host().map(|host| host.name.clone())
-            && self.host_owner(&host) == session.token.as_ref()
-        {
+        if let Some(host) = self.host_owned_by(session) {
             self.remember_host(&host);
+        }
+    }
+
+    /// Returns the host of a session that belongs to an agent of the host's owner.
+    pub(super) fn host_owned_by(&self, session: SessionId) -> Option<HostName> {
+        let session = self.session(session)?;
+        let host = &session.host()?.name;
+        (self.host_owner(host) == session.token.as_ref()).then(|| host.clone())
+    }
+
+    /// Returns what is remembered about a host, whose name may be in any case.
+    pub fn host_record(&self, host: &HostName) -> Option<&HostRecord> {
+        self.host_records.get(host)
+    }
+
+    /// Returns the checks of a host itself, as its owner reports them: in the session of an agent, in
+    /// the record of an external host, or in an external service.
+    pub fn host_checks(&self, host: &HostName) -> Vec<&CheckResult> {
+        let owner = self.host_owner(host);
+        let of_owner = || self.users_of_host(host).filter(|(_, it)| it.token.as_ref() == owner);
+        if self.host_details(host).is_some() {
+            return of_owner().filter_map(|(_, it)| it.host()).flat_map(|it| &it.checks).collect();
+        }
+        if let Some(external) = self.host_record(host).and_then(|it| it.external.as_ref()) {
+            return external.checks.iter().collect();
+        }
+        let service = of_owner().find_map(|(id, _)| self.instance(&self.instance_of(id)?));
+        let checks = service.and_then(|live| live.profile.checks()).unwrap_or_default();
+        checks.iter().filter(|check| check.is_of_host).collect()
+    }
+
+    /// Returns the records of all hosts, sorted by their names in lower case.
+    pub fn host_records(&self) -> impl Iterator<Item = &HostRecord> {
+        self.host_records.all()
+    }
+
+    /// Marks a host as failed after the eviction of its owner's agent, unless another one is left.
+    pub(super) fn record_agent_failure(&mut self, host: &HostName) {
+        if self.host_details(host).is_none() {
+            self.change_host_record(host, |record| record.has_failed = true);
+        }
+    }
+
+    /// If `session` belongs to the owner of its host, the host is no longer failed or external.
+    pub(super) fn record_agent_start(&mut self, host: &HostName, session: SessionId) {
+        if self.host_owned_by(session).is_some() {
+            self.change_host_record(host, HostRecord::forget_status);
+        }
+    }
+
+    fn change_host_record(&mut self, host: &HostName, change: impl FnOnce(&mut HostRecord)) {
+        if let Some(mut record) = self.host_records.get(host).cloned() {
+            change(&mut record);
+            self.insert_host_record(record);
+        }
+    }
+
+    pub(super) fn register_host(&mut self, c: RegisterHost) -> ApplyResult<Put> {
+        self.check_host_owner(&c.host)?;
+        if self.host_details(&c.host).is_some() {
+            return Err(Rejection::HostHasAgent(c.host));
+        }
+        let name = self.stored_host_name(&c.host);
+        let old = self.host_records.get(&name);
+        let created = old.is_none_or(|record| record.external.is_none());
+        // See `remember_host` for why a drain fixes the address.
+        let fixed = old.filter(|_| self.host_drains.contains_key(&name));
+        let address = fixed.map_or(c.address, |record| record.address.clone());
+        let owner = self.host_owner(&name).or(self.touched.author.as_ref()).cloned();
+        self.put_host_record(name, owner, address);
+        self.change_host_record(&c.host, |record| {
+            record.has_failed = false;
+            record.external = Some(Arc::new(c.external));
+        });
+        Ok(Put { created })
+    }
+
+    /// The owner is still remembered afterwards, as if its agent had stopped.
+    pub(super) fn forget_host(&mut self, c: &ForgetHost) -> ApplyResult<()> {
+        if !self.is_name_in_use(&c.host) {
+            return Err(Rejection::UnknownHost(c.host.clone()));
+        }
+        if !c.by_operator {
+            self.check_host_owner(&c.host)?;
+        }
+        if self.host_details(&c.host).is_some() {
+            return Err(Rejection::HostHasAgent(c.host.clone()));
+        }
+        self.change_host_record(&c.host, HostRecord::forget_status);
+        Ok(())
+    }
+
+    /// Fails if a host belongs to a token other than that of the current command.
+    fn check_host_owner(&self, host: &HostName) -> ApplyResult<()> {
+        match (self.host_owner(host), &self.touched.author) {
+            (Some(owner), Some(author)) if owner != author => {
+                Err(Rejection::HostOfOtherToken { host: host.clone(), owner: owner.clone() })
+            }
+            _ => Ok(()),
         }
     }
 
@@ -206,10 +307,11 @@ impl Catalog {
         Ok(())
     }
 
-    /// Removes an expired record, or extends it if the host is drained or its owner uses it.
+    /// Removes an expired record, or extends it if the host is drained or external, or its owner uses
+    /// it.
     pub(super) fn expire_host(&mut self, host: &HostName) {
         let Some(record) = self.host_records.get(host).cloned() else { return };
-        if self.host_drains.contains_key(&record.name) || self.session_of_owner(host).is_some() {
+        if self.must_keep(&record) || self.session_of_owner(host).is_some() {
             self.put_host_record(record.name, self.host_owner(host).cloned(), record.address);
         } else {
             self.remove_host_record(host);
@@ -218,14 +320,29 @@ impl Catalog {
 
     fn put_host_record(&mut self, name: HostName, owner: Option<TokenName>, address: SmolStr) {
         let expires_at_ms = self.clock.cluster_ms.saturating_add(HOST_OWNED_MS);
-        self.insert_host_record(HostRecord { name, owner: owner.clone(), address, expires_at_ms });
-        // A drain needs the address in its host's record. Drains count against a quota.
-        let is_undrained = |record: &&HostRecord| !self.host_drains.contains_key(&record.name);
-        let surplus = self.host_records.surplus_of(&owner).find(is_undrained);
+        let old = self.host_records.get(&name).filter(|old| old.owner == owner);
+        let has_failed = old.is_some_and(|old| old.has_failed);
+        let external = old.and_then(|old| old.external.clone());
+        self.insert_host_record(HostRecord {
+            name: name.clone(),
+            owner: owner.clone(),
+            address,
+            expires_at_ms,
+            has_failed,
+            external,
+        });
+        let is_spare = |record: &&HostRecord| record.name != name && !self.must_keep(record);
+        let surplus = self.host_records.surplus_of(&owner).find(is_spare);
         let surplus = surplus.map(|record| record.name.clone());
         if let Some(surplus) = surplus {
             self.remove_host_record(&surplus);
         }
+    }
+
+    /// Returns whether a record has to stay: a drain needs the address in it, and an external host
+    /// exists only there. Both count against a quota.
+    fn must_keep(&self, record: &HostRecord) -> bool {
+        record.external.is_some() || self.host_drains.contains_key(&record.name)
     }
 
     /// Returns the key of an external service in the index `host_users`, or `None` for any other

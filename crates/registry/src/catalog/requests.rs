@@ -6,21 +6,22 @@
 use roster_probes::{limit, sometimes};
 
 use super::{ApplyResult, At, CachedResponse, Catalog};
-use crate::command::{Outcome, Rejection, Request};
-use crate::limits::{IDEMPOTENCY_BYTES_MAX, IDEMPOTENCY_MS};
+use crate::command::{Command, Outcome, Rejection, Request};
+use crate::limits::{IDEMPOTENCY_BYTES_MAX, IDEMPOTENCY_MS, TRANSACTION_IDEMPOTENCY_MS};
 use crate::msgpack;
 
 impl Catalog {
     /// Applies a request unless it has been applied before. For a retry, returns the cached
-    /// response and the revision of the original request.
+    /// response and the revision of the original request. `request` is the idempotency key, if there
+    /// is one, with the result of [`cached_for_ms`].
     pub(super) fn at_most_once(
         &mut self,
         at: At,
-        request: Option<&Request>,
+        request: Option<(Request, u64)>,
         decide: impl FnOnce(&mut Self) -> ApplyResult,
     ) -> Outcome {
         let here = |result| Outcome { revision: at.revision, result };
-        let Some(request) = request else { return here(decide(self)) };
+        let Some((request, cached_for_ms)) = request else { return here(decide(self)) };
         if let Some(first) = self.cached_responses.get(&(request.key.clone(), request.part)) {
             if first.digest != request.digest {
                 sometimes!("an idempotency key was used for another request");
@@ -46,11 +47,20 @@ impl Catalog {
             digest: request.digest,
             bytes: request.key.as_str().len() as u64 + size_of(&outcome),
             outcome: outcome.clone(),
-            until_ms: self.clock.cluster_ms.saturating_add(IDEMPOTENCY_MS),
+            until_ms: self.clock.cluster_ms.saturating_add(cached_for_ms),
             token,
         };
-        self.insert_cached_response(request.key.clone(), request.part, cached);
+        self.insert_cached_response(request.key, request.part, cached);
         outcome
+    }
+}
+
+/// Returns how long the response to a command is cached.
+pub(super) fn cached_for_ms(command: &Command) -> u64 {
+    if matches!(command, Command::Transact(_)) {
+        TRANSACTION_IDEMPOTENCY_MS
+    } else {
+        IDEMPOTENCY_MS
     }
 }
 

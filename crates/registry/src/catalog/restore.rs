@@ -22,6 +22,7 @@ use super::{
 };
 use crate::access::{SessionKey, Token};
 use crate::command::Reply;
+use crate::kv::Entry;
 use crate::limits::GRACE_MS_MIN;
 use crate::names::{Incarnation, Revision, SessionId};
 use crate::ring::Ring;
@@ -85,8 +86,8 @@ pub struct Restore {
     /// Length of the grace period in milliseconds. During this period after the restore, no lock,
     /// election or shard is granted.
     ///
-    /// Defaults to the longest TTL of any worker, lock holder or lock waiter in the backup. The
-    /// default is never shorter than [`GRACE_MS_MIN`].
+    /// Defaults to the longest TTL of any worker, lock holder, lock waiter or key holder in the
+    /// backup. The default is never shorter than [`GRACE_MS_MIN`].
     pub grace_ms: Option<u64>,
 }
 
@@ -94,7 +95,8 @@ pub struct Restore {
 ///
 /// Restored instances remain until their processes register again or their TTL expires. The
 /// following are not restored: shard assignments, locks, elections, sessions without instances,
-/// responses cached for idempotency keys, and the state of self-preservation.
+/// responses cached for idempotency keys, and the state of self-preservation. A held key is treated
+/// as if its session had ended.
 ///
 /// Every node of the new cluster runs the restorer when it loads the first snapshot. So, like
 /// [`Catalog::apply`], it must produce the same state from the same records in all later versions,
@@ -110,7 +112,8 @@ pub struct Restorer {
     /// back too, because each one stores its number of instances.
     clock: Clock,
     sessions: Vec<(SessionId, Session)>,
-    /// The longest TTL seen so far among sessions that hold or wait for a lock, in milliseconds.
+    /// The longest TTL seen so far among sessions that hold a key, or hold or wait for a lock, in
+    /// milliseconds.
     longest_lock_ttl_ms: u64,
 }
 
@@ -151,7 +154,7 @@ impl Restorer {
         let last_session = began_after.0 + self.sessions.len() as u64;
         for (id, (_, value)) in (began_after.0 + 1..).map(SessionId).zip(self.sessions) {
             if value.attachments > 0 {
-                self.builder.add(Record::Session { id, value })?;
+                self.builder.add(Record::Session { id, value: value.with_options(None) })?;
             }
         }
         self.builder.add(Record::Clock(Clock { last_session, began_after, ..self.clock }))?;
@@ -252,12 +255,26 @@ impl Restorer {
                 Record::HostDrain { host, value: Override { revision, ..value } }
             }
             Record::Host(value) => Record::Host(value),
+            Record::Key { key, value } => {
+                if let Some(holder) = value.session() {
+                    let session = &self.sessions[self.position(holder)?].1;
+                    sometimes!("a backup had a held key");
+                    self.longest_lock_ttl_ms = self.longest_lock_ttl_ms.max(session.ttl_ms());
+                    session.options().filter(|options| options.keeps_keys)?;
+                }
+                let value =
+                    Entry { created: revision, revision, holder: None, ..Entry::clone(&value) };
+                Record::Key { key, value: Arc::new(value) }
+            }
+            Record::LockDelay { key, until_ms } => Record::LockDelay { key, until_ms },
             Record::Token { .. } if !self.restore.keeps_tokens => return None,
             Record::Token { name, value } => {
                 let value = Token { revision, restricted_at: revision, ..Token::clone(&value) };
                 Record::Token { name, value: Arc::new(value) }
             }
             Record::LockQueue { .. }
+            | Record::Tombstone { .. }
+            | Record::KeysCompacted(_)
             | Record::CachedResponse { .. }
             | Record::HashMark { .. }
             | Record::SelfPreservation { .. }

@@ -1,5 +1,5 @@
-//! Sessions: the leases that heartbeats renew. Each instance and lock request is attached to a
-//! session, and is removed in the same log entry that ends the session.
+//! Sessions: the leases that heartbeats renew. Each instance, lock request and held key is attached
+//! to a session, and is removed in the same log entry that ends the session.
 
 use roster_probes::sometimes;
 
@@ -17,7 +17,12 @@ impl Catalog {
         at: At,
         c: &OpenSession,
         events: &mut Vec<Event>,
-    ) -> SessionOpened {
+    ) -> ApplyResult<SessionOpened> {
+        let options = c.options.as_deref().filter(|_| c.host.is_none());
+        let author = self.touched.author.as_ref();
+        if let Some(why) = options.and_then(|options| self.failed_dependency(author, options)) {
+            return Err(Rejection::DependencyFailed(why));
+        }
         let resumed = self.resumed_by(c, self.touched.author.as_ref());
         sometimes!(resumed.is_some() && resumed == c.resumes, "an agent resumed its session");
         sometimes!(
@@ -30,15 +35,16 @@ impl Catalog {
         let host = c.host.as_deref();
         let host = host.map(|it| Host { name: self.stored_host_name(&it.name), ..it.clone() });
         let host_name = host.as_ref().map(|it| it.name.clone());
-        let mut value = value.named(c.name.clone(), host);
+        let mut value = value.named(c.name.clone(), host).with_options(options.cloned());
         value.set_ttl_ms(ttl_ms);
         value.touched = at.revision;
         value.token.clone_from(&self.touched.author);
         self.renew_session(at, session, value, events);
         if let Some(host) = &host_name {
             self.remember_host(host);
+            self.record_agent_start(host, session);
         }
-        SessionOpened { session, ttl_ms }
+        Ok(SessionOpened { session, ttl_ms })
     }
 
     pub(super) fn close_session(
@@ -69,7 +75,9 @@ impl Catalog {
             );
             if c.term == at.term && touched == Some(eviction.touched) {
                 let reason = Reason::Expired { silent_ms: eviction.silent_ms };
+                let host = self.host_owned_by(eviction.session);
                 self.end_session(at, eviction.session, &reason, events);
+                host.inspect(|host| self.record_agent_failure(host));
                 ended += 1;
             } else {
                 dropped += 1;
@@ -92,6 +100,7 @@ impl Catalog {
             self.end_instance(at, key, reason, events);
         }
         self.end_lock_requests(at, session, |_| true, reason, events);
+        self.end_held_keys(at, session, |_| true, reason, events);
         // A private session is already gone here: `end_instance` has removed it together with its
         // instance.
         if self.remove_session(session).is_some() {

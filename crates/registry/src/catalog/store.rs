@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use imbl::{OrdMap, OrdSet};
 
+use super::dependencies::index_key;
 use super::{
     App, AppRecord, CachedResponse, Catalog, Counts, Document, HostRecord, Instance, Override,
     Record, Session, ShardSet, ShardSetRecord, StateHash, Timer,
@@ -70,7 +71,12 @@ impl Catalog {
     /// Reschedules a timer. `before` is the old deadline and `now` is the new deadline, both in
     /// [cluster time](super::Clock::cluster_ms). A deadline of `None` means that the timer is not
     /// set.
-    fn move_timer(&mut self, before: Option<u64>, now: Option<u64>, timer: impl Fn() -> Timer) {
+    pub(super) fn move_timer(
+        &mut self,
+        before: Option<u64>,
+        now: Option<u64>,
+        timer: impl Fn() -> Timer,
+    ) {
         if before != now {
             before.map(|when| self.due.remove(&(when, timer())));
             now.map(|when| self.due.insert((when, timer())));
@@ -134,6 +140,7 @@ impl Catalog {
         }
         self.host_users.extend(self.external_service_key(&key.id, &inserted.instance));
         self.charge_session(session, old_size, size);
+        self.touch_dependents_of(session);
         Some(inserted)
     }
 
@@ -156,6 +163,7 @@ impl Catalog {
             self.host_users.remove(&user);
         }
         self.instances -= 1;
+        self.touch_dependents_of(old.session);
         Some(old)
     }
 
@@ -326,7 +334,9 @@ impl Catalog {
         let suspect = session.suspect;
         let size = Usage::of_session(&session);
         let host = session.host().map(|host| host.name.clone());
+        self.sessions_with_options.extend(index_key(id, &session));
         let old = self.sessions.insert(id, session);
+        self.touch_dependents_of(id);
         if let Some(old) = &old {
             self.hash.subtract_session(id, old);
         } else if let Some(host) = host {
@@ -359,7 +369,11 @@ impl Catalog {
     }
 
     pub(super) fn remove_session(&mut self, id: SessionId) -> Option<Session> {
+        self.touch_dependents_of(id);
         let old = self.sessions.remove(&id)?;
+        if let Some(key) = index_key(id, &old) {
+            self.sessions_with_options.remove(&key);
+        }
         self.hash.subtract_session(id, &old);
         self.charge(old.token.as_ref(), Usage::of_session(&old), Usage::default());
         if let Some(host) = old.host() {
@@ -418,12 +432,11 @@ impl Catalog {
         old
     }
 
-    /// Stores the record of a host, and returns the record that it replaces. Records count towards
-    /// the size of the state, but not against a quota: a token cannot delete them to make room.
+    /// Stores the record of a host, and returns the record that it replaces.
     pub(super) fn insert_host_record(&mut self, record: HostRecord) -> Option<HostRecord> {
         let old = self.remove_host_record(&record.name);
         self.hash.add(kind::HOST, &(), &record);
-        self.charge(None, Usage::default(), Usage::of_host_record(&record));
+        self.charge(record.payer(), Usage::default(), Usage::of_host_record(&record));
         self.due.insert((record.expires_at_ms, Timer::Host(record.name.folded())));
         let is_drained = self.host_drains.contains_key(&record.name);
         self.host_records.insert(record, is_drained);
@@ -433,7 +446,7 @@ impl Catalog {
     pub(super) fn remove_host_record(&mut self, host: &HostName) -> Option<HostRecord> {
         let old = self.host_records.remove(host)?;
         self.hash.subtract(kind::HOST, &(), &old);
-        self.charge(None, Usage::of_host_record(&old), Usage::default());
+        self.charge(old.payer(), Usage::of_host_record(&old), Usage::default());
         self.due.remove(&(old.expires_at_ms, Timer::Host(old.name.folded())));
         Some(old)
     }
@@ -657,6 +670,7 @@ impl Catalog {
             .chain(eviction_overrides)
             .chain(host_drains)
             .chain(self.host_records.all().cloned().map(Record::Host))
+            .chain(self.keys.records())
             .chain(cached)
             .chain(tokens)
             .chain(session_key)

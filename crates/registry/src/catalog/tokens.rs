@@ -8,10 +8,11 @@ use smol_str::format_smolstr;
 
 use super::apps::check;
 use super::{ApplyResult, At, Catalog, Session};
-use crate::access::{Grants, Level, Secret, Token};
+use crate::access::{Grants, KeyAccess, Level, Secret, Token};
 use crate::command::{ClusterVersion, DeleteToken, Put, PutToken, RaiseClusterVersion, Rejection};
 use crate::events::{Event, Reason};
-use crate::names::{HostName, InstanceKey, LockKey, SessionId, TokenName};
+use crate::kv::KeyRange;
+use crate::names::{HostName, InstanceKey, KeyName, LockKey, SessionId, TokenName};
 
 /// What a token loses when it is revoked, or when its grants are replaced.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -22,6 +23,8 @@ pub struct Revocation {
     pub kept_instances: Vec<InstanceKey>,
     /// The locks and elections that the token's sessions no longer hold or wait for.
     pub locks: BTreeSet<LockKey>,
+    /// The number of keys that the token's sessions no longer hold.
+    pub keys: usize,
     /// The hosts that pass to the next token that uses their names.
     pub hosts: BTreeSet<HostName>,
 }
@@ -91,7 +94,7 @@ impl Catalog {
         Ok(Put { created })
     }
 
-    /// Removes a token's instances and lock requests if its new permissions (`grants`) no longer
+    /// Removes a token's instances, lock requests and held keys if its new permissions (`grants`) no longer
     /// allow them. Renewing a session requires no permission, so without this step a client could
     /// keep these instances and lock requests alive forever.
     fn end_forbidden(
@@ -110,6 +113,7 @@ impl Catalog {
                 self.end_instance(at, &key, &reason, events);
             }
             self.end_lock_requests(at, session, |lock| is_forbidden(lock, grants), &reason, events);
+            self.end_held_keys(at, session, |key| is_key_forbidden(key, grants), &reason, events);
         }
     }
 
@@ -124,7 +128,8 @@ impl Catalog {
     /// Returns whether a session stays when its token loses its grants. That of a persistent
     /// instance does, because no process would register the instance again.
     fn outlasts_token(&self, session: SessionId) -> bool {
-        self.has_safeguards() && self.session(session).is_some_and(Session::is_persistent)
+        let is_of_persistent_instance = |it: &Session| it.is_persistent() && it.is_private();
+        self.has_safeguards() && self.session(session).is_some_and(is_of_persistent_instance)
     }
 
     /// Returns what a token would lose if its grants were replaced with `grants`. Scans all
@@ -140,6 +145,8 @@ impl Catalog {
             }
             let locks = self.lock_requests_of(session).map(|(lock, _)| lock);
             revocation.locks.extend(locks.filter(|lock| is_forbidden(lock, grants)).cloned());
+            let keys = self.keys_held_by(session);
+            revocation.keys += keys.filter(|key| is_key_forbidden(key, grants)).count();
         }
         revocation
     }
@@ -223,4 +230,8 @@ impl Catalog {
 
 fn is_forbidden(lock: &LockKey, grants: &Grants) -> bool {
     grants.require(Level::Join, lock.name.as_str()).is_err()
+}
+
+fn is_key_forbidden(key: &KeyName, grants: &Grants) -> bool {
+    grants.require_for_keys(KeyAccess::Write, &KeyRange::Key(key.clone())).is_err()
 }

@@ -1,7 +1,7 @@
 //! Tracks how much each token stores, and rejects commands that would exceed its quotas.
 //!
-//! An object is normally charged to the token that created it. Documents and overrides are charged
-//! to the token that last wrote them. Instances and lock requests are charged to the token that
+//! An object is normally charged to the token that created it. Documents, keys and overrides are
+//! charged to the token that last wrote them. Instances and lock requests are charged to the token that
 //! owns their session.
 
 use std::collections::BTreeSet;
@@ -12,15 +12,18 @@ use roster_probes::sometimes;
 use smol_str::SmolStr;
 
 use super::{
-    App, CachedResponse, Catalog, Document, HostRecord, Instance, Override, Session, ShardSet,
+    App, CachedResponse, Catalog, Document, Host, HostRecord, Instance, Override, Session, ShardSet,
 };
 use crate::access::Level;
 use crate::command::{AppPolicy, BatchItem, Command, OverrideState, Patch, Register, Rejection};
+use crate::health::CheckResult;
 use crate::instance_profile::PackedProfile;
+use crate::kv::{Entry, Hold, KeyOperation};
 use crate::limits::{IDEMPOTENCY_BYTES_COUNTED_MIN, TTL_MS_PERSISTENT};
 use crate::lock::LockRequest;
 use crate::names::{
-    AppName, DocumentName, HostName, InstanceId, InstanceKey, LockKey, SessionId, TokenName,
+    AppName, DocumentName, HostName, InstanceId, InstanceKey, KeyName, LockKey, SessionId,
+    TokenName,
 };
 use crate::quota::{Quota, Usage};
 use crate::shards::ShardTable;
@@ -108,9 +111,20 @@ impl Usage {
         } else {
             let host = session.host().map_or(0, |host| {
                 let string_bytes = host.address.len() + host.version.len() + host.zone.len();
-                OBJECT_BYTES + host.name.as_str().len() + string_bytes
+                let checks: usize = host.checks.iter().map(CheckResult::bytes).sum();
+                OBJECT_BYTES + host.name.as_str().len() + string_bytes + checks
             });
-            Self::of_object(OBJECT_BYTES + session.name().len() + host)
+            let options = session.options().map_or(0, |options| {
+                let host = options.host.as_ref().map_or(0, |host| host.as_str().len());
+                let checks = options.checks.iter().map(|check| {
+                    let instance = check.instance.as_ref();
+                    let names =
+                        instance.map_or(0, |it| it.app.as_str().len() + it.id.as_str().len());
+                    OBJECT_BYTES + names + check.id.len()
+                });
+                NAME_COPIES * host + checks.sum::<usize>()
+            });
+            Self::of_object(OBJECT_BYTES + session.name().len() + host + options)
         }
     }
 
@@ -120,7 +134,16 @@ impl Usage {
 
     pub(super) fn of_host_record(record: &HostRecord) -> Self {
         let strings = record.name.as_str().len() + record.address.len();
-        Self::of_object(OBJECT_BYTES + NAME_COPIES * strings)
+        let external = record.external.as_ref().map_or(0, |it| it.bytes());
+        Self::of_object(OBJECT_BYTES + NAME_COPIES * strings + external)
+    }
+
+    pub(super) fn of_key(key: &KeyName, entry: &Entry) -> Self {
+        Self::of_object(OBJECT_BYTES + key.as_str().len() + entry.value.0.len())
+    }
+
+    pub(super) fn of_lock_delay(key: &KeyName) -> Self {
+        Self::of_object(OBJECT_BYTES + key.as_str().len())
     }
 
     pub(super) fn of_lock_request(lock: &LockKey, request: &LockRequest) -> Self {
@@ -363,7 +386,32 @@ impl Catalog {
                 }
                 None => Growth { adds_shard_set: true, ..Growth::of(true, true) },
             },
-            Command::OpenSession(c) => Growth::of(self.resumed_by(c, author).is_none(), false),
+            Command::OpenSession(c) => {
+                let resumed = self.resumed_by(c, author).and_then(|id| self.session(id)?.host());
+                let bytes = |host: Option<&Host>| {
+                    let checks = host.iter().flat_map(|host| &host.checks);
+                    checks.map(CheckResult::fixed_bytes).sum::<usize>()
+                };
+                Growth::of(resumed.is_none(), bytes(c.host.as_deref()) > bytes(resumed))
+            }
+            Command::RegisterHost(c) => {
+                let old = self.host_record(&c.host);
+                let old = old.and_then(|old| Some((&old.owner, old.external.as_ref()?.bytes())));
+                replacing(old, c.external.bytes())
+            }
+            Command::Transact(c) => {
+                let growths = c.operations.iter().filter_map(|operation| {
+                    let KeyOperation::Put(put) = operation else { return None };
+                    let old = self.key(&put.key).map(|old| (&old.token, old.value.0.len()));
+                    let is_smaller = old.is_some_and(|(_, bytes)| put.value.0.len() <= bytes);
+                    // A holder can always let go, whoever has written the key last.
+                    let is_exempt = matches!(put.hold, Hold::Release(_)) && is_smaller;
+                    (!is_exempt).then(|| replacing(old, put.value.0.len()))
+                });
+                growths.fold(Growth::default(), |all, one| {
+                    Growth::of(all.adds_object || one.adds_object, all.adds_bytes || one.adds_bytes)
+                })
+            }
             Command::DrainHost(c) => {
                 let old = self.host_drain(&c.host).map(|old| (&old.token, old.reason.len()));
                 replacing(old, c.reason.len())
@@ -390,7 +438,7 @@ impl Catalog {
         let named = c.session.filter(|named| !passes || *named != live.session);
         let session = named.or(stays.then_some(live.session));
         let token = session.map_or(author, |session| self.token_of(session));
-        let bytes = |it: &PackedProfile| it.memory_bytes() - it.health().detail.len();
+        let bytes = |it: &PackedProfile| it.memory_bytes() - it.message_bytes();
         let is_larger =
             bytes(&c.profile) > bytes(&live.profile) || c.profile.weight() > live.profile.weight();
         Growth { session, app, ..Growth::of(token != self.token_of(live.session), is_larger) }
@@ -433,7 +481,13 @@ impl Catalog {
             add(value.token.as_ref(), Usage::of_host_drain(host, value));
         }
         for record in self.host_records.all() {
-            add(None, Usage::of_host_record(record));
+            add(record.payer(), Usage::of_host_record(record));
+        }
+        for (key, entry) in &self.keys.entries {
+            add(entry.token.as_ref(), Usage::of_key(key, entry));
+        }
+        for key in self.keys.lock_delays.keys() {
+            add(None, Usage::of_lock_delay(key));
         }
         for cached in self.cached_responses.values() {
             add(cached.token.as_ref(), Usage::of_response(cached));

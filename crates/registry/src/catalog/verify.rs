@@ -27,6 +27,10 @@ impl Catalog {
         check(self.host_users == self.recomputed_host_users(), || {
             "the users of host names do not match the sessions".into()
         })?;
+        check(self.sessions_with_options == self.recomputed_sessions_with_options(), || {
+            "the index of sessions with options does not match the sessions".into()
+        })?;
+        self.verify_keys()?;
         let folded_names = self.apps.keys().map(|name| (name.folded(), name.clone()));
         check(self.folded_names == folded_names.collect(), || {
             "the index of folded names does not match the apps".into()
@@ -56,19 +60,21 @@ impl Catalog {
         check(self.due == self.recomputed_timers(), || "the timers do not match the records".into())
     }
 
-    /// Checks that each session's `attachments` counter equals the actual number of instances and
-    /// lock requests attached to the session. One pass is enough, because the sessions, instances
-    /// and lock requests are all sorted by session id.
+    /// Checks that each session's `attachments` counter equals the actual number of instances, lock
+    /// requests and keys attached to the session. One pass is enough, because all of them are sorted
+    /// by session id.
     fn verify_sessions(&self) -> Result<(), Inconsistent> {
         let mut held = self.held.iter().map(|(session, _)| *session).peekable();
         let mut lock_requests = self.lock_requests.keys().map(|(by, _)| by.session).peekable();
+        let mut keys = self.keys.held.iter().map(|(session, _)| *session).peekable();
         for (id, session) in self.sessions() {
             let held = std::iter::from_fn(|| held.next_if_eq(&id)).count()
                 + usize::from(session.instance().is_some());
             let lock_requests = std::iter::from_fn(|| lock_requests.next_if_eq(&id)).count();
-            self.verify_session(id, session, (held + lock_requests) as u64)?;
+            let keys = std::iter::from_fn(|| keys.next_if_eq(&id)).count();
+            self.verify_session(id, session, (held + lock_requests + keys) as u64)?;
         }
-        let stray = held.next().or(lock_requests.next());
+        let stray = held.next().or(lock_requests.next()).or(keys.next());
         check(stray.is_none(), || format!("something is attached to unknown session {stray:?}"))
     }
 
@@ -81,7 +87,7 @@ impl Catalog {
         let whole = u64::from(session.attachments) == held && (!session.is_private() || held == 1);
         check(whole, || {
             format!(
-                "session {id} has {held} instances and lock requests, which does not match its \
+                "session {id} has {held} instances, lock requests and keys, which does not match its \
                  record: {session:?}"
             )
         })?;
@@ -110,11 +116,12 @@ impl Catalog {
             live += app.instances.len();
         }
         // Detect sessions that refer to missing instances: sessions and apps must have the same
-        // total of instances. `attachments` counts a session's instances and lock requests, and
+        // total of instances. `attachments` counts a session's instances, lock requests and keys, and
         // `verify_sessions` has checked it.
         let attachments: u64 =
             self.sessions.values().map(|session| u64::from(session.attachments)).sum();
-        let held = attachments.saturating_sub(self.lock_requests.len() as u64);
+        let held =
+            attachments.saturating_sub((self.lock_requests.len() + self.keys.held.len()) as u64);
         let counts = [self.instances, held];
         check(counts == [live as u64; 2], || {
             format!(
@@ -268,6 +275,23 @@ impl Catalog {
         })
     }
 
+    /// Checks the index of held keys, the tombstones, and that no session has outlived what it
+    /// depends on (invariant S32).
+    fn verify_keys(&self) -> Result<(), Inconsistent> {
+        let entries = self.keys.entries.iter();
+        let held = entries.filter_map(|(key, entry)| Some((entry.session()?, key.clone())));
+        check(self.keys.held == held.collect(), || {
+            "the index of held keys does not match the keys".into()
+        })?;
+        let stray = self.keys.tombstones.keys().find(|key| self.key(key).is_some());
+        check(stray.is_none(), || format!("a key that exists has a tombstone: {stray:?}"))?;
+        self.sessions_with_options().try_for_each(|(id, session)| {
+            let token = session.token.as_ref();
+            let failed = session.options().and_then(|it| self.failed_dependency(token, it));
+            check(failed.is_none(), || format!("session {id} should have ended: {failed:?}"))
+        })
+    }
+
     fn verify_preserved_scopes(&self) -> Result<(), Inconsistent> {
         let suspects: OrdSet<_> =
             self.sessions().filter(|(_, session)| session.suspect).map(|(id, _)| id).collect();
@@ -313,7 +337,11 @@ impl Catalog {
         let tokens = tokens.map(|(when, name)| (when, Timer::Token(name)));
         let hosts = self.host_records.all();
         let hosts = hosts.map(|record| (record.expires_at_ms, Timer::Host(record.name.folded())));
+        let lock_delays = self.keys.lock_delays.iter();
+        let lock_delays =
+            lock_delays.map(|(key, until_ms)| (*until_ms, Timer::LockDelay(key.clone())));
         cached
+            .chain(lock_delays)
             .chain(hosts)
             .chain(overrides)
             .chain(apps)

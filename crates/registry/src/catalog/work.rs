@@ -4,9 +4,10 @@
 
 use super::{Catalog, Instance, Session, Timer};
 use crate::command::{BatchItem, ClearOverride, Command, PutOverride, Register};
-use crate::limits::{LARGE_WORK, TTL_MS_PERSISTENT};
+use crate::kv::{Hold, KeyFilter, KeyOperation, KeyRange, PutKey};
+use crate::limits::{LARGE_WORK, TRANSACTION_RESULT_BYTES_MAX, TTL_MS_PERSISTENT};
 use crate::lock::{LockOwner, LockRequest};
-use crate::names::{InstanceKey, LockKey, SessionId, ShardSetName};
+use crate::names::{InstanceKey, KeyName, LockKey, SessionId, ShardSetName};
 
 /// Storing this many bytes costs as much as changing one record.
 const BYTES_PER_RECORD: usize = 2 * 1024;
@@ -49,7 +50,10 @@ impl Catalog {
                 BatchItem::Deregister(c) => self.work_of_end(&c.key),
                 BatchItem::Displace(c) => self.work_of_end(&c.key),
             })),
-            Command::OpenSession(c) => 1 + self.work_of_renewal(c.resumes),
+            Command::OpenSession(c) => {
+                let of_dependents = c.resumes.map_or(0, |agent| self.work_of_dependents(agent));
+                1 + self.work_of_renewal(c.resumes) + of_dependents
+            }
             Command::CloseSession(c) => self.work_of_session(c.session),
             Command::AcquireLock(c) => {
                 let own = if c.waits { 1 } else { self.work_of_leaving(&c.by, &c.lock) };
@@ -64,7 +68,14 @@ impl Catalog {
             Command::ReadyShards(c) => c.shards.len() + self.work_in_set(&c.set),
             Command::SetCosts(c) => c.costs.len() + self.work_in_set(&c.set),
             Command::PutDocument(c) => 1 + c.value.len() / BYTES_PER_RECORD,
-            Command::DeleteDocument(_) => 1,
+            Command::DeleteDocument(_) | Command::ForgetHost(_) => 1,
+            Command::RegisterHost(c) => 1 + c.external.bytes() / BYTES_PER_RECORD,
+            Command::Transact(c) => {
+                let reads = c.operations.iter().any(|it| matches!(it, KeyOperation::Get(_)));
+                let of_result =
+                    if reads { TRANSACTION_RESULT_BYTES_MAX / BYTES_PER_RECORD } else { 0 };
+                of_result + sum(c.operations.iter().map(|it| self.work_of_key_operation(it)))
+            }
             Command::PutApp(c) if !c.policy.metrics => 1,
             // All other commands are rare, so they are simply treated as large.
             _ => LARGE_WORK,
@@ -79,7 +90,7 @@ impl Catalog {
             return 0;
         }
         let work = |timer: &Timer| match timer {
-            Timer::CachedResponse(..) | Timer::Host(_) => 1,
+            Timer::CachedResponse(..) | Timer::Host(_) | Timer::LockDelay(_) => 1,
             _ => LARGE_WORK,
         };
         sum(self.due.iter().take_while(is_due).map(|(_, timer)| work(timer)))
@@ -110,7 +121,42 @@ impl Catalog {
     }
 
     fn work_of_change(&self, key: &InstanceKey) -> usize {
-        1 + sum(self.sets_of(&key.app).map(|(set, _)| self.work_in_set(set)))
+        let live = self.instance(key).filter(|_| !self.sessions_with_options.is_empty());
+        let of_dependents = live.map_or(0, |live| self.work_of_dependents(live.session));
+        1 + of_dependents + sum(self.sets_of(&key.app).map(|(set, _)| self.work_in_set(set)))
+    }
+
+    /// Estimates the work of ending all sessions that may depend on an agent's session.
+    fn work_of_dependents(&self, agent: SessionId) -> usize {
+        sum(self.dependents_of(agent).map(|session| 1 + self.work_of_held_keys(session)))
+    }
+
+    fn work_of_held_keys(&self, session: SessionId) -> usize {
+        sum(self.keys_held_by(session).map(|key| self.work_of_key(key)))
+    }
+
+    /// Estimates the work of replacing or removing a key, whose old value has to be hashed.
+    fn work_of_key(&self, key: &KeyName) -> usize {
+        1 + self.key(key).map_or(0, |entry| entry.value.0.len() / BYTES_PER_RECORD)
+    }
+
+    fn work_of_key_operation(&self, operation: &KeyOperation) -> usize {
+        match operation {
+            KeyOperation::Get(_)
+            | KeyOperation::Check { .. }
+            | KeyOperation::CheckHolder { .. } => 1,
+            KeyOperation::Put(PutKey { key, value, hold, .. }) => {
+                let renewed = if let Hold::Acquire(session) = hold { Some(*session) } else { None };
+                self.work_of_key(key)
+                    + value.0.len() / BYTES_PER_RECORD
+                    + self.work_of_renewal(renewed)
+            }
+            KeyOperation::Delete { key, .. } => self.work_of_key(key),
+            KeyOperation::DeletePrefix(prefix) => {
+                let all = KeyFilter::all(KeyRange::Prefix(prefix.clone()));
+                1 + sum(self.keys_after(&all, None).map(|(key, _)| self.work_of_key(key)))
+            }
+        }
     }
 
     fn work_of_budget(&self, key: &InstanceKey) -> usize {
@@ -154,7 +200,8 @@ impl Catalog {
     fn work_of_session(&self, session: SessionId) -> usize {
         let instances = self.instances_of_session(session).map(|key| self.work_of_end(&key));
         let locks = self.lock_requests_of(session).map(|(lock, it)| self.work_of_exit(lock, it));
-        1 + sum(instances.chain(locks))
+        let others = [self.work_of_held_keys(session), self.work_of_dependents(session)];
+        1 + sum(instances.chain(locks).chain(others))
     }
 
     fn work_of_leaving(&self, by: &LockOwner, lock: &LockKey) -> usize {

@@ -2,8 +2,8 @@
 //! other data.
 //!
 //! A profile is encoded as a tuple. The first elements are the two packed strings and the payload,
-//! exactly as they are in memory. Health, aliases and tags follow, unless they have their default
-//! values. Decoding validates the strings, and rejects extra tuple elements that a newer version of
+//! exactly as they are in memory. Health, aliases, tags and checks follow, unless they have their
+//! default values. Decoding validates the strings, and rejects extra tuple elements that a newer version of
 //! Roster may add.
 
 use std::cell::RefCell;
@@ -29,6 +29,10 @@ impl Serialize for PackedProfile {
         let payload = Bytes::new(self.payload());
         let Health { status, detail } = self.health();
         let health = (status, detail);
+        if let Some(checks) = self.checks() {
+            return (shape, own, payload, health, self.aliases(), self.tags(), checks)
+                .serialize(serializer);
+        }
         match (self.reported_health(), self.aliases(), self.tags()) {
             (None, [], []) => (shape, own, payload).serialize(serializer),
             (Some(_), [], []) => (shape, own, payload, health).serialize(serializer),
@@ -63,6 +67,7 @@ impl<'de> Visitor<'de> for Parts {
         let health = parts.next_element()?.unwrap_or_default();
         let aliases = parts.next_element()?.unwrap_or_default();
         let tags = parts.next_element()?.unwrap_or_default();
+        let checks = parts.next_element()?;
         if parts.next_element::<IgnoredAny>()?.is_some() {
             return Err(A::Error::custom("a profile has more elements than this binary supports"));
         }
@@ -70,7 +75,7 @@ impl<'de> Visitor<'de> for Parts {
         Ok(PackedProfile::of(
             shape,
             own,
-            Rare { payload: payload.into_vec().into(), health, aliases, tags },
+            Rare { payload: payload.into_vec().into(), health, aliases, tags, checks },
         ))
     }
 }

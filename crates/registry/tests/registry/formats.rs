@@ -37,6 +37,7 @@ fn register() -> Register {
             health: Health::default(),
             aliases: Vec::new(),
             tags: Vec::new(),
+            checks: None,
         }
         .into(),
         session: None,
@@ -131,6 +132,7 @@ fn estimates_of_item_sizes_are_close_and_never_too_low() {
             payload: vec![0; length],
             aliases: Vec::new(),
             tags: Vec::new(),
+            checks: None,
             health: Health::new(HealthStatus::Maintenance, text.clone()),
         };
         let long = Register {

@@ -3,8 +3,13 @@
 //! after every restart.
 
 use roster_probes::limit;
-use roster_registry::command::{BatchItem, Command, EncodedCommand, Register, UnreadableCommand};
-use roster_registry::limits::{COMMAND_BYTES_MAX, SHARD_COPIES_MAX, TTL_MS_MAX, WEIGHT_MAX};
+use roster_registry::command::{
+    BatchItem, Command, EncodedCommand, Register, TooLarge, UnreadableCommand,
+};
+use roster_registry::limits::{
+    COMMAND_BYTES_MAX, FOREIGN_TTL_MS_MAX, LOCK_DELAY_MS_MAX, SHARD_COPIES_MAX,
+    TRANSACTION_BYTES_MAX, TTL_MS_MAX, WEIGHT_MAX,
+};
 use tokio::task::yield_now;
 
 use super::Leader;
@@ -16,8 +21,8 @@ const BYTES_PER_YIELD: usize = 64 * 1024;
 /// The reason why the leader rejects a forwarded command.
 #[derive(Debug, thiserror::Error)]
 pub enum InvalidCommand {
-    #[error("the command is {0} bytes long; the limit is {COMMAND_BYTES_MAX}")]
-    TooLarge(usize),
+    #[error(transparent)]
+    TooLarge(TooLarge),
     #[error(transparent)]
     Unreadable(#[from] UnreadableCommand),
     #[error(
@@ -55,10 +60,13 @@ impl Leader {
 /// contain only valid numbers, and be supported by `cluster_version`. This ensures that every node
 /// can store, read and apply it.
 fn check(encoded: &EncodedCommand, cluster_version: u32) -> Result<(), InvalidCommand> {
-    if encoded.len() > COMMAND_BYTES_MAX {
-        return Err(InvalidCommand::TooLarge(encoded.len()));
-    }
+    let check_size = |limit| match encoded.len() {
+        bytes if bytes > limit => Err(InvalidCommand::TooLarge(TooLarge { bytes, limit })),
+        _ => Ok(()),
+    };
+    check_size(COMMAND_BYTES_MAX.max(TRANSACTION_BYTES_MAX))?;
     let command = encoded.decode()?;
+    check_size(command.bytes_max())?;
     if command.cluster_version() > cluster_version {
         return Err(InvalidCommand::ClusterVersion {
             needed: command.cluster_version(),
@@ -79,7 +87,13 @@ fn has_valid_numbers(command: &Command) -> bool {
     let is_weight = |weight: u16| (1..=WEIGHT_MAX).contains(&weight);
     let is_instance = |c: &Register| is_weight(c.profile.weight());
     match command {
-        Command::OpenSession(c) => is_ttl(c.ttl_ms),
+        Command::OpenSession(c) => match &c.options {
+            Some(options) => {
+                c.ttl_ms.is_none_or(|ms| ms <= FOREIGN_TTL_MS_MAX)
+                    && options.lock_delay_ms <= LOCK_DELAY_MS_MAX
+            }
+            None => is_ttl(c.ttl_ms),
+        },
         Command::PutApp(c) => {
             [c.policy.ttl_ms, c.policy.ttl_min_ms, c.policy.ttl_max_ms].into_iter().all(is_ttl)
         }

@@ -32,6 +32,7 @@ use roster_registry::access::Access;
 use roster_registry::events::{
     Change, Event, EventFilter, Kind, Kinds, WatchCache, WatchCacheLimits,
 };
+use roster_registry::kv::KeyRange;
 use roster_registry::lock::LockOwner;
 use roster_registry::names::{AppName, LockKey, Revision, SessionId};
 use roster_registry::version::Version;
@@ -174,6 +175,8 @@ enum Topic {
     Session(SessionId),
     /// Events for a single request to acquire a lock or to stand in an election.
     LockRequest(LockKey, LockOwner),
+    /// All events of the key-value store. A watcher of a single key uses [`Self::Id`] instead.
+    Keys,
 }
 
 /// Throttles notifications to watchers. After many watchers of one topic have been woken, that
@@ -477,7 +480,7 @@ impl Watches {
             let mut to_wake = Vec::new();
             for watcher in watchers.by_topic[&topic].values() {
                 let narrow = match &topic {
-                    Topic::Everything | Topic::Id(_) => watcher.interest.is_narrow(),
+                    Topic::Everything | Topic::Id(_) | Topic::Keys => watcher.interest.is_narrow(),
                     Topic::App(_)
                     | Topic::Name(_)
                     | Topic::LockQueue(_)
@@ -626,6 +629,7 @@ fn topics_of(event: &Event) -> impl Iterator<Item = Topic> {
         event.watched_name().map(Topic::Name),
         event.id().map(|id| Topic::Id(id.into())),
         event.affected_session().map(Topic::Session),
+        event.key().map(|_| Topic::Keys),
         lock_request.map(|(lock, _)| Topic::LockQueue(lock.clone())),
         lock_request.map(|(lock, by)| Topic::LockRequest(lock.clone(), by.clone())),
     ];
@@ -648,6 +652,9 @@ fn topics_wanted(interest: &EventFilter) -> Vec<Topic> {
     }
     let mut topics = Vec::new();
     let everything = vec![Topic::Everything];
+    if interest.kinds.has(Kind::Session) {
+        return everything;
+    }
     if interest.kinds.has_app_scoped() {
         let Some(apps) = &interest.apps else { return everything };
         topics.extend(apps.iter().cloned().map(Topic::App));
@@ -656,6 +663,10 @@ fn topics_wanted(interest: &EventFilter) -> Vec<Topic> {
         let Some(locks) = &interest.locks else { return everything };
         topics.extend(locks.iter().cloned().map(Topic::LockQueue));
     }
+    topics.extend(interest.keys.as_ref().map(|keys| match &keys.range {
+        KeyRange::Key(key) => Topic::Id(key.clone().into()),
+        KeyRange::Prefix(_) => Topic::Keys,
+    }));
     topics
 }
 

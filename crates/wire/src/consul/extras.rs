@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use roster_registry::limits::WEIGHT_MAX;
 use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
 
 const BEFORE: &[u8] = br#"{"consul":"#;
 const AFTER: &[u8] = b"}";
@@ -24,11 +25,19 @@ pub struct Extras {
     pub weights: Option<Weights>,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub enable_tag_override: bool,
-    /// The Consul node that the service was registered on. Like the `failing` field, this is only
-    /// set for services registered through `catalog/register`.
+    /// True if the service was registered through `catalog/register`. Only such services have the
+    /// fields below.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_external: bool,
+    /// The `Definition` of each check that has one, keyed by check id. Nobody runs these checks, but
+    /// Terraform reads them back.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub definitions: BTreeMap<String, Map<String, Value>>,
+    /// The Consul node that the service was registered on.
     #[serde(skip_serializing_if = "OutsideNode::is_empty")]
     pub node: OutsideNode,
-    /// The output of the service's failing checks, keyed by check id.
+    /// The output of the service's failing checks, keyed by check id. Only used in clusters whose
+    /// version has no named checks.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub failing: BTreeMap<String, String>,
 }
@@ -40,8 +49,7 @@ pub struct OutsideNode {
     pub id: String,
     pub meta: BTreeMap<String, String>,
     pub tagged_addresses: BTreeMap<String, String>,
-    /// The output of the node's failing checks, keyed by check id. These checks affect all services
-    /// on the node.
+    /// Like [`Extras::failing`], for the node's checks.
     pub failing: BTreeMap<String, String>,
 }
 

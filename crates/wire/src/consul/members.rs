@@ -6,8 +6,15 @@ use serde::Serialize;
 
 use crate::host::HostLine;
 
-/// The Consul version that Roster reports. Clients use it to decide which API calls to make.
-const VERSION: &str = "1.7.3";
+/// The Consul version that Roster reports. Clients use it to decide which API calls to make, and
+/// Nomad places no service on a host with a version below 1.8.
+const VERSION: &str = "1.20.0";
+
+/// The version with a revision, as members announce it.
+const BUILD: &str = "1.20.0:roster";
+
+/// How Consul reports a port that is switched off.
+const NO_PORT: i32 = -1;
 
 /// Consul's status codes for a gossip member.
 const ALIVE: u8 = 1;
@@ -19,6 +26,7 @@ const FAILED: u8 = 4;
 #[serde(rename_all = "PascalCase")]
 pub struct AgentSelf<'a> {
     config: AgentConfig<'a>,
+    debug_config: DebugConfig,
     member: MemberEntry<'a>,
     meta: BTreeMap<&'a str, &'a str>,
 }
@@ -36,6 +44,22 @@ struct AgentConfig<'a> {
     version: &'a str,
 }
 
+/// The settings from which Nomad derives the attributes of its client. All say that a feature is off.
+#[derive(Serialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+struct DebugConfig {
+    #[serde(rename = "ConnectEnabled")]
+    connect_enabled: bool,
+    #[serde(rename = "GRPCPort")]
+    grpc_port: i32,
+    #[serde(rename = "GRPCTLSPort")]
+    grpc_tls_port: i32,
+    #[serde(rename = "DNSPort")]
+    dns_port: i32,
+    #[serde(rename = "DNSAddrs")]
+    dns_addrs: Vec<String>,
+}
+
 impl<'a> AgentSelf<'a> {
     /// Creates the description of the agent on a host. When a Roster server node responds instead
     /// of an agent, `name` and `address` are empty.
@@ -49,7 +73,14 @@ impl<'a> AgentSelf<'a> {
             version: VERSION,
         };
         let member = MemberEntry::new(name, address, datacenter, ALIVE);
-        Self { config, member, meta: BTreeMap::new() }
+        let debug_config = DebugConfig {
+            connect_enabled: false,
+            grpc_port: NO_PORT,
+            grpc_tls_port: NO_PORT,
+            dns_port: NO_PORT,
+            dns_addrs: Vec::new(),
+        };
+        Self { config, debug_config, member, meta: BTreeMap::new() }
     }
 }
 
@@ -75,12 +106,12 @@ pub struct MemberEntry<'a> {
 
 impl<'a> MemberEntry<'a> {
     pub fn of_host(host: &'a HostLine, datacenter: &'a str) -> Self {
-        let status = if host.state == "suspect" { FAILED } else { ALIVE };
+        let status = if host.state == "suspect" || host.has_failed { FAILED } else { ALIVE };
         Self::new(&host.host, &host.address, datacenter, status)
     }
 
     fn new(name: &'a str, addr: &'a str, datacenter: &'a str, status: u8) -> Self {
-        let tags = [("dc", datacenter), ("role", "node")].into();
+        let tags = [("build", BUILD), ("dc", datacenter), ("role", "node"), ("segment", "")].into();
         Self { name, addr, tags, status, ..Self::default() }
     }
 }

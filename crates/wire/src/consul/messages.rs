@@ -2,23 +2,19 @@
 
 use std::collections::BTreeMap;
 
-use roster_registry::catalog::{Catalog, Instance, State};
+use roster_registry::catalog::{Catalog, HostRecord, Instance, State};
 use roster_registry::instance_profile::Metadata;
 use roster_registry::names::{AppName, InstanceId, Revision};
 use serde::Serialize;
-use smol_str::{SmolStr, format_smolstr};
+use smol_str::SmolStr;
 
-use super::{Extras, OutsideNode, TaggedAddress, Weights};
+use super::{CheckEntry, Extras, OutsideNode, TaggedAddress, Weights};
 use crate::discovery::{Endpoint, Member};
 use crate::host::HostLine;
 use crate::instance::service_id;
 
 #[cfg(feature = "openapi")]
 use crate::schemas::MetadataText;
-
-/// The name of the check that indicates that a service is in maintenance. Spring looks for this
-/// name.
-pub const MAINTENANCE: &str = "Service Maintenance Mode";
 
 /// Converts between revisions and Consul's indexes.
 ///
@@ -68,8 +64,8 @@ pub struct Service<'a> {
     /// The service id on the instance's agent, or the instance id if the instance has no agent.
     pub id: &'a str,
     datacenter: &'a str,
-    create_index: u64,
-    modify_index: u64,
+    pub(super) create_index: u64,
+    pub(super) modify_index: u64,
 }
 
 impl<'a> Service<'a> {
@@ -147,27 +143,15 @@ struct ProxySettings {
     expose: Unset,
 }
 
-/// Returns the status of an instance's Consul health check.
-///
-/// A suspect instance (its TTL has passed, but it is not evicted yet) counts as `passing`, not as
-/// `warning`. Instances stay suspect when many miss their heartbeats together, which often means
-/// that the network failed and they are still alive. Most Consul clients skip instances with
-/// `warning`, and would overload the few that remain.
-pub fn status(member: &Member<'_>) -> &'static str {
-    if member.state.is_in_service() { "passing" } else { "critical" }
-}
-
-/// An instance in the format of a Consul service, with its node and its health check.
+/// An instance in the format of a Consul service, with its node and its health checks.
 #[derive(Serialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "PascalCase")]
 pub struct ServiceEntry<'a> {
     node: NodeEntry<'a>,
     service: ServiceDetail<'a>,
-    /// The service's health checks. There is always exactly one, because some clients consider an
-    /// instance without checks dead.
-    #[cfg_attr(feature = "openapi", schema(value_type = Vec<CheckEntry>))]
-    checks: [CheckEntry<'a>; 1],
+    /// The health checks of the node, followed by those of the service.
+    checks: Vec<CheckEntry<'a>>,
 }
 
 /// A Consul node, derived from a host or an instance.
@@ -228,33 +212,6 @@ struct ServiceDetail<'a> {
     modify_index: u64,
 }
 
-/// The health check of an instance, which tells clients whether to send it requests.
-#[derive(Default, Serialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[serde(rename_all = "PascalCase")]
-pub struct CheckEntry<'a> {
-    node: &'a str,
-    #[serde(rename = "CheckID")]
-    #[cfg_attr(feature = "openapi", schema(value_type = String))]
-    check_id: SmolStr,
-    name: &'a str,
-    status: &'a str,
-    notes: &'a str,
-    /// The message from the instance's health report. If there is no message, the instance's state
-    /// in Roster is used instead.
-    output: &'a str,
-    #[serde(rename = "ServiceID")]
-    service_id: &'a str,
-    service_name: &'a str,
-    #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>))]
-    service_tags: &'a [SmolStr],
-    #[serde(rename = "Type")]
-    kind: &'a str,
-    definition: Unset,
-    create_index: u64,
-    modify_index: u64,
-}
-
 /// An instance as Consul's `/v1/catalog/service` lists it, without health checks.
 #[derive(Serialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -304,6 +261,26 @@ impl<'a> NodeEntry<'a> {
         }
     }
 
+    /// Describes a host that was registered without an agent, or returns `None` for any other host.
+    pub fn of_external_host(
+        record: &'a HostRecord,
+        index: u64,
+        datacenter: &'a str,
+    ) -> Option<Self> {
+        let OutsideNode { id, meta, tagged_addresses, .. } =
+            Extras::of(&record.external.as_ref()?.payload).node;
+        Some(Self {
+            id,
+            node: record.name.as_str(),
+            address: record.address.clone(),
+            datacenter,
+            tagged_addresses: Some(tagged_addresses).filter(|it| !it.is_empty()),
+            meta,
+            create_index: index,
+            modify_index: index,
+        })
+    }
+
     /// Returns the node of a service with the given address, and without any of the details that
     /// the service claims for it.
     pub fn without_details(service: Service<'a>, address: &str) -> Self {
@@ -322,60 +299,7 @@ impl<'a> From<Service<'a>> for NodeEntry<'a> {
 impl<'a> From<Service<'a>> for ServiceEntry<'a> {
     fn from(listed: Service<'a>) -> Self {
         let (node, service) = listed.entries();
-        Self { node, service, checks: [listed.into()] }
-    }
-}
-
-impl<'a> CheckEntry<'a> {
-    /// Returns a host's node-level checks: one for its heartbeats, plus a maintenance check if it
-    /// is drained.
-    pub fn of_host(host: &'a HostLine, index: u64) -> impl Iterator<Item = Self> {
-        let check = |id, name, status| Self {
-            node: &host.host,
-            check_id: SmolStr::new_static(id),
-            name,
-            status,
-            create_index: index,
-            modify_index: index,
-            ..Self::default()
-        };
-        let is_alive = ["up", "draining"].contains(&host.state.as_str());
-        let status = if is_alive { "passing" } else { "critical" };
-        let alive =
-            Self { output: &host.state, ..check("serfHealth", "Serf Health Status", status) };
-        let drained = host.drained.as_ref().map(|drain| Self {
-            notes: &drain.reason,
-            kind: "maintenance",
-            ..check("_node_maintenance", "Node Maintenance Mode", "critical")
-        });
-        drained.into_iter().chain([alive])
-    }
-}
-
-impl<'a> From<Service<'a>> for CheckEntry<'a> {
-    fn from(Service { member, node, id, create_index, modify_index, .. }: Service<'a>) -> Self {
-        let Member { app, instance, state, .. } = member;
-        let detail = instance.profile.health().detail.as_str();
-        // Clients recognize maintenance only by the prefix of the check's id, or by its name.
-        let (prefix, name, kind, notes) = match state {
-            State::Maintenance => ("_service_maintenance", MAINTENANCE, "maintenance", detail),
-            _ => ("service", "heartbeat", "ttl", ""),
-        };
-        Self {
-            node,
-            check_id: format_smolstr!("{prefix}:{id}"),
-            name,
-            status: status(&member),
-            notes,
-            output: if detail.is_empty() { state.as_str() } else { detail },
-            service_id: id,
-            service_name: app.as_str(),
-            service_tags: instance.profile.tags(),
-            kind,
-            definition: Unset {},
-            create_index,
-            modify_index,
-        }
+        Self { node, service, checks: listed.all_checks() }
     }
 }
 

@@ -1,9 +1,10 @@
 use roster_registry::catalog::{Catalog, Counts, Session};
 use roster_types::names::{HostName, SessionId};
 
-use crate::host::{AgentView, HostLine, HostView, SHOWN_MAX};
+use crate::check::CheckBody;
+use crate::host::{AgentView, ExternalHostBody, HostLine, HostView, SHOWN_MAX};
 use crate::instance::{InstanceView, SetOverrideView};
-use crate::scalar::{Millis, Text};
+use crate::scalar::{Base64, Millis, Text};
 
 impl HostLine {
     pub fn new(catalog: &Catalog, name: &HostName) -> Self {
@@ -22,6 +23,8 @@ impl HostLine {
             is_ambiguous: agents().filter_map(Session::host).any(|it| it.address != address),
             counts: Counts::from_iter(states).into(),
             drained: catalog.host_drain(name).map(SetOverrideView::from),
+            checks: CheckBody::all(catalog.host_checks(name)),
+            has_failed: catalog.host_record(name).is_some_and(|record| record.has_failed),
         }
     }
 
@@ -46,6 +49,19 @@ impl HostView {
             agents: agents.take(SHOWN_MAX).collect(),
             instances: instances.take(SHOWN_MAX).collect(),
         }
+    }
+}
+
+impl ExternalHostBody {
+    /// Returns the details of a host, if it was registered without an agent.
+    pub fn of(catalog: &Catalog, name: &HostName) -> Option<Self> {
+        let record = catalog.host_record(name)?;
+        let external = record.external.as_ref()?;
+        Some(Self {
+            address: record.address.clone(),
+            payload: Base64(external.payload.to_vec()),
+            checks: CheckBody::all(&external.checks),
+        })
     }
 }
 

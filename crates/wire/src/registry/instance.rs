@@ -4,6 +4,7 @@ use roster_types::health::State;
 use roster_types::limits::TTL_MS_PERSISTENT;
 use roster_types::names::{AppName, InstanceId, InstanceKey};
 
+use crate::check::CheckBody;
 use crate::instance::{HealthBody, InstanceView, OutOfServiceState, OverrideView, SetOverrideView};
 use crate::scalar::{Base64, Millis, Moment, Text};
 
@@ -39,6 +40,7 @@ impl InstanceView {
             state: state.as_str().into(),
             overridden: None,
             health: profile.reported_health().map(HealthBody::from),
+            checks: profile.checks().map(CheckBody::all),
             persistent: ttl_ms == TTL_MS_PERSISTENT,
             ttl: Millis(ttl_ms),
             session: Text(instance.session),

@@ -69,7 +69,7 @@ pub(super) struct Cluster {
 }
 
 /// Raise this when the cache begins to keep a further field of apps or instances.
-const CACHE_FORMAT: u32 = 2;
+const CACHE_FORMAT: u32 = 3;
 
 /// The cache as it is stored in the data directory.
 #[derive(Default, Serialize, Deserialize)]

@@ -16,21 +16,22 @@ use roster_registry::command::{
     AcquireLock, AppPolicy, Batch, BatchItem, BreakLock, CLUSTER_VERSION, ClearEvictionOverride,
     ClearOverride, CloseSession, Command, CompactRing, Condition, CoveredApps, DeleteApp,
     DeleteDocument, DeleteRing, DeleteShardSet, DeleteToken, Deregister, EncodedCommand, Evict,
-    Eviction, LeaveQueue, MetadataPatch, MoveShards, OpenSession, OverrideState, Patch, Profile,
-    PutApp, PutDocument, PutEvictionOverride, PutOverride, PutRing, PutShardSet, PutToken,
+    Eviction, KEYS_SINCE, LeaveQueue, MetadataPatch, MoveShards, OpenSession, OverrideState, Patch,
+    Profile, PutApp, PutDocument, PutEvictionOverride, PutOverride, PutRing, PutShardSet, PutToken,
     RaiseClusterVersion, ReadyShards, Rebalance, Register, Release, ReleaseLock, ReleasedBy,
     Request, RetryShards, SHARD_SETTINGS_SINCE, SelfPreservationChange, SelfPreservationEnd,
-    SetCosts, SetSelfPreservation, SetVoters, ShardSetConfig, Stamp, StaticShards, Suspect,
-    SuspectChange,
+    SessionOptions, SetCosts, SetSelfPreservation, SetVoters, ShardSetConfig, Stamp, StaticShards,
+    Suspect, SuspectChange, Transact,
 };
 use roster_registry::eviction::{EvictionMode, Scope};
 use roster_registry::health::{Health, HealthStatus};
 use roster_registry::instance_profile::PackedProfile;
+use roster_registry::kv::{Hold, KeyOperation, KeyRange, PutKey, Value};
 use roster_registry::limits::IDEMPOTENCY_MS;
 use roster_registry::lock::{LockOwner, LockRequest, Mode};
 use roster_registry::names::{
-    AppName, DocumentName, Incarnation, InstanceId, InstanceKey, LockKey, LockKind, Revision,
-    SessionId, ShardId, ShardSetName, TokenName,
+    AppName, DocumentName, Incarnation, InstanceId, InstanceKey, KeyName, LockKey, LockKind,
+    Revision, SessionId, ShardId, ShardSetName, TokenName,
 };
 use roster_registry::quota::Quotas;
 use roster_registry::shards::scaling::ScalingPolicy;
@@ -40,6 +41,7 @@ use smol_str::SmolStr;
 const APPS: [&str; 2] = ["pay", "pay/eu"];
 const IDS: [&str; 3] = [" ", "a", "b"];
 const SETS: [&str; 2] = ["S", "T"];
+pub const KEYS: [&str; 4] = ["a", "a/x", "a/y", "b"];
 
 /// A randomly generated log entry. [`World::step`] turns it into a command by filling in values
 /// from the current state.
@@ -199,6 +201,34 @@ enum Kind {
     DeleteToken(TokenName),
     RaiseClusterVersion,
     SetVoters(u32),
+    OpenForKeys {
+        keeps_keys: bool,
+        lock_delay_ms: u64,
+    },
+    Transact {
+        operations: Vec<OnKey>,
+        request: Option<Request>,
+    },
+}
+
+/// An operation of a transaction.
+#[derive(Clone, Debug)]
+struct OnKey {
+    verb: KeyVerb,
+    key: KeyName,
+    session: Pick,
+    condition: Pick,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum KeyVerb {
+    Get,
+    Check,
+    Put,
+    Acquire,
+    Release,
+    Delete,
+    DeletePrefix,
 }
 
 #[derive(Clone, Debug)]
@@ -460,7 +490,40 @@ impl World {
                 cluster_version: CLUSTER_VERSION,
             }),
             Kind::SetVoters(count) => Command::SetVoters(SetVoters { count }),
+            Kind::OpenForKeys { .. } | Kind::Transact { .. }
+                if self.catalog.clock().cluster_version < KEYS_SINCE =>
+            {
+                Command::Tick
+            }
+            Kind::OpenForKeys { keeps_keys, lock_delay_ms } => {
+                let options = SessionOptions { keeps_keys, lock_delay_ms, ..Default::default() };
+                Command::OpenSession(OpenSession {
+                    options: Some(options.into()),
+                    ..Default::default()
+                })
+            }
+            Kind::Transact { operations, request } => {
+                let operations = operations.into_iter().map(|it| self.key_operation(it)).collect();
+                Command::Transact(Transact { operations, request })
+            }
         }
+    }
+
+    fn key_operation(&self, OnKey { verb, key, session, condition: pick }: OnKey) -> KeyOperation {
+        let known = self.catalog.key(&key);
+        let condition = condition(pick, known.map(|it| it.revision));
+        let session = self.session(session).unwrap_or_default();
+        let hold = match verb {
+            KeyVerb::Get => return KeyOperation::Get(KeyRange::Key(key)),
+            KeyVerb::Check => return KeyOperation::Check { key, condition },
+            KeyVerb::Delete => return KeyOperation::Delete { key, condition },
+            KeyVerb::DeletePrefix => return KeyOperation::DeletePrefix(key.as_str().into()),
+            KeyVerb::Put => Hold::Unchanged,
+            KeyVerb::Acquire => Hold::Acquire(session),
+            KeyVerb::Release => Hold::Release(known.and_then(|it| it.session()).unwrap_or(session)),
+        };
+        let value = Value(self.at.revision.to_string().into());
+        KeyOperation::Put(PutKey { key, value, flags: 0, condition, hold })
     }
 
     fn item(&self, item: &Item) -> BatchItem {
@@ -702,9 +765,9 @@ pub fn short_lived(app: AppName) -> PutApp {
     PutApp { app, policy, condition: Condition::Any }
 }
 
-/// Generates up to `most` entries for an empty catalogue. A third of the sequences first set up
-/// rings and shard sets for all apps, then mostly send commands that affect them. Another third
-/// first open sessions, then mostly send lock commands. The rest are fully random.
+/// Generates up to `most` entries for an empty catalogue. A quarter of the sequences first set up
+/// rings and shard sets for all apps, then mostly send commands that affect them. Half of them first
+/// open sessions, then mostly send commands for locks or for keys. The rest are fully random.
 pub fn actions(most: usize) -> impl Strategy<Value = Vec<Action>> {
     let any = vec(action(kind()), 0..most);
     let remaining = most.saturating_sub(setup_actions().len()).max(1);
@@ -721,7 +784,14 @@ pub fn actions(most: usize) -> impl Strategy<Value = Vec<Action>> {
         0..most.saturating_sub(4).max(1),
     );
     let locked = locked.prop_map(move |actions| sessions().chain(actions).collect());
-    prop_oneof![any, with_workers, locked]
+    let with_keys = vec(
+        action(prop_oneof![1 => kind(), 3 => kind_of_keys()]),
+        0..most.saturating_sub(5).max(1),
+    );
+    let with_keys = with_keys.prop_map(move |actions| {
+        sessions().chain([alone(Kind::RaiseClusterVersion)]).chain(actions).collect()
+    });
+    prop_oneof![any, with_workers, locked, with_keys]
 }
 
 fn action(kind: impl Strategy<Value = Kind>) -> impl Strategy<Value = Action> {
@@ -929,6 +999,33 @@ fn kind_of_locks() -> impl Strategy<Value = Kind> {
         1 => Just(Kind::Open { request: None }),
         1 => vec((pick_one(), prop::bool::weighted(0.2)), 1..3)
             .prop_map(|sessions| Kind::Evict { sessions, term_moved: false }),
+    ]
+}
+
+/// Generates transactions, and commands that open and end the sessions that hold keys.
+fn kind_of_keys() -> impl Strategy<Value = Kind> {
+    use KeyVerb::{Acquire, Check, Delete, DeletePrefix, Get, Put, Release};
+    let verb = select(vec![
+        Get,
+        Check,
+        Put,
+        Put,
+        Acquire,
+        Acquire,
+        Acquire,
+        Release,
+        Delete,
+        DeletePrefix,
+    ]);
+    let key = select(KEYS.to_vec()).prop_map(|name| name.parse().expect("a name"));
+    let operation = (verb, key, pick_one(), condition_pick())
+        .prop_map(|(verb, key, session, condition)| OnKey { verb, key, session, condition });
+    prop_oneof![
+        12 => (vec(operation, 1..4), prop_oneof![5 => Just(None), 1 => request()])
+            .prop_map(|(operations, request)| Kind::Transact { operations, request }),
+        3 => (any::<bool>(), select(vec![0, 15_000]))
+            .prop_map(|(keeps_keys, lock_delay_ms)| Kind::OpenForKeys { keeps_keys, lock_delay_ms }),
+        2 => pick_one().prop_map(|session| Kind::Close { session }),
     ]
 }
 

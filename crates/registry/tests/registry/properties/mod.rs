@@ -9,6 +9,8 @@ mod locks;
 mod quotas;
 mod returned_tokens;
 
+use std::collections::BTreeMap;
+
 use proptest::prelude::*;
 use roster_registry::access::SessionKey;
 use roster_registry::catalog::{
@@ -19,10 +21,11 @@ use roster_registry::command::{
     Reply, RingPut, SessionsChanged,
 };
 use roster_registry::events::{Change, Event};
+use roster_registry::kv::{KeyFilter, KeyRange};
 use roster_registry::names::{InstanceKey, Revision};
 use serde_json::Value;
 
-use actions::{Action, Step, World, actions, garbage, may_release};
+use actions::{Action, KEYS, Step, World, actions, garbage, may_release};
 use event_models::{Documents, Instances, Locks, Rings, Work, apply_document_events, documents_of};
 use locks::Model;
 
@@ -68,8 +71,9 @@ fn hash_without_clock(catalog: &Catalog) -> u64 {
 /// Checks a record of a cluster that was restored from a backup: every revision and session id must
 /// be at least `began_after`, where the new log begins, or 0 for "none".
 fn check_numbers(record: &Value, began_after: Revision) {
-    const NUMBERS: [&str; 12] = [
+    const NUMBERS: [&str; 13] = [
         "began_after",
+        "created",
         "documents_changed",
         "epoch",
         "fencing_token",
@@ -286,6 +290,39 @@ proptest! {
         }
     }
 
+    /// The keys can be rebuilt from the events alone.
+    #[test]
+    fn the_keys_follow_from_the_events(actions in actions(120)) {
+        let all = KeyFilter::all(KeyRange::Prefix("".into()));
+        let mut keys = BTreeMap::new();
+        for_each_entry(&actions, |_, events, catalog| {
+            for event in events {
+                match event {
+                    Event::KeyPut { key, entry } => drop(keys.insert(key.clone(), entry.clone())),
+                    Event::KeyDeleted { key, .. } => assert!(keys.remove(key).is_some(), "{key} was deleted twice"),
+                    _ => {}
+                }
+            }
+            assert!(catalog.keys_after(&all, None).eq(&keys));
+        });
+    }
+
+    /// Blocking queries wait on `keys_changed`. It must rise with every change in the range, and
+    /// not with a change elsewhere.
+    #[test]
+    fn a_range_of_keys_changes_with_its_keys(actions in actions(120)) {
+        let ranges = KEYS.map(|key| [KeyRange::Key(key.parse().expect("a name")), KeyRange::Prefix(key.into())]);
+        let mut ranges = Vec::from_iter(ranges.into_iter().flatten().map(|it| (KeyFilter::all(it), Revision(0))));
+        for_each_entry(&actions, |at, events, catalog| {
+            for (filter, changed) in &mut ranges {
+                if events.iter().filter_map(Event::key).any(|key| filter.matches(key)) {
+                    *changed = at.revision;
+                }
+                assert_eq!(catalog.keys_changed(filter), *changed, "{}", filter.range);
+            }
+        });
+    }
+
     /// The state of rings can be rebuilt from the events alone. A ring changes at most once per log
     /// entry, and its epoch rises each time (invariant S11).
     #[test]
@@ -391,6 +428,7 @@ proptest! {
                 count(|it| matches!(it, Event::InstanceDeleted { .. })),
                 count(|it| matches!(it, Event::AssignmentEnded { .. })),
                 count(|it| matches!(it, Event::LockRequestPut { .. })),
+                count(|it| it.key().is_some()),
             ];
             let most = most.into_iter().max().unwrap_or(0);
             prop_assert!(most <= work, "{:?}: {} changes, estimated {}", step.command, most, work);

@@ -24,7 +24,10 @@
 //! retry-shards SET [SHARD …]
 //! costs SET SHARD=COST …
 //! rebalance SET …
-//! open [ttl=] [name=] [host=NAME [ip=] [version=] [resumes=1]] [REQUEST]
+//! open [ttl=] [name=] [host=NAME [ip=] [version=] [resumes=1] [CHECKS]] [REQUEST]
+//! open for-keys [ttl=] [keeps_keys] [lock_delay=15s] [on=HOST [requires_agent] [requires=[APP/ID:]CHECK]]
+//! register-host NAME [ip=] [CHECKS]
+//! forget-host NAME [operator]
 //! drain-host NAME [reason=] [force]
 //! transfer-host NAME to=TOKEN
 //! resume-host NAME
@@ -35,6 +38,11 @@
 //! break-lock LOCK [token=r3] [reason=]
 //! batch [REQUEST]                  its items follow, indented: register, deregister and
 //!   displace APP/ID incarnation=1 by=APP/ID
+//! transact [REQUEST]               its operations follow, indented; one alone needs no `transact`:
+//!   put-key KEY [value= | bytes=] [flags=] [acquire=SESSION | release=SESSION] [CONDITION]
+//!   get-key KEY | PREFIX*
+//!   check-key KEY CONDITION | session=1
+//!   delete-key KEY [CONDITION] | PREFIX*
 //! evict session=1 touched=1 [silent=15s] [session=2 touched=2 …] term=1
 //! suspect session=1 touched=1 [heard] [session=2 touched=2 …] term=1
 //! self-preservation SCOPE missing=3 of=4 | because=recovered|removed|released  term=1
@@ -51,12 +59,14 @@
 //! restore 100                      restore a backup into a new cluster, starting after r100
 //! show [shard-sets | locks]        the state, or only that of shard sets or of locks
 //! show preserved                   for each session, whether self-preservation is on
-//! show host NAME                   the owner and the address of a host
+//! show host NAME                   the owner and the address of a host, and its checks
+//! show keys KEY | PREFIX*          the keys, and the revision at which any of them last changed
 //! show dates                       the wall-clock times of instances, overrides and tokens
 //!
 //! SCOPE:     all, app=NAME or node=1
 //! LOCK:      lock NAME or election NAME
-//! PROFILE:   ip= hostname= port= version= zone= weight= meta.KEY=VALUE
+//! PROFILE:   ip= hostname= port= version= zone= weight= meta.KEY=VALUE health= [CHECKS]
+//! CHECKS:    check.ID=passing|warning|critical …
 //! CONDITION: absent (If-None-Match: *) or if=r3 (If-Match)
 //! REQUEST:   key=K [body=1] [part=0]
 //! SCALING:   per_worker=2 | load_per_worker=2 [min=1] [max=10] [cooldown=60s]
@@ -69,20 +79,21 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 use roster_registry::access::{Digest, Grants};
-use roster_registry::catalog::Host;
+use roster_registry::catalog::{ExternalHost, Host};
 use roster_registry::command::{
     AcquireLock, AppPolicy, Batch, BatchItem, BreakLock, ClearEvictionOverride, ClearOverride,
     CloseSession, Command, CompactRing, Condition, CoveredApps, DeleteApp, DeleteDocument,
     DeleteRing, DeleteShardSet, DeleteToken, Deregister, Displace, DrainHost, Evict, Eviction,
-    LeaveQueue, MetadataPatch, MoveShards, OpenSession, OverrideState, Patch, Profile, PutApp,
-    PutDocument, PutEvictionOverride, PutOverride, PutRing, PutShardSet, PutToken,
-    RaiseClusterVersion, ReadyShards, Rebalance, Register, Release, ReleaseLock, ReleasedBy,
-    Request, ResumeHost, RetryShards, SelfPreservationChange, SelfPreservationEnd, SetCosts,
-    SetSelfPreservation, SetVoters, ShardSetConfig, StaticShards, Suspect, SuspectChange,
-    TransferHost,
+    ForgetHost, LeaveQueue, MetadataPatch, MoveShards, OpenSession, OverrideState, Patch, Profile,
+    PutApp, PutDocument, PutEvictionOverride, PutOverride, PutRing, PutShardSet, PutToken,
+    RaiseClusterVersion, ReadyShards, Rebalance, Register, RegisterHost, Release, ReleaseLock,
+    ReleasedBy, Request, RequiredCheck, ResumeHost, RetryShards, SelfPreservationChange,
+    SelfPreservationEnd, SessionOptions, SetCosts, SetSelfPreservation, SetVoters, ShardSetConfig,
+    StaticShards, Suspect, SuspectChange, Transact, TransferHost,
 };
 use roster_registry::eviction::{EvictionMode, Scope};
-use roster_registry::health::{Health, HealthStatus};
+use roster_registry::health::{CheckResult, CheckStatus, Health, HealthStatus};
+use roster_registry::kv::{Hold, KeyOperation, KeyRange, PutKey, Value};
 use roster_registry::lock::{LockOwner, Mode};
 use roster_registry::names::{
     AppName, DocumentName, HostName, InstanceKey, LockKey, LockKind, Revision, ShardId, TokenName,
@@ -102,6 +113,7 @@ pub enum Action {
     Author(Option<TokenName>),
     Restore(Revision),
     ShowHost(HostName),
+    ShowKeys(KeyRange),
     Show,
     ShowShardSets,
     ShowLocks,
@@ -115,7 +127,7 @@ pub fn parse(text: &str) -> Result<Vec<Action>, String> {
     for line in text.lines().filter(|line| !line.trim_start().starts_with('#')) {
         let words = Words::new(line);
         let action = if line.starts_with(' ') {
-            words.item().and_then(|item| add_to_batch(&mut actions, item)).map(|()| None)
+            add_to_last(&mut actions, &words).map(|()| None)
         } else {
             words.action().map(Some)
         };
@@ -129,14 +141,25 @@ fn parsed_key(text: &str) -> Result<InstanceKey, String> {
     Ok(InstanceKey::new(parsed(app)?, parsed(id)?))
 }
 
-fn add_to_batch(actions: &mut [Action], item: BatchItem) -> Result<(), String> {
-    if let Some(Action::Command(command)) = actions.last_mut()
-        && let Command::Batch(batch) = command.as_mut()
-    {
-        batch.items.push(item);
-        return Ok(());
+/// Adds an indented line to the command before it.
+fn add_to_last(actions: &mut [Action], words: &Words<'_>) -> Result<(), String> {
+    let last = match actions.last_mut() {
+        Some(Action::Command(command)) => Some(command.as_mut()),
+        _ => None,
+    };
+    match last {
+        Some(Command::Batch(batch)) => batch.items.push(words.item()?),
+        Some(Command::Transact(transact)) => transact.operations.push(words.key_operation()?),
+        _ => return Err("an indented line must follow a `batch` or `transact` line".into()),
     }
-    Err("an item must follow a `batch` line".into())
+    Ok(())
+}
+
+fn parsed_range(text: &str) -> Result<KeyRange, String> {
+    Ok(match text.strip_suffix('*') {
+        Some(prefix) => KeyRange::Prefix(prefix.into()),
+        None => KeyRange::Key(parsed(text)?),
+    })
 }
 
 /// A parsed script line: the verb, plain words, and `name=value` pairs in order.
@@ -170,6 +193,9 @@ impl<'a> Words<'a> {
             "as" if self.has("nobody") => Action::Author(None),
             "as" => Action::Author(Some(parsed(self.first()?)?)),
             "show" if let ["host", name] = self.plain[..] => Action::ShowHost(parsed(name)?),
+            "show" if let ["keys", range] = self.plain[..] => {
+                Action::ShowKeys(parsed_range(range)?)
+            }
             "show" if self.has("shard-sets") => Action::ShowShardSets,
             "show" if self.has("locks") => Action::ShowLocks,
             "show" if self.has("dates") => Action::ShowDates,
@@ -250,9 +276,26 @@ impl<'a> Words<'a> {
                 host: self.value("host").map(parsed).transpose()?.map(|name| {
                     let [address, version, zone] = ["ip", "version", "zone"]
                         .map(|it| self.value(it).unwrap_or_default().into());
-                    Box::new(Host { name, address, version, zone })
+                    Box::new(Host { name, address, version, zone, checks: self.checks() })
                 }),
                 resumes: self.value("resumes").map(parsed).transpose()?,
+                options: self.has("for-keys").then(|| self.session_options()).transpose()?,
+            }),
+            "register-host" => Command::RegisterHost(RegisterHost {
+                host: parsed(self.first()?)?,
+                address: self.value("ip").unwrap_or_default().into(),
+                external: ExternalHost { checks: self.checks(), ..ExternalHost::default() },
+            }),
+            "forget-host" => Command::ForgetHost(ForgetHost {
+                host: parsed(self.first()?)?,
+                by_operator: self.has("operator"),
+            }),
+            "transact" => {
+                Command::Transact(Transact { operations: Vec::new(), request: self.request()? })
+            }
+            "put-key" | "get-key" | "check-key" | "delete-key" => Command::Transact(Transact {
+                operations: vec![self.key_operation()?],
+                request: self.request()?,
             }),
             "drain-host" => Command::DrainHost(DrainHost {
                 host: parsed(self.first()?)?,
@@ -332,6 +375,64 @@ impl<'a> Words<'a> {
         }
     }
 
+    fn key_operation(&self) -> Result<KeyOperation, String> {
+        let condition = self.condition()?;
+        Ok(match (self.verb, parsed_range(self.first()?)?) {
+            ("get-key", range) => KeyOperation::Get(range),
+            ("check-key", KeyRange::Key(key)) => match self.number("session")? {
+                Some(session) => KeyOperation::CheckHolder { key, session },
+                None => KeyOperation::Check { key, condition },
+            },
+            ("put-key", KeyRange::Key(key)) => {
+                let value = match self.number("bytes")? {
+                    Some(bytes) => "1".repeat(bytes),
+                    None => self.value("value").unwrap_or_default().to_owned(),
+                };
+                let hold = match (self.number("acquire")?, self.number("release")?) {
+                    (Some(session), _) => Hold::Acquire(session),
+                    (None, Some(session)) => Hold::Release(session),
+                    (None, None) => Hold::Unchanged,
+                };
+                let flags = self.number("flags")?.unwrap_or(0);
+                KeyOperation::Put(PutKey {
+                    key,
+                    value: Value(value.into()),
+                    flags,
+                    condition,
+                    hold,
+                })
+            }
+            ("delete-key", KeyRange::Key(key)) => KeyOperation::Delete { key, condition },
+            ("delete-key", KeyRange::Prefix(prefix)) => KeyOperation::DeletePrefix(prefix),
+            (verb, range) => return Err(format!("a transaction cannot contain: {verb} {range}")),
+        })
+    }
+
+    fn session_options(&self) -> Result<Box<SessionOptions>, String> {
+        let required = |text: &str| -> Result<_, String> {
+            let (instance, id) = text.split_once(':').unzip();
+            let instance = instance.map(parsed_key).transpose()?;
+            Ok(RequiredCheck { instance, id: id.unwrap_or(text).into() })
+        };
+        Ok(Box::new(SessionOptions {
+            keeps_keys: self.has("keeps_keys"),
+            lock_delay_ms: self.ms("lock_delay")?.unwrap_or(0),
+            host: self.value("on").map(parsed).transpose()?,
+            requires_agent: self.has("requires_agent"),
+            checks: self.value("requires").into_iter().map(required).collect::<Result<_, _>>()?,
+        }))
+    }
+
+    /// Parses the pairs `check.ID=STATUS`.
+    fn checks(&self) -> Vec<CheckResult> {
+        let check = |(name, word): &(&str, &str)| {
+            let status = CheckStatus::ALL.into_iter().find(|it| it.as_str() == *word)?;
+            let id = name.strip_prefix("check.")?.into();
+            Some(CheckResult { id, status, ..CheckResult::default() })
+        };
+        self.pairs.iter().filter_map(check).collect()
+    }
+
     fn policy(&self) -> Result<AppPolicy, String> {
         Ok(AppPolicy {
             kind: self.number("kind")?.unwrap_or(0),
@@ -363,6 +464,7 @@ impl<'a> Words<'a> {
                 weight: self.number("weight")?.unwrap_or(1),
                 metadata: Arc::new(metadata.collect()),
                 health: self.health()?.unwrap_or_default(),
+                checks: Some(self.checks()).filter(|checks| !checks.is_empty()),
                 ..Profile::default()
             }
             .into(),

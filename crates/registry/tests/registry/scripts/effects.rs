@@ -10,7 +10,9 @@ use roster_registry::command::{
 };
 use roster_registry::events::{Event, Reason, ShardHolder};
 use roster_registry::eviction::SelfPreservation;
+use roster_registry::health::CheckResult;
 use roster_registry::instance_profile::PackedProfile;
+use roster_registry::kv::{Entry, KeyFilter, KeyRange};
 use roster_registry::lock::{LockQueue, LockRequest};
 use roster_registry::names::{HostName, InstanceKey, LockKey, LockKind, Revision, ShardSetName};
 use roster_registry::ring::Ring;
@@ -31,6 +33,11 @@ pub fn format_result(revision: Revision, outcome: &Outcome, events: &[Event]) ->
         Ok(Reply::ReadyShards(items)) => {
             items.iter().map(|it| format_shard_result("ready", it)).collect()
         }
+        Ok(Reply::Transact(done)) => done
+            .entries
+            .iter()
+            .map(|(key, entry)| format!("{key} {}", format_entry(entry)))
+            .collect(),
         Ok(_) | Err(_) => Vec::new(),
     };
     for item in items {
@@ -48,6 +55,9 @@ pub fn format_result(revision: Revision, outcome: &Outcome, events: &[Event]) ->
 
 fn format_response(result: &Result<Reply, Rejection>) -> String {
     match result {
+        Err(Rejection::OperationFailed { index, why }) => {
+            format!("rejected at operation {index}: {why}")
+        }
         Err(rejection) => format!("rejected: {rejection}"),
         Ok(
             Reply::Done
@@ -137,6 +147,10 @@ fn format_response(result: &Result<Reply, Rejection>) -> String {
         Ok(Reply::RaiseClusterVersion(cluster_version)) => {
             format!("cluster_version={cluster_version}")
         }
+        Ok(Reply::Transact(done)) => format!("committed deleted={}", done.deleted),
+        Ok(Reply::RegisterHost(Put { created: true })) => "host registered".into(),
+        Ok(Reply::RegisterHost(Put { created: false })) => "host changed".into(),
+        Ok(Reply::ForgetHost(())) => "host forgotten".into(),
         Ok(Reply::SetVoters(())) => "number of voters set".into(),
     }
 }
@@ -231,6 +245,8 @@ fn format_event(event: &Event) -> String {
         Event::AlarmPut { scope, self_preservation } => {
             format!("self-preservation of {scope:?} on {}", missing(self_preservation))
         }
+        Event::KeyPut { key, entry } => format!("key {key} put {}", format_entry(entry)),
+        Event::KeyDeleted { key, reason } => format!("key {key} deleted: {}", why(reason)),
         Event::Audited { name, what } => format!("{name}: {what}"),
         Event::TokenPut { name, .. } => format!("token {name} put"),
         Event::TokenDeleted { name, reason } => format!("token {name} deleted: {}", why(reason)),
@@ -305,6 +321,35 @@ fn format_document(document: &Document) -> String {
     }
 }
 
+fn format_entry(entry: &Entry) -> String {
+    let Entry { value, flags, created, revision, holder, acquisitions, .. } = entry;
+    let parts = [
+        Some(format!("created={created} revision={revision}")),
+        (*flags != 0).then(|| format!("flags={flags}")),
+        holder.map(|it| format!("held by {} token={}", it.session, it.fencing_token)),
+        (*acquisitions != 0).then(|| format!("acquisitions={acquisitions}")),
+        match value.0.len() {
+            0 => None,
+            1..=80 => Some(format!("value={}", value.0.escape_ascii())),
+            bytes => Some(format!("{bytes} bytes")),
+        },
+    ];
+    Vec::from_iter(parts.into_iter().flatten()).join(" ")
+}
+
+pub fn format_keys(catalog: &Catalog, range: KeyRange) -> String {
+    let filter = KeyFilter::all(range);
+    let mut text = format!("= keys {} changed={}\n", filter.range, catalog.keys_changed(&filter));
+    for (key, entry) in catalog.keys_after(&filter, None) {
+        let _ = writeln!(text, "= key {key} {}", format_entry(entry));
+    }
+    text
+}
+
+fn format_check(check: &CheckResult) -> String {
+    format!(" check.{}={}", check.id, check.status.as_str())
+}
+
 /// Formats the attributes of an instance, such as zone and weight, that differ from their defaults.
 fn format_profile(profile: &PackedProfile) -> String {
     let mut text = String::new();
@@ -319,6 +364,7 @@ fn format_profile(profile: &PackedProfile) -> String {
     for (key, value) in profile.metadata() {
         let _ = write!(text, " meta.{key}={value}");
     }
+    text.extend(profile.checks().unwrap_or_default().iter().map(format_check));
     text
 }
 
@@ -371,7 +417,12 @@ pub fn format_catalog(catalog: &Catalog) -> String {
 
 pub fn format_host(catalog: &Catalog, host: &HostName) -> String {
     let owner = catalog.host_owner(host).map_or("nobody", |owner| owner.as_str());
-    format!("= host {host} owner={owner} address={:?}\n", catalog.host_address(host))
+    let record = catalog.host_record(host);
+    let failed = if record.is_some_and(|it| it.has_failed) { " failed" } else { "" };
+    let external = if record.is_some_and(|it| it.external.is_some()) { " external" } else { "" };
+    let checks: String = catalog.host_checks(host).into_iter().map(format_check).collect();
+    let address = catalog.host_address(host);
+    format!("= host {host} owner={owner} address={address:?}{failed}{external}{checks}\n")
 }
 
 /// Formats the state of all shard sets.

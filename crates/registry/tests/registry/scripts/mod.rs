@@ -93,6 +93,9 @@ impl World {
             Action::Term(term) => self.term = term,
             Action::Author(author) => self.author = author,
             Action::ShowHost(host) => effects.push_str(&effects::format_host(&self.catalog, &host)),
+            Action::ShowKeys(range) => {
+                effects.push_str(&effects::format_keys(&self.catalog, range))
+            }
             Action::WallClock(wall_ms) => self.at.stamp.wall_ms = wall_ms,
             Action::Restore(began_after) => {
                 let backup = HashedRecords::new(self.catalog.for_backup().records().collect());
